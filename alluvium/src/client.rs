@@ -23,11 +23,21 @@ use crate::tls;
 #[derive(Args, Clone, Debug)]
 pub struct ServerArgs {
     /// Server URL
-    #[arg(long, env = "ALLUVIUM_URL", value_name = "URL", default_value = "http://127.0.0.1:2558")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_URL",
+        value_name = "URL",
+        default_value = "http://127.0.0.1:2558"
+    )]
     pub url: String,
 
     /// Database name
-    #[arg(long, env = "ALLUVIUM_DB", value_name = "NAME", default_value = "default")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_DB",
+        value_name = "NAME",
+        default_value = "default"
+    )]
     pub db: String,
 
     /// Access token, if the server requires one
@@ -82,7 +92,8 @@ pub enum Error {
     Tls(#[from] tls::Error),
     /// No connection could be established.
     #[error(
-        "could not connect to {url}: {reason}\n  hint: start a server with 'alluvium serve', or select another one with --url or ALLUVIUM_URL"
+        "could not connect to {url}: {reason}\n  hint: start a server with 'alluvium serve', or \
+         select another one with --url or ALLUVIUM_URL"
     )]
     Unreachable {
         /// Server URL.
@@ -110,7 +121,8 @@ pub enum Error {
     },
     /// The response did not come from an alluvium node, for example a proxy's login page.
     #[error(
-        "unexpected response from {url}: got {status}, but alluvium acknowledges writes with 204; check that --url points to an alluvium node"
+        "unexpected response from {url}: got {status}, but alluvium acknowledges writes with \
+         204; check that --url points to an alluvium node"
     )]
     UnexpectedResponse {
         /// Server URL.
@@ -160,7 +172,9 @@ fn hint_for_status(status: StatusCode, message: &str, db: &str) -> Option<&'stat
         StatusCode::UNAUTHORIZED => Some("pass --token TOKEN or set ALLUVIUM_TOKEN"),
         // Usually the user forgot to select a database. The server does not reveal whether the
         // token is scoped to another database or is missing the permission altogether.
-        StatusCode::FORBIDDEN if db == DEFAULT_DATABASE && message.contains(&format!("database '{db}'")) => {
+        StatusCode::FORBIDDEN
+            if db == DEFAULT_DATABASE && message.contains(&format!("database '{db}'")) =>
+        {
             Some("if the token is scoped to another database, pass --db NAME or set ALLUVIUM_DB")
         }
         _ => None,
@@ -175,9 +189,22 @@ impl Client {
     /// Fails if the URL is invalid, or if it uses HTTPS and no CA certificates can be loaded.
     pub fn new(args: &ServerArgs) -> Result<Client, Error> {
         let base_url = normalize_base_url(&args.url)?;
-        let tls_config = if base_url.starts_with("https:") { Some(tls::build_client_config(args.ca_file.as_deref())?) } else { None };
-        let http = HyperClient::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(Connector::new(tls_config));
-        Ok(Client { http, base_url, db: args.db.clone(), timeout: None, stale: false, token: args.token.clone() })
+        let tls_config = if base_url.starts_with("https:") {
+            Some(tls::build_client_config(args.ca_file.as_deref())?)
+        } else {
+            None
+        };
+        let http = HyperClient::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .build(Connector::new(tls_config));
+        Ok(Client {
+            http,
+            base_url,
+            db: args.db.clone(),
+            timeout: None,
+            stale: false,
+            token: args.token.clone(),
+        })
     }
 
     /// Returns the normalized server URL.
@@ -201,25 +228,47 @@ impl Client {
         headers: &[(&str, &str)],
         body: impl Into<Bytes>,
     ) -> Result<Response<Incoming>, Error> {
-        let query: String = form_urlencoded::Serializer::new(String::new()).extend_pairs(parameters).finish();
-        let uri = if query.is_empty() { format!("{}{path}", self.base_url) } else { format!("{}{path}?{query}", self.base_url) };
-        let mut request =
-            Request::builder().method(method).uri(&uri).header(header::USER_AGENT, concat!("alluvium/", env!("CARGO_PKG_VERSION")));
+        let query: String = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs(parameters)
+            .finish();
+        let uri = if query.is_empty() {
+            format!("{}{path}", self.base_url)
+        } else {
+            format!("{}{path}?{query}", self.base_url)
+        };
+        let mut request = Request::builder().method(method).uri(&uri).header(
+            header::USER_AGENT,
+            concat!("alluvium/", env!("CARGO_PKG_VERSION")),
+        );
         if let Some(token) = &self.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let invalid_url = |e: http::Error| Error::InvalidUrl { url: uri.clone(), reason: e.to_string() };
+        let invalid_url = |e: http::Error| Error::InvalidUrl {
+            url: uri.clone(),
+            reason: e.to_string(),
+        };
         let request = request.body(Full::new(body.into())).map_err(invalid_url)?;
-        let response = self.http.request(request).await.map_err(|e| self.map_transport_error(e))?;
-        if response.status().is_success() { Ok(response) } else { Err(Error::Rejected(read_error_response(response, &self.db).await?)) }
+        let response = self
+            .http
+            .request(request)
+            .await
+            .map_err(|e| self.map_transport_error(e))?;
+        if response.status().is_success() {
+            Ok(response)
+        } else {
+            Err(Error::Rejected(
+                read_error_response(response, &self.db).await?,
+            ))
+        }
     }
 
     /// Executes a SQL statement. The response body contains the rows in `format`.
     pub async fn sql(&self, sql: &str, format: &str) -> Result<Response<Incoming>, Error> {
-        self.send_sql(sql, format, if self.stale { "stale" } else { "" }).await
+        self.send_sql(sql, format, if self.stale { "stale" } else { "" })
+            .await
     }
 
     /// Executes a SQL statement with `consistency=stale`, which works even without a quorum.
@@ -227,19 +276,40 @@ impl Client {
         self.send_sql(sql, format, "stale").await
     }
 
-    async fn send_sql(&self, sql: &str, format: &str, consistency: &str) -> Result<Response<Incoming>, Error> {
+    async fn send_sql(
+        &self,
+        sql: &str,
+        format: &str,
+        consistency: &str,
+    ) -> Result<Response<Incoming>, Error> {
         // The server treats empty parameters as absent.
-        let timeout = self.timeout.map(|timeout| format!("{}ms", timeout.as_millis().max(1))).unwrap_or_default();
-        let parameters = [("db", self.db.as_str()), ("format", format), ("timeout", &timeout), ("consistency", consistency)];
+        let timeout = self
+            .timeout
+            .map(|timeout| format!("{}ms", timeout.as_millis().max(1)))
+            .unwrap_or_default();
+        let parameters = [
+            ("db", self.db.as_str()),
+            ("format", format),
+            ("timeout", &timeout),
+            ("consistency", consistency),
+        ];
         // `te: trailers` makes the server send the statistics of a streamed result after its rows.
         let headers = [("content-type", "application/sql"), ("te", "trailers")];
         let request = self.send(Method::POST, "/sql", &parameters, &headers, sql.to_owned());
-        let Some(timeout) = self.timeout else { return request.await };
-        let on_timeout = |_| {
-            let reason = "no response within --timeout; the statement may still be executed".to_owned();
-            Err(Error::ConnectionLost { url: self.base_url.clone(), reason })
+        let Some(timeout) = self.timeout else {
+            return request.await;
         };
-        tokio::time::timeout(timeout + TIMEOUT_GRACE, request).await.unwrap_or_else(on_timeout)
+        let on_timeout = |_| {
+            let reason =
+                "no response within --timeout; the statement may still be executed".to_owned();
+            Err(Error::ConnectionLost {
+                url: self.base_url.clone(),
+                reason,
+            })
+        };
+        tokio::time::timeout(timeout + TIMEOUT_GRACE, request)
+            .await
+            .unwrap_or_else(on_timeout)
     }
 
     fn map_transport_error(&self, error: hyper_util::client::legacy::Error) -> Error {
@@ -247,9 +317,10 @@ impl Client {
         match certificate_hint(&error) {
             Some(hint) => Error::UntrustedCertificate { url, reason, hint },
             None if error.is_connect() => Error::Unreachable { url, reason },
-            None if reason.contains("invalid HTTP version") => {
-                Error::ConnectionLost { url, reason: format!("{reason}; if the server uses TLS, use an https:// URL") }
-            }
+            None if reason.contains("invalid HTTP version") => Error::ConnectionLost {
+                url,
+                reason: format!("{reason}; if the server uses TLS, use an https:// URL"),
+            },
             None => Error::ConnectionLost { url, reason },
         }
     }
@@ -257,47 +328,90 @@ impl Client {
 
 /// Reads a small response body into memory.
 pub async fn read_body(response: Response<Incoming>) -> Result<Bytes, Error> {
-    let body = Limited::new(response.into_body(), MAX_BUFFERED_BODY_BYTES).collect().await;
-    body.map(|b| b.to_bytes()).map_err(|e| Error::TruncatedResponse(e.to_string()))
+    let body = Limited::new(response.into_body(), MAX_BUFFERED_BODY_BYTES)
+        .collect()
+        .await;
+    body.map(|b| b.to_bytes())
+        .map_err(|e| Error::TruncatedResponse(e.to_string()))
 }
 
-async fn read_error_response(response: Response<Incoming>, db: &str) -> Result<ErrorResponse, Error> {
+async fn read_error_response(
+    response: Response<Incoming>,
+    db: &str,
+) -> Result<ErrorResponse, Error> {
     let status = response.status();
-    let retry_after = response.headers().get(header::RETRY_AFTER).and_then(|v| v.to_str().ok()).and_then(|v| v.parse().ok());
+    let retry_after = response
+        .headers()
+        .get(header::RETRY_AFTER)
+        .and_then(|v| v.to_str().ok())
+        .and_then(|v| v.parse().ok());
     let body = read_body(response).await?;
     let message = extract_error_message(status, &body);
     let hint = hint_for_status(status, &message, db);
-    Ok(ErrorResponse { status, retry_after: retry_after.map(Duration::from_secs), message, hint, body })
+    Ok(ErrorResponse {
+        status,
+        retry_after: retry_after.map(Duration::from_secs),
+        message,
+        hint,
+        body,
+    })
 }
 
 /// Extracts the error message from a response. Tries the JSON fields `message` and `error`, then
 /// the plain-text body, then the status code's reason phrase.
 fn extract_error_message(status: StatusCode, body: &[u8]) -> String {
     let json: Option<serde_json::Value> = serde_json::from_slice(body).ok();
-    let field = |name| json.as_ref().and_then(|j| j.get(name)).and_then(|v| v.as_str()).filter(|s| !s.is_empty());
+    let field = |name| {
+        json.as_ref()
+            .and_then(|j| j.get(name))
+            .and_then(|v| v.as_str())
+            .filter(|s| !s.is_empty())
+    };
     if let Some(message) = field("message").or_else(|| field("error")) {
         return message.to_owned();
     }
     match std::str::from_utf8(body).map(str::trim) {
         Ok(text) if !text.is_empty() => text.to_owned(),
-        _ => status.canonical_reason().unwrap_or("request rejected").to_owned(),
+        _ => status
+            .canonical_reason()
+            .unwrap_or("request rejected")
+            .to_owned(),
     }
 }
 
 /// Normalizes a user-supplied URL to `scheme://host:port[/path]`. The scheme and a trailing slash
 /// are optional in the input.
 fn normalize_base_url(url: &str) -> Result<String, Error> {
-    let invalid_url = |reason: &str| Error::InvalidUrl { url: url.to_owned(), reason: reason.to_owned() };
-    let with_scheme = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-    let uri: Uri = with_scheme.parse().map_err(|e| invalid_url(&format!("{e}")))?;
-    let scheme =
-        uri.scheme_str().filter(|s| matches!(*s, "http" | "https")).ok_or_else(|| invalid_url("only http and https are supported"))?;
-    let authority = uri.authority().filter(|a| !a.host().is_empty()).ok_or_else(|| invalid_url("missing host"))?;
+    let invalid_url = |reason: &str| Error::InvalidUrl {
+        url: url.to_owned(),
+        reason: reason.to_owned(),
+    };
+    let with_scheme = if url.contains("://") {
+        url.to_owned()
+    } else {
+        format!("http://{url}")
+    };
+    let uri: Uri = with_scheme
+        .parse()
+        .map_err(|e| invalid_url(&format!("{e}")))?;
+    let scheme = uri
+        .scheme_str()
+        .filter(|s| matches!(*s, "http" | "https"))
+        .ok_or_else(|| invalid_url("only http and https are supported"))?;
+    let authority = uri
+        .authority()
+        .filter(|a| !a.host().is_empty())
+        .ok_or_else(|| invalid_url("missing host"))?;
     // The connector would ignore an invalid port and connect to port 80.
     if authority.port().is_none() && !authority.as_str().ends_with(authority.host()) {
-        return Err(invalid_url("the port must be an integer between 0 and 65535"));
+        return Err(invalid_url(
+            "the port must be an integer between 0 and 65535",
+        ));
     }
-    Ok(format!("{scheme}://{authority}{}", uri.path().trim_end_matches('/')))
+    Ok(format!(
+        "{scheme}://{authority}{}",
+        uri.path().trim_end_matches('/')
+    ))
 }
 
 #[cfg(test)]
@@ -315,7 +429,14 @@ mod tests {
         ] {
             assert_eq!(normalize_base_url(input).unwrap(), base_url);
         }
-        for invalid_url in ["", "http://", "ftp://x", "a b", "127.0.0.1:99999", "[::1]:x"] {
+        for invalid_url in [
+            "",
+            "http://",
+            "ftp://x",
+            "a b",
+            "127.0.0.1:99999",
+            "[::1]:x",
+        ] {
             assert!(normalize_base_url(invalid_url).is_err(), "{invalid_url:?}");
         }
     }
@@ -323,8 +444,14 @@ mod tests {
     #[test]
     fn error_message_is_extracted_from_every_body_format() {
         let extract = |body: &str| extract_error_message(StatusCode::BAD_REQUEST, body.as_bytes());
-        assert_eq!(extract(r#"{"code":"invalid","message":"no such table","error":"x"}"#), "no such table");
-        assert_eq!(extract(r#"{"error":"database is required"}"#), "database is required");
+        assert_eq!(
+            extract(r#"{"code":"invalid","message":"no such table","error":"x"}"#),
+            "no such table"
+        );
+        assert_eq!(
+            extract(r#"{"error":"database is required"}"#),
+            "database is required"
+        );
         assert_eq!(extract("plain words\n"), "plain words");
         assert_eq!(extract(""), "Bad Request");
     }

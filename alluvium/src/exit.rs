@@ -45,9 +45,10 @@ impl ExitError {
 impl fmt::Display for ExitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ExitError::Usage(message) | ExitError::Unreachable(message) | ExitError::Partial(message) | ExitError::Failed(message) => {
-                f.write_str(message)
-            }
+            ExitError::Usage(message)
+            | ExitError::Unreachable(message)
+            | ExitError::Partial(message)
+            | ExitError::Failed(message) => f.write_str(message),
             ExitError::Interrupted => f.write_str("interrupted"),
         }
     }

@@ -27,10 +27,25 @@ pub(crate) fn memory_bytes() -> u64 {
 
 /// Implements [`memory_bytes`] on top of `read`, which returns an empty string for a missing file.
 fn memory_bytes_with(read: impl Fn(&Path) -> String) -> u64 {
-    let (meminfo, groups) = (read(Path::new("/proc/meminfo")), read(Path::new("/proc/self/cgroup")));
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB")?.trim().parse::<u64>().ok());
-    let limits = groups.lines().flat_map(cgroup_limit_files).filter_map(|file| read(&file).trim().parse().ok());
-    limits.fold(total.map_or(ASSUMED_MEMORY_BYTES, |kib| kib << 10), u64::min)
+    let (meminfo, groups) = (
+        read(Path::new("/proc/meminfo")),
+        read(Path::new("/proc/self/cgroup")),
+    );
+    let total = meminfo.lines().find_map(|line| {
+        line.strip_prefix("MemTotal:")?
+            .strip_suffix("kB")?
+            .trim()
+            .parse::<u64>()
+            .ok()
+    });
+    let limits = groups
+        .lines()
+        .flat_map(cgroup_limit_files)
+        .filter_map(|file| read(&file).trim().parse().ok());
+    limits.fold(
+        total.map_or(ASSUMED_MEMORY_BYTES, |kib| kib << 10),
+        u64::min,
+    )
 }
 
 /// Returns the memory limit files of the cgroup in a `/proc/self/cgroup` line and of its ancestors.
@@ -41,7 +56,10 @@ fn cgroup_limit_files(line: &str) -> Vec<PathBuf> {
         [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
         _ => return Vec::new(),
     };
-    Path::new(group.trim_start_matches('/')).ancestors().map(|group| Path::new(root).join(group).join(file)).collect()
+    Path::new(group.trim_start_matches('/'))
+        .ancestors()
+        .map(|group| Path::new(root).join(group).join(file))
+        .collect()
 }
 
 #[cfg(test)]
@@ -51,17 +69,61 @@ mod tests {
     #[test]
     fn memory_is_minimum_of_physical_memory_and_cgroup_limits() {
         let memory_with = |files: &[(&str, &str)]| {
-            let files = [files, &[("/proc/meminfo", "MemTotal:       1000 kB\nMemFree:  5 kB\n")]].concat();
-            memory_bytes_with(|path| files.iter().find(|(name, _)| path == Path::new(name)).map_or("", |(_, text)| text).to_owned())
+            let files = [
+                files,
+                &[("/proc/meminfo", "MemTotal:       1000 kB\nMemFree:  5 kB\n")],
+            ]
+            .concat();
+            memory_bytes_with(|path| {
+                files
+                    .iter()
+                    .find(|(name, _)| path == Path::new(name))
+                    .map_or("", |(_, text)| text)
+                    .to_owned()
+            })
         };
         let service = ("/proc/self/cgroup", "0::/system.slice/alluvium.service\n");
-        let no_limit = ("/sys/fs/cgroup/system.slice/alluvium.service/memory.max", "max\n");
+        let no_limit = (
+            "/sys/fs/cgroup/system.slice/alluvium.service/memory.max",
+            "max\n",
+        );
         assert_eq!(memory_with(&[service, no_limit]), 1_024_000);
-        assert_eq!(memory_with(&[service, no_limit, ("/sys/fs/cgroup/system.slice/memory.max", "700\n")]), 700);
-        assert_eq!(memory_with(&[("/proc/self/cgroup", "0::/\n"), ("/sys/fs/cgroup/memory.max", "600\n")]), 600);
-        let cgroup_v1 = ("/proc/self/cgroup", "5:cpu,cpuacct:/docker/1f\n4:memory:/docker/1f\n");
-        assert_eq!(memory_with(&[cgroup_v1, ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "500\n")]), 500);
-        assert_eq!(memory_with(&[cgroup_v1, ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n")]), 1_024_000);
+        assert_eq!(
+            memory_with(&[
+                service,
+                no_limit,
+                ("/sys/fs/cgroup/system.slice/memory.max", "700\n")
+            ]),
+            700
+        );
+        assert_eq!(
+            memory_with(&[
+                ("/proc/self/cgroup", "0::/\n"),
+                ("/sys/fs/cgroup/memory.max", "600\n")
+            ]),
+            600
+        );
+        let cgroup_v1 = (
+            "/proc/self/cgroup",
+            "5:cpu,cpuacct:/docker/1f\n4:memory:/docker/1f\n",
+        );
+        assert_eq!(
+            memory_with(&[
+                cgroup_v1,
+                ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "500\n")
+            ]),
+            500
+        );
+        assert_eq!(
+            memory_with(&[
+                cgroup_v1,
+                (
+                    "/sys/fs/cgroup/memory/memory.limit_in_bytes",
+                    "9223372036854771712\n"
+                )
+            ]),
+            1_024_000
+        );
         assert_eq!(memory_bytes_with(|_| String::new()), ASSUMED_MEMORY_BYTES);
     }
 }

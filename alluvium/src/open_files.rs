@@ -18,7 +18,13 @@ pub(crate) struct ConnectionBudget {
 /// leave descriptors for files.
 pub(crate) fn allocate_connection_budget(requested: ConnectionBudget) -> ConnectionBudget {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let limit = match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+    let limit = match setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    ) {
         Ok(()) => maximum,
         Err(error) => {
             tracing::debug!(%error, "failed to raise the open file limit");
@@ -30,7 +36,8 @@ pub(crate) fn allocate_connection_budget(requested: ConnectionBudget) -> Connect
         tracing::warn!(
             open_files = limit,
             max_connections = requested.clients,
-            "client connections limited to {}; raise the open file limit (ulimit -n, LimitNOFILE) to allow more",
+            "client connections limited to {}; raise the open file limit (ulimit -n, \
+             LimitNOFILE) to allow more",
             budget.clients
         );
     }
@@ -40,14 +47,23 @@ pub(crate) fn allocate_connection_budget(requested: ConnectionBudget) -> Connect
 /// Returns the maximum number of query spill files: a quarter of the half that is reserved for
 /// files. Call it after the limit has been [raised](allocate_connection_budget).
 pub(crate) fn max_spill_files() -> usize {
-    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| usize::try_from(files / 8).unwrap_or(usize::MAX))
+    getrlimit(Resource::Nofile)
+        .current
+        .map_or(usize::MAX, |files| {
+            usize::try_from(files / 8).unwrap_or(usize::MAX)
+        })
 }
 
 /// Fits `requested` into half of `limit` descriptors. `None` means unlimited.
 fn fit_to_limit(limit: Option<u64>, requested: ConnectionBudget) -> ConnectionBudget {
-    let half = limit.map_or(u32::MAX, |files| u32::try_from(files / 2).unwrap_or(u32::MAX));
+    let half = limit.map_or(u32::MAX, |files| {
+        u32::try_from(files / 2).unwrap_or(u32::MAX)
+    });
     let unauthenticated_peers = requested.unauthenticated_peers.min(half / 4);
-    ConnectionBudget { clients: requested.clients.min(half - unauthenticated_peers).max(1), unauthenticated_peers }
+    ConnectionBudget {
+        clients: requested.clients.min(half - unauthenticated_peers).max(1),
+        unauthenticated_peers,
+    }
 }
 
 #[cfg(test)]
@@ -56,12 +72,35 @@ mod tests {
 
     #[test]
     fn connections_leave_half_of_the_descriptors_for_files() {
-        let requested = ConnectionBudget { clients: 10_000, unauthenticated_peers: 1_000 };
-        for (limit, clients, unauthenticated_peers) in
-            [(Some(1_024), 384, 128), (Some(20_000), 9_000, 1_000), (Some(1 << 20), 10_000, 1_000), (None, 10_000, 1_000)]
-        {
-            assert_eq!(fit_to_limit(limit, requested), ConnectionBudget { clients, unauthenticated_peers }, "{limit:?}");
+        let requested = ConnectionBudget {
+            clients: 10_000,
+            unauthenticated_peers: 1_000,
+        };
+        for (limit, clients, unauthenticated_peers) in [
+            (Some(1_024), 384, 128),
+            (Some(20_000), 9_000, 1_000),
+            (Some(1 << 20), 10_000, 1_000),
+            (None, 10_000, 1_000),
+        ] {
+            assert_eq!(
+                fit_to_limit(limit, requested),
+                ConnectionBudget {
+                    clients,
+                    unauthenticated_peers
+                },
+                "{limit:?}"
+            );
         }
-        assert_eq!(fit_to_limit(Some(1_024), ConnectionBudget { unauthenticated_peers: 0, ..requested }).clients, 512);
+        assert_eq!(
+            fit_to_limit(
+                Some(1_024),
+                ConnectionBudget {
+                    unauthenticated_peers: 0,
+                    ..requested
+                }
+            )
+            .clients,
+            512
+        );
     }
 }

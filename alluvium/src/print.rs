@@ -42,10 +42,21 @@ pub struct TextTable {
 impl TextTable {
     /// Creates an empty table that retains the first `max_rows` rows.
     pub fn new(schema: &SchemaRef, max_rows: usize) -> TextTable {
-        let names = schema.fields().iter().map(|f| escape_control_chars(f.name())).collect();
-        let right_aligned =
-            schema.fields().iter().map(|f| f.data_type().is_numeric() || matches!(f.data_type(), DataType::Boolean)).collect();
-        let is_explain = schema.fields().iter().map(|f| f.name()).eq(["plan_type", "plan"]);
+        let names = schema
+            .fields()
+            .iter()
+            .map(|f| escape_control_chars(f.name()))
+            .collect();
+        let right_aligned = schema
+            .fields()
+            .iter()
+            .map(|f| f.data_type().is_numeric() || matches!(f.data_type(), DataType::Boolean))
+            .collect();
+        let is_explain = schema
+            .fields()
+            .iter()
+            .map(|f| f.name())
+            .eq(["plan_type", "plan"]);
         let hidden_columns_hint = "use --format csv, or \\x in the shell";
         TextTable {
             names,
@@ -61,8 +72,14 @@ impl TextTable {
 
     /// Creates a table from string cells, for output that the CLI produces itself.
     pub fn from_strings(names: &[&str], rows: Vec<Vec<String>>) -> TextTable {
-        let right_aligned =
-            (0..names.len()).map(|i| !rows.is_empty() && rows.iter().all(|r| r[i].parse::<f64>().is_ok() || r[i] == NULL)).collect();
+        let right_aligned = (0..names.len())
+            .map(|i| {
+                !rows.is_empty()
+                    && rows
+                        .iter()
+                        .all(|r| r[i].parse::<f64>().is_ok() || r[i] == NULL)
+            })
+            .collect();
         let total_rows = rows.len() as u64;
         let names = names.iter().map(|n| (*n).to_owned()).collect();
         TextTable {
@@ -79,14 +96,20 @@ impl TextTable {
 
     /// Sets the columns to hide first, in order, if the table is too wide.
     pub fn with_hide_first(mut self, names: &[&str]) -> TextTable {
-        self.hide_first = names.iter().filter_map(|hidden_name| self.names.iter().position(|name| name == hidden_name)).collect();
+        self.hide_first = names
+            .iter()
+            .filter_map(|hidden_name| self.names.iter().position(|name| name == hidden_name))
+            .collect();
         self
     }
 
     /// Appends the rows of `batch`.
     pub fn push(&mut self, batch: &RecordBatch) -> Result<(), ArrowError> {
         self.total_rows += batch.num_rows() as u64;
-        let rows_to_keep = self.max_rows.saturating_sub(self.rows.len()).min(batch.num_rows());
+        let rows_to_keep = self
+            .max_rows
+            .saturating_sub(self.rows.len())
+            .min(batch.num_rows());
         if rows_to_keep == 0 {
             return Ok(());
         }
@@ -94,16 +117,28 @@ impl TextTable {
             .with_null(NULL)
             .with_timestamp_format(Some("%Y-%m-%dT%H:%M:%S%.fZ"))
             .with_timestamp_tz_format(Some("%Y-%m-%dT%H:%M:%S%.f%:z"));
-        let formatters = batch.columns().iter().map(|c| ArrayFormatter::try_new(c.as_ref(), &options)).collect::<Result<Vec<_>, _>>()?;
+        let formatters = batch
+            .columns()
+            .iter()
+            .map(|c| ArrayFormatter::try_new(c.as_ref(), &options))
+            .collect::<Result<Vec<_>, _>>()?;
         let cell = |text: String| {
             if self.is_explain {
-                text.lines().map(escape_control_chars).collect::<Vec<_>>().join("\n")
+                text.lines()
+                    .map(escape_control_chars)
+                    .collect::<Vec<_>>()
+                    .join("\n")
             } else {
                 escape_control_chars(&text)
             }
         };
         for row in 0..rows_to_keep {
-            self.rows.push(formatters.iter().map(|f| cell(f.value(row).to_string())).collect());
+            self.rows.push(
+                formatters
+                    .iter()
+                    .map(|f| cell(f.value(row).to_string()))
+                    .collect(),
+            );
         }
         Ok(())
     }
@@ -115,12 +150,23 @@ impl TextTable {
 
     /// Returns the width of the table without any truncation.
     pub fn width(&self) -> usize {
-        self.column_widths().iter().map(|cell| cell + 3).sum::<usize>() + 1
+        self.column_widths()
+            .iter()
+            .map(|cell| cell + 3)
+            .sum::<usize>()
+            + 1
     }
 
     fn column_widths(&self) -> Vec<usize> {
         (0..self.names.len())
-            .map(|i| self.rows.iter().map(|r| measure_text_width(&r[i])).chain([measure_text_width(&self.names[i])]).max().unwrap_or(0))
+            .map(|i| {
+                self.rows
+                    .iter()
+                    .map(|r| measure_text_width(&r[i]))
+                    .chain([measure_text_width(&self.names[i])])
+                    .max()
+                    .unwrap_or(0)
+            })
             .collect()
     }
 
@@ -132,8 +178,19 @@ impl TextTable {
         }
         let hidden = self.render_grid(out, width)?;
         if let Some(width) = width.filter(|_| !hidden.is_empty()) {
-            let (count, columns) = (hidden.len(), if hidden.len() == 1 { "column" } else { "columns" });
-            let note = format!("… {count} more {columns} ({}): {}", self.hidden_columns_hint, hidden.join(", "));
+            let (count, columns) = (
+                hidden.len(),
+                if hidden.len() == 1 {
+                    "column"
+                } else {
+                    "columns"
+                },
+            );
+            let note = format!(
+                "… {count} more {columns} ({}): {}",
+                self.hidden_columns_hint,
+                hidden.join(", ")
+            );
             writeln!(out, "{}", truncate_str(&note, width, "…"))?;
         }
         self.render_omitted_rows_note(out)
@@ -157,7 +214,13 @@ impl TextTable {
         }
         out.write_all(rule("└", "┴", "┘").as_bytes())?;
         let is_hidden = |column: usize| !columns.iter().any(|layout| layout.column == Some(column));
-        Ok(self.names.iter().enumerate().filter(|(column, _)| is_hidden(*column)).map(|(_, name)| name.as_str()).collect())
+        Ok(self
+            .names
+            .iter()
+            .enumerate()
+            .filter(|(column, _)| is_hidden(*column))
+            .map(|(_, name)| name.as_str())
+            .collect())
     }
 
     /// Renders each row as a block of `name value` lines.
@@ -165,11 +228,20 @@ impl TextTable {
         if self.is_explain {
             return self.render_plans(out);
         }
-        let widest = self.names.iter().map(|n| measure_text_width(n)).max().unwrap_or(0);
+        let widest = self
+            .names
+            .iter()
+            .map(|n| measure_text_width(n))
+            .max()
+            .unwrap_or(0);
         for (number, row) in self.rows.iter().enumerate() {
             writeln!(out, "─── row {} ───", number + 1)?;
             for (name, cell) in self.names.iter().zip(row) {
-                writeln!(out, "{}{name}  {cell}", " ".repeat(widest - measure_text_width(name)))?;
+                writeln!(
+                    out,
+                    "{}{name}  {cell}",
+                    " ".repeat(widest - measure_text_width(name))
+                )?;
             }
         }
         self.render_omitted_rows_note(out)
@@ -187,11 +259,20 @@ impl TextTable {
     fn render_omitted_rows_note(&self, out: &mut impl Write) -> io::Result<()> {
         match self.total_rows - self.rows.len() as u64 {
             0 => Ok(()),
-            more => writeln!(out, "… {} more rows; use --format csv to print all, or add a LIMIT", format_thousands(more)),
+            more => writeln!(
+                out,
+                "… {} more rows; use --format csv to print all, or add a LIMIT",
+                format_thousands(more)
+            ),
         }
     }
 
-    fn render_row<'a>(&'a self, out: &mut impl Write, columns: &[ColumnLayout], cell: impl Fn(usize) -> &'a String) -> io::Result<()> {
+    fn render_row<'a>(
+        &'a self,
+        out: &mut impl Write,
+        columns: &[ColumnLayout],
+        cell: impl Fn(usize) -> &'a String,
+    ) -> io::Result<()> {
         let mut text = String::from("│");
         for layout in columns {
             let Some(index) = layout.column else {
@@ -200,7 +281,11 @@ impl TextTable {
             };
             let cell = truncate_str(cell(index), layout.width, "…");
             let pad = " ".repeat(layout.width.saturating_sub(measure_text_width(&cell)));
-            let (before, after) = if self.right_aligned[index] { (pad.as_str(), "") } else { ("", pad.as_str()) };
+            let (before, after) = if self.right_aligned[index] {
+                (pad.as_str(), "")
+            } else {
+                ("", pad.as_str())
+            };
             text.push_str(&format!(" {before}{cell}{after} │"));
         }
         text.push('\n');
@@ -218,9 +303,17 @@ struct ColumnLayout {
 /// Fits the columns into `width`. Truncates the widest columns, then hides those in `hide_first`,
 /// then hides middle columns, and finally truncates the rest down to `MIN_COLUMN_WIDTH`.
 fn fit_columns(natural: &[usize], hide_first: &[usize], width: Option<usize>) -> Vec<ColumnLayout> {
-    let mut layout: Vec<ColumnLayout> =
-        natural.iter().enumerate().map(|(i, width)| ColumnLayout { column: Some(i), width: *width }).collect();
-    let Some(max_width) = width else { return layout };
+    let mut layout: Vec<ColumnLayout> = natural
+        .iter()
+        .enumerate()
+        .map(|(i, width)| ColumnLayout {
+            column: Some(i),
+            width: *width,
+        })
+        .collect();
+    let Some(max_width) = width else {
+        return layout;
+    };
     narrow_widest(&mut layout, max_width);
     for column in hide_first {
         if layout_width(&layout) <= max_width {
@@ -228,20 +321,36 @@ fn fit_columns(natural: &[usize], hide_first: &[usize], width: Option<usize>) ->
         }
         layout.retain(|s| s.column != Some(*column));
         // Redistribute the freed width to the remaining columns.
-        layout.iter_mut().for_each(|s| s.width = s.column.map_or(s.width, |i| natural[i]));
+        layout
+            .iter_mut()
+            .for_each(|s| s.width = s.column.map_or(s.width, |i| natural[i]));
         narrow_widest(&mut layout, max_width);
     }
     let mut hidden_at = None;
-    while layout.len() > 2 && layout_width(&layout) + if hidden_at.is_some() { 4 } else { 0 } > max_width {
+    while layout.len() > 2
+        && layout_width(&layout) + if hidden_at.is_some() { 4 } else { 0 } > max_width
+    {
         let middle = layout.len() / 2;
         layout.remove(middle);
         hidden_at = Some(middle);
     }
     if let Some(middle) = hidden_at {
-        layout.insert(middle, ColumnLayout { column: None, width: 1 });
+        layout.insert(
+            middle,
+            ColumnLayout {
+                column: None,
+                width: 1,
+            },
+        );
     }
     while layout_width(&layout) > max_width {
-        let Some(widest) = layout.iter_mut().max_by_key(|s| s.width).filter(|s| s.width > MIN_COLUMN_WIDTH) else { break };
+        let Some(widest) = layout
+            .iter_mut()
+            .max_by_key(|s| s.width)
+            .filter(|s| s.width > MIN_COLUMN_WIDTH)
+        else {
+            break;
+        };
         widest.width -= 1;
     }
     layout
@@ -260,10 +369,22 @@ fn narrow_widest(layout: &mut [ColumnLayout], max_width: usize) {
         if widest <= PREFERRED_MIN_COLUMN_WIDTH {
             break;
         }
-        let second = layout.iter().map(|s| s.width).filter(|w| *w < widest).max().unwrap_or(0).max(PREFERRED_MIN_COLUMN_WIDTH);
+        let second = layout
+            .iter()
+            .map(|s| s.width)
+            .filter(|w| *w < widest)
+            .max()
+            .unwrap_or(0)
+            .max(PREFERRED_MIN_COLUMN_WIDTH);
         let widest_count = layout.iter().filter(|s| s.width == widest).count();
-        let reduction = (layout_width(layout) - max_width).div_ceil(widest_count).min(widest - second).max(1);
-        layout.iter_mut().filter(|s| s.width == widest).for_each(|s| s.width -= reduction);
+        let reduction = (layout_width(layout) - max_width)
+            .div_ceil(widest_count)
+            .min(widest - second)
+            .max(1);
+        layout
+            .iter_mut()
+            .filter(|s| s.width == widest)
+            .for_each(|s| s.width -= reduction);
     }
 }
 
@@ -272,7 +393,15 @@ pub fn escape_control_chars(text: &str) -> String {
     if !text.chars().any(char::is_control) {
         return text.to_owned();
     }
-    text.chars().flat_map(|c| if c.is_control() { c.escape_default().collect::<Vec<_>>() } else { vec![c] }).collect()
+    text.chars()
+        .flat_map(|c| {
+            if c.is_control() {
+                c.escape_default().collect::<Vec<_>>()
+            } else {
+                vec![c]
+            }
+        })
+        .collect()
 }
 
 /// Formats a number with thousands separators: `61520` becomes `61,520`.
@@ -304,8 +433,14 @@ mod tests {
 
     fn sample_table() -> TextTable {
         let batch = RecordBatch::try_from_iter([
-            ("time", Arc::new(TimestampNanosecondArray::from(vec![0, 1_500_000_000])) as ArrayRef),
-            ("device_id", Arc::new(StringViewArray::from(vec![Some("phone-1"), None]))),
+            (
+                "time",
+                Arc::new(TimestampNanosecondArray::from(vec![0, 1_500_000_000])) as ArrayRef,
+            ),
+            (
+                "device_id",
+                Arc::new(StringViewArray::from(vec![Some("phone-1"), None])),
+            ),
             ("level", Arc::new(Float64Array::from(vec![71.5, 8.0]))),
         ])
         .unwrap();
@@ -355,26 +490,59 @@ mod tests {
 
     #[test]
     fn low_priority_columns_are_hidden_first_and_free_their_width() {
-        let visible = |width| fit_columns(&[9, 9, 30, 9, 40], &[3, 1], Some(width)).iter().map(|s| (s.column, s.width)).collect::<Vec<_>>();
-        assert_eq!(visible(91), [(Some(0), 9), (Some(1), 9), (Some(2), 24), (Some(3), 9), (Some(4), 24)]);
-        assert_eq!(visible(90), [(Some(0), 9), (Some(1), 9), (Some(2), 29), (Some(4), 29)]);
+        let visible = |width| {
+            fit_columns(&[9, 9, 30, 9, 40], &[3, 1], Some(width))
+                .iter()
+                .map(|s| (s.column, s.width))
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            visible(91),
+            [
+                (Some(0), 9),
+                (Some(1), 9),
+                (Some(2), 24),
+                (Some(3), 9),
+                (Some(4), 24)
+            ]
+        );
+        assert_eq!(
+            visible(90),
+            [(Some(0), 9), (Some(1), 9), (Some(2), 29), (Some(4), 29)]
+        );
         assert_eq!(visible(70), [(Some(0), 9), (Some(2), 25), (Some(4), 25)]);
     }
 
     #[test]
     fn hidden_columns_are_counted_and_named() {
         let names = ["first", "second", "third", "fourth"];
-        let wide = TextTable::from_strings(&names, vec![vec!["x".repeat(20); 4]]).with_hide_first(&["third", "first"]);
-        let last = |width| render_to_string(&wide, width).lines().last().map(str::to_owned).unwrap_or_default();
-        assert_eq!(last(Some(80)), "… 1 more column (--format json prints all): third");
-        assert_eq!(last(Some(60)), "… 2 more columns (--format json prints all): first, third");
+        let wide = TextTable::from_strings(&names, vec![vec!["x".repeat(20); 4]])
+            .with_hide_first(&["third", "first"]);
+        let last = |width| {
+            render_to_string(&wide, width)
+                .lines()
+                .last()
+                .map(str::to_owned)
+                .unwrap_or_default()
+        };
+        assert_eq!(
+            last(Some(80)),
+            "… 1 more column (--format json prints all): third"
+        );
+        assert_eq!(
+            last(Some(60)),
+            "… 2 more columns (--format json prints all): first, third"
+        );
         assert!(last(None).starts_with('└'));
     }
 
     #[test]
     fn omitted_rows_are_reported() {
         let rows = sample_table();
-        let small = TextTable { rows: rows.rows[..1].to_vec(), ..rows };
+        let small = TextTable {
+            rows: rows.rows[..1].to_vec(),
+            ..rows
+        };
         assert!(render_to_string(&small, None).contains("… 1 more rows"));
     }
 
@@ -385,7 +553,13 @@ mod tests {
 
     #[test]
     fn numbers_have_separators() {
-        for (number, text) in [(0, "0"), (999, "999"), (1000, "1,000"), (61520, "61,520"), (1234567, "1,234,567")] {
+        for (number, text) in [
+            (0, "0"),
+            (999, "999"),
+            (1000, "1,000"),
+            (61520, "61,520"),
+            (1234567, "1,234,567"),
+        ] {
             assert_eq!(format_thousands(number), text);
         }
     }

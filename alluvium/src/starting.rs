@@ -32,14 +32,23 @@ const MAX_CONNECTIONS: usize = 64;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed `accept`.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-const STARTING_MESSAGE: &str = "this node is starting: it is loading its data or waiting for other cluster nodes; see its log for details";
+const STARTING_MESSAGE: &str = "this node is starting: it is loading its data or waiting for other cluster nodes; see its \
+     log for details";
 
 /// Responds with 503 on `listener` until the future is dropped.
-pub(crate) async fn respond_unavailable(listener: &TcpListener, tls: Option<&Arc<ReloadableTls>>, ids: RequestIdGenerator) -> Infallible {
+pub(crate) async fn respond_unavailable(
+    listener: &TcpListener,
+    tls: Option<&Arc<ReloadableTls>>,
+    ids: RequestIdGenerator,
+) -> Infallible {
     tokio::time::sleep(INITIAL_DELAY).await;
     let (slots, ids) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), Arc::new(ids));
     loop {
-        let permit = slots.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let permit = slots
+            .clone()
+            .acquire_owned()
+            .await
+            .expect("the semaphore is never closed");
         match listener.accept().await {
             Ok((stream, _)) => {
                 let (tls, ids) = (tls.cloned(), ids.clone());
@@ -67,7 +76,10 @@ async fn serve(stream: TcpStream, tls: Option<Arc<ReloadableTls>>, ids: Arc<Requ
     }
 }
 
-async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(stream: S, ids: Arc<RequestIdGenerator>) {
+async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    stream: S,
+    ids: Arc<RequestIdGenerator>,
+) {
     let service = service_fn(|request: Request<Incoming>| {
         let id = ids.next();
         async move {
@@ -81,7 +93,10 @@ async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(stream
     let mut builder = auto::Builder::new(TokioExecutor::new());
     // Disable keep-alive, so that the next request can reach the real listener.
     builder.http1().keep_alive(false).half_close(true);
-    if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
+    if let Err(error) = builder
+        .serve_connection(TokioIo::new(stream), service)
+        .await
+    {
         tracing::debug!(%error, "connection closed with error");
     }
 }

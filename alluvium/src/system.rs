@@ -28,7 +28,12 @@ fn layout_with_tag(size: usize, align: usize) -> Option<Layout> {
 unsafe fn write_tag(block: *mut u8, size: usize) -> *mut u8 {
     if !block.is_null() {
         // SAFETY: the block has space for the tag, and no other code has access to it yet.
-        unsafe { block.add(size).cast::<AccountId>().write_unaligned(heap::record_alloc(size)) };
+        unsafe {
+            block
+                .add(size)
+                .cast::<AccountId>()
+                .write_unaligned(heap::record_alloc(size))
+        };
     }
     block
 }
@@ -42,7 +47,13 @@ unsafe fn read_tag(block: *mut u8, layout: Layout) -> (AccountId, Layout) {
     // SAFETY: `write_tag` wrote the tag at this offset, and `layout_with_tag` succeeded for this
     // layout at allocation.
     unsafe {
-        (block.add(layout.size()).cast::<AccountId>().read_unaligned(), layout_with_tag(layout.size(), layout.align()).unwrap_unchecked())
+        (
+            block
+                .add(layout.size())
+                .cast::<AccountId>()
+                .read_unaligned(),
+            layout_with_tag(layout.size(), layout.align()).unwrap_unchecked(),
+        )
     }
 }
 
@@ -52,14 +63,18 @@ unsafe fn read_tag(block: *mut u8, layout: Layout) -> (AccountId, Layout) {
 unsafe impl GlobalAlloc for TrackingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let Some(tagged_layout) = layout_with_tag(layout.size(), layout.align()) else { return ptr::null_mut() };
+        let Some(tagged_layout) = layout_with_tag(layout.size(), layout.align()) else {
+            return ptr::null_mut();
+        };
         // SAFETY: `tagged_layout` has a non-zero size and includes space for the tag.
         unsafe { write_tag(MiMalloc.alloc(tagged_layout), layout.size()) }
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        let Some(tagged_layout) = layout_with_tag(layout.size(), layout.align()) else { return ptr::null_mut() };
+        let Some(tagged_layout) = layout_with_tag(layout.size(), layout.align()) else {
+            return ptr::null_mut();
+        };
         // SAFETY: as in `alloc`.
         unsafe { write_tag(MiMalloc.alloc_zeroed(tagged_layout), layout.size()) }
     }
@@ -76,7 +91,9 @@ unsafe impl GlobalAlloc for TrackingAllocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        let Some(new_layout) = layout_with_tag(size, layout.align()) else { return ptr::null_mut() };
+        let Some(new_layout) = layout_with_tag(size, layout.align()) else {
+            return ptr::null_mut();
+        };
         // SAFETY: as in `dealloc`. If reallocation fails, the old block and its tag are unchanged.
         unsafe {
             let (tag, tagged_layout) = read_tag(block, layout);
@@ -101,12 +118,22 @@ pub(crate) fn disable_huge_pages() {
     // dependencies.
     // SAFETY: this prctl(2) option takes one integer and three arguments that must be 0. It does
     // not access process memory.
-    let _ = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1 as libc::c_ulong, unused, unused, unused) };
+    let _ = unsafe {
+        libc::prctl(
+            libc::PR_SET_THP_DISABLE,
+            1 as libc::c_ulong,
+            unused,
+            unused,
+            unused,
+        )
+    };
 }
 
 /// CPU affinity mask, the same size as glibc's `cpu_set_t`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CpuSet([libc::c_ulong; size_of::<libc::cpu_set_t>() / size_of::<libc::c_ulong>()]);
+pub(crate) struct CpuSet(
+    [libc::c_ulong; size_of::<libc::cpu_set_t>() / size_of::<libc::c_ulong>()],
+);
 
 impl CpuSet {
     /// Returns the affinity of the calling thread. Fails if the host has more cores than the mask
@@ -125,15 +152,27 @@ impl CpuSet {
         let mut cores = CpuSet::default();
         // SAFETY: sched_getaffinity(2) writes at most the given number of bytes, and every bit
         // pattern is valid.
-        let failed = unsafe { libc::sched_getaffinity(thread, size_of_val(&cores.0), cores.0.as_mut_ptr().cast()) } != 0;
-        if failed { Err(io::Error::last_os_error()) } else { Ok(cores) }
+        let failed = unsafe {
+            libc::sched_getaffinity(thread, size_of_val(&cores.0), cores.0.as_mut_ptr().cast())
+        } != 0;
+        if failed {
+            Err(io::Error::last_os_error())
+        } else {
+            Ok(cores)
+        }
     }
 
     /// Sets the affinity of the calling thread. Fails if none of the cores is permitted.
     pub(crate) fn apply_to_current_thread(&self) -> io::Result<()> {
         // SAFETY: sched_setaffinity(2) reads at most the given number of bytes.
-        let failed = unsafe { libc::sched_setaffinity(0, size_of_val(&self.0), self.0.as_ptr().cast()) } != 0;
-        if failed { Err(io::Error::last_os_error()) } else { Ok(()) }
+        let failed =
+            unsafe { libc::sched_setaffinity(0, size_of_val(&self.0), self.0.as_ptr().cast()) }
+                != 0;
+        if failed {
+            Err(io::Error::last_os_error())
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the number of cores in the set.
@@ -143,7 +182,8 @@ impl CpuSet {
 
     /// Returns a set that contains only the `n`-th core of this set, counting from 0.
     pub(crate) fn nth(&self, n: usize) -> Option<CpuSet> {
-        let all = (0..self.0.len()).flat_map(|word| (0..libc::c_ulong::BITS).map(move |bit| (word, 1 << bit)));
+        let all = (0..self.0.len())
+            .flat_map(|word| (0..libc::c_ulong::BITS).map(move |bit| (word, 1 << bit)));
         let (word, bit) = all.filter(|&(word, bit)| self.0[word] & bit != 0).nth(n)?;
         let mut one = CpuSet::default();
         one.0[word] = bit;
@@ -169,12 +209,20 @@ mod tests {
                     block = TrackingAllocator.realloc(block, layout, size);
                     layout = Layout::from_size_align(size, align).unwrap();
                     assert_eq!(block.addr() % align, 0);
-                    assert!(std::slice::from_raw_parts(block, preserved).iter().all(|byte| *byte == filled_with));
+                    assert!(
+                        std::slice::from_raw_parts(block, preserved)
+                            .iter()
+                            .all(|byte| *byte == filled_with)
+                    );
                     filled_with += 1;
                     block.write_bytes(filled_with, size);
                     assert_eq!(read_tag(block, layout).0, heap::record_alloc(0));
                 }
-                assert!(TrackingAllocator.realloc(block, layout, isize::MAX.cast_unsigned() + 1 - align).is_null());
+                assert!(
+                    TrackingAllocator
+                        .realloc(block, layout, isize::MAX.cast_unsigned() + 1 - align)
+                        .is_null()
+                );
                 TrackingAllocator.dealloc(block, layout);
             }
         }
@@ -182,17 +230,29 @@ mod tests {
 
     #[test]
     fn cpu_set_indexing_skips_gaps() {
-        let cpu_set = |first, second| CpuSet(std::array::from_fn(|word| [first, second, 0][word.min(2)]));
+        let cpu_set =
+            |first, second| CpuSet(std::array::from_fn(|word| [first, second, 0][word.min(2)]));
         let cores = cpu_set(0b1010, 0b100);
         assert_eq!(cores.count(), 3);
-        assert_eq!([0, 1, 2, 3].map(|n| cores.nth(n)), [Some(cpu_set(0b10, 0)), Some(cpu_set(0b1000, 0)), Some(cpu_set(0, 0b100)), None]);
+        assert_eq!(
+            [0, 1, 2, 3].map(|n| cores.nth(n)),
+            [
+                Some(cpu_set(0b10, 0)),
+                Some(cpu_set(0b1000, 0)),
+                Some(cpu_set(0, 0b100)),
+                None
+            ]
+        );
     }
 
     #[test]
     fn kernel_reports_huge_pages_disabled() {
         disable_huge_pages();
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
-        if let Some(line) = status.lines().find_map(|line| line.strip_prefix("THP_enabled:")) {
+        if let Some(line) = status
+            .lines()
+            .find_map(|line| line.strip_prefix("THP_enabled:"))
+        {
             assert_eq!(line.trim(), "0");
         }
     }

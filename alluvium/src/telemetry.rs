@@ -38,15 +38,21 @@ pub enum LogFormat {
 
 /// Parses a log filter, and adds directives that silence noisy dependencies.
 pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
-    let invalid_filter = |reason: &str| format!("{reason}; expected a filter such as info or info,storage=debug");
+    let invalid_filter =
+        |reason: &str| format!("{reason}; expected a filter such as info or info,storage=debug");
     // Leading whitespace would be parsed as part of a directive.
     let parts: Vec<&str> = text.split(',').map(str::trim).collect();
     // A bare word that is not a level is parsed as a target and disables all other logs, so a typo
     // such as `warning` would hide all errors. An empty directive has the same effect: it parses as
     // a level but is omitted from the filter.
-    let is_unambiguous = |part: &str| part.contains(['=', '[', ']', '}']) || (!part.is_empty() && part.parse::<LevelFilter>().is_ok());
+    let is_unambiguous = |part: &str| {
+        part.contains(['=', '[', ']', '}'])
+            || (!part.is_empty() && part.parse::<LevelFilter>().is_ok())
+    };
     if let Some(part) = parts.iter().copied().find(|part| !is_unambiguous(part)) {
-        return Err(invalid_filter(&format!("'{part}' is not a log level (off, error, warn, info, debug, trace)")));
+        return Err(invalid_filter(&format!(
+            "'{part}' is not a log level (off, error, warn, info, debug, trace)"
+        )));
     }
     // openraft logs every election step at info level, and alluvium logs the relevant events
     // itself. It also logs errors for requests and heartbeat responses that reach a stopped group,
@@ -54,23 +60,42 @@ pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
     // cancelled while this process was paused. DataFusion and sqlparser log hundreds of lines per
     // query at debug level.
     let quiet = [
-        ("openraft", "openraft=error,openraft::raft=off,openraft::core::heartbeat=off,"),
+        (
+            "openraft",
+            "openraft=error,openraft::raft=off,openraft::core::heartbeat=off,",
+        ),
         ("h2", "h2=error,"),
         ("datafusion", "datafusion=warn,"),
         ("sqlparser", "sqlparser=warn,"),
     ];
-    let quiet: String = quiet.into_iter().filter(|(name, _)| !text.contains(name)).map(|(_, directives)| directives).collect();
-    EnvFilter::try_new(format!("{quiet}{}", parts.join(","))).map_err(|e| invalid_filter(&e.to_string()))
+    let quiet: String = quiet
+        .into_iter()
+        .filter(|(name, _)| !text.contains(name))
+        .map(|(_, directives)| directives)
+        .collect();
+    EnvFilter::try_new(format!("{quiet}{}", parts.join(",")))
+        .map_err(|e| invalid_filter(&e.to_string()))
 }
 
 /// Initializes logging to stderr and, if `traces` is given, trace export. Can be called only once
 /// per process.
-pub fn init_logging(format: LogFormat, filter: &str, traces: Option<&TraceExporter>) -> Result<(), ExitError> {
-    let filter = self::parse_filter(filter).map_err(|reason| ExitError::Usage(format!("invalid log filter '{filter}': {reason}")))?;
-    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_span_events(FmtSpan::NONE);
-    let registry = tracing_subscriber::registry().with(filter).with(traces.map(TraceExporter::layer));
+pub fn init_logging(
+    format: LogFormat,
+    filter: &str,
+    traces: Option<&TraceExporter>,
+) -> Result<(), ExitError> {
+    let filter = self::parse_filter(filter)
+        .map_err(|reason| ExitError::Usage(format!("invalid log filter '{filter}': {reason}")))?;
+    let layer = tracing_subscriber::fmt::layer()
+        .with_writer(std::io::stderr)
+        .with_span_events(FmtSpan::NONE);
+    let registry = tracing_subscriber::registry()
+        .with(filter)
+        .with(traces.map(TraceExporter::layer));
     let started = match format {
-        LogFormat::Text => registry.with(layer.with_ansi(console::colors_enabled_stderr())).try_init(),
+        LogFormat::Text => registry
+            .with(layer.with_ansi(console::colors_enabled_stderr()))
+            .try_init(),
         LogFormat::Json => registry.with(layer.json().flatten_event(true)).try_init(),
     };
     started.map_err(|e| ExitError::Failed(format!("could not initialize logging: {e}")))
@@ -88,7 +113,9 @@ pub fn registry() -> Registry {
 
 /// Builds the router for `/metrics`.
 pub fn router(registry: Registry) -> Router {
-    Router::new().route("/metrics", get(metrics)).with_state(Arc::new(registry))
+    Router::new()
+        .route("/metrics", get(metrics))
+        .with_state(Arc::new(registry))
 }
 
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -99,11 +126,17 @@ async fn metrics(State(registry): State<Arc<Registry>>, headers: HeaderMap) -> i
     // Writing to a `String` cannot fail. If a collector fails, the output is truncated and the
     // scraper rejects it.
     let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
-    let accept = headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or_default();
+    let accept = headers
+        .get(header::ACCEPT)
+        .and_then(|v| v.to_str().ok())
+        .unwrap_or_default();
     if accept.contains("application/openmetrics-text") {
         ([(header::CONTENT_TYPE, OPEN_METRICS)], text)
     } else {
-        ([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], to_prometheus_text(&text))
+        (
+            [(header::CONTENT_TYPE, PROMETHEUS_TEXT)],
+            to_prometheus_text(&text),
+        )
     }
 }
 
@@ -116,7 +149,10 @@ fn to_prometheus_text(open_metrics: &str) -> String {
     for line in open_metrics.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             help = rest.split_once(' ');
-        } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
+        } else if let Some((name, kind)) = line
+            .strip_prefix("# TYPE ")
+            .and_then(|rest| rest.split_once(' '))
+        {
             let (suffix, kind) = match kind {
                 "counter" => ("_total", "counter"),
                 "info" => ("_info", "gauge"),
@@ -143,7 +179,12 @@ struct ProcessCollector;
 impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         if let Some(bytes) = resident_bytes() {
-            encode_gauge(&mut encoder, "alluvium_process_resident_memory_bytes", "Resident memory size in bytes", bytes as i64)?;
+            encode_gauge(
+                &mut encoder,
+                "alluvium_process_resident_memory_bytes",
+                "Resident memory size in bytes",
+                bytes as i64,
+            )?;
         }
         if let Some(seconds) = cpu_seconds() {
             let counter = ConstCounter::new(seconds);
@@ -168,14 +209,21 @@ impl Collector for ProcessCollector {
     }
 }
 
-fn encode_gauge(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: i64) -> Result<(), std::fmt::Error> {
+fn encode_gauge(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    value: i64,
+) -> Result<(), std::fmt::Error> {
     let gauge = ConstGauge::new(value);
     gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)
 }
 
 fn resident_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
     Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
 }
 
@@ -200,10 +248,27 @@ mod tests {
 
     #[test]
     fn filter_that_would_hide_all_errors_is_rejected() {
-        for text in ["info", "WARN", "2", "off", "info,storage=debug", "storage=debug, info", "info,[request]=debug", "datafusion=debug"] {
+        for text in [
+            "info",
+            "WARN",
+            "2",
+            "off",
+            "info,storage=debug",
+            "storage=debug, info",
+            "info,[request]=debug",
+            "datafusion=debug",
+        ] {
             assert!(parse_filter(text).is_ok(), "{text:?}");
         }
-        for text in ["", "warning", "verbose", "inf", "info,storage", "info debug", "["] {
+        for text in [
+            "",
+            "warning",
+            "verbose",
+            "inf",
+            "info,storage",
+            "info debug",
+            "[",
+        ] {
             assert!(parse_filter(text).is_err(), "{text:?}");
         }
     }
@@ -226,7 +291,10 @@ mod tests {
             "# TYPE alluvium_process_resident_memory_bytes gauge",
             "# TYPE alluvium_process_open_fds gauge",
         ] {
-            assert!(text.lines().any(|l| l == line), "missing {line:?} in\n{text}");
+            assert!(
+                text.lines().any(|l| l == line),
+                "missing {line:?} in\n{text}"
+            );
         }
         assert!(!text.contains("# EOF"));
     }

@@ -25,14 +25,19 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error as TlsError, RootCertStore, ServerConfig, SignatureScheme, version,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error as TlsError, RootCertStore,
+    ServerConfig, SignatureScheme, version,
 };
 
 /// Interval between checks for changed files.
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Locations of the system CA bundle on common distributions.
-const SYSTEM_CA_PATHS: [&str; 4] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem", "/etc/ssl/cert.pem"];
+const SYSTEM_CA_PATHS: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
 
 /// Error loading a TLS configuration.
 #[derive(Debug, thiserror::Error)]
@@ -99,7 +104,13 @@ impl ReloadableTls {
         let server = ArcSwap::new(build_server_config(&files)?);
         let client = build_peer_client_config(&files)?.map(|config| Arc::new(ArcSwap::new(config)));
         let current_cert = Mutex::new(load_certificates(&files.cert)?.swap_remove(0));
-        Ok(Arc::new(ReloadableTls { files, server, client, current_cert, file_stamps: Mutex::new(file_stamps) }))
+        Ok(Arc::new(ReloadableTls {
+            files,
+            server,
+            client,
+            current_cert,
+            file_stamps: Mutex::new(file_stamps),
+        }))
     }
 
     /// Returns the current server configuration, for use with the next connection.
@@ -119,7 +130,10 @@ impl ReloadableTls {
         if *self.file_stamps.lock() == current_stamps {
             return Ok(false);
         }
-        let (server, client) = (build_server_config(&self.files)?, build_peer_client_config(&self.files)?);
+        let (server, client) = (
+            build_server_config(&self.files)?,
+            build_peer_client_config(&self.files)?,
+        );
         *self.current_cert.lock() = load_certificates(&self.files.cert)?.swap_remove(0);
         self.server.store(server);
         if let (Some(current), Some(client)) = (&self.client, client) {
@@ -147,8 +161,12 @@ impl ReloadableTls {
                 Err(_) => {}
             }
             let validity_problem = validity_error(&self.current_cert.lock(), clock());
-            if let Some(reason) = validity_problem.as_ref().filter(|_| validity_problem != last_validity_error) {
-                tracing::error!(%cert, "certificate {reason}; new connections will fail; renew it or correct the system clock");
+            if let Some(reason) = validity_problem
+                .as_ref()
+                .filter(|_| validity_problem != last_validity_error)
+            {
+                tracing::error!(%cert, "certificate {reason}; new connections will fail; renew it or correct the \
+                     system clock");
             }
             last_validity_error = validity_problem;
             tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
@@ -160,20 +178,37 @@ impl ReloadableTls {
 /// issuers, so no CA is needed.
 fn validity_error(cert: &CertificateDer<'_>, now: Timestamp) -> Option<String> {
     let now = UnixTime::since_unix_epoch(Duration::from_nanos(now.0.try_into().ok()?));
-    let format_date = |time: UnixTime| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
-    match verify_server_cert_signed_by_trust_anchor(&cert.try_into().ok()?, &RootCertStore::empty(), &[], now, &[]).err()? {
+    let format_date = |time: UnixTime| {
+        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()))
+    };
+    match verify_server_cert_signed_by_trust_anchor(
+        &cert.try_into().ok()?,
+        &RootCertStore::empty(),
+        &[],
+        now,
+        &[],
+    )
+    .err()?
+    {
         TlsError::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }) => {
             Some(format!("expired at {}", format_date(not_after)))
         }
-        TlsError::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. }) => {
-            Some(format!("is not valid before {}", format_date(not_before)))
-        }
+        TlsError::InvalidCertificate(CertificateError::NotValidYetContext {
+            not_before, ..
+        }) => Some(format!("is not valid before {}", format_date(not_before))),
         _ => None,
     }
 }
 
 fn read_file_stamps(files: &TlsFiles) -> Vec<FileStamp> {
-    files.paths().map(|path| std::fs::metadata(path).ok().map(|m| (m.ino(), m.ctime(), m.ctime_nsec(), m.len()))).collect()
+    files
+        .paths()
+        .map(|path| {
+            std::fs::metadata(path)
+                .ok()
+                .map(|m| (m.ino(), m.ctime(), m.ctime_nsec(), m.len()))
+        })
+        .collect()
 }
 
 fn provider() -> Arc<CryptoProvider> {
@@ -181,14 +216,28 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let to_error = |reason: String| Error::File { expected: "certificates", path: path.to_owned(), reason };
+    let to_error = |reason: String| Error::File {
+        expected: "certificates",
+        path: path.to_owned(),
+        reason,
+    };
     let certs = CertificateDer::pem_file_iter(path).map_err(|e| to_error(e.to_string()))?;
-    let certs: Vec<_> = certs.collect::<Result<_, _>>().map_err(|e| to_error(e.to_string()))?;
-    if certs.is_empty() { Err(to_error("the file contains no PEM certificates".to_owned())) } else { Ok(certs) }
+    let certs: Vec<_> = certs
+        .collect::<Result<_, _>>()
+        .map_err(|e| to_error(e.to_string()))?;
+    if certs.is_empty() {
+        Err(to_error("the file contains no PEM certificates".to_owned()))
+    } else {
+        Ok(certs)
+    }
 }
 
 fn load_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
-    PrivateKeyDer::from_pem_file(path).map_err(|e| Error::File { expected: "a private key", path: path.to_owned(), reason: e.to_string() })
+    PrivateKeyDer::from_pem_file(path).map_err(|e| Error::File {
+        expected: "a private key",
+        path: path.to_owned(),
+        reason: e.to_string(),
+    })
 }
 
 fn load_root_store(path: &Path) -> Result<Arc<RootCertStore>, Error> {
@@ -205,23 +254,35 @@ fn load_root_store(path: &Path) -> Result<Arc<RootCertStore>, Error> {
 }
 
 fn build_server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, Error> {
-    let invalid_certificate = |e: &dyn std::fmt::Display| Error::InvalidCertificate { path: files.cert.clone(), reason: e.to_string() };
-    let config =
-        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().map_err(|e| invalid_certificate(&e))?;
+    let invalid_certificate = |e: &dyn std::fmt::Display| Error::InvalidCertificate {
+        path: files.cert.clone(),
+        reason: e.to_string(),
+    };
+    let config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|e| invalid_certificate(&e))?;
     let config = match &files.ca {
         None => config.with_no_client_auth(),
         Some(path) => {
-            let verifier = WebPkiClientVerifier::builder_with_provider(load_root_store(path)?, provider()).build();
+            let verifier =
+                WebPkiClientVerifier::builder_with_provider(load_root_store(path)?, provider())
+                    .build();
             config.with_client_cert_verifier(verifier.map_err(|e| invalid_certificate(&e))?)
         }
     };
-    let mut config = config.with_single_cert(load_certificates(&files.cert)?, load_private_key(&files.key)?).map_err(|e| match e.to_string() {
-        // `openssl` produces a version 1 certificate from a request without extensions.
-        reason if reason.contains("UnsupportedCertVersion") => {
-            invalid_certificate(&"X.509 version 1 is not supported; create a version 3 certificate, for example with openssl req -x509 -addext subjectAltName=DNS:NAME …")
-        }
-        reason => invalid_certificate(&reason),
-    })?;
+    let mut config = config
+        .with_single_cert(
+            load_certificates(&files.cert)?,
+            load_private_key(&files.key)?,
+        )
+        .map_err(|e| match e.to_string() {
+            // `openssl` produces a version 1 certificate from a request without extensions.
+            reason if reason.contains("UnsupportedCertVersion") => invalid_certificate(
+                &"X.509 version 1 is not supported; create a version 3 certificate, for example \
+                 with openssl req -x509 -addext subjectAltName=DNS:NAME …",
+            ),
+            reason => invalid_certificate(&reason),
+        })?;
     config.alpn_protocols = match files.ca {
         None => vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()],
         Some(_) => vec![b"h2".to_vec()],
@@ -230,15 +291,27 @@ fn build_server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, Error> {
 }
 
 fn build_peer_client_config(files: &TlsFiles) -> Result<Option<Arc<ClientConfig>>, Error> {
-    let Some(path) = &files.ca else { return Ok(None) };
-    let invalid_certificate = |e: &dyn std::fmt::Display| Error::InvalidCertificate { path: files.cert.clone(), reason: e.to_string() };
-    let inner =
-        WebPkiServerVerifier::builder_with_provider(load_root_store(path)?, provider()).build().map_err(|e| invalid_certificate(&e))?;
-    let config =
-        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().map_err(|e| invalid_certificate(&e))?;
-    let config = config.dangerous().with_custom_certificate_verifier(Arc::new(PeerCertVerifier { inner }));
+    let Some(path) = &files.ca else {
+        return Ok(None);
+    };
+    let invalid_certificate = |e: &dyn std::fmt::Display| Error::InvalidCertificate {
+        path: files.cert.clone(),
+        reason: e.to_string(),
+    };
+    let inner = WebPkiServerVerifier::builder_with_provider(load_root_store(path)?, provider())
+        .build()
+        .map_err(|e| invalid_certificate(&e))?;
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|e| invalid_certificate(&e))?;
+    let config = config
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(PeerCertVerifier { inner }));
     let mut config = config
-        .with_client_auth_cert(load_certificates(&files.cert)?, load_private_key(&files.key)?)
+        .with_client_auth_cert(
+            load_certificates(&files.cert)?,
+            load_private_key(&files.key)?,
+        )
         .map_err(|e| invalid_certificate(&e))?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Some(Arc::new(config)))
@@ -247,16 +320,25 @@ fn build_peer_client_config(files: &TlsFiles) -> Result<Option<Arc<ClientConfig>
 /// Returns the path of the system CA bundle. `SSL_CERT_FILE` takes precedence.
 pub(crate) fn system_ca_path() -> Option<PathBuf> {
     let from_env = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    from_env.into_iter().chain(SYSTEM_CA_PATHS.iter().map(PathBuf::from)).find(|path| path.is_file())
+    from_env
+        .into_iter()
+        .chain(SYSTEM_CA_PATHS.iter().map(PathBuf::from))
+        .find(|path| path.is_file())
 }
 
 /// Builds the CLI's TLS configuration, which trusts the CAs in `ca_file` or else the system CA
 /// bundle.
 pub fn build_client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, Error> {
-    let path = ca_file.map(Path::to_owned).or_else(system_ca_path).ok_or(Error::NoSystemCa)?;
+    let path = ca_file
+        .map(Path::to_owned)
+        .or_else(system_ca_path)
+        .ok_or(Error::NoSystemCa)?;
     let config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13, &version::TLS12])
-        .map_err(|e| Error::InvalidCertificate { path: path.clone(), reason: e.to_string() })?
+        .map_err(|e| Error::InvalidCertificate {
+            path: path.clone(),
+            reason: e.to_string(),
+        })?
         .with_root_certificates(load_root_store(&path)?)
         .with_no_client_auth();
     Ok(Arc::new(config))
@@ -277,11 +359,17 @@ impl ServerCertVerifier for PeerCertVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, TlsError> {
-        match self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
+        match self.inner.verify_server_cert(
+            end_entity,
+            intermediates,
+            server_name,
+            ocsp_response,
+            now,
+        ) {
             // The chain is verified before the name, so it is known to be valid here.
-            Err(TlsError::InvalidCertificate(CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. })) => {
-                Ok(ServerCertVerified::assertion())
-            }
+            Err(TlsError::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+            )) => Ok(ServerCertVerified::assertion()),
             other => other,
         }
     }
@@ -315,10 +403,17 @@ mod tests {
 
     #[test]
     fn certificate_is_valid_within_its_validity_period() {
-        let cert = CertificateDer::from_pem_slice(include_bytes!("../tests/tls/expired.pem")).unwrap();
+        let cert =
+            CertificateDer::from_pem_slice(include_bytes!("../tests/tls/expired.pem")).unwrap();
         let at = |seconds: i64| validity_error(&cert, Timestamp(seconds * 1_000_000_000));
-        assert_eq!(at(1_577_836_799).as_deref(), Some("is not valid before 2020-01-01T00:00:00Z"));
+        assert_eq!(
+            at(1_577_836_799).as_deref(),
+            Some("is not valid before 2020-01-01T00:00:00Z")
+        );
         assert_eq!([at(1_577_836_800), at(1_609_459_200)], [None, None]);
-        assert_eq!(at(1_609_459_201).as_deref(), Some("expired at 2021-01-01T00:00:00Z"));
+        assert_eq!(
+            at(1_609_459_201).as_deref(),
+            Some("expired at 2021-01-01T00:00:00Z")
+        );
     }
 }

@@ -22,12 +22,21 @@ use tracing_subscriber::registry::LookupSpan;
 use crate::tls;
 
 /// Environment variables for the collector endpoint, in order of precedence.
-const ENDPOINT_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+const ENDPOINT_VARS: [&str; 2] = [
+    "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
+    "OTEL_EXPORTER_OTLP_ENDPOINT",
+];
 /// Environment variables for the export protocol, in order of precedence.
-const PROTOCOL_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
+const PROTOCOL_VARS: [&str; 2] = [
+    "OTEL_EXPORTER_OTLP_TRACES_PROTOCOL",
+    "OTEL_EXPORTER_OTLP_PROTOCOL",
+];
 /// Environment variables for the collector's CA file, in order of precedence. The default is the
 /// system CA bundle.
-const CA_FILE_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", "OTEL_EXPORTER_OTLP_CERTIFICATE"];
+const CA_FILE_VARS: [&str; 2] = [
+    "OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE",
+    "OTEL_EXPORTER_OTLP_CERTIFICATE",
+];
 const SERVICE_NAME: &str = "alluvium";
 
 /// Error setting up trace export to a configured collector.
@@ -38,7 +47,8 @@ pub enum Error {
     Collector(#[from] ExporterBuildError),
     /// The configured protocol is not supported.
     #[error(
-        "unsupported OTLP protocol {protocol}: only gRPC is supported; set the protocol to grpc and use the collector's gRPC port (usually 4317)"
+        "unsupported OTLP protocol {protocol}: only gRPC is supported; set the protocol to grpc \
+         and use the collector's gRPC port (usually 4317)"
     )]
     Protocol {
         /// Configured protocol.
@@ -64,9 +74,14 @@ impl TraceExporter {
     /// Creates an exporter if the environment configures a collector. Must be called within the
     /// Tokio runtime that will send the spans.
     pub fn from_env() -> Result<Option<TraceExporter>, Error> {
-        let is_disabled = first_env_value(&["OTEL_SDK_DISABLED"]).is_some_and(|value| value.trim().eq_ignore_ascii_case("true"));
-        let Some(endpoint) = first_env_value(&ENDPOINT_VARS).filter(|_| !is_disabled) else { return Ok(None) };
-        if let Some(protocol) = first_env_value(&PROTOCOL_VARS).filter(|protocol| !protocol.trim().eq_ignore_ascii_case("grpc")) {
+        let is_disabled = first_env_value(&["OTEL_SDK_DISABLED"])
+            .is_some_and(|value| value.trim().eq_ignore_ascii_case("true"));
+        let Some(endpoint) = first_env_value(&ENDPOINT_VARS).filter(|_| !is_disabled) else {
+            return Ok(None);
+        };
+        if let Some(protocol) = first_env_value(&PROTOCOL_VARS)
+            .filter(|protocol| !protocol.trim().eq_ignore_ascii_case("grpc"))
+        {
             return Err(Error::Protocol { protocol });
         }
         let mut exporter = SpanExporter::builder().with_tonic();
@@ -79,11 +94,18 @@ impl TraceExporter {
             Some(_) => Resource::builder().build(),
             None => Resource::builder().with_service_name(SERVICE_NAME).build(),
         };
-        Ok(Some(TraceExporter { provider: SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build() }))
+        Ok(Some(TraceExporter {
+            provider: SdkTracerProvider::builder()
+                .with_batch_exporter(exporter)
+                .with_resource(resource)
+                .build(),
+        }))
     }
 
     /// Returns the `tracing` layer that exports spans.
-    pub fn layer<S: Subscriber + for<'span> LookupSpan<'span>>(&self) -> OpenTelemetryLayer<S, Tracer> {
+    pub fn layer<S: Subscriber + for<'span> LookupSpan<'span>>(
+        &self,
+    ) -> OpenTelemetryLayer<S, Tracer> {
         tracing_opentelemetry::layer().with_tracer(self.provider.tracer(SERVICE_NAME))
     }
 
@@ -96,12 +118,21 @@ impl TraceExporter {
 }
 
 fn first_env_value(names: &[&str]) -> Option<String> {
-    names.iter().filter_map(std::env::var_os).map(|value| value.to_string_lossy().into_owned()).find(|value| !value.is_empty())
+    names
+        .iter()
+        .filter_map(std::env::var_os)
+        .map(|value| value.to_string_lossy().into_owned())
+        .find(|value| !value.is_empty())
 }
 
 fn collector_tls_config() -> Result<ClientTlsConfig, Error> {
     let tls = ClientTlsConfig::new();
-    let Some(path) = first_env_value(&CA_FILE_VARS).map(PathBuf::from).or_else(tls::system_ca_path) else { return Ok(tls) };
+    let Some(path) = first_env_value(&CA_FILE_VARS)
+        .map(PathBuf::from)
+        .or_else(tls::system_ca_path)
+    else {
+        return Ok(tls);
+    };
     let ca_pem = std::fs::read(&path).map_err(|reason| Error::CaFile { path, reason })?;
     Ok(tls.ca_certificate(Certificate::from_pem(ca_pem)))
 }

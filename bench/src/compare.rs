@@ -17,23 +17,45 @@ use crate::server::Server;
 const ROUNDS: usize = 60;
 
 /// Sends all `bodies` to each binary. Speeds are reported relative to the first one.
-pub(crate) fn compare(binaries: &[PathBuf], bodies: &Bodies, connections: usize, dir: &Path, flags: &[String]) -> Result<Value> {
+pub(crate) fn compare(
+    binaries: &[PathBuf],
+    bodies: &Bodies,
+    connections: usize,
+    dir: &Path,
+    flags: &[String],
+) -> Result<Value> {
     ensure!(bodies.len() > 0, "no requests to send; increase --rows");
     let rounds = (bodies.len() / connections).clamp(1, ROUNDS);
     let requests = bodies.len() / rounds;
     let mut candidates = Vec::new();
     for binary in binaries {
         let server = Server::start(binary, dir, flags)?;
-        Load { connections: 1, bodies: bodies.first(1) }.run(server.address())?;
-        candidates.push(Candidate { cpu_s_before: server.usage()?.cpu_s, server, seconds: Vec::new() });
+        Load {
+            connections: 1,
+            bodies: bodies.first(1),
+        }
+        .run(server.address())?;
+        candidates.push(Candidate {
+            cpu_s_before: server.usage()?.cpu_s,
+            server,
+            seconds: Vec::new(),
+        });
     }
     for round in 0..rounds {
         // Rotate the order so that no binary always runs first.
         for slot in (0..binaries.len()).map(|slot| (slot + round) % binaries.len()) {
             let candidate = &mut candidates[slot];
-            let load =
-                Load { connections, bodies: bodies.slice(round * requests..(round + 1) * requests) }.run(candidate.server.address())?;
-            ensure!(load.failed == 0, "{} failed {} requests", binaries[slot].display(), load.failed);
+            let load = Load {
+                connections,
+                bodies: bodies.slice(round * requests..(round + 1) * requests),
+            }
+            .run(candidate.server.address())?;
+            ensure!(
+                load.failed == 0,
+                "{} failed {} requests",
+                binaries[slot].display(),
+                load.failed
+            );
             candidate.seconds.push(load.seconds);
         }
     }

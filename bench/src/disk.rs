@@ -12,7 +12,11 @@ use simulator::LatencyHistogram;
 /// Returns the CPU model and core count.
 pub(crate) fn machine_info() -> Value {
     let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = cpu.lines().find_map(|l| l.strip_prefix("model name")?.split_once(':').map(|(_, v)| v.trim().to_owned()));
+    let model = cpu.lines().find_map(|l| {
+        l.strip_prefix("model name")?
+            .split_once(':')
+            .map(|(_, v)| v.trim().to_owned())
+    });
     json!({ "cpu": model, "cores": std::thread::available_parallelism().map_or(0, |n| n.get()) })
 }
 
@@ -20,7 +24,10 @@ pub(crate) fn machine_info() -> Value {
 /// durable write.
 pub(crate) fn measure_sync_baseline(dir: &Path) -> Result<Value> {
     let path = dir.join(format!("alluvium-bench-control-{}", std::process::id()));
-    let file = OpenOptions::new().create_new(true).write(true).open(&path)?;
+    let file = OpenOptions::new()
+        .create_new(true)
+        .write(true)
+        .open(&path)?;
     file.write_all_at(&vec![0; 1 << 20], 0)?;
     file.sync_all()?;
     let mut latencies = LatencyHistogram::default();
@@ -31,5 +38,7 @@ pub(crate) fn measure_sync_baseline(dir: &Path) -> Result<Value> {
         latencies.record(start.elapsed().as_micros() as u64);
     }
     std::fs::remove_file(&path)?;
-    Ok(json!({ "p50_ms": latencies.quantile_us(0.5) as f64 / 1e3, "p99_ms": latencies.quantile_us(0.99) as f64 / 1e3 }))
+    Ok(
+        json!({ "p50_ms": latencies.quantile_us(0.5) as f64 / 1e3, "p99_ms": latencies.quantile_us(0.99) as f64 / 1e3 }),
+    )
 }

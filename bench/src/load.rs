@@ -25,7 +25,12 @@ impl Bodies {
     /// Generates requests until the simulated fleet is exhausted.
     pub(crate) fn generate(fleet: FleetOptions, lines_per_request: usize) -> Bodies {
         let mut fleet = Fleet::new(fleet);
-        let mut bodies = Bodies { bytes: Vec::new(), requests: Vec::new(), lines: 0, text_bytes: 0 };
+        let mut bodies = Bodies {
+            bytes: Vec::new(),
+            requests: Vec::new(),
+            lines: 0,
+            text_bytes: 0,
+        };
         let mut text = Vec::new();
         loop {
             text.clear();
@@ -38,7 +43,8 @@ impl Bodies {
             }
             let start = bodies.bytes.len();
             let headers = format!(
-                "POST /api/v2/write?bucket=bench&precision=ns HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {}\r\n\r\n",
+                "POST /api/v2/write?bucket=bench&precision=ns HTTP/1.1\r\nHost: \
+                 127.0.0.1\r\nContent-Length: {}\r\n\r\n",
                 text.len()
             );
             bodies.bytes.extend_from_slice(headers.as_bytes());
@@ -56,7 +62,10 @@ impl Bodies {
 
     /// Returns the requests in the given index range.
     pub(crate) fn slice(&self, range: Range<usize>) -> RequestSlice<'_> {
-        RequestSlice { bodies: self, requests: &self.requests[range] }
+        RequestSlice {
+            bodies: self,
+            requests: &self.requests[range],
+        }
     }
 
     pub(crate) fn lines(&self) -> u64 {
@@ -91,7 +100,10 @@ impl Requests for &Bodies {
 
 impl Requests for RequestSlice<'_> {
     fn as_slice(&self) -> RequestSlice<'_> {
-        RequestSlice { bodies: self.bodies, requests: self.requests }
+        RequestSlice {
+            bodies: self.bodies,
+            requests: self.requests,
+        }
     }
 }
 
@@ -113,7 +125,9 @@ pub(crate) struct LoadResult {
 impl<R: Requests> Load<R> {
     pub(crate) fn run(&self, address: &str) -> Result<LoadResult> {
         let slice = self.bodies.as_slice();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let cpu_before = thread_cpu_s();
         let next = Cell::new(0usize);
         let failed = Cell::new(0u64);
@@ -121,26 +135,39 @@ impl<R: Requests> Load<R> {
         let started = Instant::now();
         runtime.block_on(async {
             let connections = (0..self.connections).map(|_| async {
-                let mut stream = TcpStream::connect(address).await.with_context(|| format!("could not connect to {address}"))?;
+                let mut stream = TcpStream::connect(address)
+                    .await
+                    .with_context(|| format!("could not connect to {address}"))?;
                 stream.set_nodelay(true)?;
                 let mut response = Vec::with_capacity(4096);
                 loop {
                     let index = next.get();
-                    let Some(request) = slice.requests.get(index) else { return anyhow::Ok(()) };
+                    let Some(request) = slice.requests.get(index) else {
+                        return anyhow::Ok(());
+                    };
                     next.set(index + 1);
                     let sent_at = Instant::now();
-                    stream.write_all(&slice.bodies.bytes[request.clone()]).await?;
+                    stream
+                        .write_all(&slice.bodies.bytes[request.clone()])
+                        .await?;
                     if read_response(&mut stream, &mut response).await? != 204 {
                         failed.set(failed.get() + 1);
                     }
-                    latencies.borrow_mut().record(sent_at.elapsed().as_micros() as u64);
+                    latencies
+                        .borrow_mut()
+                        .record(sent_at.elapsed().as_micros() as u64);
                 }
             });
             futures::future::try_join_all(connections).await
         })?;
         let seconds = started.elapsed().as_secs_f64();
         let latencies = latencies.borrow().clone();
-        Ok(LoadResult { seconds, latencies, client_cpu_s: thread_cpu_s() - cpu_before, failed: failed.get() })
+        Ok(LoadResult {
+            seconds,
+            latencies,
+            client_cpu_s: thread_cpu_s() - cpu_before,
+            failed: failed.get(),
+        })
     }
 }
 
@@ -156,9 +183,14 @@ async fn read_response(stream: &mut TcpStream, response: &mut Vec<u8>) -> Result
         if response.starts_with(b"HTTP/1.1 204 ") && response.ends_with(b"\r\n\r\n") {
             return Ok(204);
         }
-        let Some(headers_end) = response.windows(4).position(|w| w == b"\r\n\r\n") else { continue };
+        let Some(headers_end) = response.windows(4).position(|w| w == b"\r\n\r\n") else {
+            continue;
+        };
         let headers = std::str::from_utf8(&response[..headers_end])?;
-        let status: u16 = headers.get(9..12).context("truncated status line")?.parse()?;
+        let status: u16 = headers
+            .get(9..12)
+            .context("truncated status line")?
+            .parse()?;
         let length = headers
             .lines()
             .filter_map(|l| l.split_once(':'))
@@ -171,7 +203,10 @@ async fn read_response(stream: &mut TcpStream, response: &mut Vec<u8>) -> Result
             }
         }
         if status != 204 {
-            eprintln!("{}", String::from_utf8_lossy(&response[..response.len().min(600)]));
+            eprintln!(
+                "{}",
+                String::from_utf8_lossy(&response[..response.len().min(600)])
+            );
         }
         return Ok(status);
     }
@@ -180,5 +215,9 @@ async fn read_response(stream: &mut TcpStream, response: &mut Vec<u8>) -> Result
 /// Returns the CPU time of this thread in seconds, from the scheduler's statistics.
 fn thread_cpu_s() -> f64 {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    stat.split_whitespace().next().and_then(|ns| ns.parse::<f64>().ok()).unwrap_or(0.0) / 1e9
+    stat.split_whitespace()
+        .next()
+        .and_then(|ns| ns.parse::<f64>().ok())
+        .unwrap_or(0.0)
+        / 1e9
 }

@@ -69,22 +69,52 @@ struct Case {
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let cases: Vec<Case> = [
-        Case { name: "hundred", connections: 1, lines: 100, rows: (arguments.rows / 20).min(300_000) },
-        Case { name: "one", connections: 64, lines: 1, rows: (arguments.rows / 10).min(500_000) },
-        Case { name: "ten", connections: 64, lines: 10, rows: (arguments.rows / 5).min(2_000_000) },
-        Case { name: "bulk", connections: 2, lines: 5_000, rows: arguments.rows },
+        Case {
+            name: "hundred",
+            connections: 1,
+            lines: 100,
+            rows: (arguments.rows / 20).min(300_000),
+        },
+        Case {
+            name: "one",
+            connections: 64,
+            lines: 1,
+            rows: (arguments.rows / 10).min(500_000),
+        },
+        Case {
+            name: "ten",
+            connections: 64,
+            lines: 10,
+            rows: (arguments.rows / 5).min(2_000_000),
+        },
+        Case {
+            name: "bulk",
+            connections: 2,
+            lines: 5_000,
+            rows: arguments.rows,
+        },
     ]
     .into_iter()
     .filter(|c| arguments.case == "all" || arguments.case == c.name)
     .collect();
-    anyhow::ensure!(!cases.is_empty(), "unknown case '{}': use bulk, one, ten, hundred or all", arguments.case);
+    anyhow::ensure!(
+        !cases.is_empty(),
+        "unknown case '{}': use bulk, one, ten, hundred or all",
+        arguments.case
+    );
     let dir = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
     let mut results = serde_json::Map::new();
     results.insert("machine".into(), disk::machine_info());
     results.insert("control_sync_4k".into(), disk::measure_sync_baseline(&dir)?);
     for case in cases {
-        eprintln!("{}: {} rows, {} lines per request, {} connections", case.name, case.rows, case.lines, case.connections);
-        results.insert(case.name.into(), run(&case, &arguments, &dir).with_context(|| format!("case {}", case.name))?);
+        eprintln!(
+            "{}: {} rows, {} lines per request, {} connections",
+            case.name, case.rows, case.lines, case.connections
+        );
+        results.insert(
+            case.name.into(),
+            run(&case, &arguments, &dir).with_context(|| format!("case {}", case.name))?,
+        );
     }
     println!("{}", serde_json::to_string_pretty(&Value::Object(results))?);
     Ok(())
@@ -111,18 +141,36 @@ fn run(case: &Case, arguments: &Arguments, dir: &std::path::Path) -> Result<Valu
     };
     if !arguments.against.is_empty() {
         let binaries = [&arguments.against[..], &[binary]].concat();
-        return compare::compare(&binaries, &bodies, case.connections, dir, &arguments.serve_flag);
+        return compare::compare(
+            &binaries,
+            &bodies,
+            case.connections,
+            dir,
+            &arguments.serve_flag,
+        );
     }
     let baseline = {
         let server = NullServer::start()?;
-        Load { connections: case.connections, bodies: bodies.first(BASELINE_REQUESTS) }.run(&server.address())?
+        Load {
+            connections: case.connections,
+            bodies: bodies.first(BASELINE_REQUESTS),
+        }
+        .run(&server.address())?
     };
     let server = Server::start(&binary, dir, &arguments.serve_flag)?;
     // Create the tables and columns before timing starts, to measure the steady state.
-    Load { connections: 1, bodies: bodies.first(1) }.run(server.address())?;
+    Load {
+        connections: 1,
+        bodies: bodies.first(1),
+    }
+    .run(server.address())?;
     let before = server.usage()?;
     let memory_sampler = server.sample_memory();
-    let load = Load { connections: case.connections, bodies: &bodies }.run(server.address())?;
+    let load = Load {
+        connections: case.connections,
+        bodies: &bodies,
+    }
+    .run(server.address())?;
     let after_load = server.usage()?;
     server.wait_until_idle()?;
     let idle = server.usage()?;
@@ -132,7 +180,10 @@ fn run(case: &Case, arguments: &Arguments, dir: &std::path::Path) -> Result<Valu
     let baseline_requests_per_s = bodies.len().min(BASELINE_REQUESTS) as f64 / baseline.seconds;
     server.sql("COMPACT")?;
     let compacted = server.usage()?;
-    let stored_rows: u64 = ["phone", "watch"].iter().map(|t| server.count(t)).sum::<Result<u64>>()?;
+    let stored_rows: u64 = ["phone", "watch"]
+        .iter()
+        .map(|t| server.count(t))
+        .sum::<Result<u64>>()?;
     let disk_bytes = server.parquet_bytes()?;
     let result = json!({
         "rows": bodies.lines(),

@@ -17,7 +17,9 @@ pub(crate) struct NullServer {
 
 impl NullServer {
     pub(crate) fn start() -> Result<NullServer> {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .build()?;
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
         let address = listener.local_addr()?;
         runtime.spawn(async move {
@@ -25,7 +27,10 @@ impl NullServer {
                 tokio::spawn(serve_connection(stream));
             }
         });
-        Ok(NullServer { address, _runtime: runtime })
+        Ok(NullServer {
+            address,
+            _runtime: runtime,
+        })
     }
 
     pub(crate) fn address(&self) -> String {
@@ -47,9 +52,13 @@ async fn serve_connection(mut stream: TcpStream) -> Result<()> {
 
 /// Returns the end offset of the first request, or `None` if it is incomplete.
 fn end_of_request(received: &[u8]) -> Result<Option<usize>> {
-    let Some(headers_end) = received.windows(4).position(|w| w == b"\r\n\r\n") else { return Ok(None) };
+    let Some(headers_end) = received.windows(4).position(|w| w == b"\r\n\r\n") else {
+        return Ok(None);
+    };
     let headers = std::str::from_utf8(&received[..headers_end])?;
-    let (_, length) = headers.rsplit_once("Content-Length: ").context("missing Content-Length header")?;
+    let (_, length) = headers
+        .rsplit_once("Content-Length: ")
+        .context("missing Content-Length header")?;
     let end = headers_end + 4 + length.parse::<usize>()?;
     Ok((received.len() >= end).then_some(end))
 }

@@ -31,19 +31,39 @@ pub(crate) struct ResourceUsage {
 impl Server {
     pub(crate) fn start(binary: &Path, dir: &Path, flags: &[String]) -> Result<Server> {
         static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
-        let dir = dir.join(format!("alluvium-bench-{}-{}", std::process::id(), NEXT_ID.fetch_add(1, Relaxed)));
+        let dir = dir.join(format!(
+            "alluvium-bench-{}-{}",
+            std::process::id(),
+            NEXT_ID.fetch_add(1, Relaxed)
+        ));
         if dir.exists() {
             std::fs::remove_dir_all(&dir)?;
         }
         let child = Command::new(binary)
-            .args(["serve", "--listen", "127.0.0.1:0", "--log", "warn", "--data-dir"])
+            .args([
+                "serve",
+                "--listen",
+                "127.0.0.1:0",
+                "--log",
+                "warn",
+                "--data-dir",
+            ])
             .arg(&dir)
             .args(flags)
             .stdin(Stdio::null())
             .stderr(Stdio::inherit())
             .spawn()
-            .with_context(|| format!("could not start {}: build it with `cargo build --release`", binary.display()))?;
-        let mut server = Server { child, address: String::new(), dir };
+            .with_context(|| {
+                format!(
+                    "could not start {}: build it with `cargo build --release`",
+                    binary.display()
+                )
+            })?;
+        let mut server = Server {
+            child,
+            address: String::new(),
+            dir,
+        };
         let started = Instant::now();
         while server.address.is_empty() {
             if let Some(status) = server.child.try_wait()? {
@@ -56,7 +76,10 @@ impl Server {
                 && let Ok(node) = serde_json::from_slice::<serde_json::Value>(&text)
                 && let Some(http) = node["http"].as_str()
             {
-                server.address = http.trim_start_matches("http://").trim_end_matches('/').to_owned();
+                server.address = http
+                    .trim_start_matches("http://")
+                    .trim_end_matches('/')
+                    .to_owned();
             } else {
                 std::thread::sleep(Duration::from_millis(5));
             }
@@ -70,9 +93,16 @@ impl Server {
 
     pub(crate) fn usage(&self) -> Result<ResourceUsage> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
-        let fields: Vec<&str> = stat.rsplit_once(')').context("/proc/PID/stat")?.1.split_whitespace().collect();
+        let fields: Vec<&str> = stat
+            .rsplit_once(')')
+            .context("/proc/PID/stat")?
+            .1
+            .split_whitespace()
+            .collect();
         let ticks: f64 = fields[11].parse::<f64>()? + fields[12].parse::<f64>()?;
-        Ok(ResourceUsage { cpu_s: ticks / USER_HZ })
+        Ok(ResourceUsage {
+            cpu_s: ticks / USER_HZ,
+        })
     }
 
     /// Waits, for at most two minutes, until the process uses less than 5% of one core over one
@@ -111,7 +141,8 @@ impl Server {
         let mut stream = TcpStream::connect(&self.address)?;
         write!(
             stream,
-            "POST /sql?db=bench&format=csv&timeout=600s HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{statement}",
+            "POST /sql?db=bench&format=csv&timeout=600s HTTP/1.1\r\nHost: \
+             127.0.0.1\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{statement}",
             statement.len()
         )?;
         let mut response = String::new();
@@ -185,7 +216,11 @@ impl MemorySampler {
         let samples = self.thread.join().unwrap_or_default();
         let (first, second) = samples.split_at(samples.len() / 2);
         let max = |samples: &[f64]| samples.iter().copied().fold(0.0, f64::max);
-        MemoryStats { peak_mb: max(&samples), first_half_mb: max(first), second_half_mb: max(second) }
+        MemoryStats {
+            peak_mb: max(&samples),
+            first_half_mb: max(first),
+            second_half_mb: max(second),
+        }
     }
 }
 

@@ -16,7 +16,10 @@ use std::time::{Duration, Instant};
 use cluster::{Cluster, ClusterOptions};
 use crossbeam::channel::{Sender, bounded};
 use model::schema::NewColumn;
-use model::{ColumnType, Epoch, FieldColumn, LogIndex, PointBatch, ReplicaId, SeriesKey, ShardId, TableSchema, Term, Timestamp, Values};
+use model::{
+    ColumnType, Epoch, FieldColumn, LogIndex, PointBatch, ReplicaId, SeriesKey, ShardId,
+    TableSchema, Term, Timestamp, Values,
+};
 use storage::disk::{FileSystem, LocalFileSystem};
 use storage::entry::{ApplyOutcome, Entry, MAX_ENTRY_BYTES, RetryWindow, ShardWrite};
 use storage::wal::{NewRecord, Syncer, Wal, WalOptions};
@@ -33,16 +36,27 @@ const LAST_CACHE_BYTES: usize = 16 << 20;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() {
-    let seconds = std::env::args().filter_map(|a| a.parse().ok()).next().unwrap_or(5.0);
+    let seconds = std::env::args()
+        .filter_map(|a| a.parse().ok())
+        .next()
+        .unwrap_or(5.0);
     let duration = Duration::from_secs_f64(seconds);
-    println!("| load | path | requests/s | rows/s | CPU µs/request | CPU s/million rows | median ms | 99 % ms |");
+    println!(
+        "| load | path | requests/s | rows/s | CPU µs/request | CPU s/million rows | median ms | \
+         99 % ms |"
+    );
     println!("|---|---|--:|--:|--:|--:|--:|--:|");
     for rows in [1, 5_000] {
         for direct in [false, true] {
-            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("build runtime");
+            let runtime = tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(2)
+                .enable_all()
+                .build()
+                .expect("build runtime");
             // Use the target directory: the system's temporary directory may be a tmpfs, where
             // fsync is free.
-            let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temporary directory");
+            let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))
+                .expect("create temporary directory");
             runtime.block_on(run(dir.path(), rows, direct, duration));
         }
     }
@@ -59,8 +73,11 @@ async fn run(dir: &Path, rows: usize, direct: bool, duration: Duration) {
     .await
     .expect("start node");
     let table = create_table(&node).await;
-    let write_path =
-        Arc::new(if direct { WritePath::Direct(DirectWriter::start(&dir.join("direct"), disk)) } else { WritePath::Raft(node.clone()) });
+    let write_path = Arc::new(if direct {
+        WritePath::Direct(DirectWriter::start(&dir.join("direct"), disk))
+    } else {
+        WritePath::Raft(node.clone())
+    });
     let next = Arc::new(AtomicU64::new(0));
     let (started_at, cpu) = (Instant::now(), cpu_seconds());
     let writers: Vec<_> = (0..WRITERS)
@@ -70,7 +87,13 @@ async fn run(dir: &Path, rows: usize, direct: bool, duration: Duration) {
                 let mut latencies = Vec::new();
                 let mut time = 0;
                 while started_at.elapsed() < duration {
-                    let write = shard_write(&table, next.fetch_add(1, Ordering::Relaxed), writer, &mut time, rows);
+                    let write = shard_write(
+                        &table,
+                        next.fetch_add(1, Ordering::Relaxed),
+                        writer,
+                        &mut time,
+                        rows,
+                    );
                     let sent_at = Instant::now();
                     if write_path.write(write).await {
                         latencies.push(sent_at.elapsed());
@@ -87,7 +110,8 @@ async fn run(dir: &Path, rows: usize, direct: bool, duration: Duration) {
     let (elapsed, cpu) = (started_at.elapsed().as_secs_f64(), cpu_seconds() - cpu);
     latencies.sort_unstable();
     let requests = latencies.len() as f64;
-    let quantile_ms = |quantile: f64| latencies[((requests - 1.0) * quantile) as usize].as_secs_f64() * 1e3;
+    let quantile_ms =
+        |quantile: f64| latencies[((requests - 1.0) * quantile) as usize].as_secs_f64() * 1e3;
     println!(
         "| {rows} rows | {} | {:.0} | {:.0} | {:.1} | {:.3} | {:.2} | {:.2} |",
         if direct { "direct" } else { "raft" },
@@ -102,20 +126,44 @@ async fn run(dir: &Path, rows: usize, direct: bool, duration: Duration) {
 }
 
 async fn create_table(node: &Cluster) -> Arc<TableSchema> {
-    node.create_database("bench", None, None).await.expect("create database");
-    let mut columns = vec![NewColumn { name: "device_id".into(), field: None }];
-    columns.extend(["celsius", "battery", "signal"].map(|name| NewColumn { name: name.into(), field: Some(ColumnType::F64) }));
-    let snapshot = node.add_columns("bench", vec![("phone".into(), columns)]).await.expect("create table");
-    snapshot.catalog.database("bench").expect("database exists").tables["phone"].clone()
+    node.create_database("bench", None, None)
+        .await
+        .expect("create database");
+    let mut columns = vec![NewColumn {
+        name: "device_id".into(),
+        field: None,
+    }];
+    columns.extend(["celsius", "battery", "signal"].map(|name| NewColumn {
+        name: name.into(),
+        field: Some(ColumnType::F64),
+    }));
+    let snapshot = node
+        .add_columns("bench", vec![("phone".into(), columns)])
+        .await
+        .expect("create table");
+    snapshot
+        .catalog
+        .database("bench")
+        .expect("database exists")
+        .tables["phone"]
+        .clone()
 }
 
 /// Builds a write for up to 100 devices of `writer`, with increasing timestamps.
-fn shard_write(table: &TableSchema, sequence: u64, writer: u64, time: &mut i64, rows: usize) -> ShardWrite {
+fn shard_write(
+    table: &TableSchema,
+    sequence: u64,
+    writer: u64,
+    time: &mut i64,
+    rows: usize,
+) -> ShardWrite {
     let mut batch = PointBatch::new(table.id, table.version);
     let devices = rows.min(100) as u64;
     for device in 0..devices {
         let device = (sequence + device) % 100;
-        batch.push_series(SeriesKey::new([Some(format!("phone-{writer}-{device}").as_str())]).as_bytes());
+        batch.push_series(
+            SeriesKey::new([Some(format!("phone-{writer}-{device}").as_str())]).as_bytes(),
+        );
     }
     batch.row_series = (0..rows).map(|row| (row as u64 % devices) as u32).collect();
     batch.times = (0..rows).map(|row| NOW.0 + *time + row as i64).collect();
@@ -123,10 +171,21 @@ fn shard_write(table: &TableSchema, sequence: u64, writer: u64, time: &mut i64, 
     for (i, name) in ["celsius", "battery", "signal"].iter().enumerate() {
         let id = table.column(name).expect("column exists").id;
         let values = Values::F64((0..rows).map(|row| (row + i) as f64 * 0.1).collect());
-        batch.columns.push(FieldColumn { id, values, valid: None });
+        batch.columns.push(FieldColumn {
+            id,
+            values,
+            valid: None,
+        });
     }
     let range_version = Epoch(1);
-    ShardWrite { producer_id: 1, sequence, arrived_at: NOW, range_version, retry_window: RetryWindow::Recent, batches: vec![batch] }
+    ShardWrite {
+        producer_id: 1,
+        sequence,
+        arrived_at: NOW,
+        range_version,
+        retry_window: RetryWindow::Recent,
+        batches: vec![batch],
+    }
 }
 
 enum WritePath {
@@ -191,11 +250,22 @@ impl DirectWriter {
                 let entry = Entry::Write(parts);
                 let mut encoded = Vec::with_capacity(bytes + 128 * ack_senders.len());
                 entry.encode(&mut encoded);
-                let record = NewRecord { kind: 1, term: Term(1), index: LogIndex(index), payload: &encoded };
+                let record = NewRecord {
+                    kind: 1,
+                    term: Term(1),
+                    index: LogIndex(index),
+                    payload: &encoded,
+                };
                 let appended = wal.append(&[record]).expect("append to WAL");
                 let (done, synced) = bounded(1);
-                wal.sync_async(appended, Box::new(move |result| done.send(result.is_ok()).expect("receiver is alive")));
-                assert!(synced.recv().expect("sync callback is called"), "WAL sync failed");
+                wal.sync_async(
+                    appended,
+                    Box::new(move |result| done.send(result.is_ok()).expect("receiver is alive")),
+                );
+                assert!(
+                    synced.recv().expect("sync callback is called"),
+                    "WAL sync failed"
+                );
                 let outcomes = shard.apply(Term(1), LogIndex(index), &entry);
                 index += 1;
                 for (ack_sender, outcome) in ack_senders.into_iter().zip(outcomes) {
@@ -208,7 +278,9 @@ impl DirectWriter {
 
     async fn write(&self, part: ShardWrite) -> bool {
         let (ack_sender, outcome) = oneshot::channel();
-        self.sender.send((part, ack_sender)).expect("writer thread is running");
+        self.sender
+            .send((part, ack_sender))
+            .expect("writer thread is running");
         matches!(outcome.await, Ok(ApplyOutcome::Stored { .. }))
     }
 }
@@ -217,6 +289,13 @@ impl DirectWriter {
 /// run should last several seconds.
 fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("procfs is available");
-    let fields: Vec<&str> = stat.rsplit_once(')').expect("stat contains the process name").1.split_whitespace().collect();
-    (fields[11].parse::<f64>().expect("user ticks") + fields[12].parse::<f64>().expect("system ticks")) / 100.0
+    let fields: Vec<&str> = stat
+        .rsplit_once(')')
+        .expect("stat contains the process name")
+        .1
+        .split_whitespace()
+        .collect();
+    (fields[11].parse::<f64>().expect("user ticks")
+        + fields[12].parse::<f64>().expect("system ticks"))
+        / 100.0
 }

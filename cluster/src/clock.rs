@@ -53,23 +53,37 @@ impl Anchor {
     fn new(offset_ns: i64, time: Timestamp, persisted: Option<Timestamp>) -> Anchor {
         let persisted = persisted.filter(|persisted| *persisted >= MIN_VALID_TIME);
         if time < MIN_VALID_TIME {
-            return Anchor { offset_ns, time, persisted };
+            return Anchor {
+                offset_ns,
+                time,
+                persisted,
+            };
         }
-        let persisted = persisted.filter(|persisted| time.0.saturating_sub(persisted.0) > MAX_TRUSTED_GAP);
+        let persisted =
+            persisted.filter(|persisted| time.0.saturating_sub(persisted.0) > MAX_TRUSTED_GAP);
         if let Some(persisted) = persisted {
             tracing::warn!(
                 hours = time.0.saturating_sub(persisted.0) / HOUR,
-                "wall clock indicates hours of downtime; retention advances by one day per hour until it has caught up. If the clock is wrong, correct it and restart the node"
+                "wall clock indicates hours of downtime; retention advances by one day per hour \
+                 until it has caught up. If the clock is wrong, correct it and restart the node"
             );
         }
-        Anchor { offset_ns, time, persisted }
+        Anchor {
+            offset_ns,
+            time,
+            persisted,
+        }
     }
 }
 
 impl SteadyClock {
     pub(crate) fn new(clock: Clock, persisted: Option<Timestamp>) -> SteadyClock {
         let anchor = Mutex::new(Anchor::new(0, clock(), persisted));
-        SteadyClock { clock, start: Instant::now(), anchor }
+        SteadyClock {
+            clock,
+            start: Instant::now(),
+            anchor,
+        }
     }
 
     /// Returns the current time, or an earlier one if the wall clock has jumped ahead since startup
@@ -82,7 +96,9 @@ impl SteadyClock {
     fn time_after(&self, elapsed_ns: i64) -> Timestamp {
         let (time, mut anchor) = ((self.clock)(), self.anchor.lock());
         if anchor.time < MIN_VALID_TIME {
-            let persisted = anchor.persisted.map(|persisted| Timestamp(persisted.0.saturating_add(elapsed_ns)));
+            let persisted = anchor
+                .persisted
+                .map(|persisted| Timestamp(persisted.0.saturating_add(elapsed_ns)));
             if time < MIN_VALID_TIME {
                 return persisted.unwrap_or(time);
             }
@@ -90,8 +106,11 @@ impl SteadyClock {
         }
         let since_anchor_ns = elapsed_ns.saturating_sub(anchor.offset_ns);
         let steady = anchor.time.0.saturating_add(since_anchor_ns);
-        let catch_up_limit =
-            anchor.persisted.map_or(i64::MAX, |persisted| persisted.0.saturating_add(since_anchor_ns.saturating_mul(CATCH_UP_RATE)));
+        let catch_up_limit = anchor.persisted.map_or(i64::MAX, |persisted| {
+            persisted
+                .0
+                .saturating_add(since_anchor_ns.saturating_mul(CATCH_UP_RATE))
+        });
         time.min(Timestamp(steady.min(catch_up_limit)))
     }
 }
@@ -108,7 +127,10 @@ mod tests {
         let start = MIN_VALID_TIME.0 + 1_000;
         let time = Arc::new(AtomicI64::new(start));
         let clock = time.clone();
-        let steady = SteadyClock::new(Arc::new(move || Timestamp(clock.load(Ordering::Relaxed))), None);
+        let steady = SteadyClock::new(
+            Arc::new(move || Timestamp(clock.load(Ordering::Relaxed))),
+            None,
+        );
         time.store(start + 10 * Timestamp::DAY, Ordering::Relaxed);
         assert!(steady.now().0 < start + Timestamp::DAY);
         time.store(500, Ordering::Relaxed);
@@ -120,10 +142,17 @@ mod tests {
         let now = Timestamp(MIN_VALID_TIME.0 + 2_000 * Timestamp::DAY);
         let time = Arc::new(AtomicI64::new(1_000));
         let clock = time.clone();
-        let first = SteadyClock::new(Arc::new(move || Timestamp(clock.load(Ordering::Relaxed))), None);
+        let first = SteadyClock::new(
+            Arc::new(move || Timestamp(clock.load(Ordering::Relaxed))),
+            None,
+        );
         let persisted = first.now();
         time.store(now.0, Ordering::Relaxed);
-        assert_eq!(first.now(), now, "the clock must not stall until the next restart");
+        assert_eq!(
+            first.now(),
+            now,
+            "the clock must not stall until the next restart"
+        );
         let steady = SteadyClock::new(Arc::new(move || now), Some(persisted));
         assert_eq!(steady.time_after(0), now);
     }
@@ -131,13 +160,24 @@ mod tests {
     #[test]
     fn clock_synced_after_startup_is_rate_limited_too() {
         let (persisted, hour) = (MIN_VALID_TIME.0, Timestamp::DAY / 24);
-        for (synced_to, expected) in
-            [(persisted + 2 * hour, persisted + 3 * hour), (persisted + 400 * Timestamp::DAY, persisted + 2 * hour + Timestamp::DAY)]
-        {
+        for (synced_to, expected) in [
+            (persisted + 2 * hour, persisted + 3 * hour),
+            (
+                persisted + 400 * Timestamp::DAY,
+                persisted + 2 * hour + Timestamp::DAY,
+            ),
+        ] {
             let time = Arc::new(AtomicI64::new(1_000));
             let clock = time.clone();
-            let steady = SteadyClock::new(Arc::new(move || Timestamp(clock.load(Ordering::Relaxed))), Some(Timestamp(persisted)));
-            assert_eq!(steady.time_after(2 * hour), Timestamp(persisted + 2 * hour), "retention must advance before the clock is synced");
+            let steady = SteadyClock::new(
+                Arc::new(move || Timestamp(clock.load(Ordering::Relaxed))),
+                Some(Timestamp(persisted)),
+            );
+            assert_eq!(
+                steady.time_after(2 * hour),
+                Timestamp(persisted + 2 * hour),
+                "retention must advance before the clock is synced"
+            );
             time.store(synced_to, Ordering::Relaxed);
             assert_eq!(steady.time_after(2 * hour), Timestamp(persisted + 2 * hour));
             time.fetch_add(900 * Timestamp::DAY, Ordering::Relaxed);
@@ -147,12 +187,27 @@ mod tests {
 
     #[test]
     fn downtime_is_caught_up_at_one_day_per_hour() {
-        let (persisted, downtime, hour) = (MIN_VALID_TIME, 48 * Timestamp::DAY, Timestamp::DAY / 24);
-        let steady = SteadyClock::new(Arc::new(move || Timestamp(persisted.0 + downtime)), Some(persisted));
+        let (persisted, downtime, hour) =
+            (MIN_VALID_TIME, 48 * Timestamp::DAY, Timestamp::DAY / 24);
+        let steady = SteadyClock::new(
+            Arc::new(move || Timestamp(persisted.0 + downtime)),
+            Some(persisted),
+        );
         for (hours, days) in [(0, 0), (1, 1), (47, 47), (48, 48), (1_000, 48)] {
-            assert_eq!(steady.time_after(hours * hour), Timestamp(persisted.0 + days * Timestamp::DAY), "after {hours} hours");
+            assert_eq!(
+                steady.time_after(hours * hour),
+                Timestamp(persisted.0 + days * Timestamp::DAY),
+                "after {hours} hours"
+            );
         }
-        let restarted = SteadyClock::new(Arc::new(move || Timestamp(persisted.0 + hour)), Some(persisted));
-        assert_eq!(restarted.time_after(0), Timestamp(persisted.0 + hour), "short downtime needs no catch-up");
+        let restarted = SteadyClock::new(
+            Arc::new(move || Timestamp(persisted.0 + hour)),
+            Some(persisted),
+        );
+        assert_eq!(
+            restarted.time_after(0),
+            Timestamp(persisted.0 + hour),
+            "short downtime needs no catch-up"
+        );
     }
 }

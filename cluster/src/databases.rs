@@ -34,13 +34,30 @@ impl Cluster {
     ///
     /// Returns [`Error::DatabaseExists`] if the database exists with different settings, and
     /// [`Error::Schema`] if a name is invalid or there are too many databases.
-    pub async fn create_database(&self, name: &str, routing_tag: Option<&str>, retention_ns: Option<i64>) -> Result<Arc<DatabaseSchema>> {
-        let command = Command::CreateDatabase { name: name.into(), routing_tag: routing_tag.map(Into::into), retention_ns };
-        self.metadata.propose(command).await?.into_result(name, None)?;
+    pub async fn create_database(
+        &self,
+        name: &str,
+        routing_tag: Option<&str>,
+        retention_ns: Option<i64>,
+    ) -> Result<Arc<DatabaseSchema>> {
+        let command = Command::CreateDatabase {
+            name: name.into(),
+            routing_tag: routing_tag.map(Into::into),
+            retention_ns,
+        };
+        self.metadata
+            .propose(command)
+            .await?
+            .into_result(name, None)?;
         if retention_ns.is_some() {
             self.retention.advance(Some(name)).await?;
         }
-        self.catalog().database(name).cloned().ok_or_else(|| Error::DatabaseNotFound { name: name.to_owned() })
+        self.catalog()
+            .database(name)
+            .cloned()
+            .ok_or_else(|| Error::DatabaseNotFound {
+                name: name.to_owned(),
+            })
     }
 
     /// Commits new tables and columns. Identical existing definitions are accepted, and each
@@ -49,12 +66,23 @@ impl Cluster {
     /// If a column has a type conflict, no other column is added to its table, because the lines
     /// that contain the conflict are rejected entirely. A long list is split into several commands
     /// (`state::command`), and this rule applies to each command separately.
-    pub async fn add_columns(&self, database: &str, tables: Vec<(Arc<str>, Vec<NewColumn>)>) -> Result<AddColumnsResult> {
+    pub async fn add_columns(
+        &self,
+        database: &str,
+        tables: Vec<(Arc<str>, Vec<NewColumn>)>,
+    ) -> Result<AddColumnsResult> {
         let catalog = self.catalog();
-        let Some(schema) = catalog.database(database) else { return Err(Error::DatabaseNotFound { name: database.to_owned() }) };
+        let Some(schema) = catalog.database(database) else {
+            return Err(Error::DatabaseNotFound {
+                name: database.to_owned(),
+            });
+        };
         let missing = missing_columns(schema, &tables);
         if missing.is_empty() {
-            return Ok(AddColumnsResult { catalog, rejected: Vec::new() });
+            return Ok(AddColumnsResult {
+                catalog,
+                rejected: Vec::new(),
+            });
         }
         let mut rejected = Vec::new();
         for result in self.metadata.add_columns(&schema.name, missing).await? {
@@ -63,7 +91,10 @@ impl Cluster {
                 other => other.into_result(database, None)?,
             }
         }
-        Ok(AddColumnsResult { catalog: self.catalog(), rejected })
+        Ok(AddColumnsResult {
+            catalog: self.catalog(),
+            rejected,
+        })
     }
 
     /// Returns whether the total schema size has reached its limit, so that no tables or columns
@@ -75,7 +106,14 @@ impl Cluster {
     /// Drops a database and removes the rows of its tables from all shards.
     pub async fn drop_database(&self, name: &str) -> Result<()> {
         let request_id = self.context.id_generator.lock().next_id();
-        match self.metadata.propose(Command::DropDatabase { name: name.into(), request_id }).await? {
+        match self
+            .metadata
+            .propose(Command::DropDatabase {
+                name: name.into(),
+                request_id,
+            })
+            .await?
+        {
             CommandResult::Dropped { tables } => {
                 self.drop_rows(&tables).await;
                 Ok(())
@@ -87,7 +125,11 @@ impl Cluster {
     /// Drops a table and removes its rows from all shards.
     pub async fn drop_table(&self, database: &str, table: &str) -> Result<()> {
         let request_id = self.context.id_generator.lock().next_id();
-        let command = Command::DropTable { database: database.into(), table: table.into(), request_id };
+        let command = Command::DropTable {
+            database: database.into(),
+            table: table.into(),
+            request_id,
+        };
         match self.metadata.propose(command).await? {
             CommandResult::Dropped { tables } => {
                 self.drop_rows(&tables).await;
@@ -99,7 +141,13 @@ impl Cluster {
 
     /// Sets a database's retention period in nanoseconds. `None` retains rows forever.
     pub async fn set_retention(&self, database: &str, retention_ns: Option<i64>) -> Result<()> {
-        let result = self.metadata.propose(Command::SetRetention { database: database.into(), retention_ns }).await?;
+        let result = self
+            .metadata
+            .propose(Command::SetRetention {
+                database: database.into(),
+                retention_ns,
+            })
+            .await?;
         result.into_result(database, None)?;
         self.retention.advance(Some(database)).await
     }
@@ -122,18 +170,30 @@ impl Cluster {
             }
             Ok::<(), Error>(())
         });
-        for error in join_all(proposals).await.into_iter().filter_map(Result::err) {
+        for error in join_all(proposals)
+            .await
+            .into_iter()
+            .filter_map(Result::err)
+        {
             tracing::warn!(%error, "failed to propagate table drop to shard; will retry later");
         }
     }
 
     /// Proposes any table drops that the shard has missed for the tables in `writes`. Otherwise the
     /// shard would acknowledge invisible rows from a sender that has also missed the drop.
-    pub(crate) async fn apply_missed_drops(&self, replica: &Replica, writes: &[ShardWrite]) -> Result<()> {
+    pub(crate) async fn apply_missed_drops(
+        &self,
+        replica: &Replica,
+        writes: &[ShardWrite],
+    ) -> Result<()> {
         let catalog = self.catalog();
-        let tables = writes.iter().flat_map(|write| &write.batches).map(|batch| batch.table);
-        let mut missed: Vec<TableId> =
-            tables.filter(|table| catalog.is_dropped(*table) && !replica.store().is_table_dropped(*table)).collect();
+        let tables = writes
+            .iter()
+            .flat_map(|write| &write.batches)
+            .map(|batch| batch.table);
+        let mut missed: Vec<TableId> = tables
+            .filter(|table| catalog.is_dropped(*table) && !replica.store().is_table_dropped(*table))
+            .collect();
         missed.sort_unstable();
         missed.dedup();
         for entry in Entry::drop_tables(&missed) {

@@ -26,7 +26,8 @@ pub enum Error {
     },
     /// The database already exists with different settings.
     #[error(
-        "database \"{name}\" already exists with routing tag \"{routing_tag}\", which cannot be changed; to change its retention, use ALTER DATABASE … SET retention"
+        "database \"{name}\" already exists with routing tag \"{routing_tag}\", which cannot be \
+         changed; to change its retention, use ALTER DATABASE … SET retention"
     )]
     DatabaseExists {
         /// The database name.
@@ -54,7 +55,8 @@ pub enum Error {
     },
     /// The request would remove the last token that can create and revoke tokens.
     #[error(
-        "cannot revoke the last admin token for all databases: create another one first (if its secret is lost, run 'alluvium token reset' on a stopped node)"
+        "cannot revoke the last admin token for all databases: create another one first (if its \
+         secret is lost, run 'alluvium token reset' on a stopped node)"
     )]
     LastAdminToken,
     /// The shard currently has no leader. Nothing was stored.
@@ -111,7 +113,10 @@ pub enum Error {
         reason: String,
     },
     /// The request was based on cluster state that has since changed.
-    #[error("cluster state has changed: {detail}; check the current state and retry if the request still applies")]
+    #[error(
+        "cluster state has changed: {detail}; check the current state and retry if the request \
+         still applies"
+    )]
     PreconditionFailed {
         /// A description of the failed precondition.
         detail: String,
@@ -124,7 +129,8 @@ pub enum Error {
     },
     /// The split point is not inside the shard's hash range.
     #[error(
-        "invalid split point {at} for shard {shard}: its routing hashes are {first} to {last}; choose a hash in that range other than the first"
+        "invalid split point {at} for shard {shard}: its routing hashes are {first} to {last}; \
+         choose a hash in that range other than the first"
     )]
     InvalidSplitPoint {
         /// The shard.
@@ -145,7 +151,9 @@ pub enum Error {
     },
     /// Unsafe recovery was rejected because the group still has a quorum.
     #[error(
-        "recovery is not needed: {reachable} of the {total} nodes that hold {group} are reachable, so no data is lost and no node was removed; if it has no leader, start the other nodes"
+        "recovery is not needed: {reachable} of the {total} nodes that hold {group} are \
+         reachable, so no data is lost and no node was removed; if it has no leader, start the \
+         other nodes"
     )]
     QuorumNotLost {
         /// The name of the shard or the metadata group.
@@ -157,7 +165,10 @@ pub enum Error {
     },
     /// The only remaining replica of the shard has stopped, and its files may be intact.
     #[error(
-        "the only remaining replica of shard {shard} is on node {node} and has stopped: {reason}. Nothing was removed. Back up what you need from its directory shards/{shard}; then stop that node, delete the directory, start the node and retry to re-create the shard empty"
+        "the only remaining replica of shard {shard} is on node {node} and has stopped: \
+         {reason}. Nothing was removed. Back up what you need from its directory shards/{shard}; \
+         then stop that node, delete the directory, start the node and retry to re-create the \
+         shard empty"
     )]
     OnlyReplicaStopped {
         /// The shard.
@@ -169,7 +180,11 @@ pub enum Error {
     },
     /// The rows of a newly split shard are still in a replica of its parent shard.
     #[error(
-        "split is incomplete: node {node} has rows of shard {shard} in its replica of the parent shard {parent}. Nothing was removed. If shard {parent} is lost too, recover it first; then retry if shard {shard} does not elect a leader shortly. If that node was offline for the entire split, recovering shard {parent} discards these rows: first back up what you need from its directory shards/{parent}"
+        "split is incomplete: node {node} has rows of shard {shard} in its replica of the parent \
+         shard {parent}. Nothing was removed. If shard {parent} is lost too, recover it first; \
+         then retry if shard {shard} does not elect a leader shortly. If that node was offline \
+         for the entire split, recovering shard {parent} discards these rows: first back up what \
+         you need from its directory shards/{parent}"
     )]
     SplitIncomplete {
         /// The child shard.
@@ -230,20 +245,50 @@ impl Error {
     pub fn duplicate(&self) -> Error {
         match self {
             Error::NoLeader { shard } => Error::NoLeader { shard: *shard },
-            Error::NotLeader { shard, leader } => Error::NotLeader { shard: *shard, leader: *leader },
+            Error::NotLeader { shard, leader } => Error::NotLeader {
+                shard: *shard,
+                leader: *leader,
+            },
             Error::RangeChanged { shard } => Error::RangeChanged { shard: *shard },
-            Error::NoMetadataLeader { reason } => Error::NoMetadataLeader { reason: reason.clone() },
-            Error::Unreachable { node, reason } => Error::Unreachable { node: node.clone(), reason: reason.clone() },
-            Error::PeerFailed { node, reason } => Error::PeerFailed { node: node.clone(), reason: reason.clone() },
-            Error::OutcomeUnknown { shard, reason } => Error::OutcomeUnknown { shard: *shard, reason: reason.clone() },
-            Error::Stopped { group, reason } => Error::Stopped { group: group.clone(), reason: reason.clone() },
+            Error::NoMetadataLeader { reason } => Error::NoMetadataLeader {
+                reason: reason.clone(),
+            },
+            Error::Unreachable { node, reason } => Error::Unreachable {
+                node: node.clone(),
+                reason: reason.clone(),
+            },
+            Error::PeerFailed { node, reason } => Error::PeerFailed {
+                node: node.clone(),
+                reason: reason.clone(),
+            },
+            Error::OutcomeUnknown { shard, reason } => Error::OutcomeUnknown {
+                shard: *shard,
+                reason: reason.clone(),
+            },
+            Error::Stopped { group, reason } => Error::Stopped {
+                group: group.clone(),
+                reason: reason.clone(),
+            },
             Error::ShuttingDown => Error::ShuttingDown,
-            Error::Overloaded { resource, limit } => Error::Overloaded { resource: resource.clone(), limit: *limit },
-            Error::Busy { resource, limit } => Error::Busy { resource: resource.clone(), limit: *limit },
+            Error::Overloaded { resource, limit } => Error::Overloaded {
+                resource: resource.clone(),
+                limit: *limit,
+            },
+            Error::Busy { resource, limit } => Error::Busy {
+                resource: resource.clone(),
+                limit: *limit,
+            },
             Error::DiskFull(reason) => Error::DiskFull(reason.clone()),
-            Error::Storage(full @ storage::Error::DiskFull { .. }) => Error::DiskFull(full.to_string()),
-            other if other.kind() == ErrorKind::Unavailable => Error::Unavailable(other.to_string()),
-            other => Error::Stopped { group: "a component of this node".to_owned(), reason: other.to_string() },
+            Error::Storage(full @ storage::Error::DiskFull { .. }) => {
+                Error::DiskFull(full.to_string())
+            }
+            other if other.kind() == ErrorKind::Unavailable => {
+                Error::Unavailable(other.to_string())
+            }
+            other => Error::Stopped {
+                group: "a component of this node".to_owned(),
+                reason: other.to_string(),
+            },
         }
     }
 

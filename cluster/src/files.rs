@@ -57,21 +57,38 @@ pub(crate) async fn replicate_files(
     files: &[FileMeta],
 ) -> Result<()> {
     let metrics = replica.raft().metrics().borrow_watched().clone();
-    let is_promotion_pending = |node: &NodeId| !voters.contains(node) && is_caught_up(&metrics, node.0);
-    let members: Vec<NodeId> = voters.iter().copied().chain(replica.members().into_iter().filter(is_promotion_pending)).collect();
-    let Some(peers) = peers.filter(|_| members.len() > 1 && !files.is_empty()) else { return Ok(()) };
+    let is_promotion_pending =
+        |node: &NodeId| !voters.contains(node) && is_caught_up(&metrics, node.0);
+    let members: Vec<NodeId> = voters
+        .iter()
+        .copied()
+        .chain(replica.members().into_iter().filter(is_promotion_pending))
+        .collect();
+    let Some(peers) = peers.filter(|_| members.len() > 1 && !files.is_empty()) else {
+        return Ok(());
+    };
     let body = Bytes::from(serde_json::to_vec(files).expect("serializing to memory cannot fail"));
     let path = format!("/peer/v1/shards/{}/fetch", replica.shard());
     let others = members.iter().filter(|node| **node != peers.me());
     let mut fetching: FuturesUnordered<_> = others
         .map(|&node| {
             let (body, path) = (body.clone(), &path);
-            async move { (node, peers.call(node, ConnectionClass::Files, path, body).await) }
+            async move {
+                (
+                    node,
+                    peers.call(node, ConnectionClass::Files, path, body).await,
+                )
+            }
         })
         .collect();
     let quorum = voters.len() / 2 + 1;
     let mut acks = 1;
-    let mut deadline = Instant::now() + if acks == quorum { STRAGGLER_TIMEOUT } else { QUORUM_TIMEOUT };
+    let mut deadline = Instant::now()
+        + if acks == quorum {
+            STRAGGLER_TIMEOUT
+        } else {
+            QUORUM_TIMEOUT
+        };
     let mut last_failure = "some replicas are still fetching them".to_owned();
     loop {
         match tokio::time::timeout_at(deadline, fetching.next()).await {
@@ -87,7 +104,11 @@ pub(crate) async fn replicate_files(
     }
     match acks >= quorum {
         true => Ok(()),
-        false => Err(Error::NoQuorum { shard: replica.shard(), condition: "has fetched the new files".to_owned(), reason: last_failure }),
+        false => Err(Error::NoQuorum {
+            shard: replica.shard(),
+            condition: "has fetched the new files".to_owned(),
+            reason: last_failure,
+        }),
     }
 }
 
@@ -102,11 +123,23 @@ pub(crate) enum MissingData {
 
 /// Fetches the files that a replica missed when an edit was applied, and returns what is still
 /// missing. Fails if the current files of `from` cannot be fetched.
-pub(crate) async fn fetch_missing_files(replica: &Replica, peers: &Arc<PeerClient>, from: NodeId) -> Result<MissingData> {
+pub(crate) async fn fetch_missing_files(
+    replica: &Replica,
+    peers: &Arc<PeerClient>,
+    from: NodeId,
+) -> Result<MissingData> {
     let path = format!("/peer/v1/shards/{}/snapshot", replica.shard());
-    let timed_out = |_| Error::PeerFailed { node: from.to_string(), reason: "timed out fetching its file list".to_owned() };
+    let timed_out = |_| Error::PeerFailed {
+        node: from.to_string(),
+        reason: "timed out fetching its file list".to_owned(),
+    };
     let snapshot = Snapshot::decode(
-        &tokio::time::timeout(IDLE_TIMEOUT, peers.call(from, ConnectionClass::Files, &path, Bytes::new())).await.map_err(timed_out)??,
+        &tokio::time::timeout(
+            IDLE_TIMEOUT,
+            peers.call(from, ConnectionClass::Files, &path, Bytes::new()),
+        )
+        .await
+        .map_err(timed_out)??,
     )?;
     fetch(replica, peers, from, snapshot.files()).await?;
     if snapshot.flushed().map(|(_, index)| index) > replica.store().stats().applied {
@@ -119,7 +152,9 @@ pub(crate) async fn fetch_missing_files(replica: &Replica, peers: &Arc<PeerClien
             CatchUpResult::Complete => return Ok(MissingData::Nothing),
             // Later edits may have added files. If files are still missing after one request, the
             // peer does not have them either.
-            CatchUpResult::MissingFiles(files) if files == requested => return Ok(MissingData::Files),
+            CatchUpResult::MissingFiles(files) if files == requested => {
+                return Ok(MissingData::Files);
+            }
             CatchUpResult::MissingFiles(files) => {
                 // The peer may have compacted them in an entry that this replica has not applied
                 // yet.
@@ -152,7 +187,11 @@ impl IncomingTransfers {
         loop {
             let transfer_ended = self.transfer_ended.notified();
             if self.paths.lock().insert(path.to_owned()) {
-                return TransferGuard { transfers: self.clone(), path: path.to_owned(), bytes: 0 };
+                return TransferGuard {
+                    transfers: self.clone(),
+                    path: path.to_owned(),
+                    bytes: 0,
+                };
             }
             transfer_ended.await;
         }
@@ -174,7 +213,9 @@ struct TransferGuard {
 impl TransferGuard {
     fn record_bytes(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
-        self.transfers.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.transfers
+            .received_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Marks the transfer as complete, so that its bytes stay counted.
@@ -185,14 +226,21 @@ impl TransferGuard {
 
 impl Drop for TransferGuard {
     fn drop(&mut self) {
-        self.transfers.received_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.transfers
+            .received_bytes
+            .fetch_sub(self.bytes, Ordering::Relaxed);
         self.transfers.paths.lock().remove(&self.path);
         self.transfers.transfer_ended.notify_waiters();
     }
 }
 
 /// Fetches those of `files` that are missing locally.
-async fn fetch(replica: &Replica, peers: &Arc<PeerClient>, from: NodeId, files: &[FileMeta]) -> Result<()> {
+async fn fetch(
+    replica: &Replica,
+    peers: &Arc<PeerClient>,
+    from: NodeId,
+    files: &[FileMeta],
+) -> Result<()> {
     let missing = |files: Vec<FileMeta>| {
         let store = replica.store().clone();
         run_blocking(move || Ok(store.missing_files(&files)))
@@ -208,28 +256,63 @@ async fn fetch(replica: &Replica, peers: &Arc<PeerClient>, from: NodeId, files: 
 }
 
 /// Fetches a new copy of a file that is corrupt locally.
-pub(crate) async fn refetch_file(replica: &Replica, peers: &Arc<PeerClient>, from: NodeId, file: FileMeta) -> Result<()> {
+pub(crate) async fn refetch_file(
+    replica: &Replica,
+    peers: &Arc<PeerClient>,
+    from: NodeId,
+    file: FileMeta,
+) -> Result<()> {
     let transfer = replica.incoming_transfers().acquire(&file.path).await;
     receive(replica, peers, from, file, transfer).await
 }
 
-async fn receive(replica: &Replica, peers: &Arc<PeerClient>, from: NodeId, file: FileMeta, mut transfer: TransferGuard) -> Result<()> {
-    let timed_out = move |_| Error::PeerFailed { node: from.to_string(), reason: "file transfer stalled".to_owned() };
+async fn receive(
+    replica: &Replica,
+    peers: &Arc<PeerClient>,
+    from: NodeId,
+    file: FileMeta,
+    mut transfer: TransferGuard,
+) -> Result<()> {
+    let timed_out = move |_| Error::PeerFailed {
+        node: from.to_string(),
+        reason: "file transfer stalled".to_owned(),
+    };
     let path = format!("/peer/v1/shards/{}/file", replica.shard());
-    let request = Request::post(path).body(full_body(file.path.clone())).expect("internal paths are valid URIs");
-    let response = tokio::time::timeout(IDLE_TIMEOUT, peers.send(from, ConnectionClass::Files, request)).await.map_err(timed_out)??;
+    let request = Request::post(path)
+        .body(full_body(file.path.clone()))
+        .expect("internal paths are valid URIs");
+    let response = tokio::time::timeout(
+        IDLE_TIMEOUT,
+        peers.send(from, ConnectionClass::Files, request),
+    )
+    .await
+    .map_err(timed_out)??;
     if !response.status().is_success() {
         crate::peer::client::read_response(&from.to_string(), response).await?;
-        return Err(Error::PeerFailed { node: from.to_string(), reason: format!("failed to fetch file {}", file.path) });
+        return Err(Error::PeerFailed {
+            node: from.to_string(),
+            reason: format!("failed to fetch file {}", file.path),
+        });
     }
-    let (store, handle, mut body) = (replica.store().clone(), tokio::runtime::Handle::current(), response.into_body());
+    let (store, handle, mut body) = (
+        replica.store().clone(),
+        tokio::runtime::Handle::current(),
+        response.into_body(),
+    );
     // Both writing and waiting for data block, so they run on a blocking thread. The transfer
     // continues if the requester is cancelled, which shortens the wait for the next request.
     run_blocking(move || {
         let mut receiver = store.receive_file(&file)?;
-        let mut next = || handle.block_on(async { tokio::time::timeout(IDLE_TIMEOUT, body.frame()).await }).map_err(timed_out);
+        let mut next = || {
+            handle
+                .block_on(async { tokio::time::timeout(IDLE_TIMEOUT, body.frame()).await })
+                .map_err(timed_out)
+        };
         while let Some(frame) = next()? {
-            let frame = frame.map_err(|e| Error::PeerFailed { node: from.to_string(), reason: e.to_string() })?;
+            let frame = frame.map_err(|e| Error::PeerFailed {
+                node: from.to_string(),
+                reason: e.to_string(),
+            })?;
             if let Ok(data) = frame.into_data() {
                 receiver.write(&data)?;
                 transfer.record_bytes(data.len());
@@ -244,17 +327,35 @@ async fn receive(replica: &Replica, peers: &Arc<PeerClient>, from: NodeId, file:
 
 impl Cluster {
     /// Fetches the files of an edit that the sender is about to propose.
-    pub(crate) async fn handle_fetch_files(&self, shard: ShardId, from: NodeId, body: &[u8]) -> Result<Bytes> {
-        let files: Vec<FileMeta> = serde_json::from_slice(body)
-            .map_err(|e| Error::PeerFailed { node: from.to_string(), reason: format!("invalid file list: {e}") })?;
-        let (slot, peers) = (self.replica_manager.require(shard)?, self.peers.as_ref().ok_or(Error::ShuttingDown)?);
+    pub(crate) async fn handle_fetch_files(
+        &self,
+        shard: ShardId,
+        from: NodeId,
+        body: &[u8],
+    ) -> Result<Bytes> {
+        let files: Vec<FileMeta> = serde_json::from_slice(body).map_err(|e| Error::PeerFailed {
+            node: from.to_string(),
+            reason: format!("invalid file list: {e}"),
+        })?;
+        let (slot, peers) = (
+            self.replica_manager.require(shard)?,
+            self.peers.as_ref().ok_or(Error::ShuttingDown)?,
+        );
         fetch(slot.replica()?, peers, from, &files).await?;
         Ok(Bytes::new())
     }
 
     /// Fetches the files of a snapshot that Raft is about to install.
-    pub(crate) async fn fetch_snapshot_files(&self, shard: ShardId, from: NodeId, snapshot: Bytes) -> Result<()> {
-        let (slot, peers) = (self.replica_manager.require(shard)?, self.peers.as_ref().ok_or(Error::ShuttingDown)?);
+    pub(crate) async fn fetch_snapshot_files(
+        &self,
+        shard: ShardId,
+        from: NodeId,
+        snapshot: Bytes,
+    ) -> Result<()> {
+        let (slot, peers) = (
+            self.replica_manager.require(shard)?,
+            self.peers.as_ref().ok_or(Error::ShuttingDown)?,
+        );
         let (replica, bytes) = (slot.replica()?, snapshot.len() as u64);
         let snapshot = Snapshot::decode(&snapshot)?;
         fetch(replica, peers, from, snapshot.files()).await?;
@@ -265,7 +366,12 @@ impl Cluster {
 
     /// Returns the encoded state of the shard at its flushed index.
     pub(crate) async fn handle_get_snapshot(&self, shard: ShardId) -> Result<Bytes> {
-        let store = self.replica_manager.require(shard)?.replica()?.store().clone();
+        let store = self
+            .replica_manager
+            .require(shard)?
+            .replica()?
+            .store()
+            .clone();
         run_blocking(move || Ok(store.snapshot()?.encode().into())).await
     }
 
@@ -275,7 +381,9 @@ impl Cluster {
         let file = Arc::new(slot.replica()?.store().open_for_sending(path)?);
         let chunks = stream::try_unfold((file, 0_u64), |(file, offset)| async move {
             let reader = file.clone();
-            let read = tokio::task::spawn_blocking(move || reader.read(offset, CHUNK_BYTES)).await.map_err(io::Error::other)?;
+            let read = tokio::task::spawn_blocking(move || reader.read(offset, CHUNK_BYTES))
+                .await
+                .map_err(io::Error::other)?;
             let chunk = read.map_err(io::Error::other)?;
             let next = offset + chunk.len() as u64;
             Ok::<_, io::Error>((!chunk.is_empty()).then(|| (Frame::data(chunk), (file, next))))

@@ -12,7 +12,9 @@ pub(crate) struct Health {
 
 impl Health {
     pub(crate) fn new() -> Health {
-        Health { reason: watch::Sender::new(None) }
+        Health {
+            reason: watch::Sender::new(None),
+        }
     }
 
     /// Records that the process must stop, for example because a log sync failed and the on-disk
@@ -36,7 +38,10 @@ impl Health {
     /// Waits until the node must stop, and returns the reason.
     pub(crate) async fn wait_stopped(&self) -> String {
         let mut receiver = self.reason.subscribe();
-        let current = receiver.wait_for(Option::is_some).await.expect("the sender is owned by self");
+        let current = receiver
+            .wait_for(Option::is_some)
+            .await
+            .expect("the sender is owned by self");
         current.clone().expect("the reason is set")
     }
 }
@@ -50,7 +55,11 @@ pub(crate) struct GroupHealth {
 impl GroupHealth {
     pub(crate) fn stop(&self, group_name: &str, reason: String) {
         if self.reason.set(reason).is_ok() {
-            tracing::error!(group = group_name, why = self.reason.get(), "group stopped; other groups keep running");
+            tracing::error!(
+                group = group_name,
+                why = self.reason.get(),
+                "group stopped; other groups keep running"
+            );
         }
     }
 

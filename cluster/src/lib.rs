@@ -61,7 +61,9 @@ pub use metrics::Metrics;
 pub use moves::{OperationKind, OperationState, ShardOperation};
 pub use node::{ApplyResult, Clock, Cluster};
 pub use nodes::{NodeInfo, NodeState, Roles};
-pub use options::{ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, PeerOptions};
+pub use options::{
+    ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, PeerOptions,
+};
 pub use read_point::LinearizableRead;
 pub use recover::{RecoveredLog, ShardRecoveryReport};
 pub use shard_map::ShardMap;

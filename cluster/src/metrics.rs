@@ -64,8 +64,17 @@ impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         self.logs.register(registry);
         let r = registry;
-        r.register("alluvium_group_parts", "Shard writes committed together in one log entry", self.group_writes.clone());
-        r.register_with_unit("alluvium_group", "Size of log entries that contain writes", Unit::Bytes, self.group_bytes.clone());
+        r.register(
+            "alluvium_group_parts",
+            "Shard writes committed together in one log entry",
+            self.group_writes.clone(),
+        );
+        r.register_with_unit(
+            "alluvium_group",
+            "Size of log entries that contain writes",
+            Unit::Bytes,
+            self.group_bytes.clone(),
+        );
         r.register_with_unit(
             "alluvium_propose",
             "Time from a write's arrival at its shard until it is applied",
@@ -78,26 +87,91 @@ impl Metrics {
             Unit::Bytes,
             self.waiting_bytes.clone(),
         );
-        r.register("alluvium_leaderless_requests", "Requests waiting for their shard to elect a leader", self.leaderless_requests.clone());
-        r.register_with_unit("alluvium_memtable", "Memory used by memtables", Unit::Bytes, self.memtable_bytes.clone());
-        r.register("alluvium_writes_refused", "Writes rejected because a queue or memory limit was reached", self.writes_rejected.clone());
-        r.register("alluvium_applied_rows", "Rows applied by this node's replicas", self.applied_rows.clone());
-        r.register_with_unit("alluvium_flush", "Duration of memtable flushes", Unit::Seconds, self.flush_seconds.clone());
-        r.register("alluvium_flush_rows", "Rows written by flushes", self.flush_rows.clone());
-        r.register("alluvium_flush_written_bytes", "Bytes written by flushes", self.flush_bytes.clone());
-        r.register("alluvium_flush_failures", "Failed flushes", self.flush_failures.clone());
-        r.register_with_unit("alluvium_compaction", "Duration of compactions", Unit::Seconds, self.compaction_seconds.clone());
-        r.register("alluvium_compaction_rows", "Rows written by compactions", self.compaction_rows.clone());
-        r.register("alluvium_compaction_written_bytes", "Bytes written by compactions", self.compaction_bytes.clone());
-        r.register("alluvium_compaction_failures", "Failed compactions", self.compaction_failures.clone());
-        r.register("alluvium_damaged_files", "Corrupt files that have not been repaired yet", self.corrupt_files.clone());
+        r.register(
+            "alluvium_leaderless_requests",
+            "Requests waiting for their shard to elect a leader",
+            self.leaderless_requests.clone(),
+        );
+        r.register_with_unit(
+            "alluvium_memtable",
+            "Memory used by memtables",
+            Unit::Bytes,
+            self.memtable_bytes.clone(),
+        );
+        r.register(
+            "alluvium_writes_refused",
+            "Writes rejected because a queue or memory limit was reached",
+            self.writes_rejected.clone(),
+        );
+        r.register(
+            "alluvium_applied_rows",
+            "Rows applied by this node's replicas",
+            self.applied_rows.clone(),
+        );
+        r.register_with_unit(
+            "alluvium_flush",
+            "Duration of memtable flushes",
+            Unit::Seconds,
+            self.flush_seconds.clone(),
+        );
+        r.register(
+            "alluvium_flush_rows",
+            "Rows written by flushes",
+            self.flush_rows.clone(),
+        );
+        r.register(
+            "alluvium_flush_written_bytes",
+            "Bytes written by flushes",
+            self.flush_bytes.clone(),
+        );
+        r.register(
+            "alluvium_flush_failures",
+            "Failed flushes",
+            self.flush_failures.clone(),
+        );
+        r.register_with_unit(
+            "alluvium_compaction",
+            "Duration of compactions",
+            Unit::Seconds,
+            self.compaction_seconds.clone(),
+        );
+        r.register(
+            "alluvium_compaction_rows",
+            "Rows written by compactions",
+            self.compaction_rows.clone(),
+        );
+        r.register(
+            "alluvium_compaction_written_bytes",
+            "Bytes written by compactions",
+            self.compaction_bytes.clone(),
+        );
+        r.register(
+            "alluvium_compaction_failures",
+            "Failed compactions",
+            self.compaction_failures.clone(),
+        );
+        r.register(
+            "alluvium_damaged_files",
+            "Corrupt files that have not been repaired yet",
+            self.corrupt_files.clone(),
+        );
         r.register(
             "alluvium_repaired_files",
             "Corrupt files replaced with an intact copy from another replica",
             self.repaired_files.clone(),
         );
-        r.register("alluvium_scrubbed_bytes", "Bytes read by the scrubber to detect corruption", self.scrubbed_bytes.clone());
-        let help = "Age of the oldest in-flight disk write or sync (not reported by standalone nodes)";
-        r.register_with_unit("alluvium_disk_waited", help, Unit::Seconds, self.disk_stall_seconds.clone());
+        r.register(
+            "alluvium_scrubbed_bytes",
+            "Bytes read by the scrubber to detect corruption",
+            self.scrubbed_bytes.clone(),
+        );
+        let help =
+            "Age of the oldest in-flight disk write or sync (not reported by standalone nodes)";
+        r.register_with_unit(
+            "alluvium_disk_waited",
+            help,
+            Unit::Seconds,
+            self.disk_stall_seconds.clone(),
+        );
     }
 }

@@ -90,18 +90,22 @@ impl OperationHistory {
 
     /// Returns the running operation of the given kind on `shard`.
     pub(crate) fn running(&self, kind: OperationKind, shard: ShardId) -> Option<&ShardOperation> {
-        self.operations
-            .iter()
-            .rev()
-            .find(|operation| operation.kind == kind && operation.shard == shard && operation.state == OperationState::Running)
+        self.operations.iter().rev().find(|operation| {
+            operation.kind == kind
+                && operation.shard == shard
+                && operation.state == OperationState::Running
+        })
     }
 
     /// Returns the nodes that may still hold replicas of `shard` besides its target nodes: the
     /// sources of every move since the last completed one.
     pub(crate) fn possible_holders(&self, shard: ShardId) -> impl Iterator<Item = NodeId> {
-        let changes =
-            self.operations.iter().rev().filter(move |operation| operation.kind == OperationKind::Move && operation.shard == shard);
-        changes.take_while(|operation| operation.state != OperationState::Done).flat_map(|operation| operation.from.iter().copied())
+        let changes = self.operations.iter().rev().filter(move |operation| {
+            operation.kind == OperationKind::Move && operation.shard == shard
+        });
+        changes
+            .take_while(|operation| operation.state != OperationState::Done)
+            .flat_map(|operation| operation.from.iter().copied())
     }
 
     /// Returns the number of operations ever started, including evicted ones.
@@ -111,17 +115,21 @@ impl OperationHistory {
 
     /// Returns the id of the most recent operation on `shard`.
     pub(crate) fn last_id(&self, shard: ShardId) -> Option<u64> {
-        self.operations.iter().rev().find(|operation| operation.shard == shard).map(|operation| operation.id)
+        self.operations
+            .iter()
+            .rev()
+            .find(|operation| operation.shard == shard)
+            .map(|operation| operation.id)
     }
 
     /// Records a new operation. It supersedes a running operation of the same kind on the same
     /// shard.
     pub(crate) fn start(&mut self, mut operation: ShardOperation) {
-        for other in self
-            .operations
-            .iter_mut()
-            .filter(|op| op.kind == operation.kind && op.shard == operation.shard && op.state == OperationState::Running)
-        {
+        for other in self.operations.iter_mut().filter(|op| {
+            op.kind == operation.kind
+                && op.shard == operation.shard
+                && op.state == OperationState::Running
+        }) {
             other.state = OperationState::Replaced;
             other.finished = operation.started;
         }
@@ -129,7 +137,10 @@ impl OperationHistory {
         self.next_id += 1;
         self.operations.push(operation);
         if self.operations.len() > MAX_OPERATIONS
-            && let Some(oldest) = self.operations.iter().position(|operation| operation.state != OperationState::Running)
+            && let Some(oldest) = self
+                .operations
+                .iter()
+                .position(|operation| operation.state != OperationState::Running)
         {
             self.operations.remove(oldest);
         }
@@ -137,8 +148,9 @@ impl OperationHistory {
 
     /// Marks the running operation of the given kind on `shard` as done.
     pub(crate) fn finish(&mut self, kind: OperationKind, shard: ShardId, at: Timestamp) {
-        for operation in self.operations.iter_mut().filter(|op| op.kind == kind && op.shard == shard && op.state == OperationState::Running)
-        {
+        for operation in self.operations.iter_mut().filter(|op| {
+            op.kind == kind && op.shard == shard && op.state == OperationState::Running
+        }) {
             operation.state = OperationState::Done;
             operation.finished = Some(at);
         }
@@ -173,7 +185,9 @@ mod tests {
         }
         assert_eq!(history.operations().len(), MAX_OPERATIONS);
         assert_eq!(
-            history.running(OperationKind::Move, ShardId(7)).map(|operation| operation.id),
+            history
+                .running(OperationKind::Move, ShardId(7))
+                .map(|operation| operation.id),
             Some(0),
             "running operations are not evicted"
         );
@@ -181,14 +195,29 @@ mod tests {
         let mut history = OperationHistory::default();
         history.start(operation(7, 0));
         history.start(operation(7, 5));
-        let states: Vec<_> = history.operations().iter().map(|op| (op.state, op.finished)).collect();
-        assert_eq!(states, [(OperationState::Replaced, Some(Timestamp(5))), (OperationState::Running, None)]);
+        let states: Vec<_> = history
+            .operations()
+            .iter()
+            .map(|op| (op.state, op.finished))
+            .collect();
+        assert_eq!(
+            states,
+            [
+                (OperationState::Replaced, Some(Timestamp(5))),
+                (OperationState::Running, None)
+            ]
+        );
     }
 
     #[test]
     fn source_nodes_may_hold_a_shard_until_a_move_completes() {
-        let moved = |from, to| ShardOperation { from: vec![NodeId(from)], to: vec![NodeId(to)], ..operation(7, 0) };
-        let holders = |history: &OperationHistory| history.possible_holders(ShardId(7)).collect::<Vec<_>>();
+        let moved = |from, to| ShardOperation {
+            from: vec![NodeId(from)],
+            to: vec![NodeId(to)],
+            ..operation(7, 0)
+        };
+        let holders =
+            |history: &OperationHistory| history.possible_holders(ShardId(7)).collect::<Vec<_>>();
         let mut history = OperationHistory::default();
         history.start(moved(1, 2));
         history.finish(OperationKind::Move, ShardId(7), Timestamp(1));

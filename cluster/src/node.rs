@@ -98,7 +98,10 @@ impl Cluster {
     }
 
     /// Spawns a task on the Raft runtime. The task must not block.
-    pub(crate) fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    pub(crate) fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
         self.context.runtime.spawn(task)
     }
 
@@ -145,7 +148,12 @@ impl Cluster {
 
     /// Returns the nodes that should hold a shard's replicas. The first is the preferred leader.
     pub fn replicas(&self, shard: ShardId) -> Vec<NodeId> {
-        self.metadata.state().placements.get(&shard).map(|placement| placement.replicas.clone()).unwrap_or_default()
+        self.metadata
+            .state()
+            .placements
+            .get(&shard)
+            .map(|placement| placement.replicas.clone())
+            .unwrap_or_default()
     }
 
     /// Waits until the local metadata reflects every change committed before the call.
@@ -165,8 +173,18 @@ impl Cluster {
     /// Sets whether shards may be placed on a node. A draining node's replicas are moved to other
     /// nodes.
     pub async fn set_node_state(&self, node: NodeId, state: NodeState) -> Result<()> {
-        match self.metadata.propose(Command::SetNodeState { node, state, expected_draining: None }).await? {
-            CommandResult::PreconditionFailed => Err(Error::PreconditionFailed { detail: format!("node {node} is unknown") }),
+        match self
+            .metadata
+            .propose(Command::SetNodeState {
+                node,
+                state,
+                expected_draining: None,
+            })
+            .await?
+        {
+            CommandResult::PreconditionFailed => Err(Error::PreconditionFailed {
+                detail: format!("node {node} is unknown"),
+            }),
             other => other.into_result("", None),
         }
     }
@@ -186,12 +204,16 @@ impl Cluster {
     pub async fn drain_node(&self, node: NodeId, expected_draining: Vec<NodeId>) -> Result<()> {
         match self
             .metadata
-            .propose(Command::SetNodeState { node, state: NodeState::Draining, expected_draining: Some(expected_draining) })
+            .propose(Command::SetNodeState {
+                node,
+                state: NodeState::Draining,
+                expected_draining: Some(expected_draining),
+            })
             .await?
         {
-            CommandResult::PreconditionFailed => {
-                Err(Error::PreconditionFailed { detail: format!("another node has started draining, or node {node} is unknown") })
-            }
+            CommandResult::PreconditionFailed => Err(Error::PreconditionFailed {
+                detail: format!("another node has started draining, or node {node} is unknown"),
+            }),
             other => other.into_result("", None),
         }
     }
@@ -202,12 +224,26 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns [`Error::PreconditionFailed`] if the current placement differs from `expected`.
-    pub async fn set_placement(&self, shard: ShardId, expected: Vec<NodeId>, replicas: Vec<NodeId>) -> Result<()> {
+    pub async fn set_placement(
+        &self,
+        shard: ShardId,
+        expected: Vec<NodeId>,
+        replicas: Vec<NodeId>,
+    ) -> Result<()> {
         let requested_at = Some((self.context.options.clock)());
-        match self.metadata.propose(Command::SetPlacement { shard, expected, replicas, requested_at }).await? {
-            CommandResult::PreconditionFailed => {
-                Err(Error::PreconditionFailed { detail: format!("the placement of shard {shard} is not the expected one") })
-            }
+        match self
+            .metadata
+            .propose(Command::SetPlacement {
+                shard,
+                expected,
+                replicas,
+                requested_at,
+            })
+            .await?
+        {
+            CommandResult::PreconditionFailed => Err(Error::PreconditionFailed {
+                detail: format!("the placement of shard {shard} is not the expected one"),
+            }),
             other => other.into_result("", None),
         }
     }
@@ -224,7 +260,11 @@ impl Cluster {
 
     /// Returns the current local shard map. Cheap to call.
     pub fn shard_map(&self) -> Arc<ShardMap> {
-        self.metadata.state().shards.clone().expect("a node only starts in a bootstrapped cluster")
+        self.metadata
+            .state()
+            .shards
+            .clone()
+            .expect("a node only starts in a bootstrapped cluster")
     }
 
     /// Returns the metrics of this crate.
@@ -234,19 +274,29 @@ impl Cluster {
 
     /// Returns all shards of the cluster.
     pub fn shards(&self) -> Vec<ShardId> {
-        self.shard_map().ranges.iter().map(|range| range.shard).collect()
+        self.shard_map()
+            .ranges
+            .iter()
+            .map(|range| range.shard)
+            .collect()
     }
 
     /// Returns all shards, except on a standalone node those whose replica has stopped.
     pub(crate) fn running_shards(&self) -> Vec<ShardId> {
         let is_stopped = |shard: &ShardId| {
             self.peers.is_none()
-                && self.replica_manager.get(*shard).is_some_and(|slot| match &slot.state {
-                    Ok(running) => running.replica.stop_reason().is_some(),
-                    Err(_) => true,
-                })
+                && self
+                    .replica_manager
+                    .get(*shard)
+                    .is_some_and(|slot| match &slot.state {
+                        Ok(running) => running.replica.stop_reason().is_some(),
+                        Err(_) => true,
+                    })
         };
-        self.shards().into_iter().filter(|shard| !is_stopped(shard)).collect()
+        self.shards()
+            .into_iter()
+            .filter(|shard| !is_stopped(shard))
+            .collect()
     }
 
     /// Returns a view of the local replica that contains every write acknowledged before the call
@@ -257,7 +307,10 @@ impl Cluster {
     /// Returns [`Error::NotLeader`], with the leader if it is known, when this node does not lead
     /// the shard.
     pub async fn read(&self, shard: ShardId) -> Result<ReadView> {
-        self.linearizable_read(shard).await?.into_confirmed_view().await
+        self.linearizable_read(shard)
+            .await?
+            .into_confirmed_view()
+            .await
     }
 
     /// Like [`read`](Cluster::read), but returns before leadership is confirmed. The caller must
@@ -265,7 +318,10 @@ impl Cluster {
     pub async fn linearizable_read(&self, shard: ShardId) -> Result<LinearizableRead> {
         match self.replica_manager.require(shard) {
             Ok(slot) => slot.replica()?.linearizable_read().await,
-            Err(_) => Err(Error::NotLeader { shard, leader: self.leader(shard) }),
+            Err(_) => Err(Error::NotLeader {
+                shard,
+                leader: self.leader(shard),
+            }),
         }
     }
 
@@ -281,19 +337,27 @@ impl Cluster {
         if let Some(age) = replica.leader_staleness() {
             return Ok((view, Some(age)));
         }
-        let age = self.staleness_tracker(shard).and_then(|tracker| tracker.age(view.applied().map(|index| index.0)));
+        let age = self
+            .staleness_tracker(shard)
+            .and_then(|tracker| tracker.age(view.applied().map(|index| index.0)));
         Ok((view, age))
     }
 
     /// Returns the staleness tracker of the local replica of a shard.
     fn staleness_tracker(&self, shard: ShardId) -> Option<Arc<StalenessTracker>> {
-        self.context.peer_handlers.as_ref()?.group(GroupId::Shard(shard)).map(|member| member.staleness)
+        self.context
+            .peer_handlers
+            .as_ref()?
+            .group(GroupId::Shard(shard))
+            .map(|member| member.staleness)
     }
 
     fn has_caught_up(&self, replica: &Replica) -> bool {
         let applied = replica.store().stats().applied.map(|index| index.0);
         replica.leader_staleness().is_some()
-            || self.staleness_tracker(replica.shard()).is_some_and(|tracker| tracker.has_caught_up(applied))
+            || self
+                .staleness_tracker(replica.shard())
+                .is_some_and(|tracker| tracker.has_caught_up(applied))
     }
 
     /// Waits for a fatal error, such as a failed log sync or a hung disk, and returns its
@@ -317,13 +381,22 @@ impl Cluster {
             }
             let progress: Vec<_> = behind
                 .iter()
-                .map(|replica| (replica.shard(), replica.store().stats().applied, replica.catch_up_progress().received_bytes))
+                .map(|replica| {
+                    (
+                        replica.shard(),
+                        replica.store().stats().applied,
+                        replica.catch_up_progress().received_bytes,
+                    )
+                })
                 .collect();
             if progress != last_progress {
                 (last_progress, since) = (progress, Instant::now());
             } else if since.elapsed() >= timeout {
                 let groups: Vec<&str> = behind.iter().map(|replica| replica.name()).collect();
-                tracing::warn!(groups = groups.join(", "), "groups have no leader yet, or the local replicas are not catching up");
+                tracing::warn!(
+                    groups = groups.join(", "),
+                    "groups have no leader yet, or the local replicas are not catching up"
+                );
                 return;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -340,7 +413,12 @@ impl Cluster {
         if self.led_groups().is_empty() {
             return;
         }
-        let candidates: BTreeSet<u64> = self.eligible_leaders().await.into_iter().map(|node| node.0).collect();
+        let candidates: BTreeSet<u64> = self
+            .eligible_leaders()
+            .await
+            .into_iter()
+            .map(|node| node.0)
+            .collect();
         let shards = self.replica_manager.running().into_iter().map(|replica| {
             let candidates = &candidates;
             async move { group::transfer_leadership(replica.raft(), candidates).await }
@@ -356,7 +434,9 @@ impl Cluster {
     /// Returns whether this node should receive neither leaderships nor replicas: it is about to
     /// shut down, or its disk is nearly full, failing or hung.
     pub(crate) fn is_cordoned(&self) -> bool {
-        self.leadership_transferred_at.lock().is_some_and(|at| at.elapsed() < CORDON_DURATION)
+        self.leadership_transferred_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < CORDON_DURATION)
             || !self.context.disk_space.has_ample_space()
             || self.context.disk_space.is_unreliable()
             || self.context.watchdog.is_stalled()
@@ -364,27 +444,46 @@ impl Cluster {
 
     /// Returns whether this node should transfer its leaderships to any other node.
     pub(crate) fn should_step_down(&self) -> bool {
-        self.cannot_vote() || self.context.disk_space.ensure_reserve().is_err() || self.context.disk_space.is_unreliable()
+        self.cannot_vote()
+            || self.context.disk_space.ensure_reserve().is_err()
+            || self.context.disk_space.is_unreliable()
     }
 
     /// Returns whether this node cannot act as a voter: its disk hangs, or no peer can connect to
     /// it, even though its outbound connections may work.
     pub(crate) fn cannot_vote(&self) -> bool {
-        self.context.options.peers.as_ref().is_some_and(|options| options.server.is_unreachable()) || self.context.watchdog.is_stalled()
+        self.context
+            .options
+            .peers
+            .as_ref()
+            .is_some_and(|options| options.server.is_unreachable())
+            || self.context.watchdog.is_stalled()
     }
 
     /// Returns the names of the groups that this node leads.
     pub fn led_groups(&self) -> Vec<String> {
-        let shards = self.replica_manager.running().into_iter().filter(|replica| replica.raft().is_leader());
+        let shards = self
+            .replica_manager
+            .running()
+            .into_iter()
+            .filter(|replica| replica.raft().is_leader());
         let metadata = self.metadata.is_leader().then(|| GroupId::Metadata.name());
-        shards.map(|replica| replica.name().to_owned()).chain(metadata).collect()
+        shards
+            .map(|replica| replica.name().to_owned())
+            .chain(metadata)
+            .collect()
     }
 
     /// Shuts down gracefully: rejects new writes, completes pending ones and stops all groups. Does
     /// not flush memtables.
     pub async fn shutdown(&self) {
         self.transfer_leadership().await;
-        let drained = join_all(self.replica_manager.running().into_iter().map(|replica| async move { replica.drain().await }));
+        let drained = join_all(
+            self.replica_manager
+                .running()
+                .into_iter()
+                .map(|replica| async move { replica.drain().await }),
+        );
         if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
             // A partitioned leader cannot complete its pending writes. Their callers are notified
             // below.
@@ -393,9 +492,20 @@ impl Cluster {
         // The maintenance threads may be writing a file, so join them without blocking the caller's
         // runtime. The Raft runtime is taken only at the end, so that `drop` still cleans up if
         // this future is cancelled.
-        let Some(runtime) = self.runtime.lock().as_ref().map(|runtime| runtime.handle().clone()) else { return };
+        let Some(runtime) = self
+            .runtime
+            .lock()
+            .as_ref()
+            .map(|runtime| runtime.handle().clone())
+        else {
+            return;
+        };
         let maintenance = self.maintenance_handles();
-        if runtime.spawn_blocking(move || ShardMaintenance::stop(&maintenance)).await.is_err() {
+        if runtime
+            .spawn_blocking(move || ShardMaintenance::stop(&maintenance))
+            .await
+            .is_err()
+        {
             tracing::error!("maintenance threads did not shut down cleanly");
         }
         for slot in self.replica_manager.all() {
@@ -415,7 +525,9 @@ impl Cluster {
     /// directory. Dropping the node has the same effect, but only once none of its tasks holds a
     /// reference to it.
     pub fn abandon(&self) {
-        let Some(runtime) = self.runtime.lock().take() else { return };
+        let Some(runtime) = self.runtime.lock().take() else {
+            return;
+        };
         let maintenance = self.maintenance_handles();
         // Use a separate thread, because the caller may be a task of another runtime, where
         // blocking is not allowed.

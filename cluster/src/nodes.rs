@@ -20,13 +20,25 @@ pub struct Roles {
 
 impl Roles {
     /// All roles in one process.
-    pub const ALL: Roles = Roles { ingest: true, storage: true, query: true };
+    pub const ALL: Roles = Roles {
+        ingest: true,
+        storage: true,
+        query: true,
+    };
 }
 
 impl fmt::Display for Roles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = [(self.ingest, "ingest"), (self.storage, "storage"), (self.query, "query")];
-        let enabled: Vec<&str> = names.iter().filter(|(has, _)| *has).map(|(_, name)| *name).collect();
+        let names = [
+            (self.ingest, "ingest"),
+            (self.storage, "storage"),
+            (self.query, "query"),
+        ];
+        let enabled: Vec<&str> = names
+            .iter()
+            .filter(|(has, _)| *has)
+            .map(|(_, name)| *name)
+            .collect();
         f.write_str(&enabled.join(","))
     }
 }
@@ -35,13 +47,22 @@ impl FromStr for Roles {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Roles, String> {
-        let mut roles = Roles { ingest: false, storage: false, query: false };
+        let mut roles = Roles {
+            ingest: false,
+            storage: false,
+            query: false,
+        };
         for name in text.split(',').map(str::trim) {
             match name {
                 "ingest" => roles.ingest = true,
                 "storage" => roles.storage = true,
                 "query" => roles.query = true,
-                other => return Err(format!("unknown role \"{other}\": use a comma-separated list of ingest, storage and query")),
+                other => {
+                    return Err(format!(
+                        "unknown role \"{other}\": use a comma-separated list of ingest, storage \
+                         and query"
+                    ));
+                }
             }
         }
         Ok(roles)
@@ -144,6 +165,11 @@ mod tests {
         for text in ["ingest,storage,query", "storage", "ingest,query"] {
             assert_eq!(text.parse::<Roles>().unwrap().to_string(), text);
         }
-        assert!("storage,clerk".parse::<Roles>().unwrap_err().contains("clerk"));
+        assert!(
+            "storage,clerk"
+                .parse::<Roles>()
+                .unwrap_err()
+                .contains("clerk")
+        );
     }
 }

@@ -34,11 +34,18 @@ impl ShardMap {
             .map(|i| ShardRange {
                 shard: ShardId(i),
                 start: (width * u128::from(i)) as u64,
-                last: if i + 1 == n { u64::MAX } else { (width * u128::from(i + 1) - 1) as u64 },
+                last: if i + 1 == n {
+                    u64::MAX
+                } else {
+                    (width * u128::from(i + 1) - 1) as u64
+                },
                 version: Epoch(1),
             })
             .collect();
-        ShardMap { epoch: Epoch(1), ranges }
+        ShardMap {
+            epoch: Epoch(1),
+            ranges,
+        }
     }
 
     /// Returns a shard's range.
@@ -49,10 +56,22 @@ impl ShardMap {
     /// Moves the upper part of a shard's range, starting at `at`, to `child`. Both halves get the
     /// next version.
     pub(crate) fn split(&mut self, shard: ShardId, child: ShardId, at: u64) {
-        let index = self.ranges.iter().position(|range| range.shard == shard).expect("the parent shard is in the shard map");
+        let index = self
+            .ranges
+            .iter()
+            .position(|range| range.shard == shard)
+            .expect("the parent shard is in the shard map");
         let lower = &mut self.ranges[index];
-        assert!(lower.start < at && at <= lower.last, "the split point must be inside the range");
-        let upper = ShardRange { shard: child, start: at, last: lower.last, version: Epoch(lower.version.0 + 1) };
+        assert!(
+            lower.start < at && at <= lower.last,
+            "the split point must be inside the range"
+        );
+        let upper = ShardRange {
+            shard: child,
+            start: at,
+            last: lower.last,
+            version: Epoch(lower.version.0 + 1),
+        };
         lower.last = at - 1;
         lower.version = upper.version;
         self.ranges.insert(index + 1, upper);
@@ -82,9 +101,26 @@ mod tests {
         let at = map.ranges[1].start + 5;
         map.split(ShardId(1), ShardId(2), at);
         map.split(ShardId(0), ShardId(3), 7);
-        assert_eq!(map.ranges.iter().map(|r| (r.shard.0, r.version.0)).collect::<Vec<_>>(), [(0, 2), (3, 2), (1, 2), (2, 2)]);
-        assert!(map.ranges.windows(2).all(|pair| pair[0].last + 1 == pair[1].start));
-        assert_eq!((map.range_of(at).shard, map.range_of(at - 1).shard, map.epoch), (ShardId(2), ShardId(1), Epoch(3)));
+        assert_eq!(
+            map.ranges
+                .iter()
+                .map(|r| (r.shard.0, r.version.0))
+                .collect::<Vec<_>>(),
+            [(0, 2), (3, 2), (1, 2), (2, 2)]
+        );
+        assert!(
+            map.ranges
+                .windows(2)
+                .all(|pair| pair[0].last + 1 == pair[1].start)
+        );
+        assert_eq!(
+            (
+                map.range_of(at).shard,
+                map.range_of(at - 1).shard,
+                map.epoch
+            ),
+            (ShardId(2), ShardId(1), Epoch(3))
+        );
     }
 
     #[test]

@@ -25,7 +25,10 @@ use tokio::sync::Notify;
 
 use crate::Result;
 use crate::directory::blocking::run_blocking_in_place;
-use crate::group::{ApplyResponse, LogId, ProposalContent, RaftEntry, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id};
+use crate::group::{
+    ApplyResponse, LogId, ProposalContent, RaftEntry, Snapshot, SnapshotMeta, StoredMembership,
+    TypeConfig, log_id,
+};
 use crate::health::GroupHealth;
 use crate::log_store::log_record::{decode_membership, encode_membership};
 use crate::log_store::payload_bytes;
@@ -69,7 +72,11 @@ impl ApplyProgress {
     pub(crate) fn wake_maintenance(&self) {
         // Any queued request already wakes the thread. Leave the remaining capacity for explicit
         // flush requests.
-        if let Some(maintenance) = self.maintenance.get().filter(|maintenance| maintenance.is_empty()) {
+        if let Some(maintenance) = self
+            .maintenance
+            .get()
+            .filter(|maintenance| maintenance.is_empty())
+        {
             let _ = maintenance.try_send(MaintenanceRequest::Poll);
         }
     }
@@ -93,12 +100,25 @@ impl ShardStateMachine {
         progress: Arc<ApplyProgress>,
         health: Arc<GroupHealth>,
     ) -> Result<ShardStateMachine> {
-        let meta = flushed_meta(&shard).map_err(|e| crate::Error::Stopped { group: name.clone(), reason: e.to_string() })?;
-        Ok(ShardStateMachine { name, shard, applied: meta.last_log_id, membership: meta.last_membership, progress, health })
+        let meta = flushed_meta(&shard).map_err(|e| crate::Error::Stopped {
+            group: name.clone(),
+            reason: e.to_string(),
+        })?;
+        Ok(ShardStateMachine {
+            name,
+            shard,
+            applied: meta.last_log_id,
+            membership: meta.last_membership,
+            progress,
+            health,
+        })
     }
 
     fn apply_one(&mut self, entry: &RaftEntry) -> io::Result<ApplyResponse> {
-        let (term, index) = (Term(entry.log_id.leader_id.term), LogIndex(entry.log_id.index));
+        let (term, index) = (
+            Term(entry.log_id.leader_id.term),
+            LogIndex(entry.log_id.index),
+        );
         let response = match &entry.payload {
             EntryPayload::Normal(proposal) => match proposal.content() {
                 ProposalContent::Shard(entry) => {
@@ -107,18 +127,36 @@ impl ShardStateMachine {
                     // process, the last chunk stores the entire write, and dropping a database may
                     // drop thousands of tables. They must not block the thread's other tasks, such
                     // as other groups' heartbeats.
-                    let is_slow = matches!(entry, Entry::Manifest(_) | Entry::Chunk(_) | Entry::DropTables(_));
-                    let outcomes = if is_slow { run_blocking_in_place(apply) } else { apply() };
+                    let is_slow = matches!(
+                        entry,
+                        Entry::Manifest(_) | Entry::Chunk(_) | Entry::DropTables(_)
+                    );
+                    let outcomes = if is_slow {
+                        run_blocking_in_place(apply)
+                    } else {
+                        apply()
+                    };
                     if matches!(entry, Entry::Manifest(_)) {
-                        self.progress.last_manifest_index.store(index.0, Ordering::Release);
+                        self.progress
+                            .last_manifest_index
+                            .store(index.0, Ordering::Release);
                     }
-                    let stored =
-                        outcomes.iter().map(|outcome| if let ApplyOutcome::Stored { rows } = outcome { u64::from(*rows) } else { 0 });
+                    let stored = outcomes.iter().map(|outcome| {
+                        if let ApplyOutcome::Stored { rows } = outcome {
+                            u64::from(*rows)
+                        } else {
+                            0
+                        }
+                    });
                     self.progress.applied_rows.inc_by(stored.sum());
                     self.notify_applied(entry, &outcomes);
                     ApplyResponse::Shard(outcomes)
                 }
-                ProposalContent::Metadata(_) => return Err(io::Error::other("unexpected metadata commands in a shard log")),
+                ProposalContent::Metadata(_) => {
+                    return Err(io::Error::other(
+                        "unexpected metadata commands in a shard log",
+                    ));
+                }
             },
             EntryPayload::Blank => {
                 self.shard.apply_control_entry(index, None);
@@ -136,11 +174,22 @@ impl ShardStateMachine {
     }
 
     fn notify_applied(&self, entry: &Entry, outcomes: &[ApplyOutcome]) {
-        if self.progress.memory.record_usage(self.shard.memtable_bytes()) {
+        if self
+            .progress
+            .memory
+            .record_usage(self.shard.memtable_bytes())
+        {
             self.progress.memory_freed.notify_waiters();
         }
-        let needs_maintenance = matches!((entry, outcomes), (Entry::Seal | Entry::Manifest(_), [ApplyOutcome::Applied]));
-        if needs_maintenance || self.shard.should_seal(self.progress.memory.seal_threshold()) {
+        let needs_maintenance = matches!(
+            (entry, outcomes),
+            (Entry::Seal | Entry::Manifest(_), [ApplyOutcome::Applied])
+        );
+        if needs_maintenance
+            || self
+                .shard
+                .should_seal(self.progress.memory.seal_threshold())
+        {
             self.progress.wake_maintenance();
         }
     }
@@ -166,7 +215,10 @@ impl RaftStateMachine<TypeConfig> for ShardStateMachine {
             }
             bytes_since_yield += payload_bytes(&entry).max(MIN_ENTRY_COST_BYTES);
             let response = self.apply_one(&entry).inspect_err(|error| {
-                self.health.stop(&self.name, format!("failed to apply entry {}: {error}", entry.log_id.index));
+                self.health.stop(
+                    &self.name,
+                    format!("failed to apply entry {}: {error}", entry.log_id.index),
+                );
             })?;
             if let Some(responder) = responder {
                 responder.send(response);
@@ -176,11 +228,15 @@ impl RaftStateMachine<TypeConfig> for ShardStateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<ShardSnapshotBuilder> {
-        Some(ShardSnapshotBuilder { shard: self.shard.clone() })
+        Some(ShardSnapshotBuilder {
+            shard: self.shard.clone(),
+        })
     }
 
     async fn get_snapshot_builder(&mut self) -> ShardSnapshotBuilder {
-        ShardSnapshotBuilder { shard: self.shard.clone() }
+        ShardSnapshotBuilder {
+            shard: self.shard.clone(),
+        }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
@@ -191,12 +247,15 @@ impl RaftStateMachine<TypeConfig> for ShardStateMachine {
         // A failed install changes nothing, but must still be reported to Raft, which treats it as
         // fatal for the group.
         installed.map_err(|error| {
-            self.health.stop(&self.name, format!("failed to install snapshot: {error}"));
+            self.health
+                .stop(&self.name, format!("failed to install snapshot: {error}"));
             io::Error::other(error)
         })?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.progress.memory.record_usage(self.shard.memtable_bytes());
+        self.progress
+            .memory
+            .record_usage(self.shard.memtable_bytes());
         self.progress.memory_freed.notify_waiters();
         Ok(())
     }
@@ -220,14 +279,20 @@ impl RaftSnapshotBuilder<TypeConfig> for ShardSnapshotBuilder {
     /// Returns only the metadata. The content is produced when the snapshot is sent
     /// (`get_current_snapshot`).
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        Ok(Snapshot { meta: flushed_meta(&self.shard)?, snapshot: Bytes::new() })
+        Ok(Snapshot {
+            meta: flushed_meta(&self.shard)?,
+            snapshot: Bytes::new(),
+        })
     }
 }
 
 /// Builds the full snapshot that openraft sends to a follower.
 fn full_snapshot(shard: &Shard) -> io::Result<Snapshot> {
     let snapshot = shard.snapshot().map_err(io::Error::other)?;
-    Ok(Snapshot { meta: snapshot_meta(snapshot.flushed(), snapshot.membership())?, snapshot: snapshot.encode().into() })
+    Ok(Snapshot {
+        meta: snapshot_meta(snapshot.flushed(), snapshot.membership())?,
+        snapshot: snapshot.encode().into(),
+    })
 }
 
 fn flushed_meta(shard: &Shard) -> io::Result<SnapshotMeta> {
@@ -236,13 +301,23 @@ fn flushed_meta(shard: &Shard) -> io::Result<SnapshotMeta> {
 }
 
 fn snapshot_meta(at: Option<(Term, LogIndex)>, membership: &[u8]) -> io::Result<SnapshotMeta> {
-    let last_membership = if membership.is_empty() { StoredMembership::default() } else { decode_membership(membership)? };
-    Ok(SnapshotMeta { last_log_id: at.map(|(term, index)| log_id(term, index)), last_membership })
+    let last_membership = if membership.is_empty() {
+        StoredMembership::default()
+    } else {
+        decode_membership(membership)?
+    };
+    Ok(SnapshotMeta {
+        last_log_id: at.map(|(term, index)| log_id(term, index)),
+        last_membership,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use model::{ColumnId, Epoch, FieldColumn, PointBatch, ReplicaId, SeriesKey, ShardId, TableId, Timestamp, Values};
+    use model::{
+        ColumnId, Epoch, FieldColumn, PointBatch, ReplicaId, SeriesKey, ShardId, TableId,
+        Timestamp, Values,
+    };
     use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
     use storage::ShardOptions;
     use storage::disk::FaultInjectionFileSystem;
@@ -259,9 +334,25 @@ mod tests {
 
     fn open_log(fs: &FaultInjectionFileSystem) -> LogStore {
         let (fs, dir) = (Arc::new(fs.clone()), "wal".into());
-        let options = WalOptions { fs, syncer: Syncer::inline(), dir, first_segment_bytes: 1 << 20, max_segment_bytes: 4 << 20 };
-        let health = HealthHandles { group: Arc::default(), node: Arc::new(Health::new()) };
-        LogStore::open(GroupKind::Shard, "shard 0", options, (1, ReplicaId(1)), health).unwrap()
+        let options = WalOptions {
+            fs,
+            syncer: Syncer::inline(),
+            dir,
+            first_segment_bytes: 1 << 20,
+            max_segment_bytes: 4 << 20,
+        };
+        let health = HealthHandles {
+            group: Arc::default(),
+            node: Arc::new(Health::new()),
+        };
+        LogStore::open(
+            GroupKind::Shard,
+            "shard 0",
+            options,
+            (1, ReplicaId(1)),
+            health,
+        )
+        .unwrap()
     }
 
     /// Returns a write of several thousand points. Applying it again has no effect.
@@ -272,7 +363,11 @@ mod tests {
         batch.row_series = vec![series; ROWS as usize].into();
         batch.times = (0..ROWS).collect();
         let values = Values::F64((0..ROWS).map(|row| (row as f64).sin()).collect());
-        batch.columns = vec![FieldColumn { id: ColumnId(2), values, valid: None }];
+        batch.columns = vec![FieldColumn {
+            id: ColumnId(2),
+            values,
+            valid: None,
+        }];
         let (arrived, range_version) = (Timestamp(0), Epoch(1));
         let write = ShardWrite {
             producer_id: 1,
@@ -290,11 +385,17 @@ mod tests {
     #[test]
     fn applying_a_long_log_yields_to_other_tasks() {
         let fs = FaultInjectionFileSystem::new(1);
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .build()
+            .unwrap();
         let replay = async move {
             let (mut log, written) = (open_log(&fs), proposal());
             for index in 0..ENTRIES {
-                let entry = RaftEntry { log_id: log_id(Term(1), LogIndex(index)), payload: EntryPayload::Normal(written.clone()) };
+                let entry = RaftEntry {
+                    log_id: log_id(Term(1), LogIndex(index)),
+                    payload: EntryPayload::Normal(written.clone()),
+                };
                 log.append([entry], IOFlushed::noop()).await.unwrap();
             }
             drop(log);
@@ -307,10 +408,17 @@ mod tests {
                 compaction_budget: Default::default(),
             };
             let shard = Arc::new(Shard::open(options).unwrap());
-            let progress =
-                ApplyProgress::new(WriteBufferManager::new(1 << 30, 1 << 30, Default::default()).allocate_share(), Counter::default());
-            let mut state_machine =
-                ShardStateMachine::open("shard 0".to_owned(), shard.clone(), Arc::new(progress), Arc::default()).unwrap();
+            let progress = ApplyProgress::new(
+                WriteBufferManager::new(1 << 30, 1 << 30, Default::default()).allocate_share(),
+                Counter::default(),
+            );
+            let mut state_machine = ShardStateMachine::open(
+                "shard 0".to_owned(),
+                shard.clone(),
+                Arc::new(progress),
+                Arc::default(),
+            )
+            .unwrap();
 
             let other_polls = Arc::new(AtomicU64::new(0));
             let counter = other_polls.clone();
@@ -325,7 +433,11 @@ mod tests {
             let mut log = open_log(&fs);
             let entries = log.entries_stream(0..ENTRIES).await.map_ok(|entry| {
                 let now = other_polls.load(Ordering::Relaxed);
-                since = if now == seen { since + payload_bytes(&entry) } else { 0 };
+                since = if now == seen {
+                    since + payload_bytes(&entry)
+                } else {
+                    0
+                };
                 (seen, max_bytes) = (now, max_bytes.max(since));
                 (entry, None)
             });
@@ -335,7 +447,13 @@ mod tests {
             (max_bytes, ENTRIES as usize * written.bytes().len())
         };
         let (max_bytes, total_bytes) = runtime.block_on(runtime.spawn(replay)).unwrap();
-        assert!(total_bytes > 20 * YIELD_INTERVAL_BYTES, "a log of {total_bytes} bytes is too short for this test");
-        assert!(max_bytes <= 5 * YIELD_INTERVAL_BYTES, "{max_bytes} bytes were applied without yielding");
+        assert!(
+            total_bytes > 20 * YIELD_INTERVAL_BYTES,
+            "a log of {total_bytes} bytes is too short for this test"
+        );
+        assert!(
+            max_bytes <= 5 * YIELD_INTERVAL_BYTES,
+            "{max_bytes} bytes were applied without yielding"
+        );
     }
 }

@@ -78,15 +78,23 @@ impl Cluster {
         let state = self.metadata.state().clone();
         let name = |node: NodeId| state.display_name(node);
         // Do not report an open failure for a replica that is assigned elsewhere.
-        let is_assigned =
-            |shard: ShardId| state.placements.get(&shard).is_some_and(|placement| placement.replicas.contains(&self.node_id()));
+        let is_assigned = |shard: ShardId| {
+            state
+                .placements
+                .get(&shard)
+                .is_some_and(|placement| placement.replicas.contains(&self.node_id()))
+        };
         let status = |range: &ShardRange| {
             let mut status = ShardStatus {
                 shard: range.shard,
                 hash_start: range.start,
                 hash_last: range.last,
                 leader: self.leader(range.shard).map(name),
-                replicas: self.current_voters(&state, range.shard).into_iter().map(name).collect(),
+                replicas: self
+                    .current_voters(&state, range.shard)
+                    .into_iter()
+                    .map(name)
+                    .collect(),
                 term: Term(0),
                 applied: None,
                 durable: None,
@@ -95,7 +103,12 @@ impl Cluster {
                 stopped: None,
                 stalled: BTreeMap::new(),
             };
-            match self.replica_manager.get(range.shard).as_ref().map(|slot| &slot.state) {
+            match self
+                .replica_manager
+                .get(range.shard)
+                .as_ref()
+                .map(|slot| &slot.state)
+            {
                 None => {}
                 Some(Err(reason)) => {
                     status.stopped = Some(reason.clone()).filter(|_| is_assigned(range.shard));
@@ -107,7 +120,11 @@ impl Cluster {
                     if status.stopped.is_some() || replica.is_partitioned() {
                         status.leader = None;
                     }
-                    status.stalled.extend(replica.stall_reason().map(|reason| (self.context.local_node.name.clone(), reason)));
+                    status.stalled.extend(
+                        replica
+                            .stall_reason()
+                            .map(|reason| (self.context.local_node.name.clone(), reason)),
+                    );
                     status.term = replica.term();
                     status.applied = stats.applied;
                     status.durable = replica.log().durable_index();
@@ -123,14 +140,35 @@ impl Cluster {
     /// Returns the voters of a shard, as far as this node knows. The nodes in its placement may not
     /// have any data yet.
     fn current_voters(&self, state: &ClusterState, shard: ShardId) -> Vec<NodeId> {
-        let placed = state.placements.get(&shard).map(|placement| placement.replicas.clone()).unwrap_or_default();
+        let placed = state
+            .placements
+            .get(&shard)
+            .map(|placement| placement.replicas.clone())
+            .unwrap_or_default();
         let slot = self.replica_manager.get(shard);
-        let voters = slot.and_then(|slot| Some(slot.replica().ok()?.raft().voter_ids().map(NodeId).collect()));
+        let voters = slot.and_then(|slot| {
+            Some(
+                slot.replica()
+                    .ok()?
+                    .raft()
+                    .voter_ids()
+                    .map(NodeId)
+                    .collect(),
+            )
+        });
         let mut voters: Vec<NodeId> = voters.unwrap_or_default();
         if voters.is_empty() {
-            return state.operations.running(OperationKind::Move, shard).map_or(placed, |operation| operation.from.clone());
+            return state
+                .operations
+                .running(OperationKind::Move, shard)
+                .map_or(placed, |operation| operation.from.clone());
         }
-        voters.sort_by_key(|node| placed.iter().position(|placed| placed == node).unwrap_or(placed.len()));
+        voters.sort_by_key(|node| {
+            placed
+                .iter()
+                .position(|placed| placed == node)
+                .unwrap_or(placed.len())
+        });
         voters
     }
 
@@ -141,7 +179,9 @@ impl Cluster {
     /// Nodes that do not respond in time are omitted. A file that two shards share after a split is
     /// listed for both with its full row count.
     pub async fn cluster_shard_stats(&self) -> ClusterStats {
-        let merged = self.gather_stats(self.local_stats(), Bytes::new(), STATUS_TIMEOUT).await;
+        let merged = self
+            .gather_stats(self.local_stats(), Bytes::new(), STATUS_TIMEOUT)
+            .await;
         (merged.shards, merged.files)
     }
 
@@ -158,7 +198,10 @@ impl Cluster {
             // A node with a newer map may already have discarded rows that belong to another shard
             // under that map, so retry. After metadata recovery, however, a node may report a newer
             // map that this node will never receive.
-            if merged.epoch <= map.epoch || self.refresh().await.is_err() || self.shard_map().epoch <= map.epoch {
+            if merged.epoch <= map.epoch
+                || self.refresh().await.is_err()
+                || self.shard_map().epoch <= map.epoch
+            {
                 return Ok((merged.shards, merged.files));
             }
         }
@@ -169,14 +212,23 @@ impl Cluster {
     async fn gather_stats(&self, own: NodeStats, request: Bytes, timeout: Duration) -> NodeStats {
         let Some(peers) = &self.peers else { return own };
         let holders = self.metadata.state().replica_holders();
-        let others =
-            self.nodes().into_iter().filter(|node| holders.contains(&node.id) && node.id != peers.me() && node.state != NodeState::Gone);
+        let others = self.nodes().into_iter().filter(|node| {
+            holders.contains(&node.id) && node.id != peers.me() && node.state != NodeState::Gone
+        });
         let calls = others.map(|node| {
             let request = request.clone();
             async move {
-                let call = peers.call(node.id, ConnectionClass::Requests, "/peer/v1/status", request);
+                let call = peers.call(
+                    node.id,
+                    ConnectionClass::Requests,
+                    "/peer/v1/status",
+                    request,
+                );
                 let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
-                Some((node.name, serde_json::from_slice::<NodeStats>(&response).ok()?))
+                Some((
+                    node.name,
+                    serde_json::from_slice::<NodeStats>(&response).ok()?,
+                ))
             }
         });
         let mut reports = vec![(self.context.local_node.name.clone(), own)];
@@ -184,25 +236,61 @@ impl Cluster {
         let mut shards = self.shard_status();
         let mut files = Vec::new();
         for status in &mut shards {
-            let status_in = |stats: &NodeStats| stats.shards.iter().find(|s| s.shard == status.shard).cloned();
-            let is_leader = |(name, stats): &&(String, NodeStats)| status_in(stats).is_some_and(|s| s.leader.as_ref() == Some(name));
-            let applied = |(_, stats): &&(String, NodeStats)| status_in(stats).and_then(|s| s.applied);
-            let most_advanced = || reports.iter().filter(|report| applied(report).is_some()).max_by_key(applied);
-            let stopped = reports.iter().filter_map(|(name, stats)| Some(format!("{name}: {}", status_in(stats)?.stopped?)));
+            let status_in = |stats: &NodeStats| {
+                stats
+                    .shards
+                    .iter()
+                    .find(|s| s.shard == status.shard)
+                    .cloned()
+            };
+            let is_leader = |(name, stats): &&(String, NodeStats)| {
+                status_in(stats).is_some_and(|s| s.leader.as_ref() == Some(name))
+            };
+            let applied =
+                |(_, stats): &&(String, NodeStats)| status_in(stats).and_then(|s| s.applied);
+            let most_advanced = || {
+                reports
+                    .iter()
+                    .filter(|report| applied(report).is_some())
+                    .max_by_key(applied)
+            };
+            let stopped = reports.iter().filter_map(|(name, stats)| {
+                Some(format!("{name}: {}", status_in(stats)?.stopped?))
+            });
             let stopped: Vec<String> = stopped.collect();
-            let stalled = reports.iter().filter_map(|(_, stats)| status_in(stats)).flat_map(|status| status.stalled).collect();
+            let stalled = reports
+                .iter()
+                .filter_map(|(_, stats)| status_in(stats))
+                .flat_map(|status| status.stalled)
+                .collect();
             if let Some((_, best)) = reports.iter().find(is_leader).or_else(most_advanced) {
-                files.extend(best.files.iter().filter(|(shard, _)| *shard == status.shard).cloned());
+                files.extend(
+                    best.files
+                        .iter()
+                        .filter(|(shard, _)| *shard == status.shard)
+                        .cloned(),
+                );
                 // Keep this node's ranges, which together cover the hash space. The leader's map
                 // may briefly differ.
                 let (hash_start, hash_last) = (status.hash_start, status.hash_last);
-                *status = ShardStatus { hash_start, hash_last, ..status_in(best).expect("the node was selected by this shard's status") };
+                *status = ShardStatus {
+                    hash_start,
+                    hash_last,
+                    ..status_in(best).expect("the node was selected by this shard's status")
+                };
             }
             status.stopped = (!stopped.is_empty()).then(|| stopped.join("; "));
             status.stalled = stalled;
         }
-        let epoch = reports.iter().map(|(_, stats)| stats.epoch).fold(self.shard_map().epoch, Epoch::max);
-        NodeStats { shards, files, epoch }
+        let epoch = reports
+            .iter()
+            .map(|(_, stats)| stats.epoch)
+            .fold(self.shard_map().epoch, Epoch::max);
+        NodeStats {
+            shards,
+            files,
+            epoch,
+        }
     }
 
     /// Returns this node's statistics for a peer. If the request contains a shard map, file row
@@ -211,12 +299,20 @@ impl Cluster {
         if map.is_empty() {
             return Ok(self.local_stats());
         }
-        let invalid_map = |e: serde_json::Error| Error::PeerFailed { node: "a peer".to_owned(), reason: e.to_string() };
-        self.local_stats_for_map(&serde_json::from_slice(map).map_err(invalid_map)?).await
+        let invalid_map = |e: serde_json::Error| Error::PeerFailed {
+            node: "a peer".to_owned(),
+            reason: e.to_string(),
+        };
+        self.local_stats_for_map(&serde_json::from_slice(map).map_err(invalid_map)?)
+            .await
     }
 
     fn local_stats(&self) -> NodeStats {
-        NodeStats { shards: self.shard_status(), files: self.files(), epoch: self.shard_map().epoch }
+        NodeStats {
+            shards: self.shard_status(),
+            files: self.files(),
+            epoch: self.shard_map().epoch,
+        }
     }
 
     /// Returns this node's statistics, counting only the rows of each file that belong to its shard
@@ -227,26 +323,57 @@ impl Cluster {
         let shards = self.shard_status();
         let store_of = |slot: &Arc<ReplicaSlot>| {
             let (range, running) = (map.range_of_shard(slot.shard)?, slot.state.as_ref().ok()?);
-            let range = HashRange { start: range.start, last: range.last, version: range.version };
-            Some((slot.shard, range, running.replica.store().clone(), running.maintenance.cancelled().clone()))
+            let range = HashRange {
+                start: range.start,
+                last: range.last,
+                version: range.version,
+            };
+            Some((
+                slot.shard,
+                range,
+                running.replica.store().clone(),
+                running.maintenance.cancelled().clone(),
+            ))
         };
-        let stores: Vec<_> = self.replica_manager.all().iter().filter_map(store_of).collect();
+        let stores: Vec<_> = self
+            .replica_manager
+            .all()
+            .iter()
+            .filter_map(store_of)
+            .collect();
         let catalog = self.catalog();
         let files = run_blocking(move || {
             let mut files = Vec::new();
             for (shard, range, store, stopped) in stores {
-                files.extend(store.files_in_range(range, &catalog, &stopped)?.into_iter().map(|file| (shard, file)));
+                files.extend(
+                    store
+                        .files_in_range(range, &catalog, &stopped)?
+                        .into_iter()
+                        .map(|file| (shard, file)),
+                );
             }
             Ok(files)
         })
         .await?;
-        Ok(NodeStats { shards, files, epoch: self.shard_map().epoch })
+        Ok(NodeStats {
+            shards,
+            files,
+            epoch: self.shard_map().epoch,
+        })
     }
 
     /// Returns the files of the local replicas, for `system.files`.
     pub fn files(&self) -> Vec<(ShardId, FileMeta)> {
         let slots = self.replica_manager.all();
         let running = slots.iter().filter_map(|slot| slot.state.as_ref().ok());
-        running.flat_map(|s| s.replica.store().files().into_iter().map(|file| (s.replica.shard(), file))).collect()
+        running
+            .flat_map(|s| {
+                s.replica
+                    .store()
+                    .files()
+                    .into_iter()
+                    .map(|file| (s.replica.shard(), file))
+            })
+            .collect()
     }
 }

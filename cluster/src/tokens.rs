@@ -48,7 +48,11 @@ impl TokenHash {
 impl fmt::Debug for TokenHash {
     /// Prints only the first bytes, which are enough to distinguish hashes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "TokenHash({:02x}{:02x}{:02x}{:02x}…)", self.0[0], self.0[1], self.0[2], self.0[3])
+        write!(
+            f,
+            "TokenHash({:02x}{:02x}{:02x}{:02x}…)",
+            self.0[0], self.0[1], self.0[2], self.0[3]
+        )
     }
 }
 
@@ -114,14 +118,22 @@ pub struct Token {
 impl Token {
     /// Creates an admin token for all databases.
     pub fn admin(name: &str, hash: TokenHash, created: Timestamp) -> Token {
-        Token { name: name.into(), hash, permissions: vec![Permission::Admin], database: None, created }
+        Token {
+            name: name.into(),
+            hash,
+            permissions: vec![Permission::Admin],
+            database: None,
+            created,
+        }
     }
 
     /// Returns whether the token grants `permission` on `database`. `None` stands for all databases
     /// and for cluster-wide operations.
     pub fn allows(&self, permission: Permission, database: Option<&str>) -> bool {
         let is_in_scope = self.database.is_none() || self.database.as_deref() == database;
-        is_in_scope && (self.permissions.contains(&permission) || self.permissions.contains(&Permission::Admin))
+        is_in_scope
+            && (self.permissions.contains(&permission)
+                || self.permissions.contains(&Permission::Admin))
     }
 
     /// Returns whether the token is an admin of all databases, and may therefore create and revoke
@@ -152,11 +164,17 @@ impl Access {
     }
 
     /// Like [`allows`](Self::allows), but returns an error that can be sent to the client.
-    pub fn check(&self, permission: Permission, database: Option<&str>) -> std::result::Result<(), Forbidden> {
+    pub fn check(
+        &self,
+        permission: Permission,
+        database: Option<&str>,
+    ) -> std::result::Result<(), Forbidden> {
         match self {
-            Access::Token(token) if !token.allows(permission, database) => {
-                Err(Forbidden { token: token.name.clone(), permission, database: database.map(Into::into) })
-            }
+            Access::Token(token) if !token.allows(permission, database) => Err(Forbidden {
+                token: token.name.clone(),
+                permission,
+                database: database.map(Into::into),
+            }),
             _ => Ok(()),
         }
     }
@@ -205,17 +223,30 @@ fn verb(permission: Permission) -> &'static str {
 }
 
 fn object(database: Option<&str>) -> String {
-    database.map_or_else(|| "all databases".to_owned(), |name| format!("database '{name}'"))
+    database.map_or_else(
+        || "all databases".to_owned(),
+        |name| format!("database '{name}'"),
+    )
 }
 
 /// Returns the token with this hash. Always scans all tokens, so that the timing reveals nothing.
-pub fn find<'a>(tokens: impl IntoIterator<Item = &'a Arc<Token>>, hash: &TokenHash) -> Option<&'a Arc<Token>> {
-    tokens.into_iter().fold(None, |found, token| if token.hash.matches(hash) { Some(token) } else { found })
+pub fn find<'a>(
+    tokens: impl IntoIterator<Item = &'a Arc<Token>>,
+    hash: &TokenHash,
+) -> Option<&'a Arc<Token>> {
+    tokens.into_iter().fold(None, |found, token| {
+        if token.hash.matches(hash) {
+            Some(token)
+        } else {
+            found
+        }
+    })
 }
 
 /// Checks that a token name is not empty, not too long and printable.
 pub fn check_token_name(name: &str) -> Result<()> {
-    match name.is_empty() || name.len() > MAX_TOKEN_NAME_BYTES || name.chars().any(char::is_control) {
+    match name.is_empty() || name.len() > MAX_TOKEN_NAME_BYTES || name.chars().any(char::is_control)
+    {
         true => Err(Error::InvalidTokenName),
         false => Ok(()),
     }
@@ -232,13 +263,15 @@ impl Cluster {
     pub async fn create_token(&self, token: Token) -> Result<()> {
         check_token_name(&token.name)?;
         let name = token.name.to_string();
-        self.commit_token_command(&name, Command::CreateToken { token }).await
+        self.commit_token_command(&name, Command::CreateToken { token })
+            .await
     }
 
     /// Creates an access token, replacing any with the same name.
     pub async fn reset_token(&self, token: Token) -> Result<()> {
         let name = token.name.to_string();
-        self.commit_token_command(&name, Command::ResetToken { token }).await
+        self.commit_token_command(&name, Command::ResetToken { token })
+            .await
     }
 
     /// Revokes an access token. Once this returns, no reachable node accepts it.
@@ -255,15 +288,21 @@ impl Cluster {
             self.refresh().await?;
         }
         if !is_known() {
-            return Err(Error::TokenNotFound { name: name.to_owned() });
+            return Err(Error::TokenNotFound {
+                name: name.to_owned(),
+            });
         }
-        self.commit_token_command(name, Command::RevokeToken { name: name.into() }).await
+        self.commit_token_command(name, Command::RevokeToken { name: name.into() })
+            .await
     }
 
     /// Commits a token command and waits for it to propagate, since the client may present the
     /// token to any node next.
     async fn commit_token_command(&self, name: &str, command: Command) -> Result<()> {
-        self.metadata.propose(command).await?.into_result(name, None)?;
+        self.metadata
+            .propose(command)
+            .await?
+            .into_result(name, None)?;
         self.metadata.wait_for_propagation().await;
         Ok(())
     }
@@ -289,12 +328,17 @@ mod hexadecimal {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(super) fn serialize<S: Serializer>(bytes: &[u8; 32], serializer: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        bytes: &[u8; 32],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         serializer.serialize_str(&digits)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<[u8; 32], D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<[u8; 32], D::Error> {
         let digits = String::deserialize(deserializer)?;
         let invalid = || D::Error::custom("a token hash must be 64 hexadecimal digits");
         if digits.len() != 64 || !digits.is_ascii() {
@@ -353,7 +397,10 @@ mod tests {
         let tokens = [Arc::new(token(&[Permission::Read], None))];
         assert!(find(&tokens, &TokenHash::from_secret("secret")).is_some());
         for wrong in ["", "secre", "secret ", "Secret", "secretsecret"] {
-            assert!(find(&tokens, &TokenHash::from_secret(wrong)).is_none(), "{wrong:?}");
+            assert!(
+                find(&tokens, &TokenHash::from_secret(wrong)).is_none(),
+                "{wrong:?}"
+            );
         }
     }
 
@@ -362,19 +409,32 @@ mod tests {
         let token = token(&[Permission::Read, Permission::Write], Some("home"));
         let text = serde_json::to_string(&token).unwrap();
         assert_eq!(serde_json::from_str::<Token>(&text).unwrap(), token);
-        assert!(text.contains("\"permissions\":[\"read\",\"write\"]"), "{text}");
+        assert!(
+            text.contains("\"permissions\":[\"read\",\"write\"]"),
+            "{text}"
+        );
         assert!(!format!("{token:?}{text}").contains("secret"));
         for bad in ["", "00", &"0".repeat(63), &"g".repeat(64), &"ä".repeat(32)] {
-            assert!(serde_json::from_value::<TokenHash>(serde_json::json!(bad)).is_err(), "{bad}");
+            assert!(
+                serde_json::from_value::<TokenHash>(serde_json::json!(bad)).is_err(),
+                "{bad}"
+            );
         }
     }
 
     #[test]
     fn forbidden_error_names_token_action_and_database() {
         let access = Access::Token(Arc::new(token(&[Permission::Read], Some("home"))));
-        let message = |permission, database| access.check(permission, database).unwrap_err().to_string();
-        assert_eq!(message(Permission::Write, Some("home")), "token 't' may not write to database 'home'");
-        assert_eq!(message(Permission::Admin, None), "token 't' may not administer all databases");
+        let message =
+            |permission, database| access.check(permission, database).unwrap_err().to_string();
+        assert_eq!(
+            message(Permission::Write, Some("home")),
+            "token 't' may not write to database 'home'"
+        );
+        assert_eq!(
+            message(Permission::Admin, None),
+            "token 't' may not administer all databases"
+        );
         assert!(Access::Everything.check(Permission::Admin, None).is_ok());
     }
 }

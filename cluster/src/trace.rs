@@ -30,7 +30,10 @@ tokio::task_local! {
 
 /// Runs `work` within a trace, if one is given. Not an `async fn`, whose future would store `work`
 /// twice.
-pub fn with_trace<F: Future>(traceparent: Option<HeaderValue>, work: F) -> impl Future<Output = F::Output> {
+pub fn with_trace<F: Future>(
+    traceparent: Option<HeaderValue>,
+    work: F,
+) -> impl Future<Output = F::Output> {
     match traceparent {
         Some(trace) => Either::Left(TRACE.scope(trace, work)),
         None => Either::Right(work),
@@ -48,14 +51,21 @@ pub fn trace_id(traceparent: &HeaderValue) -> Option<&str> {
     let (version, trace, parent) = (parts.next()?, parts.next()?, parts.next()?);
     // Both ids must be lower case and non-zero (https://www.w3.org/TR/trace-context, section 3.2).
     let is_valid_id = |text: &str, digits: usize| {
-        text.len() == digits && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) && text.bytes().any(|b| b != b'0')
+        text.len() == digits
+            && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+            && text.bytes().any(|b| b != b'0')
     };
-    (version.len() == 2 && version != "ff" && is_valid_id(trace, 32) && is_valid_id(parent, 16)).then_some(trace)
+    (version.len() == 2 && version != "ff" && is_valid_id(trace, 32) && is_valid_id(parent, 16))
+        .then_some(trace)
 }
 
 /// Returns whether a client started the trace and set its sampled flag (the lowest bit).
 pub fn is_sampled(traceparent: &HeaderValue) -> bool {
-    let flags = traceparent.to_str().ok().and_then(|text| text.split('-').nth(3)).and_then(|flags| u8::from_str_radix(flags, 16).ok());
+    let flags = traceparent
+        .to_str()
+        .ok()
+        .and_then(|text| text.split('-').nth(3))
+        .and_then(|flags| u8::from_str_radix(flags, 16).ok());
     trace_id(traceparent).is_some()
         && flags.is_some_and(|flags| flags & 1 == 1)
         && !traceparent.as_bytes().ends_with(INTERNAL_SUFFIX.as_bytes())
@@ -65,10 +75,17 @@ pub fn is_sampled(traceparent: &HeaderValue) -> bool {
 /// spans are exported to a collector, otherwise the one given.
 pub fn continue_trace(span: &Span, traceparent: Option<HeaderValue>) -> Option<HeaderValue> {
     let traceparent = traceparent?;
-    let headers = HeaderMap::from_iter([(http::HeaderName::from_static(TRACEPARENT), traceparent.clone())]);
+    let headers = HeaderMap::from_iter([(
+        http::HeaderName::from_static(TRACEPARENT),
+        traceparent.clone(),
+    )]);
     // Setting the parent fails harmlessly if the span is not exported.
     let _ = span.set_parent(TraceContextPropagator::new().extract(&Headers(&headers)));
-    let suffix = if traceparent.as_bytes().ends_with(INTERNAL_SUFFIX.as_bytes()) { INTERNAL_SUFFIX } else { "" };
+    let suffix = if traceparent.as_bytes().ends_with(INTERNAL_SUFFIX.as_bytes()) {
+        INTERNAL_SUFFIX
+    } else {
+        ""
+    };
     Some(exported_traceparent(span, suffix).unwrap_or(traceparent))
 }
 
@@ -80,21 +97,33 @@ pub fn start_trace(span: &Span, request_id: &str) -> Option<HeaderValue> {
     if span.is_disabled() {
         return None;
     }
-    exported_traceparent(span, INTERNAL_SUFFIX)
-        .or_else(|| HeaderValue::try_from(format!("00-{request_id}-{}-00", request_id.get(16..)?)).ok())
+    exported_traceparent(span, INTERNAL_SUFFIX).or_else(|| {
+        HeaderValue::try_from(format!("00-{request_id}-{}-00", request_id.get(16..)?)).ok()
+    })
 }
 
 /// Returns the `traceparent` under which a span is exported, followed by `suffix`.
 fn exported_traceparent(span: &Span, suffix: &str) -> Option<HeaderValue> {
-    let context = Some(span.context().span().span_context().clone()).filter(|context| context.is_valid())?;
-    HeaderValue::try_from(format!("00-{}-{}-{:02x}{suffix}", context.trace_id(), context.span_id(), context.trace_flags().to_u8())).ok()
+    let context =
+        Some(span.context().span().span_context().clone()).filter(|context| context.is_valid())?;
+    HeaderValue::try_from(format!(
+        "00-{}-{}-{:02x}{suffix}",
+        context.trace_id(),
+        context.span_id(),
+        context.trace_flags().to_u8()
+    ))
+    .ok()
 }
 
 struct Headers<'a>(&'a HeaderMap);
 
 impl Extractor for Headers<'_> {
     fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key)?.to_str().ok().map(|value| value.trim_end_matches(INTERNAL_SUFFIX))
+        self.0
+            .get(key)?
+            .to_str()
+            .ok()
+            .map(|value| value.trim_end_matches(INTERNAL_SUFFIX))
     }
 
     fn keys(&self) -> Vec<&str> {
@@ -103,12 +132,20 @@ impl Extractor for Headers<'_> {
 }
 
 /// Runs the handler of a peer request within the request's trace.
-pub async fn trace_peer_request<F: Future>(traceparent: Option<HeaderValue>, path: &str, handler: F) -> F::Output {
-    let Some(trace) = traceparent.as_ref().and_then(trace_id) else { return handler.await };
+pub async fn trace_peer_request<F: Future>(
+    traceparent: Option<HeaderValue>,
+    path: &str,
+    handler: F,
+) -> F::Output {
+    let Some(trace) = traceparent.as_ref().and_then(trace_id) else {
+        return handler.await;
+    };
     let span = tracing::info_span!("peer request", path, trace_id = trace);
     let should_log = traceparent.as_ref().is_some_and(is_sampled);
     let traceparent = continue_trace(&span, traceparent);
-    let response = with_trace(traceparent, handler).instrument(span.clone()).await;
+    let response = with_trace(traceparent, handler)
+        .instrument(span.clone())
+        .await;
     // A span appears in the log only through the events inside it.
     span.in_scope(|| match should_log {
         true => tracing::info!("request completed"),
@@ -131,13 +168,26 @@ mod tests {
 
     #[tokio::test]
     async fn trace_context_is_scoped_to_the_future() {
-        let trace = HeaderValue::from_static("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01");
-        assert_eq!(with_trace(Some(trace.clone()), async { current() }).await, Some(trace.clone()));
+        let trace =
+            HeaderValue::from_static("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01");
+        assert_eq!(
+            with_trace(Some(trace.clone()), async { current() }).await,
+            Some(trace.clone())
+        );
         assert_eq!(with_trace(None, async { current() }).await, None);
         assert_eq!(current(), None);
         assert_eq!(trace_id(&trace), Some("4bf92f3577b34da6a3ce929d0e0e4736"));
-        for (flags, sampled) in [("01", true), ("03", true), ("00", false), ("", false), ("zz", false)] {
-            let trace = HeaderValue::from_str(&format!("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-{flags}")).unwrap();
+        for (flags, sampled) in [
+            ("01", true),
+            ("03", true),
+            ("00", false),
+            ("", false),
+            ("zz", false),
+        ] {
+            let trace = HeaderValue::from_str(&format!(
+                "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-{flags}"
+            ))
+            .unwrap();
             assert_eq!(is_sampled(&trace), sampled, "{flags}");
         }
         let zero = "0".repeat(32);
@@ -150,14 +200,22 @@ mod tests {
             "ff-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
             &format!("00-{zero}-00f067aa0ba902b7-01"),
         ] {
-            assert_eq!(trace_id(&HeaderValue::from_str(bad).unwrap()), None, "{bad}");
+            assert_eq!(
+                trace_id(&HeaderValue::from_str(bad).unwrap()),
+                None,
+                "{bad}"
+            );
         }
     }
 
     #[test]
     fn client_context_is_propagated_unchanged_without_a_collector() {
-        let trace = HeaderValue::from_static("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01");
-        assert_eq!(continue_trace(&Span::none(), Some(trace.clone())), Some(trace));
+        let trace =
+            HeaderValue::from_static("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01");
+        assert_eq!(
+            continue_trace(&Span::none(), Some(trace.clone())),
+            Some(trace)
+        );
         assert_eq!(continue_trace(&Span::none(), None), None);
     }
 }

@@ -5,7 +5,9 @@ use model::PointBatch;
 use model::point::KeyTags;
 
 pub(crate) fn check(data: &[u8]) {
-    let Ok((batch, consumed)) = PointBatch::decode(data) else { return };
+    let Ok((batch, consumed)) = PointBatch::decode(data) else {
+        return;
+    };
     assert!(consumed <= data.len());
     for series in 0..batch.series() {
         let _ = KeyTags::new(batch.key(series)).count();
@@ -20,6 +22,9 @@ pub(crate) fn check(data: &[u8]) {
     assert_eq!(bytes, reencoded);
     let owners: Vec<u32> = (0..batch.series() as u32).map(|s| s % 3).collect();
     let parts = batch.split(&owners);
-    assert_eq!(parts.iter().map(|(_, part)| part.rows()).sum::<usize>(), batch.rows());
+    assert_eq!(
+        parts.iter().map(|(_, part)| part.rows()).sum::<usize>(),
+        batch.rows()
+    );
     assert_eq!(batch.slice(0, batch.rows()).times, batch.times);
 }

@@ -4,7 +4,9 @@ use bytes::Bytes;
 use storage::entry::Entry;
 
 pub(crate) fn check(data: &[u8]) {
-    let Ok(entry) = Entry::decode(&Bytes::copy_from_slice(data)) else { return };
+    let Ok(entry) = Entry::decode(&Bytes::copy_from_slice(data)) else {
+        return;
+    };
     let mut bytes = Vec::new();
     entry.encode(&mut bytes);
     let decoded = Entry::decode(&Bytes::copy_from_slice(&bytes)).expect("an encoded entry decodes");

@@ -22,8 +22,14 @@ use ingest::body::{Encoding, read};
 const ADMISSION_CAPACITY: u64 = 1 << 20;
 
 pub(crate) fn check(data: &[u8]) {
-    let [flags, limit, chunk_size, body @ ..] = data else { return };
-    let encoding = if flags & 1 == 1 { Encoding::Gzip } else { Encoding::Identity };
+    let [flags, limit, chunk_size, body @ ..] = data else {
+        return;
+    };
+    let encoding = if flags & 1 == 1 {
+        Encoding::Gzip
+    } else {
+        Encoding::Identity
+    };
     let limit = u64::from(*limit) * 64;
     let unchunked = read_chunked(body, body.len().max(1), encoding, limit);
     let chunked = read_chunked(body, usize::from(*chunk_size).max(1), encoding, limit);
@@ -35,12 +41,19 @@ pub(crate) fn check(data: &[u8]) {
     }
     match (encoding, unchunked) {
         (Encoding::Identity, Ok(read)) => assert!(read == body && read.len() as u64 <= limit),
-        (Encoding::Identity, Err(error)) => assert!(matches!(error, Error::BodyTooLarge { .. }) && body.len() as u64 > limit),
+        (Encoding::Identity, Err(error)) => {
+            assert!(matches!(error, Error::BodyTooLarge { .. }) && body.len() as u64 > limit)
+        }
         (Encoding::Gzip, Ok(read)) => {
             assert!(read.len() as u64 <= limit);
             let mut inflated = Vec::new();
-            let reference = MultiGzDecoder::new(body).take(limit + 1).read_to_end(&mut inflated);
-            assert!(body.is_empty() || reference.is_ok(), "accepted a body that the reference gzip decoder rejects");
+            let reference = MultiGzDecoder::new(body)
+                .take(limit + 1)
+                .read_to_end(&mut inflated);
+            assert!(
+                body.is_empty() || reference.is_ok(),
+                "accepted a body that the reference gzip decoder rejects"
+            );
             assert_eq!(read, inflated);
         }
         (Encoding::Gzip, Err(_)) => {}
@@ -49,11 +62,23 @@ pub(crate) fn check(data: &[u8]) {
 
 fn read_chunked(body: &[u8], size: usize, encoding: Encoding, limit: u64) -> Result<Bytes, Error> {
     let admission = AdmissionController::new(ADMISSION_CAPACITY);
-    let chunks: Vec<_> = body.chunks(size).map(|c| Ok::<_, std::io::Error>(Frame::data(Bytes::copy_from_slice(c)))).collect();
+    let chunks: Vec<_> = body
+        .chunks(size)
+        .map(|c| Ok::<_, std::io::Error>(Frame::data(Bytes::copy_from_slice(c))))
+        .collect();
     let mut permit = admission.admit(0).expect("admission has capacity");
-    let read = block_on(read(&mut StreamBody::new(stream::iter(chunks)), encoding, limit, &mut permit));
+    let read = block_on(read(
+        &mut StreamBody::new(stream::iter(chunks)),
+        encoding,
+        limit,
+        &mut permit,
+    ));
     // The last decompressed chunk may overshoot the limit.
-    assert!(admission.in_flight() <= limit.max(body.len() as u64) + (64 << 10), "{} bytes are reserved", admission.in_flight());
+    assert!(
+        admission.in_flight() <= limit.max(body.len() as u64) + (64 << 10),
+        "{} bytes are reserved",
+        admission.in_flight()
+    );
     drop(permit);
     assert_eq!(admission.in_flight(), 0);
     read

@@ -15,7 +15,12 @@ use ingest::line_protocol::{BodyInput, LineLimits, ParseOptions, ParsedBody, Par
 use model::schema::NewColumn;
 use model::{DatabaseId, DatabaseSchema, PointBatch, TableId, TableSchema, Timestamp, Values};
 
-const PRECISIONS: [Precision; 4] = [Precision::Nanosecond, Precision::Auto, Precision::Millisecond, Precision::Hour];
+const PRECISIONS: [Precision; 4] = [
+    Precision::Nanosecond,
+    Precision::Auto,
+    Precision::Millisecond,
+    Precision::Hour,
+];
 
 struct TestDatabase {
     schema: Option<Arc<DatabaseSchema>>,
@@ -33,17 +38,33 @@ impl TestDatabase {
         assert!(first.batches.is_empty() && first.rows == 0);
         self.apply_schema_changes(&first.schema_changes);
         let second = self.parse_once(parser, body);
-        assert_eq!(second.schema_changes, [], "the schema has the columns that the first pass required");
-        let rejected_line_numbers = |parsed: &ParsedBody| parsed.rejected.iter().map(|r| r.line_number).collect::<Vec<_>>();
+        assert_eq!(
+            second.schema_changes,
+            [],
+            "the schema has the columns that the first pass required"
+        );
+        let rejected_line_numbers = |parsed: &ParsedBody| {
+            parsed
+                .rejected
+                .iter()
+                .map(|r| r.line_number)
+                .collect::<Vec<_>>()
+        };
         assert!(second.rejected_count >= first.rejected_count);
         if second.rejected_count == first.rejected_count {
-            assert_eq!(rejected_line_numbers(&second), rejected_line_numbers(&first), "both passes reject the same lines");
+            assert_eq!(
+                rejected_line_numbers(&second),
+                rejected_line_numbers(&first),
+                "both passes reject the same lines"
+            );
         }
         second
     }
 
     fn parse_once(&self, parser: &mut Parser, body: &[u8]) -> ParsedBody {
-        parser.parse(body, &self.options()).expect("a small body does not exceed the memory limit")
+        parser
+            .parse(body, &self.options())
+            .expect("a small body does not exceed the memory limit")
     }
 
     fn options(&self) -> ParseOptions<'_> {
@@ -69,9 +90,16 @@ impl TestDatabase {
         });
         for (name, columns) in changes {
             let next = TableId(10 + schema.tables.len() as u32);
-            let table = schema.tables.entry(name.clone()).or_insert_with(|| Arc::new(TableSchema::new(next, schema.id, name.clone())));
+            let table = schema
+                .tables
+                .entry(name.clone())
+                .or_insert_with(|| Arc::new(TableSchema::new(next, schema.id, name.clone())));
             for column in columns {
-                let added = Arc::make_mut(table).add(column, &schema.routing_tag, self.limits.columns_per_table);
+                let added = Arc::make_mut(table).add(
+                    column,
+                    &schema.routing_tag,
+                    self.limits.columns_per_table,
+                );
                 assert_eq!(added, Ok(true), "only valid new columns are requested");
             }
         }
@@ -81,11 +109,18 @@ impl TestDatabase {
 }
 
 pub(crate) fn check(data: &[u8]) {
-    let Some((&flags, rest)) = data.split_first() else { return };
+    let Some((&flags, rest)) = data.split_first() else {
+        return;
+    };
     let limits = if flags & 16 == 0 {
         LineLimits::default()
     } else {
-        LineLimits { line_bytes: 40, columns_per_table: 4, tables_per_database: 3, is_schema_full: false }
+        LineLimits {
+            line_bytes: 40,
+            columns_per_table: 4,
+            tables_per_database: 3,
+            is_schema_full: false,
+        }
     };
     let mut database = TestDatabase {
         schema: None,
@@ -106,13 +141,25 @@ pub(crate) fn check(data: &[u8]) {
     let general = database.parse(&mut Parser::without_fast_path(), body);
     assert_eq!(parsed, general, "the fast path matches the general parser");
     assert_eq!(after, database.schema);
-    assert_eq!(parsed, database.parse(&mut parser, body), "cached series parse like new ones");
-    assert_eq!(parsed.rows, parsed.batches.iter().map(|b| b.batch.rows()).sum::<usize>());
+    assert_eq!(
+        parsed,
+        database.parse(&mut parser, body),
+        "cached series parse like new ones"
+    );
+    assert_eq!(
+        parsed.rows,
+        parsed.batches.iter().map(|b| b.batch.rows()).sum::<usize>()
+    );
     for parsed in &parsed.batches {
         let mut bytes = Vec::new();
         parsed.batch.encode(&mut bytes);
-        assert_eq!(PointBatch::decode(&bytes), Ok((parsed.batch.clone(), bytes.len())));
-        let mut keys: Vec<&[u8]> = (0..parsed.batch.series()).map(|i| parsed.batch.key(i)).collect();
+        assert_eq!(
+            PointBatch::decode(&bytes),
+            Ok((parsed.batch.clone(), bytes.len()))
+        );
+        let mut keys: Vec<&[u8]> = (0..parsed.batch.series())
+            .map(|i| parsed.batch.key(i))
+            .collect();
         keys.sort_unstable();
         keys.dedup();
         assert_eq!(keys.len(), parsed.batch.series(), "series keys are unique");
@@ -126,14 +173,25 @@ pub(crate) fn check(data: &[u8]) {
 /// the same rows as their concatenation.
 fn check_coalesced(database: &TestDatabase, parser: &mut Parser, bodies: &[u8]) {
     let options = database.options();
-    let bodies: Vec<BodyInput<'_>> =
-        bodies.split(|&b| b == 0xfe).map(|text| BodyInput { text, precision: options.precision, arrival: options.arrival }).collect();
+    let bodies: Vec<BodyInput<'_>> = bodies
+        .split(|&b| b == 0xfe)
+        .map(|text| BodyInput {
+            text,
+            precision: options.precision,
+            arrival: options.arrival,
+        })
+        .collect();
     let coalesced = parser.parse_bodies(&bodies, &options);
     let (mut joined, mut has_all_times) = (Vec::new(), true);
     for (body, accepted) in bodies.iter().zip(&coalesced.accepted) {
         let separate = database.parse_once(parser, body.text);
-        let text = std::str::from_utf8(body.text).ok().filter(|_| separate.rows > 0 && separate.rejected_count == 0);
-        assert_eq!(accepted.as_ref().map(|accepted| accepted.rows.len()), text.map(|_| separate.rows));
+        let text = std::str::from_utf8(body.text)
+            .ok()
+            .filter(|_| separate.rows > 0 && separate.rejected_count == 0);
+        assert_eq!(
+            accepted.as_ref().map(|accepted| accepted.rows.len()),
+            text.map(|_| separate.rows)
+        );
         if let Some(text) = text {
             joined.push(b'\n');
             joined.extend(text.strip_prefix('\u{feff}').unwrap_or(text).bytes());
@@ -142,18 +200,28 @@ fn check_coalesced(database: &TestDatabase, parser: &mut Parser, bodies: &[u8]) 
     }
     // Missing timestamps are assigned by line number within each body, so they would differ.
     if has_all_times {
-        assert_eq!(coalesced.batches, database.parse_once(parser, &joined).batches);
+        assert_eq!(
+            coalesced.batches,
+            database.parse_once(parser, &joined).batches
+        );
     }
 }
 
 /// Compares one simple line with the `influxdb-line-protocol` crate, skipping inputs on which the
 /// two are known to differ.
 fn compare_with_reference(line: &[u8]) {
-    let Ok(line) = std::str::from_utf8(line) else { return };
+    let Ok(line) = std::str::from_utf8(line) else {
+        return;
+    };
     if line.len() > 1_000 || line.contains(['\\', '"', '\n', '\r', '\t', '\0', '\u{feff}']) {
         return;
     }
-    let mut database = TestDatabase { schema: None, precision: Precision::Nanosecond, cutoff: None, limits: LineLimits::default() };
+    let mut database = TestDatabase {
+        schema: None,
+        precision: Precision::Nanosecond,
+        cutoff: None,
+        limits: LineLimits::default(),
+    };
     let ours = database.parse(&mut Parser::new(), line.as_bytes());
     let theirs: Vec<_> = parse_lines(line).collect();
     let [Ok(theirs)] = &theirs[..] else { return };
@@ -164,13 +232,27 @@ fn compare_with_reference(line: &[u8]) {
     let schema = database.schema.expect("a parsed row has a table");
     let table = &schema.tables[theirs.series.measurement.as_str()];
     assert_eq!(batch.table, table.id);
-    assert_eq!(batch.times[0], theirs.timestamp.unwrap_or(1_700_000_000_000_000_001));
-    assert_eq!(table.tags().len(), theirs.series.tag_set.as_ref().map_or(0, |tags| tags.len()));
-    let last: BTreeMap<String, &FieldValue<'_>> = theirs.field_set.iter().map(|(name, value)| (name.to_string(), value)).collect();
+    assert_eq!(
+        batch.times[0],
+        theirs.timestamp.unwrap_or(1_700_000_000_000_000_001)
+    );
+    assert_eq!(
+        table.tags().len(),
+        theirs.series.tag_set.as_ref().map_or(0, |tags| tags.len())
+    );
+    let last: BTreeMap<String, &FieldValue<'_>> = theirs
+        .field_set
+        .iter()
+        .map(|(name, value)| (name.to_string(), value))
+        .collect();
     assert_eq!(batch.columns.len(), last.len());
     for (name, value) in last {
         let id = table.column(&name).expect("every field has a column").id;
-        let column = batch.columns.iter().find(|c| c.id == id).expect("every field has a value");
+        let column = batch
+            .columns
+            .iter()
+            .find(|c| c.id == id)
+            .expect("every field has a value");
         let same = match (&column.values, value) {
             (Values::F64(ours), FieldValue::F64(theirs)) => ours[0].to_bits() == theirs.to_bits(),
             (Values::I64(ours), FieldValue::I64(theirs)) => ours[0] == *theirs,
@@ -178,6 +260,10 @@ fn compare_with_reference(line: &[u8]) {
             (Values::Bool(ours), FieldValue::Boolean(theirs)) => ours.get(0) == *theirs,
             _ => false,
         };
-        assert!(same, "field {name} is {:?}, but {value:?} in the reference parser", column.values);
+        assert!(
+            same,
+            "field {name} is {:?}, but {value:?} in the reference parser",
+            column.values
+        );
     }
 }

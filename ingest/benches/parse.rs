@@ -46,7 +46,12 @@ fn bodies_for_devices(devices: u32, lines: usize, count: usize) -> Vec<Vec<u8>> 
     });
     let body = |_| {
         let mut body = Vec::new();
-        (0..lines).for_each(|_| assert!(fleet.next_line(&mut body).is_some(), "the fleet is unbounded"));
+        (0..lines).for_each(|_| {
+            assert!(
+                fleet.next_line(&mut body).is_some(),
+                "the fleet is unbounded"
+            )
+        });
         body
     };
     (0..count).map(body).collect()
@@ -62,12 +67,21 @@ fn schema(parser: &mut Parser, bodies: &[Vec<u8>]) -> Arc<DatabaseSchema> {
         tables: BTreeMap::new(),
     };
     for body in bodies {
-        for (name, columns) in parser.parse(body, &options(None)).expect("the body is within the limits").schema_changes {
+        for (name, columns) in parser
+            .parse(body, &options(None))
+            .expect("the body is within the limits")
+            .schema_changes
+        {
             let id = TableId(1 + schema.tables.len() as u32);
-            let table = schema.tables.entry(name.clone()).or_insert_with(|| Arc::new(TableSchema::new(id, DatabaseId(1), name)));
+            let table = schema
+                .tables
+                .entry(name.clone())
+                .or_insert_with(|| Arc::new(TableSchema::new(id, DatabaseId(1), name)));
             let table = Arc::make_mut(table);
             for column in columns {
-                table.add(&column, "device_id", MAX_COLUMNS_PER_TABLE).expect("the fleet has a consistent schema");
+                table
+                    .add(&column, "device_id", MAX_COLUMNS_PER_TABLE)
+                    .expect("the fleet has a consistent schema");
             }
         }
     }
@@ -91,16 +105,27 @@ fn parse(bencher: Bencher<'_, '_>, mut parser: Parser, bodies: &[Vec<u8>], lines
     let schema = schema(&mut parser, bodies);
     let options = options(Some(&schema));
     for body in bodies {
-        assert_eq!(parser.parse(body, &options).expect("it was parsed before").rows, lines);
+        assert_eq!(
+            parser
+                .parse(body, &options)
+                .expect("it was parsed before")
+                .rows,
+            lines
+        );
     }
     let next = Cell::new(0);
     let body = || {
         next.set((next.get() + 1) % bodies.len());
-        parser.parse(&bodies[next.get()], &options).expect("it was parsed before").rows
+        parser
+            .parse(&bodies[next.get()], &options)
+            .expect("it was parsed before")
+            .rows
     };
     bencher
         .counter(ItemsCount::new(lines))
-        .counter(BytesCount::new(bodies.iter().map(Vec::len).sum::<usize>() / bodies.len()))
+        .counter(BytesCount::new(
+            bodies.iter().map(Vec::len).sum::<usize>() / bodies.len(),
+        ))
         .bench_local(body);
 }
 
@@ -113,28 +138,45 @@ fn bulk(bencher: Bencher<'_, '_>) {
 /// Like `bulk`, but with more devices than the series cache holds, so almost every lookup misses.
 #[divan::bench]
 fn bulk_large_fleet(bencher: Bencher<'_, '_>) {
-    parse(bencher, Parser::new(), &bodies_for_devices(300_000, LINES, 60), LINES);
+    parse(
+        bencher,
+        Parser::new(),
+        &bodies_for_devices(300_000, LINES, 60),
+        LINES,
+    );
 }
 
 /// Like `bulk`, but with the fast path disabled.
 #[divan::bench]
 fn bulk_general(bencher: Bencher<'_, '_>) {
-    parse(bencher, Parser::without_fast_path(), &bodies(LINES, BODIES), LINES);
+    parse(
+        bencher,
+        Parser::without_fast_path(),
+        &bodies(LINES, BODIES),
+        LINES,
+    );
 }
 
 /// The input of `bulk`, parsed down to field values by `influxdb-line-protocol`.
 #[divan::bench]
 fn bulk_influxdb_line_protocol(bencher: Bencher<'_, '_>) {
-    let bodies: Vec<String> = bodies(LINES, BODIES).into_iter().map(|body| String::from_utf8(body).expect("lines are text")).collect();
+    let bodies: Vec<String> = bodies(LINES, BODIES)
+        .into_iter()
+        .map(|body| String::from_utf8(body).expect("lines are text"))
+        .collect();
     let next = Cell::new(0);
     let body = || {
         next.set((next.get() + 1) % bodies.len());
         let lines = influxdb_line_protocol::parse_lines(&bodies[next.get()]);
-        lines.map(|line| line.expect("lines are well formed").field_set.len()).sum::<usize>()
+        lines
+            .map(|line| line.expect("lines are well formed").field_set.len())
+            .sum::<usize>()
     };
     bencher
         .counter(ItemsCount::new(LINES))
-        .counter(BytesCount::new(bodies.iter().map(String::len).sum::<usize>() / bodies.len()))
+        .counter(BytesCount::new(
+            bodies.iter().map(String::len).sum::<usize>() / bodies.len(),
+        ))
         .bench_local(body);
 }
 

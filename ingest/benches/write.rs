@@ -30,10 +30,17 @@ fn main() {
         [_, lines, connections] => vec![(lines as usize, connections as usize)],
         _ => vec![(1, 64), (10, 64), (100, 1), (5_000, 2)],
     };
-    println!("| lines | connections | requests/s | rows/s | CPU µs/request | CPU s/million rows | median ms | 99 % ms |");
+    println!(
+        "| lines | connections | requests/s | rows/s | CPU µs/request | CPU s/million rows | \
+         median ms | 99 % ms |"
+    );
     println!("|--:|--:|--:|--:|--:|--:|--:|--:|");
     for (lines, connections) in loads {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .expect("a runtime");
         // Use the target directory because the system temporary directory may be a tmpfs, where
         // fsync is free.
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
@@ -59,25 +66,46 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         producer_id: 1,
     };
     let ingest = Ingest::new(cluster.clone(), options);
-    let request = Arc::new(WriteRequest::parse("/api/v2/write", "bucket=bench").expect("a write endpoint").expect("valid parameters"));
+    let request = Arc::new(
+        WriteRequest::parse("/api/v2/write", "bucket=bench")
+            .expect("a write endpoint")
+            .expect("valid parameters"),
+    );
     // Generate up to a million rows and send them repeatedly. The cost of a write does not depend
     // on what is already stored.
     let bodies: Arc<Vec<Bytes>> = Arc::new(bodies(lines, (1_000_000 / lines).min(200_000)));
     let mut permit = ingest.admission().admit(0).expect("nothing is in flight");
-    ingest.write(&request, bodies[0].clone(), None, &mut permit).await.expect("failed to create the tables");
+    ingest
+        .write(&request, bodies[0].clone(), None, &mut permit)
+        .await
+        .expect("failed to create the tables");
     drop(permit);
     let next = Arc::new(AtomicUsize::new(0));
     let (started, cpu) = (Instant::now(), cpu_seconds());
     let writers: Vec<_> = (0..connections)
         .map(|_| {
-            let (ingest, request, bodies, next) = (ingest.clone(), request.clone(), bodies.clone(), next.clone());
+            let (ingest, request, bodies, next) = (
+                ingest.clone(),
+                request.clone(),
+                bodies.clone(),
+                next.clone(),
+            );
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
                 while started.elapsed() < duration {
                     let body = bodies[next.fetch_add(1, Relaxed) % bodies.len()].clone();
                     let sent = Instant::now();
-                    let mut permit = ingest.admission().admit(0).expect("within the admission limit");
-                    assert!(ingest.write(&request, body, None, &mut permit).await.expect("a response").stored);
+                    let mut permit = ingest
+                        .admission()
+                        .admit(0)
+                        .expect("within the admission limit");
+                    assert!(
+                        ingest
+                            .write(&request, body, None, &mut permit)
+                            .await
+                            .expect("a response")
+                            .stored
+                    );
                     latencies.push(sent.elapsed());
                 }
                 latencies
@@ -91,7 +119,8 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
     let (elapsed, cpu) = (started.elapsed().as_secs_f64(), cpu_seconds() - cpu);
     latencies.sort_unstable();
     let requests = latencies.len() as f64;
-    let quantile_ms = |quantile: f64| latencies[((requests - 1.0) * quantile) as usize].as_secs_f64() * 1e3;
+    let quantile_ms =
+        |quantile: f64| latencies[((requests - 1.0) * quantile) as usize].as_secs_f64() * 1e3;
     println!(
         "| {lines} | {connections} | {:.0} | {:.0} | {:.1} | {:.3} | {:.2} | {:.2} |",
         requests / elapsed,
@@ -119,7 +148,12 @@ fn bodies(lines: usize, count: usize) -> Vec<Bytes> {
     });
     let body = |_| {
         let mut body = Vec::new();
-        (0..lines).for_each(|_| assert!(fleet.next_line(&mut body).is_some(), "the fleet is unbounded"));
+        (0..lines).for_each(|_| {
+            assert!(
+                fleet.next_line(&mut body).is_some(),
+                "the fleet is unbounded"
+            )
+        });
         body.into()
     };
     (0..count).map(body).collect()
@@ -128,7 +162,16 @@ fn bodies(lines: usize, count: usize) -> Vec<Bytes> {
 /// Returns the CPU time of this process in seconds, with a resolution of 10 ms.
 fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
-    let ticks = |i: usize| fields.get(i).and_then(|f| f.parse::<f64>().ok()).unwrap_or(0.0);
+    let fields: Vec<&str> = stat
+        .rsplit_once(')')
+        .map_or("", |(_, rest)| rest)
+        .split_whitespace()
+        .collect();
+    let ticks = |i: usize| {
+        fields
+            .get(i)
+            .and_then(|f| f.parse::<f64>().ok())
+            .unwrap_or(0.0)
+    };
     (ticks(11) + ticks(12)) / 100.0
 }

@@ -31,7 +31,12 @@ struct AdmissionState {
 impl AdmissionController {
     /// Creates a controller that admits up to `limit` bytes at a time.
     pub fn new(limit: u64) -> AdmissionController {
-        AdmissionController { state: Arc::new(AdmissionState { in_flight: AtomicU64::new(0), limit }) }
+        AdmissionController {
+            state: Arc::new(AdmissionState {
+                in_flight: AtomicU64::new(0),
+                limit,
+            }),
+        }
     }
 
     /// Returns the number of bytes currently in flight.
@@ -63,11 +68,16 @@ impl AdmissionController {
 
     /// Returns an empty permit without checking the limit, for data of unknown size.
     pub fn empty_permit(&self) -> AdmissionPermit {
-        AdmissionPermit { admission: self.clone(), reserved: Cell::new(0) }
+        AdmissionPermit {
+            admission: self.clone(),
+            reserved: Cell::new(0),
+        }
     }
 
     fn overloaded_error(&self) -> Error {
-        Error::Overloaded { limit: self.state.limit }
+        Error::Overloaded {
+            limit: self.state.limit,
+        }
     }
 }
 
@@ -91,9 +101,17 @@ impl AdmissionPermit {
         if bytes <= reserved {
             return Ok(());
         }
-        let new_reserved = if reserved == 0 { bytes } else { bytes.next_multiple_of(STEP_BYTES) };
+        let new_reserved = if reserved == 0 {
+            bytes
+        } else {
+            bytes.next_multiple_of(STEP_BYTES)
+        };
         let additional = new_reserved - reserved;
-        let before = self.admission.state.in_flight.fetch_add(additional, Relaxed);
+        let before = self
+            .admission
+            .state
+            .in_flight
+            .fetch_add(additional, Relaxed);
         self.reserved.set(new_reserved);
         let others = (before + additional).saturating_sub(new_reserved);
         if others > 0 && before + additional > self.admission.state.limit {
@@ -110,7 +128,12 @@ impl AdmissionPermit {
     /// Shrinks the reservation to `bytes`. An excess below `STEP_BYTES` is kept because it is not
     /// worth an update of the shared counter.
     pub(crate) fn shrink_to(&self, bytes: u64) {
-        if let Some(excess) = self.reserved.get().checked_sub(bytes).filter(|excess| *excess >= STEP_BYTES) {
+        if let Some(excess) = self
+            .reserved
+            .get()
+            .checked_sub(bytes)
+            .filter(|excess| *excess >= STEP_BYTES)
+        {
             self.admission.state.in_flight.fetch_sub(excess, Relaxed);
             self.reserved.set(bytes);
         }
@@ -118,13 +141,19 @@ impl AdmissionPermit {
 
     /// Moves the reservation into a new permit and leaves this one empty.
     pub fn take(&mut self) -> AdmissionPermit {
-        AdmissionPermit { admission: self.admission.clone(), reserved: Cell::new(self.reserved.take()) }
+        AdmissionPermit {
+            admission: self.admission.clone(),
+            reserved: Cell::new(self.reserved.take()),
+        }
     }
 }
 
 impl Drop for AdmissionPermit {
     fn drop(&mut self) {
-        self.admission.state.in_flight.fetch_sub(self.reserved.get(), Relaxed);
+        self.admission
+            .state
+            .in_flight
+            .fetch_sub(self.reserved.get(), Relaxed);
     }
 }
 
@@ -138,7 +167,10 @@ mod tests {
         let permit = admission.admit(60).unwrap();
         permit.reserve(60).unwrap();
         assert_eq!(admission.in_flight(), 60);
-        assert!(matches!(admission.admit(41), Err(Error::Overloaded { limit: 100 })));
+        assert!(matches!(
+            admission.admit(41),
+            Err(Error::Overloaded { limit: 100 })
+        ));
         let other = admission.admit(40).unwrap();
         other.reserve(40).unwrap();
         drop(permit);

@@ -57,7 +57,17 @@ struct QuestDbErrorBody<'a> {
 /// Returns the body for an error that concerns the whole request. `line` is 0 because no particular
 /// line caused it.
 pub fn request_error_body(dialect: Dialect, code: &str, message: &str, id: RequestId) -> Vec<u8> {
-    body(dialect, ErrorBody { code, message, error: message, line: 0, error_id: id.as_str(), data: Vec::new() })
+    body(
+        dialect,
+        ErrorBody {
+            code,
+            message,
+            error: message,
+            line: 0,
+            error_id: id.as_str(),
+            data: Vec::new(),
+        },
+    )
 }
 
 /// Copies `error` into the `X-Influxdb-Error` header if the dialect is InfluxDB 1. Characters other
@@ -65,8 +75,15 @@ pub fn request_error_body(dialect: Dialect, code: &str, message: &str, id: Reque
 pub fn set_error_header(headers: &mut HeaderMap, dialect: Dialect, error: &str) {
     if dialect == Dialect::InfluxV1 {
         let sanitize = |c: char| if matches!(c, ' '..='~') { c } else { '?' };
-        let text: String = error.chars().take(ERROR_HEADER_BYTES).map(sanitize).collect();
-        headers.insert(ERROR_HEADER, HeaderValue::from_str(&text).expect("printable ASCII is a valid header value"));
+        let text: String = error
+            .chars()
+            .take(ERROR_HEADER_BYTES)
+            .map(sanitize)
+            .collect();
+        headers.insert(
+            ERROR_HEADER,
+            HeaderValue::from_str(&text).expect("printable ASCII is a valid header value"),
+        );
     }
 }
 
@@ -77,7 +94,10 @@ pub(crate) fn rejected_lines_body(
     summary: &WriteSummary,
     id: RequestId,
 ) -> (Vec<u8>, Cow<'static, str>) {
-    let first = summary.rejected.first().expect("at least one line was rejected");
+    let first = summary
+        .rejected
+        .first()
+        .expect("at least one line was rejected");
     let message = summary_message(accept_partial, summary, first);
     let error: Cow<'static, str> = match dialect {
         Dialect::InfluxV1 => influx_v1_error(summary, first).into(),
@@ -87,17 +107,39 @@ pub(crate) fn rejected_lines_body(
     let data = summary
         .rejected
         .iter()
-        .map(|line| LineErrorEntry { line_number: line.line_number, original_line: &line.original_line, error_message: &line.reason })
+        .map(|line| LineErrorEntry {
+            line_number: line.line_number,
+            original_line: &line.original_line,
+            error_message: &line.reason,
+        })
         .collect();
-    let error_body = ErrorBody { code: "invalid", message: &message, error: &error, line: first.line_number, error_id: id.as_str(), data };
+    let error_body = ErrorBody {
+        code: "invalid",
+        message: &message,
+        error: &error,
+        line: first.line_number,
+        error_id: id.as_str(),
+        data,
+    };
     (body(dialect, error_body), error)
 }
 
 fn body(dialect: Dialect, body: ErrorBody<'_>) -> Vec<u8> {
     let text = match dialect {
         Dialect::QuestDb => {
-            let ErrorBody { code, message, line, error_id, .. } = body;
-            serde_json::to_vec(&QuestDbErrorBody { code, message, line, error_id })
+            let ErrorBody {
+                code,
+                message,
+                line,
+                error_id,
+                ..
+            } = body;
+            serde_json::to_vec(&QuestDbErrorBody {
+                code,
+                message,
+                line,
+                error_id,
+            })
         }
         _ => serde_json::to_vec(&body),
     };
@@ -114,24 +156,41 @@ fn summary_message(accept_partial: bool, summary: &WriteSummary, first: &Rejecte
         1 => "1 line".to_owned(),
         count => format!("{count} lines"),
     };
-    format!("{rejected} rejected, {stored}; line {}: {}", first.line_number, first.reason)
+    format!(
+        "{rejected} rejected, {stored}; line {}: {}",
+        first.line_number, first.reason
+    )
 }
 
 /// Formats `error` like InfluxDB 1, which reports `partial write` unless no line could be parsed.
 /// `dropped` counts all rejected lines.
 fn influx_v1_error(summary: &WriteSummary, first: &RejectedLine) -> String {
-    let nothing_parsed = !summary.stored && summary.rejected.iter().all(|line| line.kind == RejectionKind::Parse);
-    let prefix = if nothing_parsed { "" } else { "partial write: " };
+    let nothing_parsed = !summary.stored
+        && summary
+            .rejected
+            .iter()
+            .all(|line| line.kind == RejectionKind::Parse);
+    let prefix = if nothing_parsed {
+        ""
+    } else {
+        "partial write: "
+    };
     let (reason, dropped) = (&first.reason, summary.rejected_count);
     match first.kind {
-        RejectionKind::TypeConflict => format!("{prefix}field type conflict: {reason} dropped={dropped}"),
+        RejectionKind::TypeConflict => {
+            format!("{prefix}field type conflict: {reason} dropped={dropped}")
+        }
         RejectionKind::Parse | RejectionKind::Limit => {
             // If this phrase appears anywhere in the error, Telegraf creates the database and
             // resends the whole batch.
-            let line = first.original_line.replace("database not found", "database-not-found");
+            let line = first
+                .original_line
+                .replace("database not found", "database-not-found");
             format!("{prefix}unable to parse '{line}': {reason} dropped={dropped}")
         }
         // influxdb-java treats this phrase as a permanent failure and does not retry.
-        RejectionKind::Retention => format!("{prefix}points beyond retention policy: {reason} dropped={dropped}"),
+        RejectionKind::Retention => {
+            format!("{prefix}points beyond retention policy: {reason} dropped={dropped}")
+        }
     }
 }

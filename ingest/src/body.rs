@@ -35,7 +35,9 @@ impl Encoding {
         } else if ["gzip", "x-gzip"].iter().any(matches_header) {
             Ok(Encoding::Gzip)
         } else {
-            Err(Error::UnsupportedEncoding { encoding: truncate_for_message(header) })
+            Err(Error::UnsupportedEncoding {
+                encoding: truncate_for_message(header),
+            })
         }
     }
 }
@@ -74,7 +76,12 @@ pub(crate) fn declared_length<B: Body>(body: &B, limit: u64) -> Result<Option<u6
 ///
 /// Fails if the body exceeds `limit` bytes before or after decompression, is malformed, is
 /// truncated or arrives too slowly, or if the server is overloaded.
-pub async fn read<B>(body: &mut B, encoding: Encoding, limit: u64, permit: &mut AdmissionPermit) -> Result<Bytes, Error>
+pub async fn read<B>(
+    body: &mut B,
+    encoding: Encoding,
+    limit: u64,
+    permit: &mut AdmissionPermit,
+) -> Result<Bytes, Error>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
@@ -88,29 +95,43 @@ where
 }
 
 /// Reads the body of a request other than a write.
-pub(crate) async fn read_small<B>(body: &mut B, admission: &AdmissionController) -> Result<Bytes, Error>
+pub(crate) async fn read_small<B>(
+    body: &mut B,
+    admission: &AdmissionController,
+) -> Result<Bytes, Error>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
 {
     let mut permit = admission.admit(0)?;
-    read(body, Encoding::Identity, SMALL_BODY_BYTES, &mut permit).await.map_err(|error| match error {
-        Error::BodyTooLarge { limit, .. } => Error::NonWriteBodyTooLarge { limit },
-        other => other,
-    })
+    read(body, Encoding::Identity, SMALL_BODY_BYTES, &mut permit)
+        .await
+        .map_err(|error| match error {
+            Error::BodyTooLarge { limit, .. } => Error::NonWriteBodyTooLarge { limit },
+            other => other,
+        })
 }
 
-async fn read_identity<B>(body: &mut B, declared_len: Option<u64>, limit: u64, permit: &mut AdmissionPermit) -> Result<Bytes, Error>
+async fn read_identity<B>(
+    body: &mut B,
+    declared_len: Option<u64>,
+    limit: u64,
+    permit: &mut AdmissionPermit,
+) -> Result<Bytes, Error>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let Some(first) = next_chunk(body).await? else { return Ok(Bytes::new()) };
+    let Some(first) = next_chunk(body).await? else {
+        return Ok(Bytes::new());
+    };
     reserve_within_limit(permit, first.len(), limit)?;
     if body.is_end_stream() {
         return Ok(first);
     }
-    let capacity = declared_len.map_or(first.len() * 2, |bytes| bytes as usize).min(MAX_INITIAL_CAPACITY.max(first.len()));
+    let capacity = declared_len
+        .map_or(first.len() * 2, |bytes| bytes as usize)
+        .min(MAX_INITIAL_CAPACITY.max(first.len()));
     let mut buffer = Vec::with_capacity(capacity);
     buffer.extend_from_slice(&first);
     drop(first);
@@ -121,19 +142,32 @@ where
     Ok(buffer.into())
 }
 
-fn reserve_within_limit(permit: &mut AdmissionPermit, bytes: usize, limit: u64) -> Result<(), Error> {
+fn reserve_within_limit(
+    permit: &mut AdmissionPermit,
+    bytes: usize,
+    limit: u64,
+) -> Result<(), Error> {
     if bytes as u64 > limit {
         return Err(too_large_as_sent(limit));
     }
     permit.reserve(bytes as u64)
 }
 
-async fn read_gzip<B>(body: &mut B, limit: u64, permit: &mut AdmissionPermit) -> Result<Bytes, Error>
+async fn read_gzip<B>(
+    body: &mut B,
+    limit: u64,
+    permit: &mut AdmissionPermit,
+) -> Result<Bytes, Error>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let mut members = MultiMemberDecoder::new(LimitedBuffer { bytes: Vec::new(), limit, permit, limit_error: None });
+    let mut members = MultiMemberDecoder::new(LimitedBuffer {
+        bytes: Vec::new(),
+        limit,
+        permit,
+        limit_error: None,
+    });
     let mut received = 0;
     let mut work_since_yield = 0;
     while let Some(chunk) = next_chunk(body).await? {
@@ -146,7 +180,8 @@ where
             if let Err(error) = members.write_all(slice, received) {
                 return Err(gzip_error(members.take_limit_error(), &error));
             }
-            work_since_yield += members.output_len() - before + slice.len() * COMPRESSED_BYTE_WEIGHT;
+            work_since_yield +=
+                members.output_len() - before + slice.len() * COMPRESSED_BYTE_WEIGHT;
             if work_since_yield >= BYTES_PER_YIELD {
                 work_since_yield = 0;
                 tokio::task::yield_now().await;
@@ -169,11 +204,16 @@ struct MultiMemberDecoder<'a> {
 
 impl<'a> MultiMemberDecoder<'a> {
     fn new(output: LimitedBuffer<'a>) -> MultiMemberDecoder<'a> {
-        MultiMemberDecoder { decoder: Some(GzDecoder::new(output)), count: 1 }
+        MultiMemberDecoder {
+            decoder: Some(GzDecoder::new(output)),
+            count: 1,
+        }
     }
 
     fn decoder(&mut self) -> &mut GzDecoder<LimitedBuffer<'a>> {
-        self.decoder.as_mut().expect("the decoder is only absent between members")
+        self.decoder
+            .as_mut()
+            .expect("the decoder is only absent between members")
     }
 
     fn output_len(&mut self) -> usize {
@@ -201,11 +241,17 @@ impl<'a> MultiMemberDecoder<'a> {
         self.decoder().try_finish()?;
         self.count += 1;
         if self.count > BASE_MAX_MEMBERS + received / BYTES_PER_MEMBER {
-            let limit =
-                format!("more than {BASE_MAX_MEMBERS} members and one for every {BYTES_PER_MEMBER} bytes (limit max_gzip_members, fixed)");
+            let limit = format!(
+                "more than {BASE_MAX_MEMBERS} members and one for every {BYTES_PER_MEMBER} bytes \
+                 (limit max_gzip_members, fixed)"
+            );
             return Err(io::Error::other(limit));
         }
-        let output = self.decoder.take().expect("the decoder is only absent between members").finish()?;
+        let output = self
+            .decoder
+            .take()
+            .expect("the decoder is only absent between members")
+            .finish()?;
         self.decoder = Some(GzDecoder::new(output));
         Ok(())
     }
@@ -219,7 +265,9 @@ impl<'a> MultiMemberDecoder<'a> {
 }
 
 fn gzip_error(limit_error: Option<Error>, error: &io::Error) -> Error {
-    limit_error.unwrap_or_else(|| Error::InvalidBody { reason: format!("gzip: {error}") })
+    limit_error.unwrap_or_else(|| Error::InvalidBody {
+        reason: format!("gzip: {error}"),
+    })
 }
 
 async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, Error>
@@ -250,15 +298,24 @@ fn classify_read_error(error: &(dyn StdError + 'static)) -> Error {
         match error.downcast_ref::<io::Error>().map(io::Error::kind) {
             Some(io::ErrorKind::TimedOut) => return Error::BodyTimeout,
             // Malformed chunked encoding.
-            Some(io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) => return Error::InvalidBody { reason: error.to_string() },
+            Some(io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) => {
+                return Error::InvalidBody {
+                    reason: error.to_string(),
+                };
+            }
             _ => cause = error.source(),
         }
     }
-    Error::IncompleteBody { reason: error.to_string() }
+    Error::IncompleteBody {
+        reason: error.to_string(),
+    }
 }
 
 fn too_large_as_sent(limit: u64) -> Error {
-    Error::BodyTooLarge { limit, stage: "as sent" }
+    Error::BodyTooLarge {
+        limit,
+        stage: "as sent",
+    }
 }
 
 /// Output buffer of the decoder. It enforces the size limit and admission control.
@@ -273,7 +330,10 @@ impl Write for LimitedBuffer<'_> {
     fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
         let size = (self.bytes.len() + chunk.len()) as u64;
         let reserved = if size > self.limit {
-            Err(Error::BodyTooLarge { limit: self.limit, stage: "when inflated" })
+            Err(Error::BodyTooLarge {
+                limit: self.limit,
+                stage: "when inflated",
+            })
         } else {
             self.permit.reserve(size)
         };
@@ -309,11 +369,19 @@ mod tests {
     }
 
     fn chunks(bytes: &[u8], size: usize) -> impl Body<Data = Bytes, Error = io::Error> + Unpin {
-        let chunks: VecDeque<_> = bytes.chunks(size).map(|c| Ok(Frame::data(Bytes::copy_from_slice(c)))).collect();
+        let chunks: VecDeque<_> = bytes
+            .chunks(size)
+            .map(|c| Ok(Frame::data(Bytes::copy_from_slice(c))))
+            .collect();
         StreamBody::new(stream::iter(chunks))
     }
 
-    async fn read_chunked(bytes: &[u8], size: usize, encoding: Encoding, limit: u64) -> Result<Bytes, Error> {
+    async fn read_chunked(
+        bytes: &[u8],
+        size: usize,
+        encoding: Encoding,
+        limit: u64,
+    ) -> Result<Bytes, Error> {
         let mut permit = AdmissionController::new(1 << 30).admit(0).unwrap();
         read(&mut chunks(bytes, size), encoding, limit, &mut permit).await
     }
@@ -322,7 +390,14 @@ mod tests {
     async fn single_chunk_body_is_not_copied() {
         let original = Bytes::from_static(b"cpu v=1");
         let mut permit = AdmissionController::new(100).admit(7).unwrap();
-        let read = read(&mut Full::new(original.clone()), Encoding::Identity, 100, &mut permit).await.unwrap();
+        let read = read(
+            &mut Full::new(original.clone()),
+            Encoding::Identity,
+            100,
+            &mut permit,
+        )
+        .await
+        .unwrap();
         assert_eq!(read.as_ptr(), original.as_ptr());
         assert_eq!(read, original);
     }
@@ -331,25 +406,68 @@ mod tests {
     async fn chunks_are_reassembled_for_any_chunk_size() {
         let text = b"cpu,host=a v=1 1\ncpu,host=b v=2 2\n".repeat(50);
         for size in [1, 7, 1_000, 100_000] {
-            assert_eq!(read_chunked(&text, size, Encoding::Identity, 1 << 20).await.unwrap(), text, "{size}");
+            assert_eq!(
+                read_chunked(&text, size, Encoding::Identity, 1 << 20)
+                    .await
+                    .unwrap(),
+                text,
+                "{size}"
+            );
             let mut members = gzip(&text[..100]);
             members.extend(gzip(&text[100..]));
-            assert_eq!(read_chunked(&members, size, Encoding::Gzip, 1 << 20).await.unwrap(), text, "{size}");
+            assert_eq!(
+                read_chunked(&members, size, Encoding::Gzip, 1 << 20)
+                    .await
+                    .unwrap(),
+                text,
+                "{size}"
+            );
         }
     }
 
     #[tokio::test]
     async fn limit_applies_before_and_after_decompression() {
-        assert_eq!(read_chunked(&[b'x'; 100], 10, Encoding::Identity, 100).await.unwrap().len(), 100);
-        let error = read_chunked(&[b'x'; 101], 10, Encoding::Identity, 100).await.unwrap_err();
-        assert!(matches!(error, Error::BodyTooLarge { limit: 100, stage: "as sent" }));
+        assert_eq!(
+            read_chunked(&[b'x'; 100], 10, Encoding::Identity, 100)
+                .await
+                .unwrap()
+                .len(),
+            100
+        );
+        let error = read_chunked(&[b'x'; 101], 10, Encoding::Identity, 100)
+            .await
+            .unwrap_err();
+        assert!(matches!(
+            error,
+            Error::BodyTooLarge {
+                limit: 100,
+                stage: "as sent"
+            }
+        ));
         let bomb = gzip(&vec![0; 10_000_000]);
         assert!(bomb.len() < 20_000);
         let admission = AdmissionController::new(1 << 30);
         let mut permit = admission.admit(0).unwrap();
-        let error = read(&mut chunks(&bomb, 4096), Encoding::Gzip, 1_000_000, &mut permit).await.unwrap_err();
-        assert!(matches!(error, Error::BodyTooLarge { limit: 1_000_000, stage: "when inflated" }));
-        assert!(admission.in_flight() <= 1_000_000 + 65_536, "{} bytes were reserved", admission.in_flight());
+        let error = read(
+            &mut chunks(&bomb, 4096),
+            Encoding::Gzip,
+            1_000_000,
+            &mut permit,
+        )
+        .await
+        .unwrap_err();
+        assert!(matches!(
+            error,
+            Error::BodyTooLarge {
+                limit: 1_000_000,
+                stage: "when inflated"
+            }
+        ));
+        assert!(
+            admission.in_flight() <= 1_000_000 + 65_536,
+            "{} bytes were reserved",
+            admission.in_flight()
+        );
     }
 
     /// Reads a gzip body that arrives in one chunk. Returns the result and the number of times the
@@ -371,10 +489,15 @@ mod tests {
         let empty = gzip(b"");
         assert_eq!(empty.len(), 20);
         for members in [1_000, 1_080] {
-            assert_eq!(read_counting_polls(&empty.repeat(members)).await.0.unwrap(), Bytes::new(), "{members} members");
+            assert_eq!(
+                read_counting_polls(&empty.repeat(members)).await.0.unwrap(),
+                Bytes::new(),
+                "{members} members"
+            );
         }
         let (rejected, polls) = read_counting_polls(&empty.repeat(50_000)).await;
-        let expected = "could not read the body: gzip: more than 1000 members and one for every 256 bytes (limit max_gzip_members, fixed)";
+        let expected = "could not read the body: gzip: more than 1000 members and one for every 256 bytes \
+             (limit max_gzip_members, fixed)";
         assert_eq!(rejected.unwrap_err().to_string(), expected);
         assert!(polls >= 1);
         // Members with several lines each are large enough to stay within the limit.
@@ -383,7 +506,9 @@ mod tests {
         for _ in 0..2_000 {
             let lines: String = (0..30)
                 .map(|_| {
-                    random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                    random = random
+                        .wrapping_mul(6_364_136_223_846_793_005)
+                        .wrapping_add(1);
                     format!("cpu,host=a v={random} {random}\n")
                 })
                 .collect();
@@ -392,7 +517,11 @@ mod tests {
         }
         let (read, polls) = read_counting_polls(&members).await;
         assert_eq!(read.unwrap(), text);
-        assert!(polls >= members.len() / (16 << 10), "{polls} polls for {} bytes", members.len());
+        assert!(
+            polls >= members.len() / (16 << 10),
+            "{polls} polls for {} bytes",
+            members.len()
+        );
     }
 
     #[tokio::test]
@@ -403,7 +532,11 @@ mod tests {
         body.extend([1, 0, 0, 0xff, 0xff, 0, 0, 0, 0, 0, 0, 0, 0]);
         let (read, polls) = read_counting_polls(&body).await;
         assert_eq!(read.unwrap(), Bytes::new());
-        assert!(polls >= body.len() / (16 << 10), "{polls} polls for {} bytes", body.len());
+        assert!(
+            polls >= body.len() / (16 << 10),
+            "{polls} polls for {} bytes",
+            body.len()
+        );
     }
 
     #[tokio::test]
@@ -411,10 +544,18 @@ mod tests {
         let admission = AdmissionController::new(100_000);
         let first = admission.admit(0).unwrap();
         first.reserve(50_000).unwrap();
-        for (bytes, encoding) in [(vec![b'x'; 60_000], Encoding::Identity), (gzip(&[b'x'; 60_000]), Encoding::Gzip)] {
+        for (bytes, encoding) in [
+            (vec![b'x'; 60_000], Encoding::Identity),
+            (gzip(&[b'x'; 60_000]), Encoding::Gzip),
+        ] {
             let mut permit = admission.admit(0).unwrap();
-            let error = read(&mut chunks(&bytes, 1_000), encoding, 1 << 20, &mut permit).await.unwrap_err();
-            assert!(matches!(error, Error::Overloaded { limit: 100_000 }), "{error}");
+            let error = read(&mut chunks(&bytes, 1_000), encoding, 1 << 20, &mut permit)
+                .await
+                .unwrap_err();
+            assert!(
+                matches!(error, Error::Overloaded { limit: 100_000 }),
+                "{error}"
+            );
         }
         assert_eq!(admission.in_flight(), 50_000);
     }
@@ -425,21 +566,43 @@ mod tests {
         let mut bad_crc = valid.clone();
         let crc = bad_crc.len() - 8;
         bad_crc[crc] ^= 1;
-        for bad in [&b"cpu v=1"[..], &valid[..valid.len() - 1], &valid[..5], &bad_crc] {
-            let error = read_chunked(bad, 3, Encoding::Gzip, 1 << 20).await.unwrap_err();
-            assert!(error.to_string().starts_with("could not read the body: gzip: "), "{error}");
+        for bad in [
+            &b"cpu v=1"[..],
+            &valid[..valid.len() - 1],
+            &valid[..5],
+            &bad_crc,
+        ] {
+            let error = read_chunked(bad, 3, Encoding::Gzip, 1 << 20)
+                .await
+                .unwrap_err();
+            assert!(
+                error
+                    .to_string()
+                    .starts_with("could not read the body: gzip: "),
+                "{error}"
+            );
         }
-        assert_eq!(read_chunked(b"", 1, Encoding::Gzip, 10).await.unwrap(), Bytes::new());
+        assert_eq!(
+            read_chunked(b"", 1, Encoding::Gzip, 10).await.unwrap(),
+            Bytes::new()
+        );
     }
 
     #[test]
     fn unsupported_encoding_is_named_in_the_error() {
-        for (header, encoding) in [("", Encoding::Identity), ("identity", Encoding::Identity), ("GZip", Encoding::Gzip)] {
+        for (header, encoding) in [
+            ("", Encoding::Identity),
+            ("identity", Encoding::Identity),
+            ("GZip", Encoding::Gzip),
+        ] {
             assert_eq!(Encoding::from_header(header).unwrap(), encoding);
         }
         for header in ["br", "zstd", "deflate", "gzip, gzip"] {
             let text = Encoding::from_header(header).unwrap_err().to_string();
-            assert_eq!(text, format!("content encoding '{header}' is not supported: send gzip or no encoding"));
+            assert_eq!(
+                text,
+                format!("content encoding '{header}' is not supported: send gzip or no encoding")
+            );
         }
     }
 }

@@ -38,24 +38,44 @@ struct CreateDatabaseRequest {
 impl CreateDatabaseRequest {
     fn from_json(body: &[u8]) -> Result<CreateDatabaseRequest, Error> {
         serde_json::from_slice(body).map_err(|error| {
-            let detail = if error.is_data() { format!("{error}; ") } else { String::new() };
+            let detail = if error.is_data() {
+                format!("{error}; ")
+            } else {
+                String::new()
+            };
             Error::InvalidBody {
-                reason: format!("{detail}expected {{\"db\": \"name\"}}, with \"retention_period\": \"7d\" where rows expire"),
+                reason: format!(
+                    "{detail}expected {{\"db\": \"name\"}}, with \"retention_period\": \"7d\" \
+                     where rows expire"
+                ),
             }
         })
     }
 
     /// Returns the retention period in nanoseconds, or `None` if rows never expire.
     fn retention_ns(&self) -> Result<Option<i64>, Error> {
-        let Some(text) = self.retention_period.as_deref().filter(|text| !text.eq_ignore_ascii_case("none")) else { return Ok(None) };
-        let duration = humantime::parse_duration(text).ok().and_then(|duration| i64::try_from(duration.as_nanos()).ok());
+        let Some(text) = self
+            .retention_period
+            .as_deref()
+            .filter(|text| !text.eq_ignore_ascii_case("none"))
+        else {
+            return Ok(None);
+        };
+        let duration = humantime::parse_duration(text)
+            .ok()
+            .and_then(|duration| i64::try_from(duration.as_nanos()).ok());
         let allowed = "use a duration such as 7d, 12h or 1month, or none";
-        let duration = duration.filter(|ns| *ns > 0).ok_or_else(|| Error::invalid_parameter("retention_period", text, allowed))?;
+        let duration = duration
+            .filter(|ns| *ns > 0)
+            .ok_or_else(|| Error::invalid_parameter("retention_period", text, allowed))?;
         Ok(Some(duration))
     }
 }
 
-pub(crate) async fn create_database(State(ingest): State<Arc<Ingest>>, request: Request) -> Response {
+pub(crate) async fn create_database(
+    State(ingest): State<Arc<Ingest>>,
+    request: Request,
+) -> Response {
     let (access, id) = (access_of(&request), request_id_of(&ingest, &request));
     let created = async {
         let body = read_small(&mut request.into_body(), &ingest.admission).await?;
@@ -64,8 +84,14 @@ pub(crate) async fn create_database(State(ingest): State<Arc<Ingest>>, request: 
         validate_database_name(&definition.db).map_err(Error::InvalidDatabaseName)?;
         let retention_ns = definition.retention_ns()?;
         match ingest.cluster.catalog().database(&definition.db) {
-            Some(existing) => Err(cluster::Error::DatabaseExists { name: definition.db, routing_tag: existing.routing_tag.to_string() })?,
-            None => Ok(ingest.cluster.create_database(&definition.db, None, retention_ns).await?),
+            Some(existing) => Err(cluster::Error::DatabaseExists {
+                name: definition.db,
+                routing_tag: existing.routing_tag.to_string(),
+            })?,
+            None => Ok(ingest
+                .cluster
+                .create_database(&definition.db, None, retention_ns)
+                .await?),
         }
     };
     match created.await {
@@ -79,17 +105,26 @@ pub(crate) async fn create_database(State(ingest): State<Arc<Ingest>>, request: 
 /// Clients list databases before they write. Writes to existing tables do not need the metadata
 /// group, so the listing must not depend on it either.
 pub(crate) async fn latest_or_cached_catalog(ingest: &Ingest) -> Arc<Catalog> {
-    if !matches!(tokio::time::timeout(REFRESH_TIMEOUT, ingest.cluster.refresh()).await, Ok(Ok(()))) {
+    if !matches!(
+        tokio::time::timeout(REFRESH_TIMEOUT, ingest.cluster.refresh()).await,
+        Ok(Ok(()))
+    ) {
         tracing::info!("metadata group unavailable; listing databases from the cached catalog");
     }
     ingest.cluster.catalog()
 }
 
 /// Lists the databases that the caller has access to.
-pub(crate) async fn list_databases(State(ingest): State<Arc<Ingest>>, request: Request) -> Response {
+pub(crate) async fn list_databases(
+    State(ingest): State<Arc<Ingest>>,
+    request: Request,
+) -> Response {
     let access = access_of(&request);
     let catalog = latest_or_cached_catalog(&ingest).await;
-    let visible = catalog.databases.keys().filter(|name| access.only_database().is_none_or(|only| only == *name));
+    let visible = catalog
+        .databases
+        .keys()
+        .filter(|name| access.only_database().is_none_or(|only| only == *name));
     let names: Vec<Value> = visible.map(|name| json!({"iox::database": name})).collect();
     json_value_response(StatusCode::OK, &Value::Array(names))
 }
@@ -101,7 +136,11 @@ pub(crate) async fn drop_database(State(ingest): State<Arc<Ingest>>, request: Re
         check_encoding(uri.query().unwrap_or_default().as_bytes())?;
         let name = query_parameter(uri.query(), "db");
         if name.is_empty() {
-            return Err(Error::invalid_parameter("db", &name, "specify the database to drop"));
+            return Err(Error::invalid_parameter(
+                "db",
+                &name,
+                "specify the database to drop",
+            ));
         }
         access.check(Permission::Admin, Some(&name))?;
         Ok(ingest.cluster.drop_database(&name).await?)

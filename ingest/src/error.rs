@@ -27,7 +27,10 @@ pub enum Error {
     #[error("the body is empty: writing requires points")]
     EmptyBody,
     /// The body of a write exceeds the size limit.
-    #[error("the body is larger than {limit} bytes {stage} (setting max_body_bytes): send fewer lines at a time")]
+    #[error(
+        "the body is larger than {limit} bytes {stage} (setting max_body_bytes): send fewer \
+         lines at a time"
+    )]
     BodyTooLarge {
         /// The limit in bytes.
         limit: u64,
@@ -35,7 +38,10 @@ pub enum Error {
         stage: &'static str,
     },
     /// The body of a request other than a write exceeds the fixed size limit.
-    #[error("the body is larger than {limit} bytes: only writes may be larger (limit max_small_body_bytes, fixed)")]
+    #[error(
+        "the body is larger than {limit} bytes: only writes may be larger (limit \
+         max_small_body_bytes, fixed)"
+    )]
     NonWriteBodyTooLarge {
         /// The limit in bytes.
         limit: u64,
@@ -46,7 +52,10 @@ pub enum Error {
     /// The database that represents a retention policy does not exist, and auto-creation is
     /// disabled. The message must not say "database not found", or Telegraf would keep re-creating
     /// the base database.
-    #[error("retention policy not found: \"{policy}\": create the database \"{database}/{policy}\" for it")]
+    #[error(
+        "retention policy not found: \"{policy}\": create the database \"{database}/{policy}\" \
+         for it"
+    )]
     RetentionPolicyNotFound {
         /// The base database, which exists.
         database: String,
@@ -56,16 +65,23 @@ pub enum Error {
     /// A retry with an idempotency key contains lines that were rejected the first time but would
     /// be accepted now. The first outcome is final.
     #[error(
-        "idempotency conflict: an earlier request with this Idempotency-Key had rejected lines that could now be stored; send the same body with another key"
+        "idempotency conflict: an earlier request with this Idempotency-Key had rejected lines \
+         that could now be stored; send the same body with another key"
     )]
     IdempotencyConflict,
     /// Points without a timestamp would fall before the retention cutoff, so this node's clock must
     /// be wrong.
-    #[error("this node's clock is behind: points without a timestamp would fall outside the retention period; retry the request later")]
+    #[error(
+        "this node's clock is behind: points without a timestamp would fall outside the \
+         retention period; retry the request later"
+    )]
     ClockBehind,
     /// The body has few values across many rows and columns. Nulls also take space in a columnar
     /// batch.
-    #[error("the body is too sparse: it has too few values for its number of rows and columns; send fewer lines at a time")]
+    #[error(
+        "the body is too sparse: it has too few values for its number of rows and columns; send \
+         fewer lines at a time"
+    )]
     TooSparse,
     /// The content encoding is not supported.
     #[error("content encoding '{encoding}' is not supported: send gzip or no encoding")]
@@ -80,7 +96,10 @@ pub enum Error {
         charset: String,
     },
     /// The body is in a format other than line protocol.
-    #[error("{description} is not line protocol: send lines like table,tag=value field=1.5 1700000000000000000")]
+    #[error(
+        "{description} is not line protocol: send lines like table,tag=value field=1.5 \
+         1700000000000000000"
+    )]
     NotLineProtocol {
         /// A description of the format.
         description: String,
@@ -102,14 +121,18 @@ pub enum Error {
     },
     /// The limit on bytes in flight was reached.
     #[error(
-        "the server is overloaded: the limit of {limit} bytes in flight was reached (setting max_in_flight_bytes); retry the request later"
+        "the server is overloaded: the limit of {limit} bytes in flight was reached (setting \
+         max_in_flight_bytes); retry the request later"
     )]
     Overloaded {
         /// The limit in bytes.
         limit: u64,
     },
     /// A shard has no leader, and letting more writes wait for it would starve the other shards.
-    #[error("shard {shard} has no leader and half of max_in_flight_bytes is in use: retry the request later")]
+    #[error(
+        "shard {shard} has no leader and half of max_in_flight_bytes is in use: retry the \
+         request later"
+    )]
     ShardStalled {
         /// The leaderless shard.
         shard: ShardId,
@@ -120,7 +143,8 @@ pub enum Error {
     /// A replica on a storage-only node has stopped. The node reports not ready, so that a rolling
     /// restart does not take down a second replica.
     #[error(
-        "the replica of shard {shard} on this node has stopped, so stopping another node may lose quorum: {reason}; run 'alluvium cluster status' for recovery steps"
+        "the replica of shard {shard} on this node has stopped, so stopping another node may \
+         lose quorum: {reason}; run 'alluvium cluster status' for recovery steps"
     )]
     ReplicaStopped {
         /// The affected shard.
@@ -151,7 +175,11 @@ pub enum Error {
 impl Error {
     /// Creates an [`Error::InvalidParameter`].
     pub(crate) fn invalid_parameter(name: &'static str, value: &str, hint: &'static str) -> Error {
-        Error::InvalidParameter { name, value: truncate_for_message(value), hint }
+        Error::InvalidParameter {
+            name,
+            value: truncate_for_message(value),
+            hint,
+        }
     }
 
     /// Returns the error class, which determines whether the caller should retry.
@@ -191,7 +219,9 @@ impl Error {
         use cluster::Error::{Busy, DiskFull, Overloaded};
         matches!(
             self,
-            Error::Overloaded { .. } | Error::ShardStalled { .. } | Error::Cluster(Overloaded { .. } | Busy { .. } | DiskFull(_))
+            Error::Overloaded { .. }
+                | Error::ShardStalled { .. }
+                | Error::Cluster(Overloaded { .. } | Busy { .. } | DiskFull(_))
         )
     }
 }

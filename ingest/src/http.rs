@@ -69,7 +69,12 @@ pub fn router(ingest: Arc<Ingest>) -> Router {
         .route("/ready", get(ready))
         .route("/settings", get(settings))
         .route("/query", get(query).post(query))
-        .route("/api/v3/configure/database", get(list_databases).post(create_database).delete(drop_database))
+        .route(
+            "/api/v3/configure/database",
+            get(list_databases)
+                .post(create_database)
+                .delete(drop_database),
+        )
         .with_state(ingest)
 }
 
@@ -85,14 +90,20 @@ async fn write_route(State(ingest): State<Arc<Ingest>>, request: Request) -> Res
 
 /// Handles a request for which [`is_write`] returned `true`. `access` holds the client's
 /// permissions.
-pub async fn write<B>(ingest: &Arc<Ingest>, request: http::Request<B>, access: Access, id: RequestId) -> Response
+pub async fn write<B>(
+    ingest: &Arc<Ingest>,
+    request: http::Request<B>,
+    access: Access,
+    id: RequestId,
+) -> Response
 where
     B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
 {
     let reject = |dialect: Dialect, error: &Error| error_response("write", dialect, error, id);
     let (parts, mut body) = request.into_parts();
-    let params = match WriteRequest::parse(parts.uri.path(), parts.uri.query().unwrap_or_default()) {
+    let params = match WriteRequest::parse(parts.uri.path(), parts.uri.query().unwrap_or_default())
+    {
         Some(Ok(params)) => params,
         Some(Err((dialect, error))) => {
             discard(body, &parts.headers, false);
@@ -109,9 +120,15 @@ where
         return reject(params.dialect, &Error::LengthRequired);
     }
     let mut started = false;
-    let drain_permit = parts.extensions.get().copied().map_or_else(|| DrainPermit::acquire(ingest), Ok);
+    let drain_permit = parts
+        .extensions
+        .get()
+        .copied()
+        .map_or_else(|| DrainPermit::acquire(ingest), Ok);
     let result = match drain_permit.and_then(|_| WriteHeaders::from_headers(&parts.headers)) {
-        Ok(write_headers) => execute_write(ingest, &params, &write_headers, &mut body, &mut started, id).await,
+        Ok(write_headers) => {
+            execute_write(ingest, &params, &write_headers, &mut body, &mut started, id).await
+        }
         Err(error) => Err(error),
     };
     result.unwrap_or_else(|error| {
@@ -148,17 +165,40 @@ impl PreparedWrite {
     pub fn from_request<B>(request: &http::Request<B>) -> Option<PreparedWrite> {
         let uri = Some(request.uri()).filter(|uri| is_write(request.method(), uri.path()))?;
         let params = WriteRequest::parse(uri.path(), uri.query().unwrap_or_default())?.ok()?;
-        let params = WriteRequest { database: params.database.into_owned().into(), ..params };
-        Some(PreparedWrite { params, write_headers: WriteHeaders::from_headers(request.headers()).ok()? })
+        let params = WriteRequest {
+            database: params.database.into_owned().into(),
+            ..params
+        };
+        Some(PreparedWrite {
+            params,
+            write_headers: WriteHeaders::from_headers(request.headers()).ok()?,
+        })
     }
 
     /// Handles a write with these headers and `body`, exactly as [`write`] would.
-    pub async fn write(&self, ingest: &Arc<Ingest>, _: DrainPermit, body: Bytes, access: &Access, id: RequestId) -> Response {
+    pub async fn write(
+        &self,
+        ingest: &Arc<Ingest>,
+        _: DrainPermit,
+        body: Bytes,
+        access: &Access,
+        id: RequestId,
+    ) -> Response {
         let result = async {
             access.check(Permission::Write, Some(&self.params.database))?;
-            execute_write(ingest, &self.params, &self.write_headers, &mut Full::new(body), &mut true, id).await
+            execute_write(
+                ingest,
+                &self.params,
+                &self.write_headers,
+                &mut Full::new(body),
+                &mut true,
+                id,
+            )
+            .await
         };
-        result.await.unwrap_or_else(|error| write_error_response(ingest, self.params.dialect, &error, id))
+        result
+            .await
+            .unwrap_or_else(|error| write_error_response(ingest, self.params.dialect, &error, id))
     }
 }
 
@@ -174,11 +214,19 @@ impl WriteHeaders {
     fn from_headers(headers: &HeaderMap) -> Result<WriteHeaders, Error> {
         check_content_type(headers)?;
         let encoding = Encoding::from_header(header_str(headers, &header::CONTENT_ENCODING))?;
-        Ok(WriteHeaders { encoding, key: idempotency_key(headers)?.map(str::to_owned) })
+        Ok(WriteHeaders {
+            encoding,
+            key: idempotency_key(headers)?.map(str::to_owned),
+        })
     }
 }
 
-fn write_error_response(ingest: &Ingest, dialect: Dialect, error: &Error, id: RequestId) -> Response {
+fn write_error_response(
+    ingest: &Ingest,
+    dialect: Dialect,
+    error: &Error,
+    id: RequestId,
+) -> Response {
     if error.is_overload() {
         ingest.metrics.overloaded.inc();
     }
@@ -203,14 +251,22 @@ where
     let declared_len = body::declared_length(body, ingest.options.max_body_bytes)?;
     let mut permit = ingest.admission.admit(declared_len.unwrap_or(0))?;
     *started = true;
-    let text = body::read(body, write_headers.encoding, ingest.options.max_body_bytes, &mut permit).await?;
+    let text = body::read(
+        body,
+        write_headers.encoding,
+        ingest.options.max_body_bytes,
+        &mut permit,
+    )
+    .await?;
     if text.is_empty() && matches!(params.dialect, Dialect::InfluxV2 | Dialect::InfluxV3) {
         // InfluxDB 2 and 3 reject an empty body. InfluxDB 1 and QuestDB accept it.
         return Err(Error::EmptyBody);
     }
     check_body_format(&text)?;
     ingest.metrics.bytes.inc_by(text.len() as u64);
-    let summary = ingest.write(params, text, write_headers.key.as_deref(), &mut permit).await?;
+    let summary = ingest
+        .write(params, text, write_headers.key.as_deref(), &mut permit)
+        .await?;
     ingest.metrics.lines.inc_by(summary.lines);
     if summary.rejected_count == 0 {
         return Ok(StatusCode::NO_CONTENT.into_response());
@@ -220,9 +276,14 @@ where
     Ok(rejected_lines_response(params, &summary, id))
 }
 
-fn rejected_lines_response(params: &WriteRequest<'_>, summary: &WriteSummary, id: RequestId) -> Response {
+fn rejected_lines_response(
+    params: &WriteRequest<'_>,
+    summary: &WriteSummary,
+    id: RequestId,
+) -> Response {
     tracing::debug!(request_id = %id, lines = summary.lines, refused = summary.rejected_count, database = &*params.database, "lines rejected");
-    let (body, error) = answer::rejected_lines_body(params.dialect, params.accept_partial, summary, id);
+    let (body, error) =
+        answer::rejected_lines_body(params.dialect, params.accept_partial, summary, id);
     let mut response = json_response(StatusCode::BAD_REQUEST, body);
     answer::set_error_header(response.headers_mut(), params.dialect, &error);
     response
@@ -230,7 +291,12 @@ fn rejected_lines_response(params: &WriteRequest<'_>, summary: &WriteSummary, id
 
 /// Logs `error` and returns its HTTP response. `operation` names the request in the log, for
 /// example `write`.
-pub(crate) fn error_response(operation: &str, dialect: Dialect, error: &Error, id: RequestId) -> Response {
+pub(crate) fn error_response(
+    operation: &str,
+    dialect: Dialect,
+    error: &Error,
+    id: RequestId,
+) -> Response {
     let (status, code) = status_and_code(error);
     let level = log_level(error);
     let left_out = match level {
@@ -239,16 +305,29 @@ pub(crate) fn error_response(operation: &str, dialect: Dialect, error: &Error, i
         _ => None,
     };
     match (level, left_out.map(NonZeroU64::new)) {
-        (Level::ERROR, Some(left_out)) => tracing::error!(request_id = %id, %error, left_out, "{operation} failed"),
-        (Level::WARN, Some(left_out)) => tracing::warn!(request_id = %id, %error, left_out, "{operation} failed with a retryable error"),
+        (Level::ERROR, Some(left_out)) => {
+            tracing::error!(request_id = %id, %error, left_out, "{operation} failed")
+        }
+        (Level::WARN, Some(left_out)) => {
+            tracing::warn!(request_id = %id, %error, left_out, "{operation} failed with a retryable error")
+        }
         _ => tracing::debug!(request_id = %id, %error, "{operation} rejected"),
     }
     let message = error.to_string();
-    let mut response = json_response(status, answer::request_error_body(dialect, code, &message, id));
+    let mut response = json_response(
+        status,
+        answer::request_error_body(dialect, code, &message, id),
+    );
     answer::set_error_header(response.headers_mut(), dialect, &message);
     if status == StatusCode::SERVICE_UNAVAILABLE {
-        let seconds = if matches!(error, Error::Cluster(cluster::Error::DiskFull(_))) { "10" } else { "1" };
-        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static(seconds));
+        let seconds = if matches!(error, Error::Cluster(cluster::Error::DiskFull(_))) {
+            "10"
+        } else {
+            "1"
+        };
+        response
+            .headers_mut()
+            .insert(header::RETRY_AFTER, HeaderValue::from_static(seconds));
     }
     response
 }
@@ -259,7 +338,13 @@ pub(crate) fn error_response(operation: &str, dialect: Dialect, error: &Error, i
 fn log_level(error: &Error) -> Level {
     match error.kind() {
         _ if error.is_overload() => Level::DEBUG,
-        _ if matches!(error, Error::ShuttingDown | Error::ReplicaStopped { .. } | Error::Cluster(cluster::Error::Stopped { .. })) => {
+        _ if matches!(
+            error,
+            Error::ShuttingDown
+                | Error::ReplicaStopped { .. }
+                | Error::Cluster(cluster::Error::Stopped { .. })
+        ) =>
+        {
             Level::DEBUG
         }
         ErrorKind::Internal => Level::ERROR,
@@ -274,14 +359,21 @@ fn status_and_code(error: &Error) -> (StatusCode, &'static str) {
             (StatusCode::PAYLOAD_TOO_LARGE, "request too large")
         }
         (Error::LengthRequired, _) => (StatusCode::LENGTH_REQUIRED, "length required"),
-        (Error::UnsupportedEncoding { .. } | Error::UnsupportedCharset { .. } | Error::NotLineProtocol { .. }, _) => {
-            (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported media type")
-        }
+        (
+            Error::UnsupportedEncoding { .. }
+            | Error::UnsupportedCharset { .. }
+            | Error::NotLineProtocol { .. },
+            _,
+        ) => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported media type"),
         (Error::Forbidden(_), _) => (StatusCode::FORBIDDEN, "forbidden"),
-        (Error::Cluster(cluster::Error::DatabaseNotFound { .. }) | Error::RetentionPolicyNotFound { .. }, _) => {
-            (StatusCode::NOT_FOUND, "not found")
+        (
+            Error::Cluster(cluster::Error::DatabaseNotFound { .. })
+            | Error::RetentionPolicyNotFound { .. },
+            _,
+        ) => (StatusCode::NOT_FOUND, "not found"),
+        (Error::Cluster(cluster::Error::DatabaseExists { .. }), _) => {
+            (StatusCode::CONFLICT, "conflict")
         }
-        (Error::Cluster(cluster::Error::DatabaseExists { .. }), _) => (StatusCode::CONFLICT, "conflict"),
         (_, ErrorKind::InvalidRequest) => (StatusCode::BAD_REQUEST, "invalid"),
         (_, ErrorKind::Unavailable) => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
         (_, ErrorKind::Internal) => (StatusCode::INTERNAL_SERVER_ERROR, "internal error"),
@@ -289,7 +381,12 @@ fn status_and_code(error: &Error) -> (StatusCode, &'static str) {
 }
 
 pub(crate) fn json_response(status: StatusCode, body: impl Into<Body>) -> Response {
-    (status, [(header::CONTENT_TYPE, "application/json")], body.into()).into_response()
+    (
+        status,
+        [(header::CONTENT_TYPE, "application/json")],
+        body.into(),
+    )
+        .into_response()
 }
 
 pub(crate) fn json_value_response(status: StatusCode, value: &Value) -> Response {
@@ -298,7 +395,11 @@ pub(crate) fn json_value_response(status: StatusCode, value: &Value) -> Response
 
 /// Returns the request id assigned by the listener, or a new one.
 pub(crate) fn request_id_of(ingest: &Ingest, request: &Request) -> RequestId {
-    request.extensions().get().copied().unwrap_or_else(|| ingest.next_request_id())
+    request
+        .extensions()
+        .get()
+        .copied()
+        .unwrap_or_else(|| ingest.next_request_id())
 }
 
 /// Returns the client's permissions. Requests that did not come through the listener have full
@@ -309,16 +410,25 @@ pub(crate) fn access_of(request: &Request) -> Access {
 
 /// Returns the value of a header, or an empty string if it is absent or not ASCII.
 pub(crate) fn header_str<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
-    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
 }
 
 /// Returns the idempotency key, if any. A non-ASCII key is rejected instead of ignored, because a
 /// retry without it could overwrite a newer write.
 fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, Error> {
-    let Some(value) = headers.get(&IDEMPOTENCY_KEY) else { return Ok(None) };
+    let Some(value) = headers.get(&IDEMPOTENCY_KEY) else {
+        return Ok(None);
+    };
     match value.to_str() {
         Ok(key) => Ok(Some(key).filter(|key| !key.is_empty())),
-        Err(_) => Err(Error::invalid_parameter("Idempotency-Key", &String::from_utf8_lossy(value.as_bytes()), "use printable ASCII")),
+        Err(_) => Err(Error::invalid_parameter(
+            "Idempotency-Key",
+            &String::from_utf8_lossy(value.as_bytes()),
+            "use printable ASCII",
+        )),
     }
 }
 
@@ -328,23 +438,50 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, Error> {
 fn check_content_type(headers: &HeaderMap) -> Result<(), Error> {
     let text = header_str(headers, &header::CONTENT_TYPE);
     // Fast path for the values that almost all clients send.
-    if matches!(text, "" | "text/plain; charset=utf-8" | "application/x-www-form-urlencoded") {
+    if matches!(
+        text,
+        "" | "text/plain; charset=utf-8" | "application/x-www-form-urlencoded"
+    ) {
         return Ok(());
     }
-    let kind = text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-    let other_formats = ["json", "protobuf", "grpc", "msgpack", "xml", "multipart/", "image/", "parquet", "avro"];
+    let kind = text
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase();
+    let other_formats = [
+        "json",
+        "protobuf",
+        "grpc",
+        "msgpack",
+        "xml",
+        "multipart/",
+        "image/",
+        "parquet",
+        "avro",
+    ];
     if other_formats.iter().any(|word| kind.contains(word)) {
-        return Err(Error::NotLineProtocol { description: format!("a body of type '{}'", truncate_for_message(&kind)) });
+        return Err(Error::NotLineProtocol {
+            description: format!("a body of type '{}'", truncate_for_message(&kind)),
+        });
     }
     let charset = text
         .split(';')
         .skip(1)
         .filter_map(|query_parameter| query_parameter.split_once('='))
         .find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"));
-    let charset = charset.map_or("utf-8", |(_, value)| value.trim().trim_matches(['"', '\'']).trim());
-    match ["utf-8", "utf8", "us-ascii", "ascii", ""].iter().any(|supported| charset.eq_ignore_ascii_case(supported)) {
+    let charset = charset.map_or("utf-8", |(_, value)| {
+        value.trim().trim_matches(['"', '\'']).trim()
+    });
+    match ["utf-8", "utf8", "us-ascii", "ascii", ""]
+        .iter()
+        .any(|supported| charset.eq_ignore_ascii_case(supported))
+    {
         true => Ok(()),
-        false => Err(Error::UnsupportedCharset { charset: truncate_for_message(charset) }),
+        false => Err(Error::UnsupportedCharset {
+            charset: truncate_for_message(charset),
+        }),
     }
 }
 
@@ -353,22 +490,34 @@ fn check_content_type(headers: &HeaderMap) -> Result<(), Error> {
 fn check_body_format(body: &[u8]) -> Result<(), Error> {
     match body {
         [0x1f, 0x8b, ..] => {
-            return Err(Error::NotLineProtocol { description: "gzip without the header 'Content-Encoding: gzip'".to_owned() });
+            return Err(Error::NotLineProtocol {
+                description: "gzip without the header 'Content-Encoding: gzip'".to_owned(),
+            });
         }
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => return Err(Error::UnsupportedCharset { charset: "utf-16".to_owned() }),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+            return Err(Error::UnsupportedCharset {
+                charset: "utf-16".to_owned(),
+            });
+        }
         _ => {}
     }
-    let start = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body).trim_ascii_start();
+    let start = body
+        .strip_prefix(BYTE_ORDER_MARK)
+        .unwrap_or(body)
+        .trim_ascii_start();
     if !matches!(start.first(), Some(b'{' | b'[')) {
         return Ok(());
     }
     // `{` is a valid table name. Treat the body as JSON only if it starts with a complete value
     // that is followed by nothing or by more JSON.
-    let mut values = serde_json::Deserializer::from_slice(start).into_iter::<serde::de::IgnoredAny>();
+    let mut values =
+        serde_json::Deserializer::from_slice(start).into_iter::<serde::de::IgnoredAny>();
     let first_is_json = matches!(values.next(), Some(Ok(_)));
     let rest = start[values.byte_offset().min(start.len())..].trim_ascii_start();
     if first_is_json && matches!(rest.first(), None | Some(b'{' | b'[')) {
-        return Err(Error::NotLineProtocol { description: "JSON".to_owned() });
+        return Err(Error::NotLineProtocol {
+            description: "JSON".to_owned(),
+        });
     }
     Ok(())
 }
@@ -398,13 +547,19 @@ where
 /// Returns the last value of a query parameter, or an empty string if it is absent.
 pub(crate) fn query_parameter(query: Option<&str>, name: &str) -> String {
     let pairs = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
-    pairs.filter(|(n, _)| n == name).last().map_or_else(String::new, |(_, value)| value.into_owned())
+    pairs
+        .filter(|(n, _)| n == name)
+        .last()
+        .map_or_else(String::new, |(_, value)| value.into_owned())
 }
 
 async fn ping(RawQuery(query): RawQuery) -> Response {
     match query_parameter(query.as_deref(), "verbose").as_str() {
         "" | "0" | "false" => StatusCode::NO_CONTENT.into_response(),
-        _ => json_value_response(StatusCode::OK, &json!({"version": env!("CARGO_PKG_VERSION")})),
+        _ => json_value_response(
+            StatusCode::OK,
+            &json!({"version": env!("CARGO_PKG_VERSION")}),
+        ),
     }
 }
 
@@ -427,11 +582,19 @@ async fn health(headers: HeaderMap) -> Response {
 
 async fn ready(State(ingest): State<Arc<Ingest>>, request: Request) -> Response {
     if let Some(error) = readiness_error(&ingest) {
-        return error_response("readiness probe", Dialect::InfluxV3, &error, request_id_of(&ingest, &request));
+        return error_response(
+            "readiness probe",
+            Dialect::InfluxV3,
+            &error,
+            request_id_of(&ingest, &request),
+        );
     }
     let seconds = ingest.started.elapsed().as_secs();
     let up = format!("{}h{}m{}s", seconds / 3600, seconds / 60 % 60, seconds % 60);
-    json_value_response(StatusCode::OK, &json!({"status": "ready", "started": ingest.started_at.to_rfc3339(), "up": up}))
+    json_value_response(
+        StatusCode::OK,
+        &json!({"status": "ready", "started": ingest.started_at.to_rfc3339(), "up": up}),
+    )
 }
 
 /// Returns the reason why this node is not ready, if any.
@@ -446,7 +609,11 @@ fn readiness_error(ingest: &Ingest) -> Option<Error> {
     if roles.ingest || roles.query {
         return None;
     }
-    let stopped = ingest.cluster.shard_status().into_iter().find_map(|status| Some((status.shard, status.stopped?)));
+    let stopped = ingest
+        .cluster
+        .shard_status()
+        .into_iter()
+        .find_map(|status| Some((status.shard, status.stopped?)));
     stopped.map(|(shard, reason)| Error::ReplicaStopped { shard, reason })
 }
 
@@ -468,10 +635,25 @@ mod tests {
 
     #[test]
     fn json_is_distinguished_from_line_protocol() {
-        for json in ["{}", "[]", " \n{\"a\":1}", "[{\"values\":[1]}]", "{\"a\":1}\n{\"b\":2}\n", "\u{feff}{}"] {
+        for json in [
+            "{}",
+            "[]",
+            " \n{\"a\":1}",
+            "[{\"values\":[1]}]",
+            "{\"a\":1}\n{\"b\":2}\n",
+            "\u{feff}{}",
+        ] {
             assert!(check_body_format(json.as_bytes()).is_err(), "{json}");
         }
-        for lines in ["", "cpu v=1", "{} v=1", "{\"a\":1} v=1", "[1],host=a v=1", "{", "\"{}\" v=1"] {
+        for lines in [
+            "",
+            "cpu v=1",
+            "{} v=1",
+            "{\"a\":1} v=1",
+            "[1],host=a v=1",
+            "{",
+            "\"{}\" v=1",
+        ] {
             assert!(check_body_format(lines.as_bytes()).is_ok(), "{lines}");
         }
     }
@@ -482,16 +664,58 @@ mod tests {
         let cluster = |error: cluster::Error| Error::Cluster(error);
         for (error, overload, level) in [
             (Error::Overloaded { limit: 1 }, true, Level::DEBUG),
-            (cluster(cluster::Error::Overloaded { resource: subject.clone(), limit: 1 }), true, Level::DEBUG),
-            (cluster(cluster::Error::Busy { resource: subject.clone(), limit: 1 }), true, Level::DEBUG),
-            (cluster(cluster::Error::DiskFull(reason.clone())), true, Level::DEBUG),
-            (cluster(cluster::Error::Stopped { group: subject, reason: reason.clone() }), false, Level::DEBUG),
-            (cluster(cluster::Error::ClusterMismatch { reason: reason.clone() }), false, Level::ERROR),
-            (cluster(cluster::Error::OutcomeUnknown { shard: model::ShardId(1), reason }), false, Level::WARN),
+            (
+                cluster(cluster::Error::Overloaded {
+                    resource: subject.clone(),
+                    limit: 1,
+                }),
+                true,
+                Level::DEBUG,
+            ),
+            (
+                cluster(cluster::Error::Busy {
+                    resource: subject.clone(),
+                    limit: 1,
+                }),
+                true,
+                Level::DEBUG,
+            ),
+            (
+                cluster(cluster::Error::DiskFull(reason.clone())),
+                true,
+                Level::DEBUG,
+            ),
+            (
+                cluster(cluster::Error::Stopped {
+                    group: subject,
+                    reason: reason.clone(),
+                }),
+                false,
+                Level::DEBUG,
+            ),
+            (
+                cluster(cluster::Error::ClusterMismatch {
+                    reason: reason.clone(),
+                }),
+                false,
+                Level::ERROR,
+            ),
+            (
+                cluster(cluster::Error::OutcomeUnknown {
+                    shard: model::ShardId(1),
+                    reason,
+                }),
+                false,
+                Level::WARN,
+            ),
             (Error::ShuttingDown, false, Level::DEBUG),
             (Error::EmptyBody, false, Level::DEBUG),
         ] {
-            assert_eq!((error.is_overload(), log_level(&error)), (overload, level), "{error}");
+            assert_eq!(
+                (error.is_overload(), log_level(&error)),
+                (overload, level),
+                "{error}"
+            );
         }
     }
 
@@ -502,7 +726,12 @@ mod tests {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
             check_content_type(&headers)
         };
-        for kind in ["text/plain; charset=utf-8", "application/octet-stream", "application/x-www-form-urlencoded", ""] {
+        for kind in [
+            "text/plain; charset=utf-8",
+            "application/octet-stream",
+            "application/x-www-form-urlencoded",
+            "",
+        ] {
             assert!(check(kind).is_ok(), "{kind}");
         }
         for kind in [
@@ -513,16 +742,27 @@ mod tests {
         ] {
             assert!(check(kind).is_ok(), "{kind}");
         }
-        for kind in ["text/plain; charset=utf-16", "text/plain;format=flowed;charset=\"UTF-16\"", "text/plain; CHARSET=iso-8859-1"] {
-            assert!(matches!(check(kind), Err(Error::UnsupportedCharset { .. })), "{kind}");
+        for kind in [
+            "text/plain; charset=utf-16",
+            "text/plain;format=flowed;charset=\"UTF-16\"",
+            "text/plain; CHARSET=iso-8859-1",
+        ] {
+            assert!(
+                matches!(check(kind), Err(Error::UnsupportedCharset { .. })),
+                "{kind}"
+            );
         }
         for kind in ["application/grpc", "application/grpc-web+proto"] {
-            assert!(matches!(check(kind), Err(Error::NotLineProtocol { .. })), "{kind}");
+            assert!(
+                matches!(check(kind), Err(Error::NotLineProtocol { .. })),
+                "{kind}"
+            );
         }
         let error = check("Application/JSON; charset=utf-8").unwrap_err();
         assert_eq!(
             error.to_string(),
-            "a body of type 'application/json' is not line protocol: send lines like table,tag=value field=1.5 1700000000000000000"
+            "a body of type 'application/json' is not line protocol: send lines like \
+             table,tag=value field=1.5 1700000000000000000"
         );
     }
 }

@@ -23,9 +23,20 @@ impl TimestampAllocator {
     /// Reserves the `count` nanoseconds that follow the returned timestamp, which is the later of
     /// `now` and the end of the previous range.
     pub fn allocate(&self, now: Timestamp, count: usize) -> Timestamp {
-        let range_start = |last: i64| if (now.0..now.0.saturating_add(MAX_LEAD_NS)).contains(&last) { last } else { now.0 };
+        let range_start = |last: i64| {
+            if (now.0..now.0.saturating_add(MAX_LEAD_NS)).contains(&last) {
+                last
+            } else {
+                now.0
+            }
+        };
         let mut last = self.last.load(Relaxed);
-        while let Err(newer) = self.last.compare_exchange_weak(last, range_start(last).saturating_add(count as i64), Relaxed, Relaxed) {
+        while let Err(newer) = self.last.compare_exchange_weak(
+            last,
+            range_start(last).saturating_add(count as i64),
+            Relaxed,
+            Relaxed,
+        ) {
             last = newer;
         }
         Timestamp(range_start(last))

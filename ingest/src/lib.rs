@@ -117,7 +117,10 @@ impl Ingest {
     ///
     /// Panics if called more than once.
     pub fn set_sql_runner(&self, sql_runner: SqlRunner) {
-        assert!(self.sql_runner.set(sql_runner).is_ok(), "the SQL runner is already set");
+        assert!(
+            self.sql_runner.set(sql_runner).is_ok(),
+            "the SQL runner is already set"
+        );
     }
 
     /// Starts draining: `/ready` and new writes get a 503, while writes in flight complete.
@@ -127,7 +130,11 @@ impl Ingest {
 
     /// Returns an error if the node is draining.
     pub(crate) fn ensure_not_draining(&self) -> Result<(), Error> {
-        if self.draining.load(Relaxed) { Err(Error::ShuttingDown) } else { Ok(()) }
+        if self.draining.load(Relaxed) {
+            Err(Error::ShuttingDown)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the wall-clock time that is used for points without a timestamp.
@@ -149,21 +156,37 @@ impl Ingest {
     /// dropped are omitted.
     pub fn rejected_lines(&self) -> Vec<RejectedLineRecord> {
         let (catalog, mut rows) = (self.cluster.catalog(), self.rejected_log.snapshot());
-        rows.retain(|row| row.database_id.is_none_or(|id| catalog.database(&row.database).is_some_and(|database| database.id == id)));
+        rows.retain(|row| {
+            row.database_id.is_none_or(|id| {
+                catalog
+                    .database(&row.database)
+                    .is_some_and(|database| database.id == id)
+            })
+        });
         rows
     }
 
-    pub(crate) fn record_rejected_lines(&self, database: &str, summary: &WriteSummary, id: RequestId) {
-        let database_id = self.cluster.catalog().database(database).map(|database| database.id);
+    pub(crate) fn record_rejected_lines(
+        &self,
+        database: &str,
+        summary: &WriteSummary,
+        id: RequestId,
+    ) {
+        let database_id = self
+            .cluster
+            .catalog()
+            .database(database)
+            .map(|database| database.id);
         let database: Arc<str> = database.into();
-        self.rejected_log.record(summary.rejected.iter().map(|line| RejectedLineRecord {
-            time: summary.arrived_at,
-            database: database.clone(),
-            database_id,
-            line_number: line.line_number as u64,
-            line: line.original_line.as_str().into(),
-            reason: line.reason.as_str().into(),
-            request_id: id.as_str().into(),
-        }));
+        self.rejected_log
+            .record(summary.rejected.iter().map(|line| RejectedLineRecord {
+                time: summary.arrived_at,
+                database: database.clone(),
+                database_id,
+                line_number: line.line_number as u64,
+                line: line.original_line.as_str().into(),
+                reason: line.reason.as_str().into(),
+                request_id: id.as_str().into(),
+            }));
     }
 }

@@ -50,7 +50,11 @@ impl Metrics {
             "Lines of line protocol received, excluding blank lines and comments",
             self.lines.clone(),
         );
-        registry.register("alluvium_ingest_refused_lines", "Lines permanently rejected as invalid", self.rejected_lines.clone());
+        registry.register(
+            "alluvium_ingest_refused_lines",
+            "Lines permanently rejected as invalid",
+            self.rejected_lines.clone(),
+        );
         registry.register_with_unit(
             "alluvium_ingest",
             "Bytes of line protocol received, after decompression",
@@ -59,7 +63,8 @@ impl Metrics {
         );
         registry.register(
             "alluvium_ingest_overloaded_requests",
-            "Writes rejected because of backpressure: too many bytes in flight or queued, or a full disk",
+            "Writes rejected because of backpressure: too many bytes in flight or queued, or a \
+             full disk",
             self.overloaded.clone(),
         );
         registry.register_with_unit(
@@ -68,7 +73,11 @@ impl Metrics {
             Unit::Seconds,
             self.write_seconds.clone(),
         );
-        registry.register("alluvium_ingest_bundle_bodies", "Number of request bodies per coalesced write", self.coalesced_bodies.clone());
+        registry.register(
+            "alluvium_ingest_bundle_bodies",
+            "Number of request bodies per coalesced write",
+            self.coalesced_bodies.clone(),
+        );
         registry.register_collector(Box::new(InFlightCollector(self.admission.clone())));
     }
 

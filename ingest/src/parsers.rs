@@ -26,9 +26,13 @@ impl ParserPool {
     pub(crate) fn acquire(&self, database: DatabaseId) -> Box<Parser> {
         let current_thread = thread::current().id();
         let mut idle = self.idle.lock();
-        let same_thread =
-            idle.iter().rposition(|(parser_database, last_thread, _)| (*parser_database, *last_thread) == (database, current_thread));
-        match same_thread.or_else(|| idle.iter().rposition(|(parser_database, ..)| *parser_database == database)) {
+        let same_thread = idle.iter().rposition(|(parser_database, last_thread, _)| {
+            (*parser_database, *last_thread) == (database, current_thread)
+        });
+        match same_thread.or_else(|| {
+            idle.iter()
+                .rposition(|(parser_database, ..)| *parser_database == database)
+        }) {
             Some(at) => idle.remove(at).2,
             None => Box::default(),
         }
@@ -52,7 +56,10 @@ mod tests {
     #[test]
     fn pool_prefers_the_parser_last_used_by_this_thread() {
         let parsers = ParserPool::default();
-        let (one, two) = (parsers.acquire(DatabaseId(1)), parsers.acquire(DatabaseId(1)));
+        let (one, two) = (
+            parsers.acquire(DatabaseId(1)),
+            parsers.acquire(DatabaseId(1)),
+        );
         let last: *const Parser = &*two;
         parsers.release(DatabaseId(1), one);
         parsers.release(DatabaseId(1), two);

@@ -30,7 +30,9 @@ impl Dialect {
     /// Detects the dialect of a request. Returns `None` if `path` is not a write endpoint.
     pub fn detect(path: &str, query: &str) -> Option<Dialect> {
         match path {
-            "/write" if form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "db") => Some(Dialect::InfluxV1),
+            "/write" if form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "db") => {
+                Some(Dialect::InfluxV1)
+            }
             "/write" => Some(Dialect::QuestDb),
             "/api/v2/write" => Some(Dialect::InfluxV2),
             "/api/v3/write_lp" => Some(Dialect::InfluxV3),
@@ -52,7 +54,8 @@ pub struct WriteRequest<'a> {
     pub accept_partial: bool,
 }
 
-const PRECISION_HINT: &str = "use ns, us, ms, s, m, h, nanosecond, microsecond, millisecond, second or auto";
+const PRECISION_HINT: &str =
+    "use ns, us, ms, s, m, h, nanosecond, microsecond, millisecond, second or auto";
 
 impl<'a> WriteRequest<'a> {
     /// Parses the path and query string of a `POST`. Returns `None` if `path` is not a write
@@ -72,7 +75,9 @@ impl<'a> WriteRequest<'a> {
                 "bucket" if dialect == Dialect::InfluxV2 => raw.database = Some(value),
                 "rp" if path == "/write" => raw.retention_policy = Some(value),
                 "precision" => raw.precision = Some(value),
-                "accept_partial" if dialect == Dialect::InfluxV3 => raw.accept_partial = Some(value),
+                "accept_partial" if dialect == Dialect::InfluxV3 => {
+                    raw.accept_partial = Some(value)
+                }
                 _ => {}
             }
         }
@@ -93,11 +98,14 @@ impl<'a> RawWriteParams<'a> {
         let precision = match self.precision.as_deref() {
             None if dialect == Dialect::InfluxV3 => Precision::Auto,
             None => Precision::Nanosecond,
-            Some(name) => Precision::from_name(name).ok_or_else(|| Error::invalid_parameter("precision", name, PRECISION_HINT))?,
+            Some(name) => Precision::from_name(name)
+                .ok_or_else(|| Error::invalid_parameter("precision", name, PRECISION_HINT))?,
         };
         let accept_partial = match self.accept_partial.as_deref() {
             None => true,
-            Some(value) => parse_bool(value).ok_or_else(|| Error::invalid_parameter("accept_partial", value, "use true or false"))?,
+            Some(value) => parse_bool(value).ok_or_else(|| {
+                Error::invalid_parameter("accept_partial", value, "use true or false")
+            })?,
         };
         let mut database = self.database.unwrap_or(Cow::Borrowed(DEFAULT_DATABASE));
         // As in InfluxDB 3, a non-default retention policy maps to a separate database.
@@ -114,7 +122,12 @@ impl<'a> RawWriteParams<'a> {
             database.to_mut().truncate(len);
         }
         validate_database_name(&database).map_err(Error::InvalidDatabaseName)?;
-        Ok(WriteRequest { dialect, database, precision, accept_partial })
+        Ok(WriteRequest {
+            dialect,
+            database,
+            precision,
+            accept_partial,
+        })
     }
 }
 
@@ -132,8 +145,16 @@ pub(crate) fn check_encoding(pairs: &[u8]) -> Result<(), Error> {
     }
     let raw = pairs.split(|b| *b == b'&').filter(|pair| !pair.is_empty());
     for (raw, (name, _)) in raw.zip(form_urlencoded::parse(pairs)) {
-        let Some(name) = ["db", "bucket", "rp", "q"].into_iter().find(|candidate| *candidate == name) else { continue };
-        let value = raw.iter().position(|b| *b == b'=').map_or(&raw[raw.len()..], |at| &raw[at + 1..]);
+        let Some(name) = ["db", "bucket", "rp", "q"]
+            .into_iter()
+            .find(|candidate| *candidate == name)
+        else {
+            continue;
+        };
+        let value = raw
+            .iter()
+            .position(|b| *b == b'=')
+            .map_or(&raw[raw.len()..], |at| &raw[at + 1..]);
         if !is_percent_encoded_utf8(value) {
             return Err(Error::invalid_parameter(
                 name,
@@ -154,7 +175,9 @@ fn is_percent_encoded_utf8(value: &[u8]) -> bool {
             continue;
         }
         let mut digit = || bytes.next().and_then(|b| char::from(*b).to_digit(16));
-        let (Some(high), Some(low)) = (digit(), digit()) else { return false };
+        let (Some(high), Some(low)) = (digit(), digit()) else {
+            return false;
+        };
         decoded.push((high * 16 + low) as u8);
     }
     std::str::from_utf8(&decoded).is_ok()
@@ -173,11 +196,17 @@ mod tests {
     use super::*;
 
     fn parse<'a>(path: &str, query: &'a str) -> WriteRequest<'a> {
-        WriteRequest::parse(path, query).expect("an endpoint").expect("good parameters")
+        WriteRequest::parse(path, query)
+            .expect("an endpoint")
+            .expect("good parameters")
     }
 
     fn parse_error(path: &str, query: &str) -> String {
-        WriteRequest::parse(path, query).expect("an endpoint").expect_err("bad parameters").1.to_string()
+        WriteRequest::parse(path, query)
+            .expect("an endpoint")
+            .expect_err("bad parameters")
+            .1
+            .to_string()
     }
 
     #[test]
@@ -198,17 +227,37 @@ mod tests {
     #[test]
     fn empty_parameters_count_as_absent() {
         let request = parse("/write", "db=&rp=&precision=&consistency=&u=&p=");
-        let absent =
-            WriteRequest { dialect: Dialect::InfluxV1, database: "default".into(), precision: Precision::Nanosecond, accept_partial: true };
+        let absent = WriteRequest {
+            dialect: Dialect::InfluxV1,
+            database: "default".into(),
+            precision: Precision::Nanosecond,
+            accept_partial: true,
+        };
         assert_eq!(request, absent);
-        assert_eq!(parse("/api/v2/write", "org=&bucket=&precision=").database, "default");
-        assert_eq!(parse("/api/v3/write_lp", "db=&precision=&accept_partial=&no_sync=").precision, Precision::Auto);
+        assert_eq!(
+            parse("/api/v2/write", "org=&bucket=&precision=").database,
+            "default"
+        );
+        assert_eq!(
+            parse(
+                "/api/v3/write_lp",
+                "db=&precision=&accept_partial=&no_sync="
+            )
+            .precision,
+            Precision::Auto
+        );
     }
 
     #[test]
     fn each_endpoint_has_its_own_name_for_the_database() {
-        assert_eq!(parse("/api/v2/write", "org=o&bucket=home%20office").database, "home office");
-        assert_eq!(parse("/api/v3/write_lp", "db=fleet&bucket=x").database, "fleet");
+        assert_eq!(
+            parse("/api/v2/write", "org=o&bucket=home%20office").database,
+            "home office"
+        );
+        assert_eq!(
+            parse("/api/v3/write_lp", "db=fleet&bucket=x").database,
+            "fleet"
+        );
         assert_eq!(parse("/write", "db=fleet").database, "fleet");
     }
 
@@ -226,18 +275,37 @@ mod tests {
             ("/autogen", "/autogen"),
             ("autogen", "autogen"),
         ] {
-            assert_eq!(parse("/api/v2/write", &format!("bucket={bucket}")).database, database, "{bucket}");
+            assert_eq!(
+                parse("/api/v2/write", &format!("bucket={bucket}")).database,
+                database,
+                "{bucket}"
+            );
         }
         // The other endpoints have a separate policy parameter, or none.
         assert_eq!(parse("/write", "db=d/autogen").database, "d/autogen");
-        assert_eq!(parse("/api/v3/write_lp", "db=d/autogen").database, "d/autogen");
+        assert_eq!(
+            parse("/api/v3/write_lp", "db=d/autogen").database,
+            "d/autogen"
+        );
     }
 
     #[test]
     fn invalid_percent_encoding_is_rejected() {
-        for query in ["db=%ff", "db=%fe", "db=%zz", "db=%", "db=%4", "precision=s&db=a%c3", "&rp=%ff&db=d", "d%62=%zz"] {
+        for query in [
+            "db=%ff",
+            "db=%fe",
+            "db=%zz",
+            "db=%",
+            "db=%4",
+            "precision=s&db=a%c3",
+            "&rp=%ff&db=d",
+            "d%62=%zz",
+        ] {
             let error = parse_error("/write", query);
-            assert!(error.contains("percent-encode its UTF-8"), "{query}: {error}");
+            assert!(
+                error.contains("percent-encode its UTF-8"),
+                "{query}: {error}"
+            );
         }
         assert_eq!(
             parse_error("/api/v2/write", "bucket=%zz"),
@@ -253,18 +321,28 @@ mod tests {
     fn invalid_values_are_named_in_the_error() {
         assert_eq!(
             parse_error("/write", "db=d&precision=d"),
-            "parameter 'precision' cannot be 'd': use ns, us, ms, s, m, h, nanosecond, microsecond, millisecond, second or auto"
+            "parameter 'precision' cannot be 'd': use ns, us, ms, s, m, h, nanosecond, \
+             microsecond, millisecond, second or auto"
         );
         assert_eq!(
             parse_error("/api/v3/write_lp", "accept_partial=maybe"),
             "parameter 'accept_partial' cannot be 'maybe': use true or false"
         );
-        assert_eq!(parse_error("/write", "db=system"), "database name 'system' is reserved");
-        assert_eq!(parse_error("/write", "db=a%00b"), "database name 'a\0b' has a control character");
+        assert_eq!(
+            parse_error("/write", "db=system"),
+            "database name 'system' is reserved"
+        );
+        assert_eq!(
+            parse_error("/write", "db=a%00b"),
+            "database name 'a\0b' has a control character"
+        );
         let long = "x".repeat(256);
         assert_eq!(
             parse_error("/api/v2/write", &format!("bucket={long}")),
-            format!("database name '{}' is longer than 255 bytes (limit max_name_bytes, fixed)", "x".repeat(64))
+            format!(
+                "database name '{}' is longer than 255 bytes (limit max_name_bytes, fixed)",
+                "x".repeat(64)
+            )
         );
     }
 }

@@ -13,7 +13,10 @@ pub struct RequestIdGenerator {
 impl RequestIdGenerator {
     /// Creates a generator. `process` distinguishes processes and should be random.
     pub fn new(process: u64) -> RequestIdGenerator {
-        RequestIdGenerator { process, next: AtomicU64::new(1) }
+        RequestIdGenerator {
+            process,
+            next: AtomicU64::new(1),
+        }
     }
 
     /// Returns a new unique id.

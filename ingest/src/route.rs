@@ -28,14 +28,20 @@ pub(crate) enum RowFilter {
     ///
     /// All rows of tables created after `newest_table` are included too. A re-created table may
     /// have different tag positions, which changes the hash of series without the routing tag.
-    InRanges { ranges: Vec<ShardRange>, newest_table: TableId },
+    InRanges {
+        ranges: Vec<ShardRange>,
+        newest_table: TableId,
+    },
 }
 
 impl RowFilter {
     /// Returns the selected rows of `batch`, or `None` if there are none.
     fn apply(&self, batch: PointBatch, database: DatabaseId) -> Option<PointBatch> {
         let ranges = match self {
-            RowFilter::InRanges { ranges, newest_table } if batch.table <= *newest_table => ranges,
+            RowFilter::InRanges {
+                ranges,
+                newest_table,
+            } if batch.table <= *newest_table => ranges,
             _ => return Some(batch),
         };
         let is_selected = |series| {
@@ -43,21 +49,37 @@ impl RowFilter {
             u32::from(ranges.iter().any(|r| r.start <= hash && hash <= r.last))
         };
         let selected: Vec<u32> = (0..batch.series()).map(is_selected).collect();
-        batch.split(&selected).into_iter().find_map(|(selected, subset)| (selected == 1).then_some(subset))
+        batch
+            .split(&selected)
+            .into_iter()
+            .find_map(|(selected, subset)| (selected == 1).then_some(subset))
     }
 }
 
 /// Returns one write for each shard that receives rows, in shard map order. `batches` must have
 /// been parsed with `map`.
-pub(crate) fn partition_by_shard(batches: Vec<ParsedBatch>, map: &ShardMap, database: DatabaseId, filter: &RowFilter) -> Vec<ShardBatches> {
+pub(crate) fn partition_by_shard(
+    batches: Vec<ParsedBatch>,
+    map: &ShardMap,
+    database: DatabaseId,
+    filter: &RowFilter,
+) -> Vec<ShardBatches> {
     let mut writes: Vec<ShardBatches> = Vec::new();
     for ParsedBatch { batch, shard_index } in batches {
-        let Some(batch) = filter.apply(batch, database) else { continue };
+        let Some(batch) = filter.apply(batch, database) else {
+            continue;
+        };
         let range = &map.ranges[shard_index as usize];
-        let index = writes.iter().position(|write| write.range.shard == range.shard).unwrap_or_else(|| {
-            writes.push(ShardBatches { range: range.clone(), batches: Vec::new() });
-            writes.len() - 1
-        });
+        let index = writes
+            .iter()
+            .position(|write| write.range.shard == range.shard)
+            .unwrap_or_else(|| {
+                writes.push(ShardBatches {
+                    range: range.clone(),
+                    batches: Vec::new(),
+                });
+                writes.len() - 1
+            });
         writes[index].batches.push(batch);
     }
     writes.sort_unstable_by_key(|write| write.range.start);
@@ -84,8 +106,16 @@ mod tests {
             batch.times.push(row as i64);
         }
         let values = Values::I64((0..devices.len() as i64).collect());
-        batch.columns.push(FieldColumn { id: ColumnId(1), values, valid: None });
-        batch.split(&shard_indexes).into_iter().map(|(shard_index, batch)| ParsedBatch { batch, shard_index }).collect()
+        batch.columns.push(FieldColumn {
+            id: ColumnId(1),
+            values,
+            valid: None,
+        });
+        batch
+            .split(&shard_indexes)
+            .into_iter()
+            .map(|(shard_index, batch)| ParsedBatch { batch, shard_index })
+            .collect()
     }
 
     fn devices(n: usize) -> Vec<String> {
@@ -93,8 +123,14 @@ mod tests {
     }
 
     fn rows(writes: &[ShardBatches]) -> Vec<(u32, i64)> {
-        let mut rows: Vec<(u32, i64)> =
-            writes.iter().flat_map(|p| p.batches.iter().flat_map(|b| b.times.iter().map(|&t| (b.table.0, t)))).collect();
+        let mut rows: Vec<(u32, i64)> = writes
+            .iter()
+            .flat_map(|p| {
+                p.batches
+                    .iter()
+                    .flat_map(|b| b.times.iter().map(|&t| (b.table.0, t)))
+            })
+            .collect();
         rows.sort_unstable();
         rows
     }
@@ -109,11 +145,17 @@ mod tests {
         for write in &writes {
             for batch in &write.batches {
                 for series in 0..batch.series() {
-                    assert_eq!(map.range_of(routing_hash(DATABASE, batch.key(series))), &write.range);
+                    assert_eq!(
+                        map.range_of(routing_hash(DATABASE, batch.key(series))),
+                        &write.range
+                    );
                 }
             }
         }
-        let expected: Vec<(u32, i64)> = (0..500).map(|t| (1, t)).chain((0..20).map(|t| (2, t))).collect();
+        let expected: Vec<(u32, i64)> = (0..500)
+            .map(|t| (1, t))
+            .chain((0..20).map(|t| (2, t)))
+            .collect();
         assert_eq!(rows(&writes), expected);
     }
 
@@ -137,9 +179,15 @@ mod tests {
             parsed(1, &names, &new),
             &new,
             DATABASE,
-            &RowFilter::InRanges { ranges: vec![changed.clone()], newest_table: TableId(1) },
+            &RowFilter::InRanges {
+                ranges: vec![changed.clone()],
+                newest_table: TableId(1),
+            },
         );
-        let changed_write = all.iter().find(|p| p.range == changed).expect("300 devices reach 3 shards");
+        let changed_write = all
+            .iter()
+            .find(|p| p.range == changed)
+            .expect("300 devices reach 3 shards");
         assert_eq!(rows(&rerouted), rows(std::slice::from_ref(changed_write)));
     }
 }

@@ -21,14 +21,21 @@ struct WindowCounts {
 
 impl LogLimiter {
     pub(crate) const fn new() -> LogLimiter {
-        LogLimiter(Mutex::new(WindowCounts { window_start: None, logged: 0, suppressed: 0 }))
+        LogLimiter(Mutex::new(WindowCounts {
+            window_start: None,
+            logged: 0,
+            suppressed: 0,
+        }))
     }
 
     /// Returns `None` if the message must be suppressed. Otherwise returns the number of messages
     /// suppressed since the last one that was logged.
     pub(crate) fn try_acquire(&self, now: Instant) -> Option<u64> {
         let mut counts = self.0.lock();
-        if counts.window_start.is_none_or(|window_start| now >= window_start + WINDOW) {
+        if counts
+            .window_start
+            .is_none_or(|window_start| now >= window_start + WINDOW)
+        {
             (counts.window_start, counts.logged) = (Some(now), 0);
         }
         if counts.logged == MAX_PER_WINDOW {
@@ -47,7 +54,15 @@ mod tests {
     #[test]
     fn next_logged_message_reports_suppressed_count() {
         let (limiter, now) = (LogLimiter::new(), Instant::now());
-        assert_eq!((0..1_000).filter_map(|_| limiter.try_acquire(now)).collect::<Vec<_>>(), [0; 10]);
-        assert_eq!([(); 2].map(|()| limiter.try_acquire(now + WINDOW)), [Some(990), Some(0)]);
+        assert_eq!(
+            (0..1_000)
+                .filter_map(|_| limiter.try_acquire(now))
+                .collect::<Vec<_>>(),
+            [0; 10]
+        );
+        assert_eq!(
+            [(); 2].map(|()| limiter.try_acquire(now + WINDOW)),
+            [Some(990), Some(0)]
+        );
     }
 }

@@ -8,8 +8,14 @@ mod http_body;
 mod line_protocol;
 
 fn replay(target: &str, check: fn(&[u8])) {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
-    let mut files: Vec<_> = directory.read_dir().expect("failed to list the corpus").map(|f| f.expect("a file").path()).collect();
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../fuzz/corpus")
+        .join(target);
+    let mut files: Vec<_> = directory
+        .read_dir()
+        .expect("failed to list the corpus")
+        .map(|f| f.expect("a file").path())
+        .collect();
     files.sort();
     assert!(!files.is_empty(), "{} is empty", directory.display());
     for file in files {

@@ -86,16 +86,26 @@ impl Catalog {
 
     /// Returns the table with the given id, and its database.
     pub fn table(&self, id: TableId) -> Option<(&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
-        let names = self.index.names.get_or_init(|| self.tables().map(|(d, t)| (t.id, (d.name.clone(), t.name.clone()))).collect());
+        let names = self.index.names.get_or_init(|| {
+            self.tables()
+                .map(|(d, t)| (t.id, (d.name.clone(), t.name.clone())))
+                .collect()
+        });
         let indexed = names.get(&id).and_then(|(database, table)| {
             let database = self.databases.get(database)?;
-            database.tables.get(table).filter(|t| t.id == id).map(|t| (database, t))
+            database
+                .tables
+                .get(table)
+                .filter(|t| t.id == id)
+                .map(|t| (database, t))
         });
         indexed.or_else(|| self.tables().find(|(_, t)| t.id == id))
     }
 
     fn tables(&self) -> impl Iterator<Item = (&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
-        self.databases.values().flat_map(|d| d.tables.values().map(move |t| (d, t)))
+        self.databases
+            .values()
+            .flat_map(|d| d.tables.values().map(move |t| (d, t)))
     }
 }
 
@@ -108,28 +118,63 @@ mod tests {
     fn catalog(databases: &[(&str, &[u32])]) -> Catalog {
         let database = |&(name, tables): &(&str, &[u32])| {
             let id = DatabaseId(name.len() as u32);
-            let table_entry = |&n: &u32| (Arc::from(format!("t{n}")), Arc::new(TableSchema::new(TableId(n), id, format!("t{n}").into())));
+            let table_entry = |&n: &u32| {
+                (
+                    Arc::from(format!("t{n}")),
+                    Arc::new(TableSchema::new(TableId(n), id, format!("t{n}").into())),
+                )
+            };
             let tables = tables.iter().map(table_entry).collect();
-            let database = DatabaseSchema { id, name: name.into(), routing_tag: DEFAULT_ROUTING_TAG.into(), retention_ns: None, tables };
+            let database = DatabaseSchema {
+                id,
+                name: name.into(),
+                routing_tag: DEFAULT_ROUTING_TAG.into(),
+                retention_ns: None,
+                tables,
+            };
             (Arc::from(name), Arc::new(database))
         };
-        Catalog { version: 1, databases: databases.iter().map(database).collect(), next_table: 100, ..Catalog::default() }
+        Catalog {
+            version: 1,
+            databases: databases.iter().map(database).collect(),
+            next_table: 100,
+            ..Catalog::default()
+        }
     }
 
     #[test]
     fn lookup_by_id_is_correct_with_a_stale_index() {
         fn names(catalog: &Catalog, id: u32) -> Option<(&str, &str)> {
-            catalog.table(TableId(id)).map(|(database, table)| (&*database.name, &*table.name))
+            catalog
+                .table(TableId(id))
+                .map(|(database, table)| (&*database.name, &*table.name))
         }
         let mut original = catalog(&[("a", &[1, 2]), ("bb", &[3])]);
-        assert_eq!([1, 2, 3, 4].map(|id| names(&original, id)), [Some(("a", "t1")), Some(("a", "t2")), Some(("bb", "t3")), None]);
+        assert_eq!(
+            [1, 2, 3, 4].map(|id| names(&original, id)),
+            [
+                Some(("a", "t1")),
+                Some(("a", "t2")),
+                Some(("bb", "t3")),
+                None
+            ]
+        );
         // Mutate in place: drop tables, reuse the name of one, and add a new one.
         original.databases = catalog(&[("a", &[2, 4]), ("bb", &[])]).databases;
-        Arc::make_mut(original.databases.get_mut("a").unwrap()).tables.insert("t1".into(), Arc::new(table_with_id(9)));
+        Arc::make_mut(original.databases.get_mut("a").unwrap())
+            .tables
+            .insert("t1".into(), Arc::new(table_with_id(9)));
         for catalog in [&original, &original.clone()] {
-            assert_eq!([1, 2, 3, 4].map(|id| names(catalog, id)), [None, Some(("a", "t2")), None, Some(("a", "t4"))]);
+            assert_eq!(
+                [1, 2, 3, 4].map(|id| names(catalog, id)),
+                [None, Some(("a", "t2")), None, Some(("a", "t4"))]
+            );
             assert_eq!(names(catalog, 9), Some(("a", "t1")));
-            assert!(catalog.is_dropped(TableId(1)) && !catalog.is_dropped(TableId(9)) && !catalog.is_dropped(TableId(100)));
+            assert!(
+                catalog.is_dropped(TableId(1))
+                    && !catalog.is_dropped(TableId(9))
+                    && !catalog.is_dropped(TableId(100))
+            );
         }
         assert_eq!(original, original.clone());
     }

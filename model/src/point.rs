@@ -15,7 +15,9 @@ use crate::error::DecodeError;
 use crate::ids::DatabaseId;
 
 /// Nanoseconds since the Unix epoch (1970-01-01T00:00:00Z); negative for earlier times.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(transparent)]
 pub struct Timestamp(pub i64);
 
@@ -136,7 +138,10 @@ impl<'a> KeyTags<'a> {
     fn fail(&mut self) -> DecodeError {
         let offset = self.offset;
         self.offset = self.bytes.len();
-        DecodeError { element: "series key", offset }
+        DecodeError {
+            element: "series key",
+            offset,
+        }
     }
 }
 
@@ -156,14 +161,17 @@ impl<'a> Iterator for KeyTags<'a> {
                 let mut unescaped: Option<Vec<u8>> = None;
                 let mut from = 0;
                 loop {
-                    let Some(zero) = rest[from..].iter().position(|&b| b == 0).map(|p| p + from) else {
+                    let Some(zero) = rest[from..].iter().position(|&b| b == 0).map(|p| p + from)
+                    else {
                         return Some(Err(self.fail()));
                     };
                     match rest.get(zero + 1) {
                         Some(0) => {
                             self.offset = start + zero + 2;
                             let value = match unescaped {
-                                None => std::str::from_utf8(&rest[..zero]).ok().map(std::borrow::Cow::Borrowed),
+                                None => std::str::from_utf8(&rest[..zero])
+                                    .ok()
+                                    .map(std::borrow::Cow::Borrowed),
                                 Some(mut bytes) => {
                                     bytes.extend_from_slice(&rest[from..zero]);
                                     String::from_utf8(bytes).ok().map(std::borrow::Cow::Owned)
@@ -175,7 +183,9 @@ impl<'a> Iterator for KeyTags<'a> {
                             });
                         }
                         Some(0xff) => {
-                            unescaped.get_or_insert_default().extend_from_slice(&rest[from..=zero]);
+                            unescaped
+                                .get_or_insert_default()
+                                .extend_from_slice(&rest[from..=zero]);
                             from = zero + 2;
                         }
                         _ => return Some(Err(self.fail())),
@@ -227,7 +237,9 @@ mod tests {
     use super::*;
 
     fn tags_of(key: &SeriesKey) -> Vec<Option<String>> {
-        KeyTags::new(key.as_bytes()).map(|tag| tag.unwrap().map(|v| v.into_owned())).collect()
+        KeyTags::new(key.as_bytes())
+            .map(|tag| tag.unwrap().map(|v| v.into_owned()))
+            .collect()
     }
 
     fn trimmed(mut tags: Vec<Option<String>>) -> Vec<Option<String>> {

@@ -146,7 +146,9 @@ pub enum SchemaError {
         requested: String,
     },
     /// The table has reached its column limit.
-    #[error("table '{table}' would have more than {limit} columns (limit max_columns_per_table, fixed)")]
+    #[error(
+        "table '{table}' would have more than {limit} columns (limit max_columns_per_table, fixed)"
+    )]
     TooManyColumns {
         /// Table name.
         table: Arc<str>,
@@ -154,7 +156,10 @@ pub enum SchemaError {
         limit: usize,
     },
     /// The database has reached its table limit.
-    #[error("database '{database}' would have more than {limit} tables (limit max_tables_per_database, fixed)")]
+    #[error(
+        "database '{database}' would have more than {limit} tables (limit \
+         max_tables_per_database, fixed)"
+    )]
     TooManyTables {
         /// Database name.
         database: Arc<str>,
@@ -168,7 +173,10 @@ pub enum SchemaError {
         limit: usize,
     },
     /// The total size of all table and column definitions has reached its limit.
-    #[error("the tables and columns of all databases would take more than {limit} bytes (limit max_schema_bytes, fixed)")]
+    #[error(
+        "the tables and columns of all databases would take more than {limit} bytes (limit \
+         max_schema_bytes, fixed)"
+    )]
     SchemaTooLarge {
         /// The limit.
         limit: usize,
@@ -216,7 +224,12 @@ struct SerializedTableSchema {
 
 impl From<SerializedTableSchema> for TableSchema {
     fn from(p: SerializedTableSchema) -> TableSchema {
-        let by_name = p.columns.iter().enumerate().map(|(i, c)| (c.name.clone(), i)).collect();
+        let by_name = p
+            .columns
+            .iter()
+            .enumerate()
+            .map(|(i, c)| (c.name.clone(), i))
+            .collect();
         TableSchema {
             id: p.id,
             database: p.database,
@@ -247,7 +260,16 @@ impl From<TableSchema> for SerializedTableSchema {
 impl TableSchema {
     /// Creates a table with no columns. The `time` column is implicit and never listed.
     pub fn new(id: TableId, database: DatabaseId, name: Arc<str>) -> TableSchema {
-        TableSchema { id, database, name, version: 1, columns: Vec::new(), by_name: HashMap::new(), next_column: 1, next_tag: 1 }
+        TableSchema {
+            id,
+            database,
+            name,
+            version: 1,
+            columns: Vec::new(),
+            by_name: HashMap::new(),
+            next_column: 1,
+            next_tag: 1,
+        }
     }
 
     /// Returns all columns, oldest first.
@@ -267,7 +289,11 @@ impl TableSchema {
 
     /// Returns the tag columns by position in the series key, which is the sort order of files.
     pub fn tags(&self) -> Vec<&Column> {
-        let mut tags: Vec<&Column> = self.columns.iter().filter(|c| matches!(c.kind, ColumnKind::Tag { .. })).collect();
+        let mut tags: Vec<&Column> = self
+            .columns
+            .iter()
+            .filter(|c| matches!(c.kind, ColumnKind::Tag { .. }))
+            .collect();
         tags.sort_by_key(|c| match c.kind {
             ColumnKind::Tag { position } => position,
             ColumnKind::Field(_) => unreachable!("filtered above"),
@@ -277,14 +303,18 @@ impl TableSchema {
 
     /// Returns the field columns, oldest first.
     pub fn fields(&self) -> impl Iterator<Item = &Column> {
-        self.columns.iter().filter(|c| matches!(c.kind, ColumnKind::Field(_)))
+        self.columns
+            .iter()
+            .filter(|c| matches!(c.kind, ColumnKind::Field(_)))
     }
 
     /// Returns a copy of the schema with all tags but only the fields selected by `keep`, for rows
     /// that have no other fields.
     pub fn with_fields(&self, keep: impl Fn(ColumnId) -> bool) -> TableSchema {
         let mut parts = SerializedTableSchema::from(self.clone());
-        parts.columns.retain(|column| matches!(column.kind, ColumnKind::Tag { .. }) || keep(column.id));
+        parts
+            .columns
+            .retain(|column| matches!(column.kind, ColumnKind::Tag { .. }) || keep(column.id));
         parts.into()
     }
 
@@ -295,16 +325,32 @@ impl TableSchema {
     ///
     /// Fails if the column exists with a different kind or type, if the name is invalid, or if the
     /// table already has `limit` columns.
-    pub fn add(&mut self, new: &NewColumn, routing_tag: &str, limit: usize) -> Result<bool, SchemaError> {
+    pub fn add(
+        &mut self,
+        new: &NewColumn,
+        routing_tag: &str,
+        limit: usize,
+    ) -> Result<bool, SchemaError> {
         if let Some(existing) = self.column(&new.name) {
-            return if existing.kind.matches(new.field) { Ok(false) } else { Err(self.conflict(existing, new.field)) };
+            return if existing.kind.matches(new.field) {
+                Ok(false)
+            } else {
+                Err(self.conflict(existing, new.field))
+            };
         }
         validate_name("column", &new.name)?;
         if &*new.name == TIME_COLUMN {
-            return Err(invalid_name("column", &new.name, "is reserved for the timestamp and cannot be a tag or field".to_owned()));
+            return Err(invalid_name(
+                "column",
+                &new.name,
+                "is reserved for the timestamp and cannot be a tag or field".to_owned(),
+            ));
         }
         if self.columns.len() >= limit || self.next_column == u16::MAX {
-            return Err(SchemaError::TooManyColumns { table: self.name.clone(), limit });
+            return Err(SchemaError::TooManyColumns {
+                table: self.name.clone(),
+                limit,
+            });
         }
         let (id, kind) = match new.field {
             None if &*new.name == routing_tag => (ColumnId(0), ColumnKind::Tag { position: 0 }),
@@ -316,7 +362,11 @@ impl TableSchema {
             Some(field) => (self.allocate_id(), ColumnKind::Field(field)),
         };
         self.by_name.insert(new.name.clone(), self.columns.len());
-        self.columns.push(Column { id, name: new.name.clone(), kind });
+        self.columns.push(Column {
+            id,
+            name: new.name.clone(),
+            kind,
+        });
         self.version += 1;
         Ok(true)
     }
@@ -371,14 +421,21 @@ pub fn validate_name(object_kind: &str, name: &str) -> Result<(), SchemaError> {
 /// case-insensitively.
 pub fn validate_database_name(name: &str) -> Result<(), SchemaError> {
     validate_name("database", name)?;
-    match RESERVED_DATABASE_NAMES.iter().any(|reserved| name.eq_ignore_ascii_case(reserved)) {
+    match RESERVED_DATABASE_NAMES
+        .iter()
+        .any(|reserved| name.eq_ignore_ascii_case(reserved))
+    {
         true => Err(invalid_name("database", name, "is reserved".to_owned())),
         false => Ok(()),
     }
 }
 
 fn invalid_name(object_kind: &str, name: &str, reason: String) -> SchemaError {
-    SchemaError::InvalidName { object_kind: object_kind.to_owned(), name: name[..name.floor_char_boundary(64)].to_owned(), reason }
+    SchemaError::InvalidName {
+        object_kind: object_kind.to_owned(),
+        name: name[..name.floor_char_boundary(64)].to_owned(),
+        reason,
+    }
 }
 
 #[cfg(test)]
@@ -390,27 +447,49 @@ mod tests {
     }
 
     fn field(name: &str, kind: ColumnType) -> NewColumn {
-        NewColumn { name: name.into(), field: Some(kind) }
+        NewColumn {
+            name: name.into(),
+            field: Some(kind),
+        }
     }
 
     fn tag(name: &str) -> NewColumn {
-        NewColumn { name: name.into(), field: None }
+        NewColumn {
+            name: name.into(),
+            field: None,
+        }
     }
 
     #[test]
     fn first_type_wins() {
         let mut t = table();
-        assert_eq!(t.add(&field("v", ColumnType::F64), "device_id", 10), Ok(true));
-        assert_eq!(t.add(&field("v", ColumnType::F64), "device_id", 10), Ok(false));
-        let error = t.add(&field("v", ColumnType::I64), "device_id", 10).unwrap_err();
-        assert_eq!(error.to_string(), "column 'v' of table 'phone' is type float, not integer");
+        assert_eq!(
+            t.add(&field("v", ColumnType::F64), "device_id", 10),
+            Ok(true)
+        );
+        assert_eq!(
+            t.add(&field("v", ColumnType::F64), "device_id", 10),
+            Ok(false)
+        );
+        let error = t
+            .add(&field("v", ColumnType::I64), "device_id", 10)
+            .unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "column 'v' of table 'phone' is type float, not integer"
+        );
         assert!(t.add(&tag("v"), "device_id", 10).is_err());
     }
 
     #[test]
     fn routing_tag_has_position_0_even_if_added_late() {
         let mut t = table();
-        for new in [tag("region"), field("v", ColumnType::F64), tag("device_id"), tag("model")] {
+        for new in [
+            tag("region"),
+            field("v", ColumnType::F64),
+            tag("device_id"),
+            tag("model"),
+        ] {
             t.add(&new, "device_id", 10).unwrap();
         }
         let names: Vec<&str> = t.tags().iter().map(|c| &*c.name).collect();
@@ -422,7 +501,12 @@ mod tests {
     fn invalid_names_and_exceeded_limits_are_rejected() {
         let mut t = table();
         t.add(&tag("a"), "device_id", 1).unwrap();
-        assert!(t.add(&tag("b"), "device_id", 1).unwrap_err().to_string().contains("max_columns_per_table"));
+        assert!(
+            t.add(&tag("b"), "device_id", 1)
+                .unwrap_err()
+                .to_string()
+                .contains("max_columns_per_table")
+        );
         for bad in ["", "time", "a\nb", &"x".repeat(256)] {
             assert!(table().add(&tag(bad), "device_id", 10).is_err(), "{bad:?}");
         }
@@ -432,7 +516,8 @@ mod tests {
     fn schema_round_trips_through_its_serialized_form() {
         let mut t = table();
         t.add(&tag("device_id"), "device_id", 10).unwrap();
-        t.add(&field("v", ColumnType::Str), "device_id", 10).unwrap();
+        t.add(&field("v", ColumnType::Str), "device_id", 10)
+            .unwrap();
         let restored = serde_round_trip(&t);
         assert_eq!(restored, t);
     }

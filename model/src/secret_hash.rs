@@ -44,13 +44,21 @@ mod tests {
         // are only summed, and these two have the same sum in every input.
         let text = |n: u32| {
             let mut text = [b'x'; 300];
-            for (offset, secret, upper) in [(0, [0xb8, 0xfe, 0x6c, 0x39], n), (64, [0x7c, 0x01, 0x81, 0x2c], n.wrapping_neg())] {
+            for (offset, secret, upper) in [
+                (0, [0xb8, 0xfe, 0x6c, 0x39], n),
+                (64, [0x7c, 0x01, 0x81, 0x2c], n.wrapping_neg()),
+            ] {
                 text[offset..offset + 4].copy_from_slice(&secret);
                 text[offset + 4..offset + 8].copy_from_slice(&upper.to_le_bytes());
             }
             text
         };
-        let distinct_hashes = |hash: fn(&[u8]) -> u64| (0..1_000).map(|n| hash(&text(n))).collect::<HashSet<u64>>().len();
+        let distinct_hashes = |hash: fn(&[u8]) -> u64| {
+            (0..1_000)
+                .map(|n| hash(&text(n)))
+                .collect::<HashSet<u64>>()
+                .len()
+        };
         assert_eq!(distinct_hashes(xxh3_64), 1);
         assert_eq!(distinct_hashes(keyed_hash), 1_000);
     }

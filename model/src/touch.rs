@@ -8,6 +8,8 @@
 /// up to 128 bytes. Affects only performance.
 #[inline]
 pub fn prefetch<'a>(slices: impl Iterator<Item = &'a [u8]>) {
-    let samples = slices.filter(|bytes| !bytes.is_empty()).map(|bytes| bytes[0] ^ bytes[bytes.len() / 2] ^ bytes[bytes.len() - 1]);
+    let samples = slices
+        .filter(|bytes| !bytes.is_empty())
+        .map(|bytes| bytes[0] ^ bytes[bytes.len() / 2] ^ bytes[bytes.len() - 1]);
     std::hint::black_box(samples.fold(0, u8::wrapping_add));
 }

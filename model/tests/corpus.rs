@@ -6,8 +6,14 @@ use std::path::Path;
 mod batch_decode;
 
 fn replay(target: &str, check: fn(&[u8])) {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
-    let mut files: Vec<_> = dir.read_dir().expect("the corpus directory exists").map(|f| f.expect("read directory entry").path()).collect();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../fuzz/corpus")
+        .join(target);
+    let mut files: Vec<_> = dir
+        .read_dir()
+        .expect("the corpus directory exists")
+        .map(|f| f.expect("read directory entry").path())
+        .collect();
     files.sort();
     assert!(!files.is_empty(), "{} is empty", dir.display());
     for file in files {

@@ -116,7 +116,9 @@ impl ResultStream {
         Some(Err(match *self.killed.borrow() {
             true => cancellation.killed_error(),
             false if cancellation.time_remaining().is_zero() => cancellation.deadline_error(),
-            false => Error::Internal { message: "the query ended before its result was complete".to_owned() },
+            false => Error::Internal {
+                message: "the query ended before its result was complete".to_owned(),
+            },
         }))
     }
 
@@ -149,7 +151,10 @@ impl ResultStream {
 
 /// Resolves [`CANCELLATION_GRACE_PERIOD`] after the query was killed or passed its deadline, with
 /// the corresponding error.
-pub(crate) async fn wait_for_cancellation(cancellation: &QueryCancellation, killed: &mut watch::Receiver<bool>) -> Error {
+pub(crate) async fn wait_for_cancellation(
+    cancellation: &QueryCancellation,
+    killed: &mut watch::Receiver<bool>,
+) -> Error {
     let was_killed = async {
         if killed.wait_for(|killed| *killed).await.is_err() {
             std::future::pending::<()>().await;

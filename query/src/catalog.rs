@@ -27,7 +27,8 @@ pub(crate) const SYSTEM: &str = "system";
 /// Returns whether queries may name `database`. The default database is always readable, even on a
 /// new node that has not created it yet.
 pub(crate) fn is_readable(catalog: &Catalog, database: &str) -> bool {
-    catalog.database(database).is_some() || [DEFAULT_DATABASE, SYSTEM, INFORMATION_SCHEMA].contains(&database)
+    catalog.database(database).is_some()
+        || [DEFAULT_DATABASE, SYSTEM, INFORMATION_SCHEMA].contains(&database)
 }
 
 /// Returns whether a statement may be served from the catalog alone. Such a statement reads no
@@ -39,11 +40,19 @@ pub(crate) fn is_catalog_query(tokens: &[TokenWithSpan], database: &str) -> bool
             _ => None,
         })
     };
-    let describes = words().next().is_some_and(|first| ["SHOW", "DESCRIBE", "DESC"].iter().any(|verb| first.eq_ignore_ascii_case(verb)));
+    let describes = words().next().is_some_and(|first| {
+        ["SHOW", "DESCRIBE", "DESC"]
+            .iter()
+            .any(|verb| first.eq_ignore_ascii_case(verb))
+    });
     let is_catalog_table = |(previous, word): (&str, &str)| {
-        word == INFORMATION_SCHEMA || ((previous == SYSTEM || database == SYSTEM) && system_tables::CATALOG_TABLES.contains(&word))
+        word == INFORMATION_SCHEMA
+            || ((previous == SYSTEM || database == SYSTEM)
+                && system_tables::CATALOG_TABLES.contains(&word))
     };
-    describes || database == INFORMATION_SCHEMA || words().zip(words().skip(1)).any(is_catalog_table)
+    describes
+        || database == INFORMATION_SCHEMA
+        || words().zip(words().skip(1)).any(is_catalog_table)
 }
 
 /// The catalog list, which contains a single catalog.
@@ -59,7 +68,11 @@ impl std::fmt::Debug for CatalogList {
 }
 
 impl CatalogProviderList for CatalogList {
-    fn register_catalog(&self, _name: String, _catalog: Arc<dyn CatalogProvider>) -> Option<Arc<dyn CatalogProvider>> {
+    fn register_catalog(
+        &self,
+        _name: String,
+        _catalog: Arc<dyn CatalogProvider>,
+    ) -> Option<Arc<dyn CatalogProvider>> {
         None
     }
 
@@ -69,7 +82,10 @@ impl CatalogProviderList for CatalogList {
 
     fn catalog(&self, name: &str) -> Option<Arc<dyn CatalogProvider>> {
         (name == CATALOG).then(|| {
-            Arc::new(DatabaseCatalog { query_ctx: self.query_ctx.clone(), engine: self.engine.clone() }) as Arc<dyn CatalogProvider>
+            Arc::new(DatabaseCatalog {
+                query_ctx: self.query_ctx.clone(),
+                engine: self.engine.clone(),
+            }) as Arc<dyn CatalogProvider>
         })
     }
 }
@@ -87,12 +103,21 @@ impl std::fmt::Debug for DatabaseCatalog {
 
 impl CatalogProvider for DatabaseCatalog {
     fn schema_names(&self) -> Vec<String> {
-        self.query_ctx.catalog.databases.keys().map(|n| n.to_string()).chain([SYSTEM.to_owned()]).collect()
+        self.query_ctx
+            .catalog
+            .databases
+            .keys()
+            .map(|n| n.to_string())
+            .chain([SYSTEM.to_owned()])
+            .collect()
     }
 
     fn schema(&self, name: &str) -> Option<Arc<dyn SchemaProvider>> {
         if name == SYSTEM {
-            return Some(Arc::new(SystemSchemaProvider { query_ctx: self.query_ctx.clone(), engine: self.engine.clone() }));
+            return Some(Arc::new(SystemSchemaProvider {
+                query_ctx: self.query_ctx.clone(),
+                engine: self.engine.clone(),
+            }));
         }
         let database = self.query_ctx.catalog.database(name)?.clone();
         Some(Arc::new(DatabaseSchemaProvider(database)))
@@ -111,7 +136,9 @@ impl SchemaProvider for DatabaseSchemaProvider {
 
     async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
         let table = self.0.tables.get(name).cloned();
-        Ok(table.map(|t| Arc::new(ShardedTable::new(self.0.clone(), t, ScanKind::All)) as Arc<dyn TableProvider>))
+        Ok(table.map(|t| {
+            Arc::new(ShardedTable::new(self.0.clone(), t, ScanKind::All)) as Arc<dyn TableProvider>
+        }))
     }
 
     async fn table_type(&self, name: &str) -> Result<Option<TableType>> {
@@ -137,7 +164,10 @@ impl std::fmt::Debug for SystemSchemaProvider {
 #[async_trait]
 impl SchemaProvider for SystemSchemaProvider {
     fn table_names(&self) -> Vec<String> {
-        system_tables::NAMES.iter().map(|n| (*n).to_owned()).collect()
+        system_tables::NAMES
+            .iter()
+            .map(|n| (*n).to_owned())
+            .collect()
     }
 
     async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
@@ -161,17 +191,33 @@ mod tests {
     fn only_schema_listings_are_catalog_queries() {
         for (database, sql, expected) in [
             ("d", "SELECT * FROM system.tables", true),
-            ("d", "SELECT count(*) FROM phone JOIN \"system\" . \"devices\" USING (device_id)", true),
-            ("d", "SELECT * FROM alluvium.information_schema.columns", true),
+            (
+                "d",
+                "SELECT count(*) FROM phone JOIN \"system\" . \"devices\" USING (device_id)",
+                true,
+            ),
+            (
+                "d",
+                "SELECT * FROM alluvium.information_schema.columns",
+                true,
+            ),
             ("d", "describe phone", true),
             ("system", "SELECT * FROM databases", true),
             ("information_schema", "SELECT * FROM schemata", true),
             // These tables are needed most when the metadata group has no leader.
             ("d", "SELECT * FROM system.nodes, system.shards", false),
             ("system", "SELECT * FROM nodes", false),
-            ("d", "SELECT system FROM devices ORDER BY system DESC", false),
+            (
+                "d",
+                "SELECT system FROM devices ORDER BY system DESC",
+                false,
+            ),
         ] {
-            assert_eq!(is_catalog_query(&crate::limits::tokenize(sql, 1_000).unwrap(), database), expected, "{sql}");
+            assert_eq!(
+                is_catalog_query(&crate::limits::tokenize(sql, 1_000).unwrap(), database),
+                expected,
+                "{sql}"
+            );
         }
     }
 }

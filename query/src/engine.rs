@@ -208,11 +208,20 @@ impl Engine {
     /// # Errors
     ///
     /// Fails if the spill directory cannot be removed or the runtime cannot be started.
-    pub fn new(cluster: Arc<Cluster>, options: QueryOptions, sources: SystemSources) -> Result<Arc<Engine>> {
-        let startup_error = |action: &str, e: &dyn std::fmt::Display| Error::Internal { message: format!("failed to {action}: {e}") };
+    pub fn new(
+        cluster: Arc<Cluster>,
+        options: QueryOptions,
+        sources: SystemSources,
+    ) -> Result<Arc<Engine>> {
+        let startup_error = |action: &str, e: &dyn std::fmt::Display| Error::Internal {
+            message: format!("failed to {action}: {e}"),
+        };
         match std::fs::remove_dir_all(&options.spill_dir) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                return Err(startup_error(&format!("clear the spill directory {}", options.spill_dir.display()), &e));
+                return Err(startup_error(
+                    &format!("clear the spill directory {}", options.spill_dir.display()),
+                    &e,
+                ));
             }
             _ => {}
         }
@@ -234,11 +243,18 @@ impl Engine {
             .map_err(|e| startup_error("start the query threads", &e))?;
         panics::install_hook();
         let metrics = Metrics::default();
-        let last_id = cluster.peers().map_or(0, |_| query_id_range(cluster.node_id()).start);
+        let last_id = cluster
+            .peers()
+            .map_or(0, |_| query_id_range(cluster.node_id()).start);
         let inner = Arc::new_cyclic(|engine| EngineState {
             worker: distribute::new_worker(engine.clone(), env.clone()),
             sessions: SessionCache::new(env, &options),
-            registry: QueryRegistry::new(last_id, options.max_concurrent, options.max_concurrent_per_token, metrics.clone()),
+            registry: QueryRegistry::new(
+                last_id,
+                options.max_concurrent,
+                options.max_concurrent_per_token,
+                metrics.clone(),
+            ),
             plan_cache: PlanCache::default(),
             route_cache: RouteCache::default(),
             peer_capabilities: PeerCapabilities::default(),
@@ -248,7 +264,10 @@ impl Engine {
             sources,
             metrics,
         });
-        Ok(Arc::new(Engine { inner, runtime: Some(runtime) }))
+        Ok(Arc::new(Engine {
+            inner,
+            runtime: Some(runtime),
+        }))
     }
 
     /// Returns the metrics of all queries.
@@ -258,7 +277,10 @@ impl Engine {
 
     /// Returns the handle of the query runtime.
     pub(crate) fn handle(&self) -> &Handle {
-        self.runtime.as_ref().expect("the runtime lives as long as the engine").handle()
+        self.runtime
+            .as_ref()
+            .expect("the runtime lives as long as the engine")
+            .handle()
     }
 
     /// Returns the maximum statement length in bytes, so that protocol handlers can limit what they
@@ -274,15 +296,33 @@ impl Engine {
     ///
     /// Fails if the statement is invalid or not permitted, if a limit is exceeded, or if execution
     /// fails before the first rows. Later errors are returned by [`ResultStream::next`].
-    pub fn run<'a>(&'a self, database: &'a str, sql: &'a str, options: RunOptions) -> BoxFuture<'a, Result<ResultStream>> {
+    pub fn run<'a>(
+        &'a self,
+        database: &'a str,
+        sql: &'a str,
+        options: RunOptions,
+    ) -> BoxFuture<'a, Result<ResultStream>> {
         // Boxed rather than an `async fn`, which every crate that awaits it would compile again,
         // together with the whole planner.
-        Box::pin(self.start(database, sql, options, (self.inner.options.clock)(), ExecutionScope::Cluster))
+        Box::pin(self.start(
+            database,
+            sql,
+            options,
+            (self.inner.options.clock)(),
+            ExecutionScope::Cluster,
+        ))
     }
 
     /// Runs a statement that another node forwarded because all of its shards are on this node.
-    pub(crate) async fn run_forwarded(&self, database: &str, sql: &str, options: RunOptions, now: Timestamp) -> Result<ResultStream> {
-        self.start(database, sql, options, now, ExecutionScope::Local).await
+    pub(crate) async fn run_forwarded(
+        &self,
+        database: &str,
+        sql: &str,
+        options: RunOptions,
+        now: Timestamp,
+    ) -> Result<ResultStream> {
+        self.start(database, sql, options, now, ExecutionScope::Local)
+            .await
     }
 
     async fn start(
@@ -311,7 +351,11 @@ impl Engine {
         let mut permit = engine.registry.admit(request).inspect_err(|_| {
             self.inner.metrics.rejected.inc();
         })?;
-        let (id, cancellation, mut killed) = (permit.id, permit.cancellation.clone(), permit.killed.clone());
+        let (id, cancellation, mut killed) = (
+            permit.id,
+            permit.cancellation.clone(),
+            permit.killed.clone(),
+        );
         let abandon_guard = AbandonOnDrop(cancellation.clone());
         let execution = QueryExecution {
             engine,
@@ -326,28 +370,55 @@ impl Engine {
         let (header_sender, header_receiver) = oneshot::channel();
         let span = tracing::info_span!("query", id, database);
         // Boxed to keep the request's task small.
-        let driver = match Box::pin(execution.try_forward(&mut permit).instrument(span.clone())).await {
-            Some(Ok(started_query)) if started_query.is_small() => {
-                Box::pin(started_query.send_results(permit, (header_sender, sender), PanicGuard::new(None)).instrument(span)).await;
-                None
-            }
-            Some(Ok(started_query)) => {
-                let query_key = panics::next_query_key();
-                let streaming =
-                    started_query.send_results(permit, (header_sender, sender), PanicGuard::new(Some(query_key.clone()))).instrument(span);
-                Some(AbortOnDrop(self.handle().spawn(panics::with_query_key(query_key, streaming))))
-            }
-            forward_failure => {
-                let driving = drive(execution, forward_failure.and_then(Result::err), permit, (header_sender, sender)).instrument(span);
-                Some(AbortOnDrop(self.handle().spawn(trace::with_trace(trace::current(), driving))))
-            }
-        };
+        let driver =
+            match Box::pin(execution.try_forward(&mut permit).instrument(span.clone())).await {
+                Some(Ok(started_query)) if started_query.is_small() => {
+                    Box::pin(
+                        started_query
+                            .send_results(permit, (header_sender, sender), PanicGuard::new(None))
+                            .instrument(span),
+                    )
+                    .await;
+                    None
+                }
+                Some(Ok(started_query)) => {
+                    let query_key = panics::next_query_key();
+                    let streaming = started_query
+                        .send_results(
+                            permit,
+                            (header_sender, sender),
+                            PanicGuard::new(Some(query_key.clone())),
+                        )
+                        .instrument(span);
+                    Some(AbortOnDrop(
+                        self.handle()
+                            .spawn(panics::with_query_key(query_key, streaming)),
+                    ))
+                }
+                forward_failure => {
+                    let driving = drive(
+                        execution,
+                        forward_failure.and_then(Result::err),
+                        permit,
+                        (header_sender, sender),
+                    )
+                    .instrument(span);
+                    Some(AbortOnDrop(
+                        self.handle()
+                            .spawn(trace::with_trace(trace::current(), driving)),
+                    ))
+                }
+            };
         let header = tokio::select! {
             biased;
             header = header_receiver => header.unwrap_or_else(|_| Err(Error::Internal { message: "the query ended without a result".to_owned() }))?,
             e = wait_for_cancellation(&cancellation, &mut killed) => return Err(e),
         };
-        let ResultHeader { schema, query_ctx, is_small } = header;
+        let ResultHeader {
+            schema,
+            query_ctx,
+            is_small,
+        } = header;
         Ok(ResultStream {
             id,
             schema,

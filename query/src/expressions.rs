@@ -25,8 +25,13 @@ pub(crate) fn rewrite_node_exprs(
 }
 
 /// Rewrites every subexpression in the plan and its subqueries, bottom-up.
-pub(crate) fn rewrite_all_exprs(plan: LogicalPlan, rewrite: impl Fn(Expr) -> Transformed<Expr>) -> Result<LogicalPlan> {
-    let plan = plan.transform_up_with_subqueries(|node| rewrite_node_exprs(node, |e| e.transform_up(|subexpr| Ok(rewrite(subexpr)))))?;
+pub(crate) fn rewrite_all_exprs(
+    plan: LogicalPlan,
+    rewrite: impl Fn(Expr) -> Transformed<Expr>,
+) -> Result<LogicalPlan> {
+    let plan = plan.transform_up_with_subqueries(|node| {
+        rewrite_node_exprs(node, |e| e.transform_up(|subexpr| Ok(rewrite(subexpr))))
+    })?;
     Ok(plan.data)
 }
 
@@ -38,7 +43,9 @@ pub(crate) fn rewrite_all_exprs_with_schema(
 ) -> Result<LogicalPlan> {
     let plan = plan.transform_up_with_subqueries(|node| {
         let schema = merge_schema(&node.inputs());
-        rewrite_node_exprs(node, |e| e.transform_up(|subexpr| rewrite(subexpr, &schema)))
+        rewrite_node_exprs(node, |e| {
+            e.transform_up(|subexpr| rewrite(subexpr, &schema))
+        })
     })?;
     Ok(plan.data)
 }

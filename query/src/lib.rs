@@ -63,7 +63,10 @@ mod wide_rows;
 
 pub use answer::ResultStream;
 pub use distribute::PeerService;
-pub use engine::{AccessMode, Consistency, DEFAULT_MAX_LAG, Engine, Optimizations, Parameter, PartialResults, QueryOptions, RunOptions};
+pub use engine::{
+    AccessMode, Consistency, DEFAULT_MAX_LAG, Engine, Optimizations, Parameter, PartialResults,
+    QueryOptions, RunOptions,
+};
 pub use error::Error;
 pub use formats::Format;
 pub use metrics::Metrics;

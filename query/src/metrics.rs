@@ -46,18 +46,46 @@ impl Default for Metrics {
 impl Metrics {
     /// Registers the metrics in `registry`.
     pub fn register(&self, registry: &mut Registry) {
-        registry.register("alluvium_query_duration_seconds", "Time from admission to the last row", self.duration.clone());
-        registry.register("alluvium_queries_running", "Queries currently running", self.running.clone());
-        registry.register("alluvium_queries_failed", "Queries that ended with an error", self.failed.clone());
-        registry.register("alluvium_queries_refused", "Queries rejected before execution", self.rejected.clone());
-        registry.register("alluvium_query_rows_scanned", "Rows that queries read from shards", self.rows_scanned.clone());
-        registry.register("alluvium_query_rows_answered", "Rows that queries returned", self.rows_returned.clone());
+        registry.register(
+            "alluvium_query_duration_seconds",
+            "Time from admission to the last row",
+            self.duration.clone(),
+        );
+        registry.register(
+            "alluvium_queries_running",
+            "Queries currently running",
+            self.running.clone(),
+        );
+        registry.register(
+            "alluvium_queries_failed",
+            "Queries that ended with an error",
+            self.failed.clone(),
+        );
+        registry.register(
+            "alluvium_queries_refused",
+            "Queries rejected before execution",
+            self.rejected.clone(),
+        );
+        registry.register(
+            "alluvium_query_rows_scanned",
+            "Rows that queries read from shards",
+            self.rows_scanned.clone(),
+        );
+        registry.register(
+            "alluvium_query_rows_answered",
+            "Rows that queries returned",
+            self.rows_returned.clone(),
+        );
         registry.register(
             "alluvium_queries_begun_anew",
             "Query retries after a lost node, a moved shard or a schema change",
             self.retries.clone(),
         );
-        registry.register("alluvium_query_plans_reused", "Queries served from the plan cache", self.plan_cache_hits.clone());
+        registry.register(
+            "alluvium_query_plans_reused",
+            "Queries served from the plan cache",
+            self.plan_cache_hits.clone(),
+        );
         registry.register_collector(Box::new(MemoryUsageCollector));
     }
 }

@@ -38,10 +38,20 @@ use crate::table::ScanKind;
 pub(crate) struct LastValuePushdown;
 
 impl PhysicalOptimizerRule for LastValuePushdown {
-    fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        _config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = plan.transform_up(|operator| {
-            let is_eligible = operator.downcast_ref::<AggregateExec>().is_some_and(needs_only_latest_rows);
-            if is_eligible { operator.transform_up(use_last_value_cache) } else { Ok(Transformed::no(operator)) }
+            let is_eligible = operator
+                .downcast_ref::<AggregateExec>()
+                .is_some_and(needs_only_latest_rows);
+            if is_eligible {
+                operator.transform_up(use_last_value_cache)
+            } else {
+                Ok(Transformed::no(operator))
+            }
         })?;
         Ok(plan.data)
     }
@@ -55,8 +65,12 @@ impl PhysicalOptimizerRule for LastValuePushdown {
     }
 }
 
-fn use_last_value_cache(operator: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
-    let Some(scan) = operator.downcast_ref::<ShardScanExec>() else { return Ok(Transformed::no(operator)) };
+fn use_last_value_cache(
+    operator: Arc<dyn ExecutionPlan>,
+) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+    let Some(scan) = operator.downcast_ref::<ShardScanExec>() else {
+        return Ok(Transformed::no(operator));
+    };
     Ok(Transformed::yes(Arc::new(scan.with_latest_if_cached())))
 }
 
@@ -72,12 +86,17 @@ enum ExprKind {
 
 /// Returns whether the aggregate's result depends only on the latest row of each series.
 fn needs_only_latest_rows(aggregate: &AggregateExec) -> bool {
-    let Some(input) = classify_columns(aggregate.input()) else { return false };
+    let Some(input) = classify_columns(aggregate.input()) else {
+        return false;
+    };
     let mut groups = aggregate.group_expr().expr().iter();
     let mut calls = aggregate.aggr_expr().iter().zip(aggregate.filter_expr());
     groups.all(|(group, _)| classify_expr(group, &input) == ExprKind::SeriesConstant)
         && calls.all(|(call, filter)| {
-            filter.as_ref().is_none_or(|condition| preserves_latest_row(condition, &input)) && uses_only_latest_row(call, &input)
+            filter
+                .as_ref()
+                .is_none_or(|condition| preserves_latest_row(condition, &input))
+                && uses_only_latest_row(call, &input)
         })
 }
 
@@ -92,16 +111,25 @@ fn classify_columns(operator: &Arc<dyn ExecutionPlan>) -> Option<Vec<ExprKind>> 
         let request = &scan.config().request;
         let classify = |column: &ScanColumn| match column {
             ScanColumn::Time => ExprKind::Time,
-            ScanColumn::Column(id) => match request.table.column_by_id(*id).map(|column| column.kind) {
-                Some(ColumnKind::Tag { .. }) => ExprKind::SeriesConstant,
-                _ => ExprKind::Other,
-            },
+            ScanColumn::Column(id) => {
+                match request.table.column_by_id(*id).map(|column| column.kind) {
+                    Some(ColumnKind::Tag { .. }) => ExprKind::SeriesConstant,
+                    _ => ExprKind::Other,
+                }
+            }
         };
-        return (scan.config().kind == ScanKind::All).then(|| request.projection.iter().map(classify).collect());
+        return (scan.config().kind == ScanKind::All)
+            .then(|| request.projection.iter().map(classify).collect());
     }
     if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
         let input = classify_columns(projection.input())?;
-        return Some(projection.expr().iter().map(|column| classify_expr(&column.expr, &input)).collect());
+        return Some(
+            projection
+                .expr()
+                .iter()
+                .map(|column| classify_expr(&column.expr, &input))
+                .collect(),
+        );
     }
     let filter = operator.downcast_ref::<FilterExec>()?;
     let input = classify_columns(filter.input())?;
@@ -118,15 +146,24 @@ fn classify_expr(value: &Arc<dyn PhysicalExpr>, columns: &[ExprKind]) -> ExprKin
     if let Some(column) = value.downcast_ref::<Column>() {
         return columns[column.index()];
     }
-    let is_series_constant =
-        !is_volatile(value) && collect_columns(value).iter().all(|column| columns[column.index()] == ExprKind::SeriesConstant);
-    if is_series_constant { ExprKind::SeriesConstant } else { ExprKind::Other }
+    let is_series_constant = !is_volatile(value)
+        && collect_columns(value)
+            .iter()
+            .all(|column| columns[column.index()] == ExprKind::SeriesConstant);
+    if is_series_constant {
+        ExprKind::SeriesConstant
+    } else {
+        ExprKind::Other
+    }
 }
 
 /// Returns whether the latest row of a series satisfies `condition` whenever any of its rows does.
 fn preserves_latest_row(condition: &Arc<dyn PhysicalExpr>, columns: &[ExprKind]) -> bool {
     let is_lower_time_bound = |term: &BinaryExpr| {
-        let sides = (classify_expr(term.left(), columns), classify_expr(term.right(), columns));
+        let sides = (
+            classify_expr(term.left(), columns),
+            classify_expr(term.right(), columns),
+        );
         match term.op() {
             Operator::Gt | Operator::GtEq => sides == (ExprKind::Time, ExprKind::SeriesConstant),
             Operator::Lt | Operator::LtEq => sides == (ExprKind::SeriesConstant, ExprKind::Time),
@@ -134,7 +171,10 @@ fn preserves_latest_row(condition: &Arc<dyn PhysicalExpr>, columns: &[ExprKind])
         }
     };
     let passes = |term: &Arc<dyn PhysicalExpr>| {
-        classify_expr(term, columns) == ExprKind::SeriesConstant || term.downcast_ref::<BinaryExpr>().is_some_and(is_lower_time_bound)
+        classify_expr(term, columns) == ExprKind::SeriesConstant
+            || term
+                .downcast_ref::<BinaryExpr>()
+                .is_some_and(is_lower_time_bound)
     };
     split_conjunction(condition).into_iter().all(passes)
 }
@@ -142,15 +182,24 @@ fn preserves_latest_row(condition: &Arc<dyn PhysicalExpr>, columns: &[ExprKind])
 /// Returns whether an aggregate function ignores all but the latest row of each series.
 fn uses_only_latest_row(call: &AggregateFunctionExpr, columns: &[ExprKind]) -> bool {
     let descending = match call.fun().name() {
-        "max" => return call.expressions().iter().all(|value| classify_expr(value, columns) == ExprKind::Time),
+        "max" => {
+            return call
+                .expressions()
+                .iter()
+                .all(|value| classify_expr(value, columns) == ExprKind::Time);
+        }
         "first_value" => true,
         "last_value" => false,
         _ => return false,
     };
     // Sort keys before the time choose between series. Keys after it only break ties between equal
     // timestamps.
-    let by_time = call.order_bys().iter().find(|key| classify_expr(&key.expr, columns) != ExprKind::SeriesConstant);
-    let selects_latest =
-        by_time.is_some_and(|key| classify_expr(&key.expr, columns) == ExprKind::Time && key.options.descending == descending);
+    let by_time = call
+        .order_bys()
+        .iter()
+        .find(|key| classify_expr(&key.expr, columns) != ExprKind::SeriesConstant);
+    let selects_latest = by_time.is_some_and(|key| {
+        classify_expr(&key.expr, columns) == ExprKind::Time && key.options.descending == descending
+    });
     selects_latest && !call.ignore_nulls()
 }

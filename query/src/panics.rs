@@ -40,7 +40,9 @@ pub(crate) fn install_hook() {
         set_join_set_tracer(&QueryTaskTracer).expect("no other task tracer is installed");
         let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            if std::thread::current().name() == Some(QUERY_THREAD_NAME) && !storage::is_catching_decode_panics() {
+            if std::thread::current().name() == Some(QUERY_THREAD_NAME)
+                && !storage::is_catching_decode_panics()
+            {
                 record_panic(QUERY.try_with(Arc::clone).ok());
             }
             previous_hook(panic);
@@ -69,7 +71,10 @@ pub(crate) fn next_query_key() -> Arc<str> {
 
 /// Runs `work` so that its panics, and those of the tasks that it spawns through DataFusion, are
 /// attributed to `query`.
-pub(crate) fn with_query_key<F: Future>(query: Arc<str>, work: F) -> impl Future<Output = F::Output> {
+pub(crate) fn with_query_key<F: Future>(
+    query: Arc<str>,
+    work: F,
+) -> impl Future<Output = F::Output> {
     QUERY.scope(query, work)
 }
 
@@ -87,7 +92,10 @@ impl JoinSetTracer for QueryTaskTracer {
         }
     }
 
-    fn trace_block(&self, work: Box<dyn FnOnce() -> AnyOutput + Send>) -> Box<dyn FnOnce() -> AnyOutput + Send> {
+    fn trace_block(
+        &self,
+        work: Box<dyn FnOnce() -> AnyOutput + Send>,
+    ) -> Box<dyn FnOnce() -> AnyOutput + Send> {
         let account = MemoryAccount::current();
         let work = move || account.charge(work);
         match QUERY.try_with(Arc::clone) {
@@ -107,16 +115,25 @@ pub(crate) struct PanicGuard {
 impl PanicGuard {
     /// Creates a guard for `query`. With `None`, it detects only unattributed panics.
     pub(crate) fn new(query: Option<Arc<str>>) -> PanicGuard {
-        PanicGuard { query, unattributed_panics: UNATTRIBUTED_PANICS.load(Ordering::SeqCst) }
+        PanicGuard {
+            query,
+            unattributed_panics: UNATTRIBUTED_PANICS.load(Ordering::SeqCst),
+        }
     }
 
     /// Fails if a relevant panic has occurred since the guard was created.
     pub(crate) fn check(&self) -> Result<(), Error> {
-        let has_panicked = self.query.as_ref().is_some_and(|query| PANICKED_QUERIES.lock().contains(query));
-        match has_panicked || UNATTRIBUTED_PANICS.load(Ordering::SeqCst) != self.unattributed_panics {
+        let has_panicked = self
+            .query
+            .as_ref()
+            .is_some_and(|query| PANICKED_QUERIES.lock().contains(query));
+        match has_panicked || UNATTRIBUTED_PANICS.load(Ordering::SeqCst) != self.unattributed_panics
+        {
             false => Ok(()),
             true => Err(Error::Internal {
-                message: "a query operator panicked and the result may be incomplete: see the server log".to_owned(),
+                message:
+                    "a query operator panicked and the result may be incomplete: see the server log"
+                        .to_owned(),
             }),
         }
     }
@@ -131,14 +148,34 @@ mod tests {
     #[test]
     fn panic_fails_its_own_query_or_all_if_unattributed() {
         install_hook();
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name(QUERY_THREAD_NAME).build().unwrap();
-        let [a, b] = ["a", "b"].map(|name| (Arc::<str>::from(name), PanicGuard::new(Some(name.into()))));
-        let spawns = async { SpawnedTask::spawn(async { panic!("on purpose") }).await.is_err() };
-        assert!(runtime.block_on(runtime.spawn(with_query_key(a.0, spawns))).unwrap());
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name(QUERY_THREAD_NAME)
+            .build()
+            .unwrap();
+        let [a, b] =
+            ["a", "b"].map(|name| (Arc::<str>::from(name), PanicGuard::new(Some(name.into()))));
+        let spawns = async {
+            SpawnedTask::spawn(async { panic!("on purpose") })
+                .await
+                .is_err()
+        };
+        assert!(
+            runtime
+                .block_on(runtime.spawn(with_query_key(a.0, spawns)))
+                .unwrap()
+        );
         assert!(a.1.check().is_err());
         assert!(b.1.check().is_ok());
 
-        let panics = |name: &str| std::thread::Builder::new().name(name.to_owned()).spawn(|| panic!("on purpose")).unwrap().join().is_err();
+        let panics = |name: &str| {
+            std::thread::Builder::new()
+                .name(name.to_owned())
+                .spawn(|| panic!("on purpose"))
+                .unwrap()
+                .join()
+                .is_err()
+        };
         assert!(panics("another"));
         assert!(b.1.check().is_ok());
         assert!(panics(QUERY_THREAD_NAME));

@@ -31,12 +31,18 @@ pub(crate) struct ScanBounds {
 impl ScanBounds {
     /// Returns bounds that exclude nothing.
     pub(crate) fn unbounded() -> ScanBounds {
-        ScanBounds { times: (i64::MIN.into(), i64::MAX.into()), tags: BTreeMap::new() }
+        ScanBounds {
+            times: (i64::MIN.into(), i64::MAX.into()),
+            tags: BTreeMap::new(),
+        }
     }
 
     /// Returns the bounds of the rows that pass all `filters`.
     pub(crate) fn from_filters(filters: &[Expr], table: &TableSchema) -> ScanBounds {
-        filters.iter().map(|f| filter_bounds(f, table)).fold(ScanBounds::unbounded(), ScanBounds::and)
+        filters
+            .iter()
+            .map(|f| filter_bounds(f, table))
+            .fold(ScanBounds::unbounded(), ScanBounds::and)
     }
 
     /// Returns whether the bounds exclude nothing.
@@ -57,37 +63,73 @@ impl ScanBounds {
 
     /// Returns the tag filters for a storage scan.
     pub(crate) fn tags(&self) -> Vec<TagFilter> {
-        self.tags.iter().map(|(column, values)| TagFilter { column: *column, values: values.iter().cloned().collect() }).collect()
+        self.tags
+            .iter()
+            .map(|(column, values)| TagFilter {
+                column: *column,
+                values: values.iter().cloned().collect(),
+            })
+            .collect()
     }
 
     /// Returns those `shards` that can hold matching rows.
-    pub(crate) fn shards(&self, database: &DatabaseSchema, table: &TableSchema, map: &ShardMap, shards: Vec<ShardId>) -> Vec<ShardId> {
+    pub(crate) fn shards(
+        &self,
+        database: &DatabaseSchema,
+        table: &TableSchema,
+        map: &ShardMap,
+        shards: Vec<ShardId>,
+    ) -> Vec<ShardId> {
         if self.is_empty() {
             return Vec::new();
         }
-        let Some(values) = table.column(&database.routing_tag).and_then(|c| self.tags.get(&c.id)) else {
+        let Some(values) = table
+            .column(&database.routing_tag)
+            .and_then(|c| self.tags.get(&c.id))
+        else {
             return shards;
         };
         // A series without the routing tag is routed by the hash of its full key, so it can be in
         // any shard.
-        let Some(values) = values.iter().map(|v| v.as_deref()).collect::<Option<Vec<&str>>>() else {
+        let Some(values) = values
+            .iter()
+            .map(|v| v.as_deref())
+            .collect::<Option<Vec<&str>>>()
+        else {
             return shards;
         };
-        let owners: BTreeSet<ShardId> =
-            values.into_iter().map(|v| map.range_of(point::routing_hash_of_tag(database.id, v)).shard).collect();
+        let owners: BTreeSet<ShardId> = values
+            .into_iter()
+            .map(|v| {
+                map.range_of(point::routing_hash_of_tag(database.id, v))
+                    .shard
+            })
+            .collect();
         shards.into_iter().filter(|s| owners.contains(s)).collect()
     }
 
     fn from_time_range(first: i128, last: i128) -> ScanBounds {
-        ScanBounds { times: (first, last), ..ScanBounds::unbounded() }
+        ScanBounds {
+            times: (first, last),
+            ..ScanBounds::unbounded()
+        }
     }
 
-    fn from_tag_values(column: ColumnId, values: impl IntoIterator<Item = Option<String>>) -> ScanBounds {
-        ScanBounds { tags: BTreeMap::from([(column, values.into_iter().collect())]), ..ScanBounds::unbounded() }
+    fn from_tag_values(
+        column: ColumnId,
+        values: impl IntoIterator<Item = Option<String>>,
+    ) -> ScanBounds {
+        ScanBounds {
+            tags: BTreeMap::from([(column, values.into_iter().collect())]),
+            ..ScanBounds::unbounded()
+        }
     }
 
     fn and(mut self, other: ScanBounds) -> ScanBounds {
-        self.times = (self.times.0.max(other.times.0), self.times.1.min(other.times.1));
+        self.times = (
+            self.times.0.max(other.times.0),
+            self.times.1.min(other.times.1),
+        );
         for (column, values) in other.tags {
             match self.tags.get_mut(&column) {
                 Some(existing) => existing.retain(|v| values.contains(v)),
@@ -106,8 +148,12 @@ impl ScanBounds {
         if other.is_empty() {
             return self;
         }
-        self.times = (self.times.0.min(other.times.0), self.times.1.max(other.times.1));
-        self.tags.retain(|column, _| other.tags.contains_key(column));
+        self.times = (
+            self.times.0.min(other.times.0),
+            self.times.1.max(other.times.1),
+        );
+        self.tags
+            .retain(|column, _| other.tags.contains_key(column));
         for (column, values) in &mut self.tags {
             values.extend(other.tags[column].iter().cloned());
         }
@@ -123,8 +169,15 @@ pub(crate) fn shards_for_tags(
     map: &ShardMap,
     shards: Vec<ShardId>,
 ) -> Vec<ShardId> {
-    let tags = tags.iter().map(|tag| (tag.column, tag.values.iter().cloned().collect())).collect();
-    ScanBounds { tags, ..ScanBounds::unbounded() }.shards(database, table, map, shards)
+    let tags = tags
+        .iter()
+        .map(|tag| (tag.column, tag.values.iter().cloned().collect()))
+        .collect();
+    ScanBounds {
+        tags,
+        ..ScanBounds::unbounded()
+    }
+    .shards(database, table, map, shards)
 }
 
 /// Returns whether `filter` narrows the bounds, and is therefore worth pushing down to the scan.
@@ -141,15 +194,33 @@ fn filter_bounds(filter: &Expr, table: &TableSchema) -> ScanBounds {
                 .or_else(|| comparison_bounds(right, op.swap()?, left, table))
                 .unwrap_or_else(ScanBounds::unbounded),
         },
-        Expr::Between(Between { expr, negated: false, low, high }) => {
-            let low = comparison_bounds(expr, Operator::GtEq, low, table).unwrap_or_else(ScanBounds::unbounded);
-            low.and(comparison_bounds(expr, Operator::LtEq, high, table).unwrap_or_else(ScanBounds::unbounded))
+        Expr::Between(Between {
+            expr,
+            negated: false,
+            low,
+            high,
+        }) => {
+            let low = comparison_bounds(expr, Operator::GtEq, low, table)
+                .unwrap_or_else(ScanBounds::unbounded);
+            low.and(
+                comparison_bounds(expr, Operator::LtEq, high, table)
+                    .unwrap_or_else(ScanBounds::unbounded),
+            )
         }
-        Expr::InList(InList { expr, list, negated: false }) => {
+        Expr::InList(InList {
+            expr,
+            list,
+            negated: false,
+        }) => {
             // A single unrecognized value could match anything.
-            let each = list.iter().map(|v| comparison_bounds(expr, Operator::Eq, v, table));
+            let each = list
+                .iter()
+                .map(|v| comparison_bounds(expr, Operator::Eq, v, table));
             match each.collect::<Option<Vec<ScanBounds>>>() {
-                Some(each) if !each.is_empty() => each.into_iter().reduce(ScanBounds::or).unwrap_or_else(ScanBounds::unbounded),
+                Some(each) if !each.is_empty() => each
+                    .into_iter()
+                    .reduce(ScanBounds::or)
+                    .unwrap_or_else(ScanBounds::unbounded),
                 _ => ScanBounds::unbounded(),
             }
         }
@@ -165,17 +236,29 @@ fn filter_bounds(filter: &Expr, table: &TableSchema) -> ScanBounds {
 
 /// Returns the bounds of `column op value`, if it is a comparison with a literal that allows
 /// pruning.
-fn comparison_bounds(column: &Expr, op: Operator, value: &Expr, table: &TableSchema) -> Option<ScanBounds> {
+fn comparison_bounds(
+    column: &Expr,
+    op: Operator,
+    value: &Expr,
+    table: &TableSchema,
+) -> Option<ScanBounds> {
     let value = as_literal(value)?;
     if value.is_null() {
         // A comparison with NULL is never true, except for `IS NOT DISTINCT FROM`, which also gets
         // here.
         return (op == Operator::Eq).then(|| ScanBounds::from_time_range(1, 0));
     }
-    let column = if op == Operator::Eq { strip_truncation(column, value) } else { column };
+    let column = if op == Operator::Eq {
+        strip_truncation(column, value)
+    } else {
+        column
+    };
     if let Some(column) = as_tag_column(column, table) {
         return match op {
-            Operator::Eq => Some(ScanBounds::from_tag_values(column, [Some(as_string(value)?)])),
+            Operator::Eq => Some(ScanBounds::from_tag_values(
+                column,
+                [Some(as_string(value)?)],
+            )),
             _ => None,
         };
     }
@@ -212,8 +295,13 @@ fn strip_truncation<'a>(expr: &'a Expr, value: &ScalarValue) -> &'a Expr {
 /// Returns the tag that `expr` refers to, ignoring casts between string types.
 fn as_tag_column(expr: &Expr, table: &TableSchema) -> Option<ColumnId> {
     match expr {
-        Expr::Column(column) => table.column(&column.name).filter(|c| matches!(c.kind, ColumnKind::Tag { .. })).map(|c| c.id),
-        Expr::Cast(cast) if is_string_type(cast.field.data_type()) => as_tag_column(&cast.expr, table),
+        Expr::Column(column) => table
+            .column(&column.name)
+            .filter(|c| matches!(c.kind, ColumnKind::Tag { .. }))
+            .map(|c| c.id),
+        Expr::Cast(cast) if is_string_type(cast.field.data_type()) => {
+            as_tag_column(&cast.expr, table)
+        }
         Expr::Alias(alias) => as_tag_column(&alias.expr, table),
         _ => None,
     }
@@ -227,7 +315,8 @@ fn time_precision(expr: &Expr) -> Option<i128> {
         Expr::Cast(cast) => {
             let inner = time_precision(&cast.expr)?;
             let outer = match cast.field.data_type() {
-                DataType::Timestamp(unit, zone) if zone.as_deref().is_none_or(is_utc) => match unit {
+                DataType::Timestamp(unit, zone) if zone.as_deref().is_none_or(is_utc) => match unit
+                {
                     TimeUnit::Nanosecond => 0,
                     TimeUnit::Microsecond => 1_000,
                     TimeUnit::Millisecond => 1_000_000,
@@ -253,7 +342,9 @@ fn as_literal(expr: &Expr) -> Option<&ScalarValue> {
 
 fn as_string(value: &ScalarValue) -> Option<String> {
     match value {
-        ScalarValue::Utf8(Some(s)) | ScalarValue::Utf8View(Some(s)) | ScalarValue::LargeUtf8(Some(s)) => Some(s.clone()),
+        ScalarValue::Utf8(Some(s))
+        | ScalarValue::Utf8View(Some(s))
+        | ScalarValue::LargeUtf8(Some(s)) => Some(s.clone()),
         ScalarValue::Dictionary(_, inner) => as_string(inner),
         _ => None,
     }
@@ -274,7 +365,10 @@ fn timestamp_ns(value: &ScalarValue) -> Option<i128> {
 }
 
 fn is_string_type(data_type: &DataType) -> bool {
-    matches!(data_type, DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View)
+    matches!(
+        data_type,
+        DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View
+    )
 }
 
 fn is_utc(zone: &str) -> bool {
@@ -293,8 +387,21 @@ mod tests {
 
     fn table() -> TableSchema {
         let mut table = TableSchema::new(TableId(1), DatabaseId(1), "phone".into());
-        for (name, field) in [("device_id", None), ("os", None), ("v", Some(ColumnType::F64))] {
-            table.add(&NewColumn { name: name.into(), field }, "device_id", 100).unwrap();
+        for (name, field) in [
+            ("device_id", None),
+            ("os", None),
+            ("v", Some(ColumnType::F64)),
+        ] {
+            table
+                .add(
+                    &NewColumn {
+                        name: name.into(),
+                        field,
+                    },
+                    "device_id",
+                    100,
+                )
+                .unwrap();
         }
         table
     }
@@ -309,7 +416,11 @@ mod tests {
 
     fn devices(filter: Expr) -> Option<Vec<Option<String>>> {
         let bounds = ScanBounds::from_filters(&[filter], &table());
-        bounds.tags().into_iter().find(|t| t.column == ColumnId(0)).map(|t| t.values)
+        bounds
+            .tags()
+            .into_iter()
+            .find(|t| t.column == ColumnId(0))
+            .map(|t| t.values)
     }
 
     fn some(names: &[&str]) -> Option<Vec<Option<String>>> {
@@ -330,12 +441,18 @@ mod tests {
             (col("time").between(at(3), at(7)), 3..=7),
             (col("time").not_between(at(3), at(7)), min..=max),
             (col("time").not_eq(at(3)), min..=max),
-            (in_list(col("time"), vec![at(9), at(3), at(5)], false), 3..=9),
+            (
+                in_list(col("time"), vec![at(9), at(3), at(5)], false),
+                3..=9,
+            ),
             (in_list(col("time"), vec![at(9)], true), min..=max),
             (col("time").gt(at(3)).and(col("time").lt(at(9))), 4..=8),
             (col("time").eq(at(3)).or(col("time").eq(at(9))), 3..=9),
             (col("time").eq(at(3)).or(col("v").eq(lit(1.0))), min..=max),
-            (col("time").lt(at(i64::MIN)).or(col("time").eq(at(9))), 9..=9),
+            (
+                col("time").lt(at(i64::MIN)).or(col("time").eq(at(9))),
+                9..=9,
+            ),
         ] {
             assert_eq!(times(filter.clone()), range, "{filter}");
         }
@@ -346,20 +463,35 @@ mod tests {
         let second = 1_000_000_000;
         let seconds = || cast(col("time"), DataType::Timestamp(TimeUnit::Second, None));
         let value = lit(ScalarValue::TimestampSecond(Some(100), None));
-        assert_eq!(times(seconds().eq(value.clone())), 99 * second..=101 * second);
+        assert_eq!(
+            times(seconds().eq(value.clone())),
+            99 * second..=101 * second
+        );
         assert_eq!(times(seconds().gt(value.clone())), 99 * second..=i64::MAX);
         assert_eq!(times(seconds().lt_eq(value)), i64::MIN..=101 * second);
         let day = 86_400 * second;
         let date = cast(col("time"), DataType::Date32);
-        assert_eq!(times(date.eq(lit(ScalarValue::Date32(Some(10))))), 9 * day..=11 * day);
+        assert_eq!(
+            times(date.eq(lit(ScalarValue::Date32(Some(10))))),
+            9 * day..=11 * day
+        );
     }
 
     #[test]
     fn non_utc_timestamp_does_not_prune() {
         let berlin = || Some("Europe/Berlin".into());
-        let cast = cast(col("time"), DataType::Timestamp(TimeUnit::Nanosecond, berlin()));
-        assert_eq!(times(cast.eq(lit(ScalarValue::TimestampNanosecond(Some(5), berlin())))), i64::MIN..=i64::MAX);
-        let utc = lit(ScalarValue::TimestampNanosecond(Some(5), Some("+00:00".into())));
+        let cast = cast(
+            col("time"),
+            DataType::Timestamp(TimeUnit::Nanosecond, berlin()),
+        );
+        assert_eq!(
+            times(cast.eq(lit(ScalarValue::TimestampNanosecond(Some(5), berlin())))),
+            i64::MIN..=i64::MAX
+        );
+        let utc = lit(ScalarValue::TimestampNanosecond(
+            Some(5),
+            Some("+00:00".into()),
+        ));
         assert_eq!(times(col("time").eq(utc)), 5..=5);
     }
 
@@ -368,20 +500,55 @@ mod tests {
         for (filter, values) in [
             (col("device_id").eq(lit("a")), some(&["a"])),
             (lit("a").eq(col("device_id")), some(&["a"])),
-            (in_list(col("device_id"), vec![lit("b"), lit("a")], false), some(&["a", "b"])),
-            (in_list(col("device_id"), vec![lit("b"), lit(ScalarValue::Utf8(None))], false), some(&["b"])),
-            (in_list(col("device_id"), vec![lit("b"), col("os")], false), None),
+            (
+                in_list(col("device_id"), vec![lit("b"), lit("a")], false),
+                some(&["a", "b"]),
+            ),
+            (
+                in_list(
+                    col("device_id"),
+                    vec![lit("b"), lit(ScalarValue::Utf8(None))],
+                    false,
+                ),
+                some(&["b"]),
+            ),
+            (
+                in_list(col("device_id"), vec![lit("b"), col("os")], false),
+                None,
+            ),
             (in_list(col("device_id"), vec![lit("a")], true), None),
             (col("device_id").is_null(), Some(vec![None])),
             (col("device_id").is_not_null(), None),
             (col("device_id").not_eq(lit("a")), None),
             (col("device_id").gt(lit("a")), None),
-            (col("device_id").eq(lit("a")).or(col("device_id").eq(lit("b"))), some(&["a", "b"])),
-            (col("device_id").eq(lit("a")).or(col("os").eq(lit("b"))), None),
-            (col("device_id").eq(lit("a")).and(col("v").gt(lit(1.0))), some(&["a"])),
-            (col("device_id").eq(lit("a")).and(col("device_id").eq(lit("b"))), some(&[])),
-            (cast(col("device_id"), DataType::Utf8).eq(lit("a")), some(&["a"])),
-            (left(cast(col("device_id"), DataType::Utf8), lit(2_i64)).eq(lit("a")), some(&["a"])),
+            (
+                col("device_id")
+                    .eq(lit("a"))
+                    .or(col("device_id").eq(lit("b"))),
+                some(&["a", "b"]),
+            ),
+            (
+                col("device_id").eq(lit("a")).or(col("os").eq(lit("b"))),
+                None,
+            ),
+            (
+                col("device_id").eq(lit("a")).and(col("v").gt(lit(1.0))),
+                some(&["a"]),
+            ),
+            (
+                col("device_id")
+                    .eq(lit("a"))
+                    .and(col("device_id").eq(lit("b"))),
+                some(&[]),
+            ),
+            (
+                cast(col("device_id"), DataType::Utf8).eq(lit("a")),
+                some(&["a"]),
+            ),
+            (
+                left(cast(col("device_id"), DataType::Utf8), lit(2_i64)).eq(lit("a")),
+                some(&["a"]),
+            ),
             (left(col("device_id"), lit(1_i64)).eq(lit("a")), None),
             (left(col("device_id"), lit(-1_i64)).eq(lit("a")), None),
             (col("v").eq(lit(1.0)), None),
@@ -402,16 +569,34 @@ mod tests {
         };
         let map = ShardMap::even(8);
         let all: Vec<ShardId> = (0..8).map(ShardId).collect();
-        let shards = |filter: Expr| ScanBounds::from_filters(&[filter], &table).shards(&database, &table, &map, all.clone());
+        let shards = |filter: Expr| {
+            ScanBounds::from_filters(&[filter], &table).shards(&database, &table, &map, all.clone())
+        };
         for device in ["a", "b", "pump-17", "é"] {
-            let owner = map.range_of(point::routing_hash_of_tag(database.id, device)).shard;
+            let owner = map
+                .range_of(point::routing_hash_of_tag(database.id, device))
+                .shard;
             assert_eq!(shards(col("device_id").eq(lit(device))), [owner]);
         }
-        assert_eq!(shards(col("device_id").is_null()), all, "a series without a device can be in any shard");
-        assert_eq!(shards(col("device_id").is_null().or(col("device_id").eq(lit("a")))), all);
+        assert_eq!(
+            shards(col("device_id").is_null()),
+            all,
+            "a series without a device can be in any shard"
+        );
+        assert_eq!(
+            shards(col("device_id").is_null().or(col("device_id").eq(lit("a")))),
+            all
+        );
         assert_eq!(shards(col("os").eq(lit("a"))), all);
         assert_eq!(shards(col("time").gt(at(5))), all);
-        assert!(shards(col("device_id").eq(lit("a")).and(col("device_id").eq(lit("b")))).is_empty());
+        assert!(
+            shards(
+                col("device_id")
+                    .eq(lit("a"))
+                    .and(col("device_id").eq(lit("b")))
+            )
+            .is_empty()
+        );
         assert!(shards(col("time").gt(at(5)).and(col("time").lt(at(5)))).is_empty());
     }
 }

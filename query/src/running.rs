@@ -114,28 +114,63 @@ impl QueryInfo {
     /// Removes the SQL text and the error, which may name objects that another token is not allowed
     /// to see.
     pub(crate) fn redacted(self) -> QueryInfo {
-        QueryInfo { sql: String::new(), error: None, ..self }
+        QueryInfo {
+            sql: String::new(),
+            error: None,
+            ..self
+        }
     }
 }
 
 impl QueryRegistry {
-    pub(crate) fn new(last_id: u64, limit: usize, limit_per_token: usize, metrics: Metrics) -> Arc<QueryRegistry> {
-        let state = RegistryState { last_id: last_id, ..RegistryState::default() };
-        Arc::new(QueryRegistry { limit, limit_per_token, metrics, state: Mutex::new(state) })
+    pub(crate) fn new(
+        last_id: u64,
+        limit: usize,
+        limit_per_token: usize,
+        metrics: Metrics,
+    ) -> Arc<QueryRegistry> {
+        let state = RegistryState {
+            last_id: last_id,
+            ..RegistryState::default()
+        };
+        Arc::new(QueryRegistry {
+            limit,
+            limit_per_token,
+            metrics,
+            state: Mutex::new(state),
+        })
     }
 
     /// Admits a query, or fails if a concurrency limit is reached. Queries without a token are only
     /// subject to the global limit.
-    pub(crate) fn admit(self: &Arc<QueryRegistry>, request: AdmissionRequest<'_>) -> Result<QueryPermit> {
+    pub(crate) fn admit(
+        self: &Arc<QueryRegistry>,
+        request: AdmissionRequest<'_>,
+    ) -> Result<QueryPermit> {
         let token = request.access.name();
-        let extra_slots = if request.is_query_management { RESERVED_SLOTS } else { 0 };
+        let extra_slots = if request.is_query_management {
+            RESERVED_SLOTS
+        } else {
+            0
+        };
         let mut state = self.state.lock();
         if state.running.len() >= self.limit.saturating_add(extra_slots) {
             return Err(Error::TooManyQueries { limit: self.limit });
         }
-        let token_query_count = || state.running.values().filter(|entry| entry.access.name() == token).count();
-        if !token.is_empty() && token_query_count() >= self.limit_per_token.saturating_add(extra_slots) {
-            return Err(Error::TooManyQueriesForToken { token: token.to_owned(), limit: self.limit_per_token });
+        let token_query_count = || {
+            state
+                .running
+                .values()
+                .filter(|entry| entry.access.name() == token)
+                .count()
+        };
+        if !token.is_empty()
+            && token_query_count() >= self.limit_per_token.saturating_add(extra_slots)
+        {
+            return Err(Error::TooManyQueriesForToken {
+                token: token.to_owned(),
+                limit: self.limit_per_token,
+            });
         }
         state.last_id += 1;
         let id = state.last_id;
@@ -154,7 +189,14 @@ impl QueryRegistry {
         };
         state.running.insert(id, entry);
         self.metrics.running.inc();
-        Ok(QueryPermit { id, stats, cancellation, killed, registry: self.clone(), outcome: None })
+        Ok(QueryPermit {
+            id,
+            stats,
+            cancellation,
+            killed,
+            registry: self.clone(),
+            outcome: None,
+        })
     }
 
     /// Signals a running query to stop.
@@ -172,7 +214,10 @@ impl QueryRegistry {
     /// Lists the recently finished queries, followed by the running ones.
     pub(crate) fn list(&self) -> Vec<QueryInfo> {
         let state = self.state.lock();
-        let running = state.running.iter().map(|(id, entry)| entry.to_info(*id, "running", None));
+        let running = state
+            .running
+            .iter()
+            .map(|(id, entry)| entry.to_info(*id, "running", None));
         state.finished.iter().cloned().chain(running).collect()
     }
 }
@@ -199,7 +244,14 @@ impl QueryPermit {
         self.outcome = Some(match outcome {
             Ok(()) => ("done", None),
             Err(Error::Abandoned) => return,
-            Err(e) => (if matches!(e, Error::Killed { .. }) { "killed" } else { "failed" }, Some(truncate(&e.to_string()))),
+            Err(e) => (
+                if matches!(e, Error::Killed { .. }) {
+                    "killed"
+                } else {
+                    "failed"
+                },
+                Some(truncate(&e.to_string())),
+            ),
         });
     }
 
@@ -214,13 +266,18 @@ impl QueryPermit {
 impl Drop for QueryPermit {
     fn drop(&mut self) {
         let mut state = self.registry.state.lock();
-        let Some(entry) = state.running.remove(&self.id) else { return };
+        let Some(entry) = state.running.remove(&self.id) else {
+            return;
+        };
         entry.cancellation.abandon();
         let was_killed = *entry.kill.borrow();
         let (final_state, error) = match self.outcome.take() {
             Some(outcome) => outcome,
             // The client was notified of the kill before the query itself ended.
-            None if was_killed => ("killed", Some(entry.cancellation.killed_error().to_string())),
+            None if was_killed => (
+                "killed",
+                Some(entry.cancellation.killed_error().to_string()),
+            ),
             None => ("abandoned", None),
         };
         let info = entry.to_info(self.id, final_state, error);
@@ -259,6 +316,9 @@ mod tests {
         let error = Error::from(permit.cancellation.check().unwrap_err().into_datafusion());
         permit.finish(Err(&error));
         let info = registry.list().remove(0);
-        assert_eq!((&*info.state, info.error, registry.metrics.failed.get()), ("abandoned", None, 0));
+        assert_eq!(
+            (&*info.state, info.error, registry.metrics.failed.get()),
+            ("abandoned", None, 0)
+        );
     }
 }

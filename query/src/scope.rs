@@ -147,13 +147,26 @@ pub enum Lag {
 
 impl QueryContext {
     /// Creates the context of a query that this node coordinates.
-    pub(crate) fn new(cluster: Arc<Cluster>, params: ContextParams, options: &RunOptions, permit: &QueryPermit) -> QueryContext {
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        params: ContextParams,
+        options: &RunOptions,
+        permit: &QueryPermit,
+    ) -> QueryContext {
         let only_database = options.access.only_database().cloned();
         let mut catalog = cluster.catalog();
         if let Some(only_database) = &only_database {
-            let databases = catalog.database(only_database).map(|database| (only_database.clone(), database.clone())).into_iter().collect();
-            catalog =
-                Arc::new(Catalog { databases, version: catalog.version, next_table: catalog.next_table, index: TableIndex::default() });
+            let databases = catalog
+                .database(only_database)
+                .map(|database| (only_database.clone(), database.clone()))
+                .into_iter()
+                .collect();
+            catalog = Arc::new(Catalog {
+                databases,
+                version: catalog.version,
+                next_table: catalog.next_table,
+                index: TableIndex::default(),
+            });
         }
         QueryContext {
             cluster,
@@ -229,14 +242,20 @@ impl QueryContext {
 
     /// Looks up the leaders of those `shards` whose node is unknown.
     pub(crate) async fn resolve_placement(&self, shards: &BTreeSet<ShardId>) {
-        if let Some(placement) = self.placement().resolve_missing(&self.cluster, shards).await {
+        if let Some(placement) = self
+            .placement()
+            .resolve_missing(&self.cluster, shards)
+            .await
+        {
             self.placement.store(Arc::new(placement));
         }
     }
 
     /// Returns whether the client may see `database`.
     pub(crate) fn can_see(&self, database: &str) -> bool {
-        self.only_database.as_deref().is_none_or(|only_database| only_database == database)
+        self.only_database
+            .as_deref()
+            .is_none_or(|only_database| only_database == database)
     }
 
     /// Attaches this context to a session configuration.
@@ -248,8 +267,12 @@ impl QueryContext {
     }
 
     /// Returns the context attached to a session configuration.
-    pub(crate) fn from_config(config: &SessionConfig) -> Result<Arc<QueryContext>, DataFusionError> {
-        config.get_extension::<QueryContext>().ok_or_else(|| DataFusionError::Internal("the session has no query context".to_owned()))
+    pub(crate) fn from_config(
+        config: &SessionConfig,
+    ) -> Result<Arc<QueryContext>, DataFusionError> {
+        config
+            .get_extension::<QueryContext>()
+            .ok_or_else(|| DataFusionError::Internal("the session has no query context".to_owned()))
     }
 
     /// Wraps an error so that it survives DataFusion and, on a remote node, the trip to the
@@ -263,7 +286,10 @@ impl QueryContext {
 
     /// Returns the range versions of `shards` that the query is planned with.
     pub(crate) fn range_versions(&self, shards: &[ShardId]) -> BTreeMap<ShardId, Epoch> {
-        shards.iter().filter_map(|&shard| Some((shard, self.shard_map.range_of_shard(shard)?.version))).collect()
+        shards
+            .iter()
+            .filter_map(|&shard| Some((shard, self.shard_map.range_of_shard(shard)?.version)))
+            .collect()
     }
 
     /// Returns the query's read view of a local shard, or `None` if the shard is unreadable and
@@ -272,7 +298,11 @@ impl QueryContext {
     /// Fails if the shard's range version differs from the planned `version`, because it would then
     /// hold different rows. No data from the view may be returned before it is
     /// [confirmed](QueryContext::confirm).
-    pub(crate) async fn shard_read(&self, shard: ShardId, version: Option<Epoch>) -> Result<Option<LinearizableRead>, Error> {
+    pub(crate) async fn shard_read(
+        &self,
+        shard: ShardId,
+        version: Option<Epoch>,
+    ) -> Result<Option<LinearizableRead>, Error> {
         let cell = self.shard_reads.lock().entry(shard).or_default().clone();
         let read = cell.get_or_try_init(|| self.acquire_read(shard)).await;
         let read = match read {
@@ -289,8 +319,13 @@ impl QueryContext {
 
     /// Waits until `read` is confirmed to include every write acknowledged before the query
     /// arrived. Returns `false` if the shard is skipped instead.
-    pub(crate) async fn confirm(&self, shard: ShardId, read: &LinearizableRead) -> Result<bool, Error> {
-        self.or_skip_shard(shard, read.confirm().await.map_err(Error::from)).map(|confirmed| confirmed.is_some())
+    pub(crate) async fn confirm(
+        &self,
+        shard: ShardId,
+        read: &LinearizableRead,
+    ) -> Result<bool, Error> {
+        self.or_skip_shard(shard, read.confirm().await.map_err(Error::from))
+            .map(|confirmed| confirmed.is_some())
     }
 
     /// Applies the partial-results policy to the outcome of a shard read. Returns `None` if the
@@ -328,12 +363,19 @@ impl QueryContext {
     /// Makes `node` keep its read views until this attempt ends.
     pub(crate) async fn pin_remote(&self, node: NodeId) -> Result<(), Error> {
         let cell = self.remote_pins.lock().entry(node).or_default().clone();
-        cell.get_or_try_init(|| calls::pin_context(self, node)).await.map(|_| ())
+        cell.get_or_try_init(|| calls::pin_context(self, node))
+            .await
+            .map(|_| ())
     }
 
     /// Returns the nodes that are [pinned](QueryContext::pin_remote).
     pub(crate) fn pinned_nodes(&self) -> Vec<NodeId> {
-        self.remote_pins.lock().iter().filter(|(_, pin)| pin.initialized()).map(|(node, _)| *node).collect()
+        self.remote_pins
+            .lock()
+            .iter()
+            .filter(|(_, pin)| pin.initialized())
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     /// Releases the read views, both local and remote, so that a context that outlives its attempt
@@ -347,7 +389,9 @@ impl QueryContext {
     pub(crate) fn record_shard_read(&self, shard: ShardId) {
         let mut shards_read = self.shards_read.lock();
         shards_read.insert(shard);
-        self.stats.shards.store(shards_read.len() as u64, Ordering::Relaxed);
+        self.stats
+            .shards
+            .store(shards_read.len() as u64, Ordering::Relaxed);
     }
 
     /// Returns the shards that were read.
@@ -381,14 +425,16 @@ impl QueryContext {
     /// Records the staleness of a read, in milliseconds.
     pub(crate) fn record_lag(&self, lag_ms: Option<u64>) {
         if let Some(lag_ms) = lag_ms {
-            self.lag.fetch_max(lag_ms.saturating_add(1), Ordering::Relaxed);
+            self.lag
+                .fetch_max(lag_ms.saturating_add(1), Ordering::Relaxed);
         }
     }
 
     /// Returns the maximum staleness so far in milliseconds, or `None` unless the query uses stale
     /// reads.
     pub(crate) fn lag_ms(&self) -> Option<u64> {
-        (self.consistency == Consistency::Stale).then(|| self.lag.load(Ordering::Relaxed).saturating_sub(1))
+        (self.consistency == Consistency::Stale)
+            .then(|| self.lag.load(Ordering::Relaxed).saturating_sub(1))
     }
 
     /// Returns the staleness as it is reported to the client.

@@ -65,10 +65,18 @@ pub(crate) struct SessionCache {
 
 impl SessionCache {
     pub(crate) fn new(env: Arc<RuntimeEnv>, options: &QueryOptions) -> SessionCache {
-        let (partitions, memory_bytes) = (options.threads.max(MIN_PARTITIONS), options.memory_bytes);
+        let (partitions, memory_bytes) =
+            (options.threads.max(MIN_PARTITIONS), options.memory_bytes);
         let mut base_config = SessionConfig::new().with_target_partitions(partitions);
         spill::configure(base_config.options_mut(), memory_bytes);
-        SessionCache { env, partitions, memory_bytes, base_config, functions: OnceLock::new(), cache: Mutex::default() }
+        SessionCache {
+            env,
+            partitions,
+            memory_bytes,
+            base_config,
+            functions: OnceLock::new(),
+            cache: Mutex::default(),
+        }
     }
 
     /// Returns the memory pool shared by all queries.
@@ -77,11 +85,20 @@ impl SessionCache {
     }
 
     /// Returns the session for one query.
-    pub(crate) fn session(&self, query_ctx: &Arc<QueryContext>, engine: &Arc<EngineState>, now: Timestamp) -> SessionState {
+    pub(crate) fn session(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        engine: &Arc<EngineState>,
+        now: Timestamp,
+    ) -> SessionState {
         let mut state = self.base_session(&query_ctx.database, query_ctx.optimizations);
         query_ctx.attach_to(state.config_mut());
-        state.register_catalog_list(Arc::new(CatalogList { query_ctx: query_ctx.clone(), engine: engine.clone() }));
-        state.execution_props_mut().query_execution_start_time = Some(DateTime::from_timestamp_nanos(now.0));
+        state.register_catalog_list(Arc::new(CatalogList {
+            query_ctx: query_ctx.clone(),
+            engine: engine.clone(),
+        }));
+        state.execution_props_mut().query_execution_start_time =
+            Some(DateTime::from_timestamp_nanos(now.0));
         state
     }
 
@@ -97,7 +114,9 @@ impl SessionCache {
     pub(crate) fn task_context(&self, query_ctx: &Arc<QueryContext>) -> Arc<TaskContext> {
         let mut config = self.base_config.clone();
         query_ctx.attach_to(&mut config);
-        let functions = self.functions.get_or_init(|| self.build_session("", Optimizations::On));
+        let functions = self
+            .functions
+            .get_or_init(|| self.build_session("", Optimizations::On));
         Arc::new(TaskContext::from(functions).with_session_config(config))
     }
 
@@ -106,7 +125,16 @@ impl SessionCache {
     pub(crate) fn execution_context(&self, query_ctx: &Arc<QueryContext>) -> Arc<TaskContext> {
         let config = self.base_config.clone().with_extension(query_ctx.clone());
         let (scalar, higher, aggregate, window) = Default::default();
-        Arc::new(TaskContext::new(None, String::new(), config, scalar, higher, aggregate, window, self.env.clone()))
+        Arc::new(TaskContext::new(
+            None,
+            String::new(),
+            config,
+            scalar,
+            higher,
+            aggregate,
+            window,
+            self.env.clone(),
+        ))
     }
 
     fn base_session(&self, database: &Arc<str>, optimizations: Optimizations) -> SessionState {
@@ -136,7 +164,9 @@ impl SessionCache {
         options.sql_parser.enable_subquery_sort_elimination = false;
         // These are inlined before physical planning (`scalar_subqueries`), and a side plan could
         // not be split into stages.
-        options.optimizer.enable_physical_uncorrelated_scalar_subquery = false;
+        options
+            .optimizer
+            .enable_physical_uncorrelated_scalar_subquery = false;
         // `x IS TRUE` is non-nullable in the logical plan but nullable in the physical one, which
         // DataFusion reports as an internal error.
         options.execution.skip_physical_aggregate_schema_check = true;
@@ -154,13 +184,22 @@ impl SessionCache {
         let mut state = SessionStateBuilder::new()
             .with_config(config)
             .with_runtime_env(self.env.clone())
-            .with_expr_planners(vec![Arc::new(DateArithmeticPlanner), Arc::new(IntervalArithmeticPlanner), Arc::new(LimitOperators)])
-            .with_relation_planners(vec![Arc::new(RemoveInvalidKeys), Arc::new(TableFunctionPlanner)])
+            .with_expr_planners(vec![
+                Arc::new(DateArithmeticPlanner),
+                Arc::new(IntervalArithmeticPlanner),
+                Arc::new(LimitOperators),
+            ])
+            .with_relation_planners(vec![
+                Arc::new(RemoveInvalidKeys),
+                Arc::new(TableFunctionPlanner),
+            ])
             .with_default_features()
             .with_query_planner(Arc::new(AlluviumQueryPlanner))
             .with_analyzer_rules(planning::analyzer_rules(corrections::analyzer_rules()))
             .with_optimizer_rules(planning::optimizer_rules(corrections::optimizer_rules()))
-            .with_physical_optimizer_rules(planning::physical_rules(physical_optimizer_rules(optimizations)))
+            .with_physical_optimizer_rules(planning::physical_rules(physical_optimizer_rules(
+                optimizations,
+            )))
             .build();
         functions::register(&mut state);
         state.register_udtf("latest", Arc::new(LatestFunction));
@@ -169,10 +208,15 @@ impl SessionCache {
 }
 
 /// Returns DataFusion's physical optimizer rules with alluvium's own inserted.
-fn physical_optimizer_rules(optimizations: Optimizations) -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Sync>> {
+fn physical_optimizer_rules(
+    optimizations: Optimizations,
+) -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Sync>> {
     let mut rules = corrections::physical_rules();
     if optimizations == Optimizations::On {
-        let position = rules.iter().position(|r| r.name() == "PushdownSort").expect("DataFusion has this rule");
+        let position = rules
+            .iter()
+            .position(|r| r.name() == "PushdownSort")
+            .expect("DataFusion has this rule");
         rules.insert(position + 1, Arc::new(TimeOrderedLimit));
         rules.insert(position + 2, Arc::new(RunAggregation));
         // The first rule must stay first. The later ones insert operators between aggregates and
@@ -188,13 +232,21 @@ struct AlluviumQueryPlanner;
 
 #[async_trait]
 impl QueryPlanner for AlluviumQueryPlanner {
-    async fn create_physical_plan(&self, logical: &LogicalPlan, session: &dyn Session) -> Result<Arc<dyn ExecutionPlan>> {
+    async fn create_physical_plan(
+        &self,
+        logical: &LogicalPlan,
+        session: &dyn Session,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         let cancellation = &QueryContext::from_config(session.config())?.cancellation;
         let logical = with_cancellable_window_aggregates(
-            cast_view_arguments(insert_budget_checks(limit_regex_operators(short_circuit_predicates(logical)?)?)?)?,
+            cast_view_arguments(insert_budget_checks(limit_regex_operators(
+                short_circuit_predicates(logical)?,
+            )?)?)?,
             cancellation,
         )?;
-        let plan = DefaultPhysicalPlanner::default().create_physical_plan(&logical, session).await?;
+        let plan = DefaultPhysicalPlanner::default()
+            .create_physical_plan(&logical, session)
+            .await?;
         make_cancellable(plan, cancellation)
     }
 }

@@ -27,7 +27,9 @@ use datafusion::physical_plan::filter::{FilterExec, FilterExecBuilder};
 use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::repartition::RepartitionExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
-use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, Partitioning, ReplaceChildrenOptions};
+use datafusion::physical_plan::{
+    ChildrenPropertiesMode, ExecutionPlan, Partitioning, ReplaceChildrenOptions,
+};
 use storage::scan::ScanDirection;
 
 use crate::shard_scan::ShardScanExec;
@@ -38,9 +40,15 @@ use crate::shard_scan::ShardScanExec;
 pub(crate) struct TimeOrderedLimit;
 
 impl PhysicalOptimizerRule for TimeOrderedLimit {
-    fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        _config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = plan.transform_up(|operator| {
-            let Some((column, direction)) = scan_direction(&operator) else { return Ok(Transformed::no(operator)) };
+            let Some((column, direction)) = scan_direction(&operator) else {
+                return Ok(Transformed::no(operator));
+            };
             let input = operator.children()[0].clone();
             match with_time_ordered_scan(&input, column, direction)? {
                 Some(input) => with_input(operator, input).map(Transformed::yes),
@@ -59,8 +67,14 @@ impl PhysicalOptimizerRule for TimeOrderedLimit {
     }
 }
 
-fn with_input(operator: Arc<dyn ExecutionPlan>, input: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    operator.replace_children(vec![input], ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))
+fn with_input(
+    operator: Arc<dyn ExecutionPlan>,
+    input: Arc<dyn ExecutionPlan>,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    operator.replace_children(
+        vec![input],
+        ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
+    )
 }
 
 /// If `operator` needs only the smallest or largest values of an input column, returns that column
@@ -70,14 +84,25 @@ fn scan_direction(operator: &Arc<dyn ExecutionPlan>) -> Option<(usize, ScanDirec
         sort.fetch()?;
         let first = sort.expr().first();
         let column = first.expr.downcast_ref::<Column>()?;
-        return Some((column.index(), if first.options.descending { ScanDirection::Newest } else { ScanDirection::Oldest }));
+        return Some((
+            column.index(),
+            if first.options.descending {
+                ScanDirection::Newest
+            } else {
+                ScanDirection::Oldest
+            },
+        ));
     }
     let aggregate = operator.downcast_ref::<AggregateExec>()?;
-    let [function] = aggregate.aggr_expr() else { return None };
+    let [function] = aggregate.aggr_expr() else {
+        return None;
+    };
     if !aggregate.group_expr().is_empty() {
         return None;
     }
-    let [argument] = &function.expressions()[..] else { return None };
+    let [argument] = &function.expressions()[..] else {
+        return None;
+    };
     let column = argument.downcast_ref::<Column>()?.index();
     match function.fun().name() {
         "max" => Some((column, ScanDirection::Newest)),
@@ -98,7 +123,9 @@ fn with_time_ordered_scan(
         return Ok(None);
     }
     if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
-        return Ok(scan.with_time_order(column, direction).map(|scan| Arc::new(scan) as Arc<dyn ExecutionPlan>));
+        return Ok(scan
+            .with_time_order(column, direction)
+            .map(|scan| Arc::new(scan) as Arc<dyn ExecutionPlan>));
     }
     let column = if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
         match projection.expr()[column].expr.downcast_ref::<Column>() {
@@ -107,7 +134,10 @@ fn with_time_ordered_scan(
         }
     } else if let Some(filter) = operator.downcast_ref::<FilterExec>() {
         filter.projection().as_ref().map_or(column, |p| p[column])
-    } else if operator.downcast_ref::<RepartitionExec>().is_some_and(|r| matches!(r.partitioning(), Partitioning::RoundRobinBatch(_))) {
+    } else if operator
+        .downcast_ref::<RepartitionExec>()
+        .is_some_and(|r| matches!(r.partitioning(), Partitioning::RoundRobinBatch(_)))
+    {
         // Remove the repartition, which would read ahead of a consumer that may already have enough
         // rows.
         return with_time_ordered_scan(operator.children()[0], column, direction);
@@ -116,10 +146,17 @@ fn with_time_ordered_scan(
     } else {
         return Ok(None);
     };
-    let Some(input) = with_time_ordered_scan(operator.children()[0], column, direction)? else { return Ok(None) };
+    let Some(input) = with_time_ordered_scan(operator.children()[0], column, direction)? else {
+        return Ok(None);
+    };
     Ok(Some(match operator.downcast_ref::<FilterExec>() {
         // Emit matching rows immediately instead of coalescing them into a full batch.
-        Some(filter) => Arc::new(FilterExecBuilder::from(filter).with_input(input).with_batch_size(1).build()?),
+        Some(filter) => Arc::new(
+            FilterExecBuilder::from(filter)
+                .with_input(input)
+                .with_batch_size(1)
+                .build()?,
+        ),
         None => with_input(operator.clone(), input)?,
     }))
 }
@@ -142,7 +179,9 @@ impl DynamicTimeFilter {
 
     /// Returns whether any filter references `column`, and so may prune time ranges later.
     pub(crate) fn references_column(&self, column: usize) -> bool {
-        self.filters.iter().any(|f| collect_columns(f).iter().any(|c| c.index() == column))
+        self.filters
+            .iter()
+            .any(|f| collect_columns(f).iter().any(|c| c.index() == column))
     }
 
     /// Returns the timestamps that can currently pass the filters. `column` is the index of the
@@ -150,7 +189,10 @@ impl DynamicTimeFilter {
     pub(crate) fn current_range(&self, column: usize) -> Result<RangeInclusive<i64>> {
         let mut bounds = ALL;
         for filter in &self.filters {
-            bounds = intersect(bounds, filter_bounds(&snapshot_physical_expr(filter.clone())?, column));
+            bounds = intersect(
+                bounds,
+                filter_bounds(&snapshot_physical_expr(filter.clone())?, column),
+            );
         }
         Ok(bounds.0..=bounds.1)
     }
@@ -175,14 +217,21 @@ fn hull(a: TimeBounds, b: TimeBounds) -> TimeBounds {
 
 /// Returns bounds on the timestamps for which `filter` can be true.
 fn filter_bounds(filter: &Arc<dyn PhysicalExpr>, column: usize) -> TimeBounds {
-    let is_time = |e: &Arc<dyn PhysicalExpr>| e.downcast_ref::<Column>().is_some_and(|c| c.index() == column);
+    let is_time = |e: &Arc<dyn PhysicalExpr>| {
+        e.downcast_ref::<Column>()
+            .is_some_and(|c| c.index() == column)
+    };
     if let Some(binary) = filter.downcast_ref::<BinaryExpr>() {
         let (left, right) = (binary.left(), binary.right());
         return match binary.op() {
             Operator::And => intersect(filter_bounds(left, column), filter_bounds(right, column)),
             Operator::Or => hull(filter_bounds(left, column), filter_bounds(right, column)),
-            op if is_time(left) => timestamp_literal(right).map_or(ALL, |at| comparison_bounds(*op, at)),
-            op if is_time(right) => timestamp_literal(left).zip(op.swap()).map_or(ALL, |(at, op)| comparison_bounds(op, at)),
+            op if is_time(left) => {
+                timestamp_literal(right).map_or(ALL, |at| comparison_bounds(*op, at))
+            }
+            op if is_time(right) => timestamp_literal(left)
+                .zip(op.swap())
+                .map_or(ALL, |(at, op)| comparison_bounds(op, at)),
             _ => ALL,
         };
     }
@@ -192,7 +241,10 @@ fn filter_bounds(filter: &Arc<dyn PhysicalExpr>, column: usize) -> TimeBounds {
         return NONE;
     }
     // The time column is never null.
-    if filter.downcast_ref::<IsNullExpr>().is_some_and(|e| is_time(e.arg())) {
+    if filter
+        .downcast_ref::<IsNullExpr>()
+        .is_some_and(|e| is_time(e.arg()))
+    {
         return NONE;
     }
     ALL
@@ -225,7 +277,8 @@ mod tests {
 
     #[test]
     fn only_recognized_filters_bound_the_time() {
-        let table = model::TableSchema::new(model::TableId(1), model::DatabaseId(1), "phone".into());
+        let table =
+            model::TableSchema::new(model::TableId(1), model::DatabaseId(1), "phone".into());
         let schema = arrow_schema(&table);
         let time = || col("time", &schema).unwrap();
         let at = |t: i64| lit(ScalarValue::TimestampNanosecond(Some(t), None));
@@ -235,19 +288,56 @@ mod tests {
             (lit(false), NONE),
             (compare(Operator::Gt, 5), (6, i64::MAX)),
             (compare(Operator::LtEq, 5), (i64::MIN, 5)),
-            (binary(at(5), Operator::Lt, time(), &schema).unwrap(), (6, i64::MAX)),
+            (
+                binary(at(5), Operator::Lt, time(), &schema).unwrap(),
+                (6, i64::MAX),
+            ),
             (compare(Operator::Gt, i64::MAX), NONE),
             (compare(Operator::NotEq, 5), ALL),
-            (binary(compare(Operator::Gt, 5), Operator::Or, is_null(time()).unwrap(), &schema).unwrap(), (6, i64::MAX)),
-            (binary(compare(Operator::Gt, 5), Operator::Or, compare(Operator::Eq, 5), &schema).unwrap(), (5, i64::MAX)),
-            (binary(compare(Operator::Gt, 5), Operator::And, compare(Operator::Lt, 9), &schema).unwrap(), (6, 8)),
-            (binary(compare(Operator::Gt, 5), Operator::Or, lit(true), &schema).unwrap(), ALL),
+            (
+                binary(
+                    compare(Operator::Gt, 5),
+                    Operator::Or,
+                    is_null(time()).unwrap(),
+                    &schema,
+                )
+                .unwrap(),
+                (6, i64::MAX),
+            ),
+            (
+                binary(
+                    compare(Operator::Gt, 5),
+                    Operator::Or,
+                    compare(Operator::Eq, 5),
+                    &schema,
+                )
+                .unwrap(),
+                (5, i64::MAX),
+            ),
+            (
+                binary(
+                    compare(Operator::Gt, 5),
+                    Operator::And,
+                    compare(Operator::Lt, 9),
+                    &schema,
+                )
+                .unwrap(),
+                (6, 8),
+            ),
+            (
+                binary(compare(Operator::Gt, 5), Operator::Or, lit(true), &schema).unwrap(),
+                ALL,
+            ),
         ];
         for (filter, expected) in cases {
             assert_eq!(filter_bounds(&filter, 0), expected, "{filter}");
             assert_eq!(
                 filter_bounds(&filter, 1),
-                if expected == NONE && filter.is::<Literal>() { NONE } else { ALL },
+                if expected == NONE && filter.is::<Literal>() {
+                    NONE
+                } else {
+                    ALL
+                },
                 "another column: {filter}"
             );
         }

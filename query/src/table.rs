@@ -43,9 +43,18 @@ pub(crate) struct ShardedTable {
 }
 
 impl ShardedTable {
-    pub(crate) fn new(database: Arc<DatabaseSchema>, table: Arc<TableSchema>, kind: ScanKind) -> ShardedTable {
+    pub(crate) fn new(
+        database: Arc<DatabaseSchema>,
+        table: Arc<TableSchema>,
+        kind: ScanKind,
+    ) -> ShardedTable {
         let schema = arrow_schema(&table);
-        ShardedTable { database, table, kind, schema }
+        ShardedTable {
+            database,
+            table,
+            kind,
+            schema,
+        }
     }
 
     /// Returns the pruning bounds for `filters`.
@@ -64,10 +73,20 @@ fn all_columns(table: &TableSchema) -> Vec<ScanColumn> {
 
 /// Returns the Arrow schema of `projection`, or `None` if the table does not have one of its
 /// columns.
-pub(crate) fn projected_schema(table: &TableSchema, projection: &[ScanColumn]) -> Option<SchemaRef> {
+pub(crate) fn projected_schema(
+    table: &TableSchema,
+    projection: &[ScanColumn],
+) -> Option<SchemaRef> {
     let columns = all_columns(table);
-    let indices: Option<Vec<usize>> = projection.iter().map(|requested| columns.iter().position(|c| c == requested)).collect();
-    Some(Arc::new(arrow_schema(table).project(&indices?).expect("the indices come from the schema")))
+    let indices: Option<Vec<usize>> = projection
+        .iter()
+        .map(|requested| columns.iter().position(|c| c == requested))
+        .collect();
+    Some(Arc::new(
+        arrow_schema(table)
+            .project(&indices?)
+            .expect("the indices come from the schema"),
+    ))
 }
 
 #[async_trait]
@@ -80,11 +99,16 @@ impl TableProvider for ShardedTable {
         TableType::Base
     }
 
-    fn supports_filters_pushdown(&self, filters: &[&Expr]) -> Result<Vec<TableProviderFilterPushDown>> {
-        let pushdown = filters.iter().map(|f| match prune::can_prune(f, &self.table) {
-            true => TableProviderFilterPushDown::Inexact,
-            false => TableProviderFilterPushDown::Unsupported,
-        });
+    fn supports_filters_pushdown(
+        &self,
+        filters: &[&Expr],
+    ) -> Result<Vec<TableProviderFilterPushDown>> {
+        let pushdown = filters
+            .iter()
+            .map(|f| match prune::can_prune(f, &self.table) {
+                true => TableProviderFilterPushDown::Inexact,
+                false => TableProviderFilterPushDown::Unsupported,
+            });
         Ok(pushdown.collect())
     }
 
@@ -97,10 +121,22 @@ impl TableProvider for ShardedTable {
     ) -> Result<Arc<dyn ExecutionPlan>> {
         let query_ctx = QueryContext::from_config(state.config())?;
         let bounds = self.bounds(&query_ctx, filters);
-        let all_shards = query_ctx.shard_map.ranges.iter().map(|range| range.shard).collect();
-        let shards = bounds.shards(&self.database, &self.table, &query_ctx.shard_map, all_shards);
+        let all_shards = query_ctx
+            .shard_map
+            .ranges
+            .iter()
+            .map(|range| range.shard)
+            .collect();
+        let shards = bounds.shards(
+            &self.database,
+            &self.table,
+            &query_ctx.shard_map,
+            all_shards,
+        );
         let columns = all_columns(&self.table);
-        let projection: Vec<usize> = projection.cloned().unwrap_or_else(|| (0..columns.len()).collect());
+        let projection: Vec<usize> = projection
+            .cloned()
+            .unwrap_or_else(|| (0..columns.len()).collect());
         let schema = Arc::new(self.schema.project(&projection)?);
         if shards.is_empty() {
             return Ok(Arc::new(EmptyExec::new(schema)));
@@ -118,7 +154,8 @@ impl TableProvider for ShardedTable {
             cancelled: Arc::default(),
         };
         let name = format!("{}.{}", self.database.name, self.table.name);
-        let scan = ShardScanExec::plan(&query_ctx, name, self.kind, request, schema, shards).await?;
+        let scan =
+            ShardScanExec::plan(&query_ctx, name, self.kind, request, schema, shards).await?;
         let limit = limit.filter(|_| filters.is_empty());
         Ok(Arc::new(scan.with_limit(limit)))
     }

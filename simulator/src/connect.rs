@@ -41,7 +41,10 @@ impl Connector {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        Connector { tcp, tls: tls.map(TlsConnector::from) }
+        Connector {
+            tcp,
+            tls: tls.map(TlsConnector::from),
+        }
     }
 }
 
@@ -56,7 +59,13 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let is_tls = uri.scheme_str() == Some("https");
-        let (tls, host) = (self.tls.clone(), uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned());
+        let (tls, host) = (
+            self.tls.clone(),
+            uri.host()
+                .unwrap_or_default()
+                .trim_matches(['[', ']'])
+                .to_owned(),
+        );
         let connecting = self.tcp.call(uri);
         Box::pin(async move {
             let plain = connecting.await?;
@@ -64,8 +73,13 @@ impl Service<Uri> for Connector {
                 return Ok(MaybeTlsStream::Plain(plain));
             }
             let tls = tls.ok_or("no trusted certificate authority is configured")?;
-            let handshake = tokio::time::timeout(CONNECT_TIMEOUT, tls.connect(ServerName::try_from(host)?, plain.into_inner()));
-            Ok(MaybeTlsStream::Tls(Box::new(TokioIo::new(handshake.await.map_err(|_| "TLS handshake timed out")??))))
+            let handshake = tokio::time::timeout(
+                CONNECT_TIMEOUT,
+                tls.connect(ServerName::try_from(host)?, plain.into_inner()),
+            );
+            Ok(MaybeTlsStream::Tls(Box::new(TokioIo::new(
+                handshake.await.map_err(|_| "TLS handshake timed out")??,
+            ))))
         })
     }
 }
@@ -73,7 +87,9 @@ impl Service<Uri> for Connector {
 /// Returns the message of the innermost cause of `error`. The outer errors add no useful
 /// information.
 pub fn root_cause(error: &(dyn Error + 'static)) -> String {
-    causes(error).last().map_or_else(String::new, ToString::to_string)
+    causes(error)
+        .last()
+        .map_or_else(String::new, ToString::to_string)
 }
 
 /// Returns a hint on how to fix a rejected server certificate, or `None` if `error` is not a
@@ -83,15 +99,26 @@ pub fn certificate_hint(error: &(dyn Error + 'static)) -> Option<&'static str> {
         Some(io) => io.get_ref()?.downcast_ref::<rustls::Error>(),
         None => cause.downcast_ref(),
     })?;
-    let rustls::Error::InvalidCertificate(certificate_error) = tls else { return None };
+    let rustls::Error::InvalidCertificate(certificate_error) = tls else {
+        return None;
+    };
     Some(match certificate_error {
         // This is webpki's error, passed through by rustls.
         CertificateError::Other(other) if format!("{other:?}").contains("CaUsedAsEndEntity") => {
-            "the server presents a CA certificate (CA:TRUE), which can only sign other certificates; a self-signed server certificate works:\n  openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365 -keyout tls.key -out tls.crt -subj /CN=alluvium -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:localhost,IP:127.0.0.1\n  substitute the server's names and addresses, then pass tls.crt as --tls-cert to the server and as --ca-file to the client"
+            "the server presents a CA certificate (CA:TRUE), which can only sign other \
+             certificates; a self-signed server certificate works:\n  openssl req -x509 -newkey \
+             ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365 -keyout tls.key -out tls.crt \
+             -subj /CN=alluvium -addext basicConstraints=critical,CA:FALSE -addext \
+             subjectAltName=DNS:localhost,IP:127.0.0.1\n  substitute the server's names and \
+             addresses, then pass tls.crt as --tls-cert to the server and as --ca-file to the \
+             client"
         }
-        CertificateError::UnknownIssuer => "the certificate's issuer is not trusted: pass its CA certificate with --ca-file FILE",
+        CertificateError::UnknownIssuer => {
+            "the certificate's issuer is not trusted: pass its CA certificate with --ca-file FILE"
+        }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            "the certificate is not valid for this host name: use one of its names in --url, or add this name to its subjectAltName"
+            "the certificate is not valid for this host name: use one of its names in --url, or \
+             add this name to its subjectAltName"
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "the certificate has expired: install a new one on the server"
@@ -125,7 +152,11 @@ impl Connection for MaybeTlsStream {
 }
 
 impl Read for MaybeTlsStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             MaybeTlsStream::Plain(stream) => Pin::new(stream).poll_read(cx, buffer),
             MaybeTlsStream::Tls(stream) => Pin::new(stream).poll_read(cx, buffer),
@@ -134,7 +165,11 @@ impl Read for MaybeTlsStream {
 }
 
 impl Write for MaybeTlsStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             MaybeTlsStream::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
             MaybeTlsStream::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),

@@ -16,7 +16,8 @@ pub enum SendError {
     },
     /// No connection to the server could be established.
     #[error(
-        "could not reach {url}: {reason}{}\n  start a server with 'alluvium serve', or select another one with --url or ALLUVIUM_URL",
+        "could not reach {url}: {reason}{}\n  start a server with 'alluvium serve', or select \
+         another one with --url or ALLUVIUM_URL",
         format_retry_duration(*seconds)
     )]
     Unreachable {
@@ -48,7 +49,10 @@ pub enum SendError {
         reason: String,
     },
     /// The simulated time would overflow the timestamp range.
-    #[error("simulated time overflows before all points are generated: use an earlier start time, fewer points or a shorter interval")]
+    #[error(
+        "simulated time overflows before all points are generated: use an earlier start time, \
+         fewer points or a shorter interval"
+    )]
     TimeOverflow,
     /// A verification query failed or returned an invalid result.
     #[error("read-back failed: {0}")]
@@ -58,7 +62,11 @@ pub enum SendError {
 /// Formats the retry duration for an error message. Returns an empty string if there were no
 /// retries.
 fn format_retry_duration(seconds: u64) -> String {
-    if seconds == 0 { String::new() } else { format!(" (tried for {seconds} s)") }
+    if seconds == 0 {
+        String::new()
+    } else {
+        format!(" (tried for {seconds} s)")
+    }
 }
 
 /// Failure of a request that received no definitive response.
@@ -84,7 +92,10 @@ impl RequestFailure {
             None if error.is_connect() => FailureStage::Connection,
             None => FailureStage::Response,
         };
-        RequestFailure { reason: root_cause(error), stage }
+        RequestFailure {
+            reason: root_cause(error),
+            stage,
+        }
     }
 
     /// Returns `true` if a connection to the server was established.
@@ -95,11 +106,23 @@ impl RequestFailure {
     /// Converts the failure into a fatal error after the retry timeout has expired.
     pub(crate) fn into_fatal(self, uri: &Uri, seconds: u64) -> SendError {
         let RequestFailure { reason, stage } = self;
-        let url = format!("{}://{}", uri.scheme_str().unwrap_or("http"), uri.authority().map_or("", |a| a.as_str()));
+        let url = format!(
+            "{}://{}",
+            uri.scheme_str().unwrap_or("http"),
+            uri.authority().map_or("", |a| a.as_str())
+        );
         match stage {
-            FailureStage::Connection => SendError::Unreachable { url, seconds, reason },
+            FailureStage::Connection => SendError::Unreachable {
+                url,
+                seconds,
+                reason,
+            },
             FailureStage::Certificate(hint) => SendError::Untrusted { url, reason, hint },
-            FailureStage::Response => SendError::NoProgress { url, seconds, reason },
+            FailureStage::Response => SendError::NoProgress {
+                url,
+                seconds,
+                reason,
+            },
         }
     }
 }

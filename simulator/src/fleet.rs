@@ -111,14 +111,19 @@ impl Fleet {
     ///
     /// Panics if `options` specifies no devices or no kinds.
     pub fn new(options: FleetOptions) -> Fleet {
-        assert!(options.devices > 0 && !options.kinds.is_empty(), "a fleet needs at least one device and one kind");
+        assert!(
+            options.devices > 0 && !options.kinds.is_empty(),
+            "a fleet needs at least one device and one kind"
+        );
         let mut rng = SmallRng::seed_from_u64(options.seed);
         let mut events = BinaryHeap::with_capacity(options.devices as usize);
         let mut time_overflowed = false;
         let devices = (0..options.devices)
             .map(|i| {
                 let kind = options.kinds[i as usize % options.kinds.len()];
-                let first = options.start_ns.checked_add(rng.random_range(0..options.interval_ns.max(1)));
+                let first = options
+                    .start_ns
+                    .checked_add(rng.random_range(0..options.interval_ns.max(1)));
                 match first {
                     Some(first) => events.push(Reverse((first, u64::from(i), Event::Report(i)))),
                     None => time_overflowed = true,
@@ -165,7 +170,12 @@ impl Fleet {
                 out.extend_from_slice(&line.text);
                 return Some(line.point);
             }
-            if !self.draining && self.options.points.is_some_and(|points| self.generated >= points) {
+            if !self.draining
+                && self
+                    .options
+                    .points
+                    .is_some_and(|points| self.generated >= points)
+            {
                 self.draining = true;
             }
             let Some(Reverse((at, _, event))) = self.events.pop() else {
@@ -174,7 +184,9 @@ impl Fleet {
             };
             match event {
                 Event::Deliver(slot) => {
-                    let line = self.late[slot].take().expect("each line is delivered only once");
+                    let line = self.late[slot]
+                        .take()
+                        .expect("each line is delivered only once");
                     self.free_slots.push(slot);
                     out.extend_from_slice(&line.text);
                     return Some(line.point);
@@ -212,21 +224,36 @@ impl Fleet {
 
         self.text.clear();
         self.text.extend_from_slice(&state.device.line_prefix);
-        let fields_hash = write_fields(&mut self.text, kind.fields(), &self.values).expect("a report has at least one field");
+        let fields_hash = write_fields(&mut self.text, kind.fields(), &self.values)
+            .expect("a report has at least one field");
         write_time(&mut self.text, time_ns);
-        let point = PointInfo { kind, device: index, time_ns, hash: state.device.tags_hash.wrapping_add(fields_hash) };
+        let point = PointInfo {
+            kind,
+            device: index,
+            time_ns,
+            hash: state.device.tags_hash.wrapping_add(fields_hash),
+        };
         self.generated += 1;
 
         let interval_factor = state.device.interval_factor();
         let jitter = self.rng.random_range(0.995..1.005);
-        match at.checked_add(((self.options.interval_ns as f64 * interval_factor * jitter) as i64).max(MS)) {
+        match at.checked_add(
+            ((self.options.interval_ns as f64 * interval_factor * jitter) as i64).max(MS),
+        ) {
             Some(next) => self.schedule(next, Event::Report(index)),
             None => self.time_overflowed = true,
         }
 
-        if self.rng.random_bool((self.options.duplicate_pct / 100.0).clamp(0.0, 1.0)) && self.can_generate_more() {
+        if self
+            .rng
+            .random_bool((self.options.duplicate_pct / 100.0).clamp(0.0, 1.0))
+            && self.can_generate_more()
+        {
             self.generated += 1;
-            let line = Line { point, text: self.text.as_slice().into() };
+            let line = Line {
+                point,
+                text: self.text.as_slice().into(),
+            };
             let deliver_at = at.saturating_add(self.rng.random_range(1_000..120_000) * MS);
             self.deliver_later(deliver_at, line);
         }
@@ -238,18 +265,30 @@ impl Fleet {
                 state.buffered.pop_front();
                 self.generated -= 1;
             }
-            state.buffered.push_back(Line { point, text: self.text.as_slice().into() });
+            state.buffered.push_back(Line {
+                point,
+                text: self.text.as_slice().into(),
+            });
             return None;
         }
         let state = &mut self.devices[index as usize];
         if !state.buffered.is_empty() {
             // The device is back online. Deliver its buffered lines before this one.
             self.ready.extend(state.buffered.drain(..));
-            self.ready.push_back(Line { point, text: self.text.as_slice().into() });
+            self.ready.push_back(Line {
+                point,
+                text: self.text.as_slice().into(),
+            });
             return None;
         }
-        if self.rng.random_bool((self.options.late_pct / 100.0).clamp(0.0, 1.0)) {
-            let line = Line { point, text: self.text.as_slice().into() };
+        if self
+            .rng
+            .random_bool((self.options.late_pct / 100.0).clamp(0.0, 1.0))
+        {
+            let line = Line {
+                point,
+                text: self.text.as_slice().into(),
+            };
             let deliver_at = at.saturating_add(self.rng.random_range(60_000..3 * 3_600_000) * MS);
             self.deliver_later(deliver_at, line);
             return None;
@@ -259,7 +298,9 @@ impl Fleet {
     }
 
     fn can_generate_more(&self) -> bool {
-        self.options.points.is_none_or(|points| self.generated < points)
+        self.options
+            .points
+            .is_none_or(|points| self.generated < points)
     }
 
     /// Returns `true` if the device is offline at time `at`. May take it offline, either at random
@@ -276,7 +317,8 @@ impl Fleet {
         if at < state.offline_until_ns {
             return true;
         }
-        let mut storm_rng = SmallRng::seed_from_u64(self.options.seed ^ (storm as u64) << 32 ^ u64::from(index));
+        let mut storm_rng =
+            SmallRng::seed_from_u64(self.options.seed ^ (storm as u64) << 32 ^ u64::from(index));
         if storm > 0 && at < storm_ends && storm_rng.random_bool(STORM_FRACTION) {
             state.offline_until_ns = storm_ends;
             return true;
@@ -284,7 +326,8 @@ impl Fleet {
         let disconnect_probability = fraction / (OFFLINE_INTERVALS * (1.0 - fraction));
         if self.rng.random_bool(disconnect_probability.min(1.0)) {
             let intervals = self.rng.random_range(1.0..2.0 * OFFLINE_INTERVALS);
-            state.offline_until_ns = at.saturating_add((intervals * self.options.interval_ns as f64) as i64);
+            state.offline_until_ns =
+                at.saturating_add((intervals * self.options.interval_ns as f64) as i64);
             return true;
         }
         false
@@ -344,7 +387,12 @@ mod tests {
 
     #[test]
     fn time_overflow_is_reported_without_panicking() {
-        for start_ns in [i64::MAX - 1_000, i64::MAX - 30_000_000_000, i64::MAX - 3_600_000 * MS, i64::MIN] {
+        for start_ns in [
+            i64::MAX - 1_000,
+            i64::MAX - 30_000_000_000,
+            i64::MAX - 3_600_000 * MS,
+            i64::MIN,
+        ] {
             let mut fleet = Fleet::new(FleetOptions {
                 start_ns,
                 points: Some(100_000),
@@ -355,15 +403,30 @@ mod tests {
             });
             let mut text = Vec::new();
             let generated = std::iter::from_fn(|| fleet.next_line(&mut text)).count();
-            assert_eq!(fleet.has_time_overflowed(), start_ns > 0, "{start_ns}: {generated} lines");
-            assert_eq!(generated == 100_000, start_ns < 0, "{start_ns}: {generated} lines");
+            assert_eq!(
+                fleet.has_time_overflowed(),
+                start_ns > 0,
+                "{start_ns}: {generated} lines"
+            );
+            assert_eq!(
+                generated == 100_000,
+                start_ns < 0,
+                "{start_ns}: {generated} lines"
+            );
         }
     }
 
     #[test]
     fn same_seed_gives_the_same_bytes() {
         assert_eq!(generate_all(options()), generate_all(options()));
-        assert_ne!(generate_all(options()).0, generate_all(FleetOptions { seed: 43, ..options() }).0);
+        assert_ne!(
+            generate_all(options()).0,
+            generate_all(FleetOptions {
+                seed: 43,
+                ..options()
+            })
+            .0
+        );
     }
 
     #[test]
@@ -375,7 +438,10 @@ mod tests {
 
     #[test]
     fn only_duplicates_share_device_and_time() {
-        let (_, points) = generate_all(FleetOptions { duplicate_pct: 0.0, ..options() });
+        let (_, points) = generate_all(FleetOptions {
+            duplicate_pct: 0.0,
+            ..options()
+        });
         let keys: HashSet<_> = points.iter().map(|s| (s.device, s.time_ns)).collect();
         assert_eq!(keys.len(), points.len());
 
@@ -388,7 +454,10 @@ mod tests {
                 duplicates += 1;
             }
         }
-        assert!((150..=700).contains(&duplicates), "{duplicates} duplicates of 20,000");
+        assert!(
+            (150..=700).contains(&duplicates),
+            "{duplicates} duplicates of 20,000"
+        );
     }
 
     #[test]
@@ -402,9 +471,24 @@ mod tests {
             };
             points.iter().map(is_late).filter(|&b| b).count()
         };
-        let in_order = FleetOptions { late_pct: 0.0, duplicate_pct: 0.0, offline_pct: 0.0, ..options() };
+        let in_order = FleetOptions {
+            late_pct: 0.0,
+            duplicate_pct: 0.0,
+            offline_pct: 0.0,
+            ..options()
+        };
         assert_eq!(out_of_order(in_order.clone()), 0);
-        assert!(out_of_order(FleetOptions { late_pct: 3.0, ..in_order.clone() }) > 100);
-        assert!(out_of_order(FleetOptions { offline_pct: 5.0, ..in_order }) > 100);
+        assert!(
+            out_of_order(FleetOptions {
+                late_pct: 3.0,
+                ..in_order.clone()
+            }) > 100
+        );
+        assert!(
+            out_of_order(FleetOptions {
+                offline_pct: 5.0,
+                ..in_order
+            }) > 100
+        );
     }
 }

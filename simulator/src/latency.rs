@@ -13,7 +13,11 @@ const SUB_BUCKETS: usize = 16;
 
 impl Default for LatencyHistogram {
     fn default() -> LatencyHistogram {
-        LatencyHistogram { buckets: vec![0; 40 * SUB_BUCKETS], count: 0, max_us: 0 }
+        LatencyHistogram {
+            buckets: vec![0; 40 * SUB_BUCKETS],
+            count: 0,
+            max_us: 0,
+        }
     }
 }
 
@@ -28,7 +32,10 @@ impl LatencyHistogram {
 
     /// Adds all samples of `other`.
     pub fn merge(&mut self, other: &LatencyHistogram) {
-        self.buckets.iter_mut().zip(&other.buckets).for_each(|(to, from)| *to += from);
+        self.buckets
+            .iter_mut()
+            .zip(&other.buckets)
+            .for_each(|(to, from)| *to += from);
         self.count += other.count;
         self.max_us = self.max_us.max(other.max_us);
     }
@@ -88,7 +95,10 @@ mod tests {
         for quantile in [0.01, 0.5, 0.99, 1.0] {
             let exact = quantile * 100_000.0;
             let actual = histogram.quantile_us(quantile) as f64;
-            assert!((actual - exact).abs() <= 0.07 * exact + 1.0, "{quantile}: {actual} for {exact}");
+            assert!(
+                (actual - exact).abs() <= 0.07 * exact + 1.0,
+                "{quantile}: {actual} for {exact}"
+            );
         }
         assert_eq!(histogram.max_us(), 100_000);
         assert_eq!(LatencyHistogram::default().quantile_us(0.5), 0);

@@ -109,7 +109,8 @@ impl Ledger {
         if self.is_sorted {
             return;
         }
-        self.entries.sort_unstable_by_key(|e| (e.kind, e.device, e.time_ns, std::cmp::Reverse(e.outcome)));
+        self.entries
+            .sort_unstable_by_key(|e| (e.kind, e.device, e.time_ns, std::cmp::Reverse(e.outcome)));
         self.entries.dedup_by_key(|e| (e.kind, e.device, e.time_ns));
         self.is_sorted = true;
     }
@@ -118,7 +119,10 @@ impl Ledger {
     pub fn verifier(&mut self) -> Verifier<'_> {
         self.sort_and_dedup();
         self.entries.iter_mut().for_each(|e| e.seen = false);
-        Verifier { ledger: self, result: VerificationResult::default() }
+        Verifier {
+            ledger: self,
+            result: VerificationResult::default(),
+        }
     }
 }
 
@@ -132,15 +136,22 @@ impl Verifier<'_> {
     /// Returns `true` if any point of this kind was sent.
     pub(crate) fn expects(&self, kind: DeviceKind) -> bool {
         let first = self.ledger.entries.partition_point(|e| e.kind < kind);
-        self.ledger.entries.get(first).is_some_and(|e| e.kind == kind)
+        self.ledger
+            .entries
+            .get(first)
+            .is_some_and(|e| e.kind == kind)
     }
 
     /// Compares one row with the ledger. `device` is `None` if the row's tag matches no device of
     /// the fleet.
     pub fn check_row(&mut self, kind: DeviceKind, device: Option<u32>, time_ns: i64, hash: u64) {
         self.result.rows += 1;
-        let position = device
-            .and_then(|device| self.ledger.entries.binary_search_by_key(&(kind, device, time_ns), |e| (e.kind, e.device, e.time_ns)).ok());
+        let position = device.and_then(|device| {
+            self.ledger
+                .entries
+                .binary_search_by_key(&(kind, device, time_ns), |e| (e.kind, e.device, e.time_ns))
+                .ok()
+        });
         let Some(entry) = position.map(|i| &mut self.ledger.entries[i]) else {
             self.result.invented += 1;
             return;
@@ -159,7 +170,12 @@ impl Verifier<'_> {
     /// counted. Returns the number of points that must be read again.
     pub(crate) fn restart(&mut self, kind: DeviceKind) -> u64 {
         let mut reset_count = 0;
-        for entry in self.ledger.entries.iter_mut().filter(|e| e.kind == kind && e.seen) {
+        for entry in self
+            .ledger
+            .entries
+            .iter_mut()
+            .filter(|e| e.kind == kind && e.seen)
+        {
             entry.seen = false;
             reset_count += 1;
         }
@@ -169,7 +185,12 @@ impl Verifier<'_> {
 
     /// Returns the result after all rows have been compared.
     pub fn finish(mut self) -> VerificationResult {
-        self.result.lost = self.ledger.entries.iter().filter(|e| e.outcome == WriteOutcome::Acknowledged && !e.seen).count() as u64;
+        self.result.lost = self
+            .ledger
+            .entries
+            .iter()
+            .filter(|e| e.outcome == WriteOutcome::Acknowledged && !e.seen)
+            .count() as u64;
         self.result
     }
 }
@@ -179,7 +200,12 @@ mod tests {
     use super::*;
 
     fn point(device: u32, time_ns: i64, hash: u64) -> PointInfo {
-        PointInfo { kind: DeviceKind::Phone, device, time_ns, hash }
+        PointInfo {
+            kind: DeviceKind::Phone,
+            device,
+            time_ns,
+            hash,
+        }
     }
 
     #[test]
@@ -200,7 +226,16 @@ mod tests {
         verifier.check_row(DeviceKind::Phone, Some(77), 10, 1); // unknown device
         verifier.check_row(DeviceKind::Watch, Some(0), 10, 100); // wrong table
         let result = verifier.finish();
-        assert_eq!(result, VerificationResult { rows: 8, lost: 1, invented: 3, altered: 1, doubled: 1 });
+        assert_eq!(
+            result,
+            VerificationResult {
+                rows: 8,
+                lost: 1,
+                invented: 3,
+                altered: 1,
+                doubled: 1
+            }
+        );
         assert!(!result.is_ok());
     }
 
@@ -216,7 +251,13 @@ mod tests {
         verifier.check_row(DeviceKind::Phone, Some(1), 10, 101);
         assert_eq!(verifier.restart(DeviceKind::Phone), 2);
         (0..3).for_each(|i| verifier.check_row(DeviceKind::Phone, Some(i), 10, 100 + u64::from(i)));
-        assert_eq!(verifier.finish(), VerificationResult { rows: 3, ..VerificationResult::default() });
+        assert_eq!(
+            verifier.finish(),
+            VerificationResult {
+                rows: 3,
+                ..VerificationResult::default()
+            }
+        );
         let mut verifier = ledger.verifier();
         verifier.check_row(DeviceKind::Phone, Some(0), 10, 999);
         verifier.restart(DeviceKind::Phone);

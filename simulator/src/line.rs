@@ -55,7 +55,18 @@ pub(crate) fn cell_hash(column: &str, value: &[u8]) -> u64 {
     xxh3_64_with_seed(value, xxh3_64_with_seed(column.as_bytes(), 0))
 }
 
-const POWERS_OF_TEN: [i64; 10] = [1, 10, 100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000, 100_000_000, 1_000_000_000];
+const POWERS_OF_TEN: [i64; 10] = [
+    1,
+    10,
+    100,
+    1_000,
+    10_000,
+    100_000,
+    1_000_000,
+    10_000_000,
+    100_000_000,
+    1_000_000_000,
+];
 
 /// Returns the float that a parser produces from the text of a scaled integer.
 fn fixed_to_f64(scaled: i64, decimals: u8) -> f64 {
@@ -64,7 +75,11 @@ fn fixed_to_f64(scaled: i64, decimals: u8) -> f64 {
 
 /// Appends ` name=value,…` for all values that are present. Returns their hash, or `None` if all
 /// are missing.
-pub(crate) fn write_fields(out: &mut Vec<u8>, specs: &[FieldSpec], values: &[Value]) -> Option<u64> {
+pub(crate) fn write_fields(
+    out: &mut Vec<u8>,
+    specs: &[FieldSpec],
+    values: &[Value],
+) -> Option<u64> {
     let mut hash = 0u64;
     let mut first = true;
     for (spec, value) in specs.iter().zip(values) {
@@ -78,7 +93,10 @@ pub(crate) fn write_fields(out: &mut Vec<u8>, specs: &[FieldSpec], values: &[Val
         let cell = match (*value, spec.kind) {
             (Value::Fixed(scaled), FieldKind::Fixed(decimals)) => {
                 write_fixed(out, scaled, decimals);
-                cell_hash(spec.name, &fixed_to_f64(scaled, decimals).to_bits().to_le_bytes())
+                cell_hash(
+                    spec.name,
+                    &fixed_to_f64(scaled, decimals).to_bits().to_le_bytes(),
+                )
             }
             (Value::Int(value), FieldKind::Int) => {
                 write_int(out, value);
@@ -126,7 +144,13 @@ fn write_fixed(out: &mut Vec<u8>, scaled: i64, decimals: u8) {
     let magnitude = scaled.unsigned_abs();
     write!(out, "{}", magnitude / power).expect("writing to a Vec cannot fail");
     if decimals > 0 {
-        write!(out, ".{:0width$}", magnitude % power, width = decimals as usize).expect("writing to a Vec cannot fail");
+        write!(
+            out,
+            ".{:0width$}",
+            magnitude % power,
+            width = decimals as usize
+        )
+        .expect("writing to a Vec cannot fail");
     }
 }
 
@@ -135,19 +159,39 @@ mod tests {
     use super::*;
 
     const SPECS: [FieldSpec; 4] = [
-        FieldSpec { name: "t", kind: FieldKind::Fixed(2) },
-        FieldSpec { name: "n", kind: FieldKind::Int },
-        FieldSpec { name: "b", kind: FieldKind::Bool },
-        FieldSpec { name: "s", kind: FieldKind::Text },
+        FieldSpec {
+            name: "t",
+            kind: FieldKind::Fixed(2),
+        },
+        FieldSpec {
+            name: "n",
+            kind: FieldKind::Int,
+        },
+        FieldSpec {
+            name: "b",
+            kind: FieldKind::Bool,
+        },
+        FieldSpec {
+            name: "s",
+            kind: FieldKind::Text,
+        },
     ];
 
     #[test]
     fn fields_are_encoded_as_line_protocol() {
         let mut out = Vec::new();
-        let values = [Value::Fixed(-7), Value::Int(-3), Value::Bool(true), Value::Text("a \"b\"")];
+        let values = [
+            Value::Fixed(-7),
+            Value::Int(-3),
+            Value::Bool(true),
+            Value::Text("a \"b\""),
+        ];
         assert!(write_fields(&mut out, &SPECS, &values).is_some());
         write_time(&mut out, 5);
-        assert_eq!(String::from_utf8(out).unwrap(), " t=-0.07,n=-3i,b=t,s=\"a \\\"b\\\"\" 5\n");
+        assert_eq!(
+            String::from_utf8(out).unwrap(),
+            " t=-0.07,n=-3i,b=t,s=\"a \\\"b\\\"\" 5\n"
+        );
     }
 
     #[test]
@@ -157,7 +201,11 @@ mod tests {
             write_fixed(&mut text, scaled, 4);
             let parsed: f64 = std::str::from_utf8(&text).unwrap().parse().unwrap();
             // Devices never write -0.0, so comparing bits is safe.
-            assert_eq!(parsed.to_bits(), fixed_to_f64(scaled, 4).to_bits(), "{scaled}");
+            assert_eq!(
+                parsed.to_bits(),
+                fixed_to_f64(scaled, 4).to_bits(),
+                "{scaled}"
+            );
         }
     }
 

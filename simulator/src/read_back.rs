@@ -11,10 +11,18 @@ use crate::line::{FieldKind, cell_hash};
 
 /// Compares one line of a JSON Lines response with the ledger. Returns an error message if the line
 /// is not a valid row of the table.
-pub(crate) fn check_line(verifier: &mut Verifier<'_>, kind: DeviceKind, line: &[u8]) -> Result<(), String> {
+pub(crate) fn check_line(
+    verifier: &mut Verifier<'_>,
+    kind: DeviceKind,
+    line: &[u8],
+) -> Result<(), String> {
     let mut json = serde_json::Deserializer::from_slice(line);
-    let row = json.deserialize_map(RowVisitor { kind }).map_err(|e| format!("{e} in {}", String::from_utf8_lossy(line)))?;
-    let time = row.time_ns.ok_or_else(|| format!("row has no timestamp: {}", String::from_utf8_lossy(line)))?;
+    let row = json
+        .deserialize_map(RowVisitor { kind })
+        .map_err(|e| format!("{e} in {}", String::from_utf8_lossy(line)))?;
+    let time = row
+        .time_ns
+        .ok_or_else(|| format!("row has no timestamp: {}", String::from_utf8_lossy(line)))?;
     verifier.check_row(kind, row.device, time, row.hash);
     Ok(())
 }
@@ -37,24 +45,41 @@ impl<'de> Visitor<'de> for RowVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Row, A::Error> {
-        let mut row = Row { device: None, time_ns: None, hash: 0 };
+        let mut row = Row {
+            device: None,
+            time_ns: None,
+            hash: 0,
+        };
         while let Some(column) = map.next_key::<CowStr<'de>>()? {
             let column = &*column.0;
             let cell = match column {
                 "time" => {
                     let text = map.next_value::<CowStr<'de>>()?;
-                    let time = chrono::DateTime::parse_from_rfc3339(&text.0).map_err(serde::de::Error::custom)?;
+                    let time = chrono::DateTime::parse_from_rfc3339(&text.0)
+                        .map_err(serde::de::Error::custom)?;
                     row.time_ns = time.timestamp_nanos_opt();
                     continue;
                 }
                 "device_id" | "model" | "os" | "region" => {
-                    let Some(text) = map.next_value::<Option<CowStr<'de>>>()? else { continue };
+                    let Some(text) = map.next_value::<Option<CowStr<'de>>>()? else {
+                        continue;
+                    };
                     if column == "device_id" {
-                        row.device = text.0.strip_prefix(self.kind.table()).and_then(|t| t.strip_prefix('-')).and_then(|n| n.parse().ok());
+                        row.device = text
+                            .0
+                            .strip_prefix(self.kind.table())
+                            .and_then(|t| t.strip_prefix('-'))
+                            .and_then(|n| n.parse().ok());
                     }
                     cell_hash(column, text.0.as_bytes())
                 }
-                _ => match self.kind.fields().iter().find(|f| f.name == column).map(|f| f.kind) {
+                _ => match self
+                    .kind
+                    .fields()
+                    .iter()
+                    .find(|f| f.name == column)
+                    .map(|f| f.kind)
+                {
                     Some(FieldKind::Fixed(_)) => match map.next_value::<Option<f64>>()? {
                         Some(value) => cell_hash(column, &value.to_bits().to_le_bytes()),
                         None => continue,

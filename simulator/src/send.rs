@@ -88,11 +88,23 @@ struct LastResponse {
 /// # Errors
 ///
 /// Fails before sending anything if a URL is invalid.
-pub async fn run(fleet: FleetOptions, options: SendOptions, progress: Arc<Progress>) -> Result<RunOutcome, SendError> {
+pub async fn run(
+    fleet: FleetOptions,
+    options: SendOptions,
+    progress: Arc<Progress>,
+) -> Result<RunOutcome, SendError> {
     let uris = options
         .urls
         .iter()
-        .map(|url| build_uri(url, &format!("/api/v3/write_lp?db={}&precision=ns", percent_encode(&options.database))))
+        .map(|url| {
+            build_uri(
+                url,
+                &format!(
+                    "/api/v3/write_lp?db={}&precision=ns",
+                    percent_encode(&options.database)
+                ),
+            )
+        })
         .collect::<Result<_, _>>()?;
     let connections = options.connections.max(1);
     let (batches, queue) = mpsc::channel::<Batch>(connections * 2);
@@ -103,7 +115,10 @@ pub async fn run(fleet: FleetOptions, options: SendOptions, progress: Arc<Progre
         ledger: Mutex::new(Ledger::default()),
         progress,
         first_rejection: Mutex::new(None),
-        last_response: Mutex::new(LastResponse { at: started, longest_gap: Duration::ZERO }),
+        last_response: Mutex::new(LastResponse {
+            at: started,
+            longest_gap: Duration::ZERO,
+        }),
         was_reachable: AtomicBool::new(false),
         options,
     });
@@ -115,7 +130,8 @@ pub async fn run(fleet: FleetOptions, options: SendOptions, progress: Arc<Progre
         })
         .collect();
     drop(queue);
-    let (generated, time_overflowed) = produce_batches(&run, Fleet::new(fleet), batches, started).await;
+    let (generated, time_overflowed) =
+        produce_batches(&run, Fleet::new(fleet), batches, started).await;
     let mut latencies = LatencyHistogram::default();
     let mut failure = time_overflowed.then_some(SendError::TimeOverflow);
     for sender in senders {
@@ -132,7 +148,10 @@ pub async fn run(fleet: FleetOptions, options: SendOptions, progress: Arc<Progre
         acknowledged,
         rejected: ledger.count(WriteOutcome::Rejected),
         unknown: ledger.count(WriteOutcome::Unknown),
-        first_rejection: run.first_rejection.into_inner().expect("no sender panicked"),
+        first_rejection: run
+            .first_rejection
+            .into_inner()
+            .expect("no sender panicked"),
         requests: latencies.count(),
         retries: run.progress.retries.load(Relaxed),
         bytes: run.progress.bytes.load(Relaxed),
@@ -141,16 +160,30 @@ pub async fn run(fleet: FleetOptions, options: SendOptions, progress: Arc<Progre
         p50_us: latencies.quantile_us(0.5),
         p99_us: latencies.quantile_us(0.99),
         max_us: latencies.max_us(),
-        longest_gap_us: run.last_response.into_inner().expect("no sender panicked").longest_gap.as_micros() as u64,
+        longest_gap_us: run
+            .last_response
+            .into_inner()
+            .expect("no sender panicked")
+            .longest_gap
+            .as_micros() as u64,
         rows_before: None,
         verdict: None,
     };
-    Ok(RunOutcome { report, ledger, failure })
+    Ok(RunOutcome {
+        report,
+        ledger,
+        failure,
+    })
 }
 
 /// Fills batches from the fleet at the configured rate. Returns the number of lines and whether
 /// simulated time overflowed. Stops early if all senders have aborted.
-async fn produce_batches(run: &RunState, mut fleet: Fleet, batches: mpsc::Sender<Batch>, started: Instant) -> (u64, bool) {
+async fn produce_batches(
+    run: &RunState,
+    mut fleet: Fleet,
+    batches: mpsc::Sender<Batch>,
+    started: Instant,
+) -> (u64, bool) {
     let limiter = RateLimiter::from_options(&run.options);
     let mut generated = 0u64;
     let mut finished = false;
@@ -186,18 +219,32 @@ async fn produce_batches(run: &RunState, mut fleet: Fleet, batches: mpsc::Sender
             (start, ledger.len())
         };
         generated += lines.len() as u64;
-        if batches.send(Batch { body: body.into(), start, end }).await.is_err() {
+        if batches
+            .send(Batch {
+                body: body.into(),
+                start,
+                end,
+            })
+            .await
+            .is_err()
+        {
             return (generated, false);
         }
     }
 }
 
 impl RunState {
-    async fn send_all(&self, sender_index: usize, queue: &AsyncMutex<mpsc::Receiver<Batch>>) -> (LatencyHistogram, Result<(), SendError>) {
+    async fn send_all(
+        &self,
+        sender_index: usize,
+        queue: &AsyncMutex<mpsc::Receiver<Batch>>,
+    ) -> (LatencyHistogram, Result<(), SendError>) {
         let mut latencies = LatencyHistogram::default();
         let mut next_server = sender_index;
         loop {
-            let Some(batch) = queue.lock().await.recv().await else { return (latencies, Ok(())) };
+            let Some(batch) = queue.lock().await.recv().await else {
+                return (latencies, Ok(()));
+            };
             if let Err(error) = self.send(&batch, &mut next_server, &mut latencies).await {
                 return (latencies, Err(error));
             }
@@ -205,9 +252,20 @@ impl RunState {
     }
 
     /// Sends one batch, retrying until it receives a definitive response.
-    async fn send(&self, batch: &Batch, next_server: &mut usize, latencies: &mut LatencyHistogram) -> Result<(), SendError> {
-        let body = if self.options.gzip { compress(&batch.body) } else { batch.body.clone() };
-        self.progress.bytes.fetch_add(batch.body.len() as u64, Relaxed);
+    async fn send(
+        &self,
+        batch: &Batch,
+        next_server: &mut usize,
+        latencies: &mut LatencyHistogram,
+    ) -> Result<(), SendError> {
+        let body = if self.options.gzip {
+            compress(&batch.body)
+        } else {
+            batch.body.clone()
+        };
+        self.progress
+            .bytes
+            .fetch_add(batch.body.len() as u64, Relaxed);
         let mut backoff = Duration::from_millis(20);
         let first_attempt = Instant::now();
         // Whether an earlier attempt may have stored the batch.
@@ -219,26 +277,42 @@ impl RunState {
             attempts += 1;
             let sent_at = Instant::now();
             let result = self.post(uri, body.clone()).await;
-            self.was_reachable.fetch_or(result.as_ref().map_or_else(RequestFailure::was_connected, |_| true), Relaxed);
+            self.was_reachable.fetch_or(
+                result
+                    .as_ref()
+                    .map_or_else(RequestFailure::was_connected, |_| true),
+                Relaxed,
+            );
             let (failure, retry_after) = match result {
-                Ok((status, retry_after, response_body)) => match self.handle_response(status, &response_body, batch, maybe_stored) {
-                    ResponseAction::Done => {
-                        latencies.record(sent_at.elapsed().as_micros() as u64);
-                        return Ok(());
+                Ok((status, retry_after, response_body)) => {
+                    match self.handle_response(status, &response_body, batch, maybe_stored) {
+                        ResponseAction::Done => {
+                            latencies.record(sent_at.elapsed().as_micros() as u64);
+                            return Ok(());
+                        }
+                        ResponseAction::Retry => (
+                            RequestFailure {
+                                reason: format!(
+                                    "{status}: {}",
+                                    String::from_utf8_lossy(&response_body)
+                                ),
+                                stage: FailureStage::Response,
+                            },
+                            retry_after,
+                        ),
                     }
-                    ResponseAction::Retry => (
-                        RequestFailure {
-                            reason: format!("{status}: {}", String::from_utf8_lossy(&response_body)),
-                            stage: FailureStage::Response,
-                        },
-                        retry_after,
-                    ),
-                },
+                }
                 Err(failure) => (failure, None),
             };
             tracing::debug!(%uri, why = failure.reason, "retrying batch");
             maybe_stored |= failure.was_connected();
-            let stalled_for = self.last_response.lock().expect("no sender panicked").at.max(first_attempt).elapsed();
+            let stalled_for = self
+                .last_response
+                .lock()
+                .expect("no sender panicked")
+                .at
+                .max(first_attempt)
+                .elapsed();
             // If no server was ever reachable, the URLs are probably wrong. A server that was
             // reachable may be restarting.
             let never_reachable = attempts >= self.uris.len() && !self.was_reachable.load(Relaxed);
@@ -251,30 +325,61 @@ impl RunState {
         }
     }
 
-    async fn post(&self, uri: &Uri, body: Bytes) -> Result<(StatusCode, Option<Duration>, Bytes), RequestFailure> {
-        let mut request = Request::builder().method(Method::POST).uri(uri).header("content-type", "text/plain; charset=utf-8");
+    async fn post(
+        &self,
+        uri: &Uri,
+        body: Bytes,
+    ) -> Result<(StatusCode, Option<Duration>, Bytes), RequestFailure> {
+        let mut request = Request::builder()
+            .method(Method::POST)
+            .uri(uri)
+            .header("content-type", "text/plain; charset=utf-8");
         if self.options.gzip {
             request = request.header("content-encoding", "gzip");
         }
         if let Some(token) = &self.options.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
-        let to_failure = |reason: String| RequestFailure { reason, stage: FailureStage::Response };
-        let request = request.body(Full::new(body)).map_err(|e| to_failure(e.to_string()))?;
+        let to_failure = |reason: String| RequestFailure {
+            reason,
+            stage: FailureStage::Response,
+        };
+        let request = request
+            .body(Full::new(body))
+            .map_err(|e| to_failure(e.to_string()))?;
         let response = tokio::time::timeout(Duration::from_secs(60), self.client.request(request));
         let response = response
             .await
             .map_err(|_| to_failure("no response within 60 s".to_owned()))?
             .map_err(|e| RequestFailure::from_client_error(&e))?;
         let status = response.status();
-        let retry_after = response.headers().get("retry-after").and_then(|v| v.to_str().ok()?.parse().ok()).map(Duration::from_secs);
-        let body = response.into_body().collect().await.map_err(|e| to_failure(e.to_string()))?.to_bytes();
+        let retry_after = response
+            .headers()
+            .get("retry-after")
+            .and_then(|v| v.to_str().ok()?.parse().ok())
+            .map(Duration::from_secs);
+        let body = response
+            .into_body()
+            .collect()
+            .await
+            .map_err(|e| to_failure(e.to_string()))?
+            .to_bytes();
         Ok((status, retry_after, body))
     }
 
-    fn handle_response(&self, status: StatusCode, body: &[u8], batch: &Batch, maybe_stored: bool) -> ResponseAction {
+    fn handle_response(
+        &self,
+        status: StatusCode,
+        body: &[u8],
+        batch: &Batch,
+        maybe_stored: bool,
+    ) -> ResponseAction {
         let lines = (batch.end - batch.start) as u64;
-        let batch_outcome = if maybe_stored { WriteOutcome::Unknown } else { WriteOutcome::Rejected };
+        let batch_outcome = if maybe_stored {
+            WriteOutcome::Unknown
+        } else {
+            WriteOutcome::Rejected
+        };
         match status.as_u16() {
             204 => {
                 self.record_outcome(batch.start, batch.end, WriteOutcome::Acknowledged);
@@ -285,15 +390,37 @@ impl RunState {
                 self.record_rejection(status, body);
                 match rejected {
                     // A partial write means that all other lines were stored.
-                    Some(RejectedLines { line_numbers, is_truncated }) => {
-                        let in_range: Vec<usize> = line_numbers.into_iter().filter(|&n| n >= 1 && n as u64 <= lines).collect();
-                        let known_lines = if is_truncated { in_range.last().copied().unwrap_or(0) } else { lines as usize };
-                        self.record_outcome(batch.start, batch.start + known_lines, WriteOutcome::Acknowledged);
+                    Some(RejectedLines {
+                        line_numbers,
+                        is_truncated,
+                    }) => {
+                        let in_range: Vec<usize> = line_numbers
+                            .into_iter()
+                            .filter(|&n| n >= 1 && n as u64 <= lines)
+                            .collect();
+                        let known_lines = if is_truncated {
+                            in_range.last().copied().unwrap_or(0)
+                        } else {
+                            lines as usize
+                        };
+                        self.record_outcome(
+                            batch.start,
+                            batch.start + known_lines,
+                            WriteOutcome::Acknowledged,
+                        );
                         for n in &in_range {
-                            self.record_outcome(batch.start + n - 1, batch.start + n, WriteOutcome::Rejected);
+                            self.record_outcome(
+                                batch.start + n - 1,
+                                batch.start + n,
+                                WriteOutcome::Rejected,
+                            );
                         }
-                        self.progress.acknowledged.fetch_add((known_lines - in_range.len()) as u64, Relaxed);
-                        self.progress.rejected.fetch_add(in_range.len() as u64, Relaxed);
+                        self.progress
+                            .acknowledged
+                            .fetch_add((known_lines - in_range.len()) as u64, Relaxed);
+                        self.progress
+                            .rejected
+                            .fetch_add(in_range.len() as u64, Relaxed);
                     }
                     None => {
                         self.record_outcome(batch.start, batch.end, batch_outcome);
@@ -316,13 +443,19 @@ impl RunState {
     }
 
     fn record_outcome(&self, start: usize, end: usize, outcome: WriteOutcome) {
-        self.ledger.lock().expect("no sender panicked").set_outcome(start, end, outcome);
+        self.ledger
+            .lock()
+            .expect("no sender panicked")
+            .set_outcome(start, end, outcome);
     }
 
     fn record_rejection(&self, status: StatusCode, body: &[u8]) {
         let mut text = String::from_utf8_lossy(body).into_owned();
         text.truncate(text.floor_char_boundary(400));
-        self.first_rejection.lock().expect("no sender panicked").get_or_insert_with(|| format!("{status}: {text}"));
+        self.first_rejection
+            .lock()
+            .expect("no sender panicked")
+            .get_or_insert_with(|| format!("{status}: {text}"));
     }
 }
 
@@ -347,19 +480,35 @@ fn parse_rejected_lines(bytes: &[u8]) -> Option<RejectedLines> {
     if !body["error"].as_str()?.starts_with("partial write") {
         return None;
     }
-    let line_numbers: Vec<usize> =
-        body["data"].as_array()?.iter().filter_map(|line| Some(line["line_number"].as_u64()? as usize)).collect();
+    let line_numbers: Vec<usize> = body["data"]
+        .as_array()?
+        .iter()
+        .filter_map(|line| Some(line["line_number"].as_u64()? as usize))
+        .collect();
     // The message starts with the total number of rejected lines, whereas `data` lists at most
     // 1,000 of them.
-    let count = body["message"].as_str().and_then(|message| message.split(' ').next()?.parse().ok());
-    Some(RejectedLines { is_truncated: count.is_some_and(|count: usize| count > line_numbers.len()), line_numbers })
+    let count = body["message"]
+        .as_str()
+        .and_then(|message| message.split(' ').next()?.parse().ok());
+    Some(RejectedLines {
+        is_truncated: count.is_some_and(|count: usize| count > line_numbers.len()),
+        line_numbers,
+    })
 }
 
 fn compress(body: &[u8]) -> Bytes {
     use std::io::Write;
-    let mut encoder = flate2::write::GzEncoder::new(Vec::with_capacity(body.len() / 4), flate2::Compression::fast());
-    encoder.write_all(body).expect("writing to a Vec cannot fail");
-    encoder.finish().expect("writing to a Vec cannot fail").into()
+    let mut encoder = flate2::write::GzEncoder::new(
+        Vec::with_capacity(body.len() / 4),
+        flate2::Compression::fast(),
+    );
+    encoder
+        .write_all(body)
+        .expect("writing to a Vec cannot fail");
+    encoder
+        .finish()
+        .expect("writing to a Vec cannot fail")
+        .into()
 }
 
 #[cfg(test)]
@@ -369,8 +518,19 @@ pub(crate) mod tests {
     #[test]
     fn only_a_partial_write_lists_rejected_lines() {
         let partial = br#"{"error":"partial write of line protocol occurred","data":[{"line_number":2},{"line_number":7}]}"#;
-        assert_eq!(parse_rejected_lines(partial), Some(RejectedLines { line_numbers: vec![2, 7], is_truncated: false }));
-        assert_eq!(parse_rejected_lines(br#"{"error":"parsing failed for write_lp endpoint","data":[{"line_number":1}]}"#), None);
+        assert_eq!(
+            parse_rejected_lines(partial),
+            Some(RejectedLines {
+                line_numbers: vec![2, 7],
+                is_truncated: false
+            })
+        );
+        assert_eq!(
+            parse_rejected_lines(
+                br#"{"error":"parsing failed for write_lp endpoint","data":[{"line_number":1}]}"#
+            ),
+            None
+        );
         assert_eq!(parse_rejected_lines(b"no json"), None);
     }
 

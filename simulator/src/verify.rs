@@ -30,16 +30,29 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns the total number of rows in the fleet's tables. A table that cannot be queried, for
 /// example because it does not exist, counts as empty.
 pub async fn count_rows(options: &SendOptions, kinds: &[DeviceKind]) -> Result<u64, SendError> {
-    let mut servers = FailoverClient { was_reachable: false, ..FailoverClient::new(options, IDLE_TIMEOUT)? };
+    let mut servers = FailoverClient {
+        was_reachable: false,
+        ..FailoverClient::new(options, IDLE_TIMEOUT)?
+    };
     let mut rows = 0;
     for kind in distinct_kinds(kinds) {
-        match servers.query(&format!("SELECT count(*) AS n FROM {kind}")).await {
+        match servers
+            .query(&format!("SELECT count(*) AS n FROM {kind}"))
+            .await
+        {
             Ok(response) => {
-                let response = response.collect().await.map_err(|e| SendError::ReadBack(e.to_string()))?.to_bytes();
-                let row: serde_json::Value = serde_json::from_slice(&response).map_err(|e| SendError::ReadBack(e.to_string()))?;
+                let response = response
+                    .collect()
+                    .await
+                    .map_err(|e| SendError::ReadBack(e.to_string()))?
+                    .to_bytes();
+                let row: serde_json::Value = serde_json::from_slice(&response)
+                    .map_err(|e| SendError::ReadBack(e.to_string()))?;
                 rows += row["n"].as_u64().unwrap_or(0);
             }
-            Err(SendError::ReadBack(reason)) => tracing::debug!(%kind, reason, "cannot count rows; treating table as empty"),
+            Err(SendError::ReadBack(reason)) => {
+                tracing::debug!(%kind, reason, "cannot count rows; treating table as empty")
+            }
             Err(error) => return Err(error),
         }
     }
@@ -62,7 +75,13 @@ pub async fn verify(
     ledger: &mut Ledger,
     progress: &Progress,
 ) -> Result<VerificationResult, SendError> {
-    compare(FailoverClient::new(options, IDLE_TIMEOUT)?, kinds, ledger, progress).await
+    compare(
+        FailoverClient::new(options, IDLE_TIMEOUT)?,
+        kinds,
+        ledger,
+        progress,
+    )
+    .await
 }
 
 async fn compare(
@@ -79,11 +98,25 @@ async fn compare(
         let mut first_failure: Option<Instant> = None;
         loop {
             let response = servers.query(&format!("SELECT * FROM {kind}")).await?;
-            let Err(reason) = read_table(&mut verifier, kind, response, servers.idle_timeout, progress).await? else { break };
+            let Err(reason) = read_table(
+                &mut verifier,
+                kind,
+                response,
+                servers.idle_timeout,
+                progress,
+            )
+            .await?
+            else {
+                break;
+            };
             // A node that is killed truncates its responses. Truncation is detectable, so retry the
             // query.
-            if first_failure.get_or_insert_with(Instant::now).elapsed() > servers.options.retry_timeout {
-                return Err(SendError::ReadBack(format!("response for {kind} was truncated: {reason}")));
+            if first_failure.get_or_insert_with(Instant::now).elapsed()
+                > servers.options.retry_timeout
+            {
+                return Err(SendError::ReadBack(format!(
+                    "response for {kind} was truncated: {reason}"
+                )));
             }
             servers.current += 1;
             progress.verified.fetch_sub(verifier.restart(kind), Relaxed);
@@ -108,11 +141,19 @@ async fn read_table(
             Ok(Some(Err(error))) => return Ok(Err(error.to_string())),
             Err(_) => return Ok(Err(idle_timeout_message(idle_timeout))),
         };
-        let Some(data) = frame.data_ref() else { continue };
+        let Some(data) = frame.data_ref() else {
+            continue;
+        };
         buffer.extend_from_slice(data);
-        let complete_len = buffer.iter().rposition(|&b| b == b'\n').map_or(0, |p| p + 1);
+        let complete_len = buffer
+            .iter()
+            .rposition(|&b| b == b'\n')
+            .map_or(0, |p| p + 1);
         let mut rows = 0;
-        for line in buffer[..complete_len].split(|&b| b == b'\n').filter(|l| !l.is_empty()) {
+        for line in buffer[..complete_len]
+            .split(|&b| b == b'\n')
+            .filter(|l| !l.is_empty())
+        {
             check_line(verifier, kind, line).map_err(SendError::ReadBack)?;
             rows += 1;
         }
@@ -144,10 +185,27 @@ struct FailoverClient<'a> {
 impl<'a> FailoverClient<'a> {
     /// Creates a client for servers that the fleet has written to, and that are therefore known to
     /// have been reachable.
-    fn new(options: &'a SendOptions, idle_timeout: Duration) -> Result<FailoverClient<'a>, SendError> {
-        let path = format!("/sql?db={}&format=jsonl&timeout=3600s", percent_encode(&options.database));
-        let uris = options.urls.iter().map(|url| build_uri(url, &path)).collect::<Result<_, _>>()?;
-        Ok(FailoverClient { client: build_client(options), options, uris, current: 0, idle_timeout, was_reachable: true })
+    fn new(
+        options: &'a SendOptions,
+        idle_timeout: Duration,
+    ) -> Result<FailoverClient<'a>, SendError> {
+        let path = format!(
+            "/sql?db={}&format=jsonl&timeout=3600s",
+            percent_encode(&options.database)
+        );
+        let uris = options
+            .urls
+            .iter()
+            .map(|url| build_uri(url, &path))
+            .collect::<Result<_, _>>()?;
+        Ok(FailoverClient {
+            client: build_client(options),
+            options,
+            uris,
+            current: 0,
+            idle_timeout,
+            was_reachable: true,
+        })
     }
 
     /// Runs `sql`, trying each server once. If any server has been reachable, it may be restarting,
@@ -160,36 +218,68 @@ impl<'a> FailoverClient<'a> {
                 .uris
                 .get(self.current % self.uris.len().max(1))
                 .ok_or_else(|| SendError::ReadBack("no server URL specified".to_owned()))?;
-            let mut request = Request::builder().method(Method::POST).uri(uri).header("content-type", "application/sql");
+            let mut request = Request::builder()
+                .method(Method::POST)
+                .uri(uri)
+                .header("content-type", "application/sql");
             if let Some(token) = &self.options.token {
                 request = request.header("authorization", format!("Bearer {token}"));
             }
-            let request = request.body(Full::new(Bytes::from(sql.to_owned()))).map_err(|e| SendError::ReadBack(e.to_string()))?;
+            let request = request
+                .body(Full::new(Bytes::from(sql.to_owned())))
+                .map_err(|e| SendError::ReadBack(e.to_string()))?;
             let attempt = async {
-                let response = self.client.request(request).await.map_err(|error| (RequestFailure::from_client_error(&error), true))?;
+                let response = self
+                    .client
+                    .request(request)
+                    .await
+                    .map_err(|error| (RequestFailure::from_client_error(&error), true))?;
                 let status = response.status();
                 if status.is_success() {
                     return Ok(response.into_body());
                 }
-                let text = response.into_body().collect().await.map(|b| b.to_bytes()).unwrap_or_default();
+                let text = response
+                    .into_body()
+                    .collect()
+                    .await
+                    .map(|b| b.to_bytes())
+                    .unwrap_or_default();
                 let reason = format!("{status}: {}", String::from_utf8_lossy(&text));
-                Err((RequestFailure { reason, stage: FailureStage::Response }, status.is_server_error()))
+                Err((
+                    RequestFailure {
+                        reason,
+                        stage: FailureStage::Response,
+                    },
+                    status.is_server_error(),
+                ))
             };
-            let (failure, is_retryable) = match tokio::time::timeout(self.idle_timeout, attempt).await {
-                Ok(Ok(body)) => {
-                    self.was_reachable = true;
-                    return Ok(body);
-                }
-                Ok(Err(failure)) => failure,
-                Err(_) => (RequestFailure { reason: idle_timeout_message(self.idle_timeout), stage: FailureStage::Response }, true),
-            };
+            let (failure, is_retryable) =
+                match tokio::time::timeout(self.idle_timeout, attempt).await {
+                    Ok(Ok(body)) => {
+                        self.was_reachable = true;
+                        return Ok(body);
+                    }
+                    Ok(Err(failure)) => failure,
+                    Err(_) => (
+                        RequestFailure {
+                            reason: idle_timeout_message(self.idle_timeout),
+                            stage: FailureStage::Response,
+                        },
+                        true,
+                    ),
+                };
             attempts += 1;
             self.was_reachable |= failure.was_connected();
             let waited = started.elapsed();
-            if !is_retryable || (attempts >= self.uris.len() && (!self.was_reachable || waited > self.options.retry_timeout)) {
+            if !is_retryable
+                || (attempts >= self.uris.len()
+                    && (!self.was_reachable || waited > self.options.retry_timeout))
+            {
                 return Err(match failure.stage {
                     FailureStage::Response => SendError::ReadBack(failure.reason),
-                    FailureStage::Connection | FailureStage::Certificate(_) => failure.into_fatal(uri, waited.as_secs()),
+                    FailureStage::Connection | FailureStage::Certificate(_) => {
+                        failure.into_fatal(uri, waited.as_secs())
+                    }
                 });
             }
             self.current += 1;
@@ -218,7 +308,10 @@ mod tests {
             loop {
                 let (mut client, _) = listener.accept().await.unwrap();
                 // The client may have timed out and disconnected.
-                if client.read(&mut [0; 4096]).await.is_ok_and(|bytes_read| bytes_read > 0)
+                if client
+                    .read(&mut [0; 4096])
+                    .await
+                    .is_ok_and(|bytes_read| bytes_read > 0)
                     && client.write_all(response.as_bytes()).await.is_ok()
                 {
                     connections.push(client);
@@ -231,30 +324,92 @@ mod tests {
     #[tokio::test]
     async fn frozen_server_fails_over_to_the_next() {
         let row = "{\"device_id\":\"phone-0\",\"time\":\"1970-01-01T00:00:00.000000001Z\"}\n";
-        let response = |rows: usize| format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{row}", rows * row.len());
-        let urls = vec![server(String::new()).await, server(response(2)).await, server(response(1)).await];
-        let options = SendOptions { urls, retry_timeout: Duration::from_secs(60), ..options() };
+        let response = |rows: usize| {
+            format!(
+                "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{row}",
+                rows * row.len()
+            )
+        };
+        let urls = vec![
+            server(String::new()).await,
+            server(response(2)).await,
+            server(response(1)).await,
+        ];
+        let options = SendOptions {
+            urls,
+            retry_timeout: Duration::from_secs(60),
+            ..options()
+        };
         let mut ledger = Ledger::default();
-        ledger.record(PointInfo { kind: DeviceKind::Phone, device: 0, time_ns: 1, hash: cell_hash("device_id", b"phone-0") });
+        ledger.record(PointInfo {
+            kind: DeviceKind::Phone,
+            device: 0,
+            time_ns: 1,
+            hash: cell_hash("device_id", b"phone-0"),
+        });
         let servers = FailoverClient::new(&options, Duration::from_millis(100)).unwrap();
-        let result = compare(servers, &[DeviceKind::Phone], &mut ledger, &Progress::default()).await.unwrap();
-        assert_eq!(result, VerificationResult { rows: 1, ..VerificationResult::default() });
+        let result = compare(
+            servers,
+            &[DeviceKind::Phone],
+            &mut ledger,
+            &Progress::default(),
+        )
+        .await
+        .unwrap();
+        assert_eq!(
+            result,
+            VerificationResult {
+                rows: 1,
+                ..VerificationResult::default()
+            }
+        );
     }
 
     #[tokio::test]
     async fn server_lost_before_verification_is_reported_unreachable() {
         let mut ledger = Ledger::default();
-        ledger.record(PointInfo { kind: DeviceKind::Phone, device: 0, time_ns: 1, hash: 1 });
+        ledger.record(PointInfo {
+            kind: DeviceKind::Phone,
+            device: 0,
+            time_ns: 1,
+            hash: 1,
+        });
         // Port 1 is privileged, so no user program listens on it.
-        let unreachable = SendOptions { urls: vec!["http://127.0.0.1:1".to_owned()], ..options() };
-        let result = verify(&unreachable, &[DeviceKind::Phone], &mut ledger, &Progress::default()).await;
-        assert!(matches!(result, Err(SendError::Unreachable { .. })), "{result:?}");
+        let unreachable = SendOptions {
+            urls: vec!["http://127.0.0.1:1".to_owned()],
+            ..options()
+        };
+        let result = verify(
+            &unreachable,
+            &[DeviceKind::Phone],
+            &mut ledger,
+            &Progress::default(),
+        )
+        .await;
+        assert!(
+            matches!(result, Err(SendError::Unreachable { .. })),
+            "{result:?}"
+        );
     }
 
     #[tokio::test]
     async fn row_count_tries_each_unreachable_server_once() {
-        let urls = vec!["http://127.0.0.1:1".to_owned(), "http://127.0.0.1:2".to_owned()];
-        let result = count_rows(&SendOptions { urls, retry_timeout: Duration::from_secs(5), ..options() }, &[DeviceKind::Phone]).await;
-        assert!(matches!(result, Err(SendError::Unreachable { seconds: 0, .. })), "{result:?}");
+        let urls = vec![
+            "http://127.0.0.1:1".to_owned(),
+            "http://127.0.0.1:2".to_owned(),
+        ];
+        let result = count_rows(
+            &SendOptions {
+                urls,
+                retry_timeout: Duration::from_secs(5),
+                ..options()
+            },
+            &[DeviceKind::Phone],
+        )
+        .await;
+        assert!(
+            matches!(result, Err(SendError::Unreachable { seconds: 0, .. })),
+            "{result:?}"
+        );
     }
 }

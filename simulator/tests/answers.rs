@@ -10,13 +10,17 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use simulator::{DEFAULT_START_NS, DeviceKind, FleetOptions, Progress, RunOutcome, SendError, SendOptions};
+use simulator::{
+    DEFAULT_START_NS, DeviceKind, FleetOptions, Progress, RunOutcome, SendError, SendOptions,
+};
 use tokio::net::TcpListener;
 
 /// Starts a server that sends the given responses, one per request, and then exits. Returns its
 /// URL.
 async fn server(responses: Vec<(StatusCode, String)>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind listener");
+    let listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("bind listener");
     let url = format!("http://{}", listener.local_addr().expect("local address"));
     tokio::spawn(async move {
         for (status, text) in responses {
@@ -26,7 +30,11 @@ async fn server(responses: Vec<(StatusCode, String)>) -> String {
                 *response.status_mut() = status;
                 async move { request.into_body().collect().await.map(|_| response) }
             });
-            http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), service).await.expect("serve request");
+            http1::Builder::new()
+                .keep_alive(false)
+                .serve_connection(TokioIo::new(stream), service)
+                .await
+                .expect("serve request");
         }
     });
     url
@@ -56,29 +64,60 @@ async fn send(url: String, points: u64, batch_lines: usize) -> RunOutcome {
         duration: None,
         retry_timeout: Duration::from_millis(100),
     };
-    simulator::run(fleet, options, Arc::new(Progress::default())).await.expect("URL is valid")
+    simulator::run(fleet, options, Arc::new(Progress::default()))
+        .await
+        .expect("URL is valid")
 }
 
 #[tokio::test]
 async fn run_reports_every_outcome_after_losing_its_server() {
     let url = server(vec![(StatusCode::NO_CONTENT, String::new())]).await;
-    let RunOutcome { report, ledger, failure } = send(url, 30, 10).await;
-    assert!(matches!(failure, Some(SendError::Unreachable { .. })), "{failure:?}");
-    assert_eq!((report.points, report.acknowledged, report.rejected, report.unknown), (30, 10, 0, 20));
+    let RunOutcome {
+        report,
+        ledger,
+        failure,
+    } = send(url, 30, 10).await;
+    assert!(
+        matches!(failure, Some(SendError::Unreachable { .. })),
+        "{failure:?}"
+    );
+    assert_eq!(
+        (
+            report.points,
+            report.acknowledged,
+            report.rejected,
+            report.unknown
+        ),
+        (30, 10, 0, 20)
+    );
     assert_eq!((report.requests, ledger.len()), (1, 30));
 }
 
 #[tokio::test]
 async fn lines_after_a_truncated_rejection_list_are_unknown() {
-    let listed: Vec<String> = (1..=1_000).map(|n| format!("{{\"line_number\":{}}}", 2 * n)).collect();
+    let listed: Vec<String> = (1..=1_000)
+        .map(|n| format!("{{\"line_number\":{}}}", 2 * n))
+        .collect();
     let partial = |rejected: usize| {
         let error = "partial write of line protocol occurred";
         let message = format!("{rejected} lines refused, the others are stored; line 2: no field");
-        (StatusCode::BAD_REQUEST, format!("{{\"error\":\"{error}\",\"message\":\"{message}\",\"data\":[{}]}}", listed.join(",")))
+        (
+            StatusCode::BAD_REQUEST,
+            format!(
+                "{{\"error\":\"{error}\",\"message\":\"{message}\",\"data\":[{}]}}",
+                listed.join(",")
+            ),
+        )
     };
     for (rejected, acknowledged, unknown) in [(1_000, 2_000, 0), (1_001, 1_000, 1_000)] {
-        let RunOutcome { report, failure, .. } = send(server(vec![partial(rejected)]).await, 3_000, 3_000).await;
+        let RunOutcome {
+            report, failure, ..
+        } = send(server(vec![partial(rejected)]).await, 3_000, 3_000).await;
         assert!(failure.is_none(), "{failure:?}");
-        assert_eq!((report.acknowledged, report.rejected, report.unknown), (acknowledged, 1_000, unknown), "{rejected} lines rejected");
+        assert_eq!(
+            (report.acknowledged, report.rejected, report.unknown),
+            (acknowledged, 1_000, unknown),
+            "{rejected} lines rejected"
+        );
     }
 }

@@ -17,7 +17,11 @@ fn main() {
         let fleet = fleet::Fleet::new(0, fleet::ROWS_PER_DEVICE);
         let fixture = fleet::FileFixture::new();
         let meta = fixture.write(&fleet, effort);
-        println!("{effort:?}: {:.2} bytes per row, {} rows", meta.bytes as f64 / meta.rows as f64, meta.rows);
+        println!(
+            "{effort:?}: {:.2} bytes per row, {} rows",
+            meta.bytes as f64 / meta.rows as f64,
+            meta.rows
+        );
     }
     divan::main();
 }
@@ -26,5 +30,7 @@ fn main() {
 fn write(bencher: Bencher, effort: EncodingProfile) {
     let fleet = fleet::Fleet::new(0, fleet::ROWS_PER_DEVICE);
     let fixture = fleet::FileFixture::new();
-    bencher.counter(ItemsCount::new(fleet.rows())).bench_local(|| fixture.write(&fleet, effort));
+    bencher
+        .counter(ItemsCount::new(fleet.rows()))
+        .bench_local(|| fixture.write(&fleet, effort));
 }

@@ -57,14 +57,26 @@ impl WalFixture {
         let (wal, _) = Wal::open(options).expect("a new log");
         let (synced_tx, synced_rx) = mpsc::sync_channel(1);
         let payload = (0..payload).map(|i| (i * 31) as u8).collect();
-        let mut log = WalFixture { wal, next_index: 0, payload, synced_tx, synced_rx, _dir: dir };
+        let mut log = WalFixture {
+            wal,
+            next_index: 0,
+            payload,
+            synced_tx,
+            synced_rx,
+            _dir: dir,
+        };
         // Warm up until every segment is a recycled one.
         (0..4 * SEGMENT_BYTES / (1024 * 1024)).for_each(|_| log.append(&vec![7; 1024 * 1024]));
         log
     }
 
     fn append(&mut self, payload: &[u8]) {
-        let record = NewRecord { kind: 1, term: Term(1), index: LogIndex(self.next_index), payload };
+        let record = NewRecord {
+            kind: 1,
+            term: Term(1),
+            index: LogIndex(self.next_index),
+            payload,
+        };
         let appended = self.wal.append(&[record]).expect("an append");
         let synced_tx = self.synced_tx.clone();
         self.wal.sync_async(
@@ -84,7 +96,9 @@ impl WalFixture {
 
     fn bench(mut self, bencher: Bencher<'_, '_>) {
         let payload = std::mem::take(&mut self.payload);
-        bencher.counter(BytesCount::new(payload.len())).bench_local(|| self.append(&payload));
+        bencher
+            .counter(BytesCount::new(payload.len()))
+            .bench_local(|| self.append(&payload));
     }
 }
 
@@ -105,7 +119,12 @@ fn wal_with_inline_sync(bencher: Bencher<'_, '_>, bytes: usize) {
 #[divan::bench(args = SIZES)]
 fn pwrite_and_fdatasync(bencher: Bencher<'_, '_>, bytes: usize) {
     let dir = temp_dir();
-    let file: File = OpenOptions::new().read(true).write(true).create_new(true).open(dir.path().join("file")).expect("a new file");
+    let file: File = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .open(dir.path().join("file"))
+        .expect("a new file");
     let zeros = vec![0; 1024 * 1024];
     for offset in (0..SEGMENT_BYTES).step_by(zeros.len()) {
         file.write_all_at(&zeros, offset).expect("zeros");

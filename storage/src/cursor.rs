@@ -15,8 +15,17 @@ impl<'a> ByteReader<'a> {
     }
 
     /// Reads the next `N` bytes. `field` names them in the error.
-    pub(crate) fn take<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
-        let bytes = self.bytes.get(self.offset..self.offset + N).ok_or(DecodeError { element: field, offset: self.offset })?;
+    pub(crate) fn take<const N: usize>(
+        &mut self,
+        field: &'static str,
+    ) -> Result<[u8; N], DecodeError> {
+        let bytes = self
+            .bytes
+            .get(self.offset..self.offset + N)
+            .ok_or(DecodeError {
+                element: field,
+                offset: self.offset,
+            })?;
         self.offset += N;
         Ok(bytes.try_into().expect("the slice has N bytes"))
     }
@@ -36,12 +45,22 @@ impl<'a> ByteReader<'a> {
                 return Ok(value);
             }
         }
-        Err(DecodeError { element: field, offset: start })
+        Err(DecodeError {
+            element: field,
+            offset: start,
+        })
     }
 
     /// Fails if unread bytes remain.
     pub(crate) fn expect_end(&self, field: &'static str) -> Result<(), DecodeError> {
-        if self.offset == self.bytes.len() { Ok(()) } else { Err(DecodeError { element: field, offset: self.offset }) }
+        if self.offset == self.bytes.len() {
+            Ok(())
+        } else {
+            Err(DecodeError {
+                element: field,
+                offset: self.offset,
+            })
+        }
     }
 }
 
@@ -79,7 +98,13 @@ mod tests {
         for last in [2, 0x80] {
             let mut bytes = [0xff; 11];
             bytes[9] = last;
-            assert_eq!(ByteReader::new(&bytes).varint("a number"), Err(DecodeError { element: "a number", offset: 0 }));
+            assert_eq!(
+                ByteReader::new(&bytes).varint("a number"),
+                Err(DecodeError {
+                    element: "a number",
+                    offset: 0
+                })
+            );
         }
     }
 }

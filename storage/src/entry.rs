@@ -173,7 +173,9 @@ pub fn encode_write(writes: &[ShardWrite], out: &mut Vec<u8>) {
     out.push(FORMAT);
     out.push(WRITE);
     out.extend_from_slice(&(writes.len() as u32).to_le_bytes());
-    writes.iter().for_each(|write| encode_shard_write(write, out));
+    writes
+        .iter()
+        .for_each(|write| encode_shard_write(write, out));
 }
 
 fn encode_shard_write(write: &ShardWrite, out: &mut Vec<u8>) {
@@ -190,7 +192,10 @@ impl Entry {
     /// Returns the entries that drop `tables`. Uses as few as possible, because each costs a
     /// synchronous commit.
     pub fn drop_tables(tables: &[TableId]) -> Vec<Entry> {
-        tables.chunks(MAX_TABLES_PER_DROP).map(|tables| Entry::DropTables(tables.to_vec())).collect()
+        tables
+            .chunks(MAX_TABLES_PER_DROP)
+            .map(|tables| Entry::DropTables(tables.to_vec()))
+            .collect()
     }
 
     /// Appends the encoded entry to `out`.
@@ -209,7 +214,8 @@ impl Entry {
             }
             Entry::Seal => out.push(SEAL),
             Entry::Manifest(edit) => {
-                let json = serde_json::to_vec(edit).expect("serializing an edit to memory cannot fail");
+                let json =
+                    serde_json::to_vec(edit).expect("serializing an edit to memory cannot fail");
                 if json.len() <= COMPRESSION_THRESHOLD_BYTES {
                     out.push(MANIFEST);
                     out.extend_from_slice(&json);
@@ -217,7 +223,9 @@ impl Entry {
                     let bytes = u32::try_from(json.len()).expect("an edit is smaller than 4 GiB");
                     out.push(COMPRESSED_MANIFEST);
                     out.extend_from_slice(&bytes.to_le_bytes());
-                    out.extend_from_slice(&zstd::bulk::compress(&json, 1).expect("in-memory compression cannot fail"));
+                    out.extend_from_slice(
+                        &zstd::bulk::compress(&json, 1).expect("in-memory compression cannot fail"),
+                    );
                 }
             }
             Entry::Retention { database, cutoff } => {
@@ -234,7 +242,9 @@ impl Entry {
                         out.extend_from_slice(&(count as u32).to_le_bytes());
                     }
                 }
-                tables.iter().for_each(|table| out.extend_from_slice(&table.0.to_le_bytes()));
+                tables
+                    .iter()
+                    .for_each(|table| out.extend_from_slice(&table.0.to_le_bytes()));
             }
             Entry::Split(split) => {
                 out.push(SPLIT);
@@ -259,14 +269,20 @@ impl Entry {
     /// Returns whether this entry discards the buffered [chunks](WriteChunk) of an incomplete
     /// write.
     pub fn aborts_chunked_write(&self) -> bool {
-        matches!(self, Entry::Seal | Entry::DropTables(_) | Entry::Split(_) | Entry::Range(_))
+        matches!(
+            self,
+            Entry::Seal | Entry::DropTables(_) | Entry::Split(_) | Entry::Range(_)
+        )
     }
 
     /// Decodes an entry. Never panics on malformed input.
     pub fn decode(bytes: &Bytes) -> Result<Entry, DecodeError> {
         let mut reader = ByteReader::new(bytes);
         if reader.take::<1>("entry format")? != [FORMAT] {
-            return Err(DecodeError { element: "entry format (written by a newer alluvium)", offset: 0 });
+            return Err(DecodeError {
+                element: "entry format (written by a newer alluvium)",
+                offset: 0,
+            });
         }
         let [kind] = reader.take::<1>("entry kind")?;
         let entry = match kind {
@@ -299,8 +315,15 @@ impl Entry {
                 last: u64::from_le_bytes(reader.take("range end")?),
                 version: Epoch(u64::from_le_bytes(reader.take("range version")?)),
             }),
-            SPLIT_DONE => Entry::SplitDone { child: ShardId(u32::from_le_bytes(reader.take("child")?)) },
-            _ => return Err(DecodeError { element: "entry kind (written by a newer alluvium)", offset: 1 }),
+            SPLIT_DONE => Entry::SplitDone {
+                child: ShardId(u32::from_le_bytes(reader.take("child")?)),
+            },
+            _ => {
+                return Err(DecodeError {
+                    element: "entry kind (written by a newer alluvium)",
+                    offset: 1,
+                });
+            }
         };
         reader.expect_end("end of entry")?;
         Ok(entry)
@@ -309,27 +332,49 @@ impl Entry {
 
 /// Parses the JSON of a manifest edit. `offset` is its position in the entry, for errors.
 fn decode_edit(json: &[u8], offset: usize) -> Result<Entry, DecodeError> {
-    serde_json::from_slice(json).map(Entry::Manifest).map_err(|_| DecodeError { element: "manifest edit", offset })
+    serde_json::from_slice(json)
+        .map(Entry::Manifest)
+        .map_err(|_| DecodeError {
+            element: "manifest edit",
+            offset,
+        })
 }
 
 /// Decompresses a manifest edit, which extends to the end of the entry.
 fn decompress_edit(reader: &mut ByteReader<'_>) -> Result<Vec<u8>, DecodeError> {
     let bytes = u32::from_le_bytes(reader.take("manifest edit length")?) as usize;
-    let error = DecodeError { element: "compressed manifest edit", offset: reader.offset };
+    let error = DecodeError {
+        element: "compressed manifest edit",
+        offset: reader.offset,
+    };
     if bytes > MAX_DECOMPRESSED_BYTES {
         return Err(error);
     }
     // The declared length is untrusted, so do not preallocate. Read at most one byte more than
     // declared.
     let mut json = Vec::new();
-    let decoder = zstd::Decoder::with_buffer(&reader.bytes[reader.offset..]).map_err(|_| error.clone())?;
-    decoder.take(bytes as u64 + 1).read_to_end(&mut json).map_err(|_| error.clone())?;
-    if json.len() == bytes { Ok(json) } else { Err(error) }
+    let decoder =
+        zstd::Decoder::with_buffer(&reader.bytes[reader.offset..]).map_err(|_| error.clone())?;
+    decoder
+        .take(bytes as u64 + 1)
+        .read_to_end(&mut json)
+        .map_err(|_| error.clone())?;
+    if json.len() == bytes {
+        Ok(json)
+    } else {
+        Err(error)
+    }
 }
 
 fn decode_tables(reader: &mut ByteReader<'_>, count: u32) -> Result<Vec<TableId>, DecodeError> {
     // `count` is untrusted, so do not preallocate.
-    (0..count).map(|_| reader.take("table").map(|id| TableId(u32::from_le_bytes(id)))).collect()
+    (0..count)
+        .map(|_| {
+            reader
+                .take("table")
+                .map(|id| TableId(u32::from_le_bytes(id)))
+        })
+        .collect()
 }
 
 fn decode_writes(reader: &mut ByteReader<'_>) -> Result<Vec<ShardWrite>, DecodeError> {
@@ -346,9 +391,16 @@ fn decode_chunk(reader: &mut ByteReader<'_>) -> Result<WriteChunk, DecodeError> 
     let index = u32::from_le_bytes(reader.take("chunk index")?);
     let count = u32::from_le_bytes(reader.take("chunk count")?);
     if index >= count {
-        return Err(DecodeError { element: "chunk index", offset: reader.offset - 8 });
+        return Err(DecodeError {
+            element: "chunk index",
+            offset: reader.offset - 8,
+        });
     }
-    Ok(WriteChunk { index, count, write: Arc::new(decode_shard_write(reader)?) })
+    Ok(WriteChunk {
+        index,
+        count,
+        write: Arc::new(decode_shard_write(reader)?),
+    })
 }
 
 fn decode_shard_write(reader: &mut ByteReader<'_>) -> Result<ShardWrite, DecodeError> {
@@ -359,13 +411,28 @@ fn decode_shard_write(reader: &mut ByteReader<'_>) -> Result<ShardWrite, DecodeE
     let retry_window = match reader.take::<1>("retry window")? {
         [0] => RetryWindow::Recent,
         [1] => RetryWindow::Day,
-        _ => return Err(DecodeError { element: "retry window", offset: reader.offset - 1 }),
+        _ => {
+            return Err(DecodeError {
+                element: "retry window",
+                offset: reader.offset - 1,
+            });
+        }
     };
     let batches = u32::from_le_bytes(reader.take("batches")?);
-    let mut write = ShardWrite { producer_id, sequence, arrived_at, range_version, retry_window, batches: Vec::new() };
+    let mut write = ShardWrite {
+        producer_id,
+        sequence,
+        arrived_at,
+        range_version,
+        retry_window,
+        batches: Vec::new(),
+    };
     for _ in 0..batches {
         let start = reader.offset;
-        let adjust_offset = |e: DecodeError| DecodeError { element: e.element, offset: start + e.offset };
+        let adjust_offset = |e: DecodeError| DecodeError {
+            element: e.element,
+            offset: start + e.offset,
+        };
         let (batch, len) = PointBatch::decode(&reader.bytes[start..]).map_err(adjust_offset)?;
         reader.offset += len;
         write.batches.push(batch);
@@ -384,10 +451,15 @@ mod tests {
 
     fn write_entry() -> Entry {
         let mut batch = PointBatch::new(TableId(9), 2);
-        let series = batch.push_series(SeriesKey::new([Some("phone-1"), None, Some("eu")]).as_bytes());
+        let series =
+            batch.push_series(SeriesKey::new([Some("phone-1"), None, Some("eu")]).as_bytes());
         batch.row_series = vec![series; 2].into();
         batch.times = vec![1_000, 2_000].into();
-        batch.columns = vec![FieldColumn { id: ColumnId(3), values: Values::I64(vec![5, -5].into()), valid: None }];
+        batch.columns = vec![FieldColumn {
+            id: ColumnId(3),
+            values: Values::I64(vec![5, -5].into()),
+            valid: None,
+        }];
         let write = ShardWrite {
             producer_id: 1 << 100,
             sequence: 4,
@@ -396,24 +468,48 @@ mod tests {
             retry_window: RetryWindow::Day,
             batches: vec![batch.clone(), batch],
         };
-        Entry::Write(vec![write.clone(), ShardWrite { batches: Vec::new(), retry_window: RetryWindow::Recent, ..write }])
+        Entry::Write(vec![
+            write.clone(),
+            ShardWrite {
+                batches: Vec::new(),
+                retry_window: RetryWindow::Recent,
+                ..write
+            },
+        ])
     }
 
     fn chunk_entry() -> Entry {
-        let Entry::Write(mut writes) = write_entry() else { unreachable!() };
-        Entry::Chunk(WriteChunk { index: 1, count: 3, write: Arc::new(writes.remove(0)) })
+        let Entry::Write(mut writes) = write_entry() else {
+            unreachable!()
+        };
+        Entry::Chunk(WriteChunk {
+            index: 1,
+            count: 3,
+            write: Arc::new(writes.remove(0)),
+        })
     }
 
     fn split() -> Split {
-        Split { child: ShardId(9), start: 1, at: 1 << 40, last: u64::MAX, version: Epoch(2) }
+        Split {
+            child: ShardId(9),
+            start: 1,
+            at: 1 << 40,
+            last: u64::MAX,
+            version: Epoch(2),
+        }
     }
 
     /// Returns a flush edit for `tables` tables with long, poorly compressible names and keys.
     fn flush_entry(tables: u32) -> Entry {
         let files = (0..tables).map(|table| {
-            let [a, b] = [2 * table, 2 * table + 1].map(|n| xxhash_rust::xxh3::xxh3_128(&n.to_le_bytes()));
+            let [a, b] =
+                [2 * table, 2 * table + 1].map(|n| xxhash_rust::xxh3::xxh3_128(&n.to_le_bytes()));
             let name = format!("{a:032x}{b:032x}").repeat(3);
-            let key = |n: u128| (0..16u128).flat_map(|i| (n.wrapping_mul(2 * i + 3)).to_le_bytes()).collect::<Vec<u8>>();
+            let key = |n: u128| {
+                (0..16u128)
+                    .flat_map(|i| (n.wrapping_mul(2 * i + 3)).to_le_bytes())
+                    .collect::<Vec<u8>>()
+            };
             FileMeta {
                 path: format!("parquet/fleet/{name}/day=2026-11-23/0-1-9-{b:032x}-{table}.parquet"),
                 table: TableId(table),
@@ -425,20 +521,37 @@ mod tests {
             }
         });
         let (end, term) = (model::LogIndex(9), model::Term(3));
-        Entry::Manifest(ManifestEdit::Flush { start: None, end, term, files: files.collect(), replica: model::ReplicaId(7) })
+        Entry::Manifest(ManifestEdit::Flush {
+            start: None,
+            end,
+            term,
+            files: files.collect(),
+            replica: model::ReplicaId(7),
+        })
     }
 
     fn sample_entries() -> Vec<Entry> {
         let (inputs, replica) = (vec!["a".to_owned()], model::ReplicaId(7));
-        let rebuild = ManifestEdit::Rebuild { inputs: inputs.clone(), outputs: Vec::new(), replica };
-        let edit = ManifestEdit::Compact { inputs, outputs: Vec::new(), replica };
+        let rebuild = ManifestEdit::Rebuild {
+            inputs: inputs.clone(),
+            outputs: Vec::new(),
+            replica,
+        };
+        let edit = ManifestEdit::Compact {
+            inputs,
+            outputs: Vec::new(),
+            replica,
+        };
         vec![
             write_entry(),
             chunk_entry(),
             Entry::Seal,
             Entry::Manifest(edit),
             Entry::Manifest(rebuild),
-            Entry::Retention { database: DatabaseId(1), cutoff: Timestamp(-2) },
+            Entry::Retention {
+                database: DatabaseId(1),
+                cutoff: Timestamp(-2),
+            },
             Entry::DropTables(vec![TableId(3)]),
             Entry::DropTables(vec![TableId(3), TableId(5)]),
             Entry::Split(split()),
@@ -465,7 +578,10 @@ mod tests {
         for entry in sample_entries() {
             let bytes = encoded(&entry);
             for cut in 0..bytes.len() {
-                assert!(Entry::decode(&Bytes::copy_from_slice(&bytes[..cut])).is_err(), "{entry:?} cut at {cut}");
+                assert!(
+                    Entry::decode(&Bytes::copy_from_slice(&bytes[..cut])).is_err(),
+                    "{entry:?} cut at {cut}"
+                );
             }
             let longer = [bytes.as_slice(), b"x"].concat();
             assert!(Entry::decode(&longer.into()).is_err(), "{entry:?}");
@@ -475,9 +591,15 @@ mod tests {
     #[test]
     fn large_edit_is_compressed_to_fit_a_wal_record() {
         let entry = flush_entry(12_000);
-        let Entry::Manifest(edit) = &entry else { unreachable!() };
+        let Entry::Manifest(edit) = &entry else {
+            unreachable!()
+        };
         let json = serde_json::to_vec(edit).unwrap();
-        assert!(json.len() > MAX_PAYLOAD_BYTES, "{} bytes do not need compression", json.len());
+        assert!(
+            json.len() > MAX_PAYLOAD_BYTES,
+            "{} bytes do not need compression",
+            json.len()
+        );
         let bytes = Bytes::from(encoded(&entry));
         assert!(bytes.len() < MAX_PAYLOAD_BYTES, "{} bytes", bytes.len());
         assert_eq!(Entry::decode(&bytes), Ok(entry));
@@ -490,7 +612,9 @@ mod tests {
     fn very_large_edit_fits_with_truncated_key_bounds() {
         let mut entry = flush_entry(40_000);
         assert!(encoded(&entry).len() > MAX_PAYLOAD_BYTES);
-        let Entry::Manifest(ManifestEdit::Flush { files, .. }) = &mut entry else { unreachable!() };
+        let Entry::Manifest(ManifestEdit::Flush { files, .. }) = &mut entry else {
+            unreachable!()
+        };
         crate::parquet_file::truncate_bounds(files);
         assert!(encoded(&entry).len() < MAX_PAYLOAD_BYTES);
     }
@@ -503,15 +627,26 @@ mod tests {
         let json = u32::from_le_bytes(bytes[2..6].try_into().unwrap());
         for declared in [0, json - 1, json + 1, u32::MAX] {
             let tampered = [&bytes[..2], &declared.to_le_bytes(), &bytes[6..]].concat();
-            assert!(Entry::decode(&tampered.into()).is_err(), "{declared} instead of {json} bytes");
+            assert!(
+                Entry::decode(&tampered.into()).is_err(),
+                "{declared} instead of {json} bytes"
+            );
         }
         for cut in [2, 5, 6, 7, bytes.len() / 2, bytes.len() - 1] {
-            assert!(Entry::decode(&Bytes::copy_from_slice(&bytes[..cut])).is_err(), "cut at {cut}");
+            assert!(
+                Entry::decode(&Bytes::copy_from_slice(&bytes[..cut])).is_err(),
+                "cut at {cut}"
+            );
         }
         let longer = [bytes.as_slice(), b"x"].concat();
         assert!(Entry::decode(&longer.into()).is_err());
         let bomb = zstd::bulk::compress(&vec![b' '; MAX_DECOMPRESSED_BYTES + 1], 1).unwrap();
-        let bomb = [&[FORMAT, COMPRESSED_MANIFEST][..], &(MAX_DECOMPRESSED_BYTES as u32 + 1).to_le_bytes(), &bomb].concat();
+        let bomb = [
+            &[FORMAT, COMPRESSED_MANIFEST][..],
+            &(MAX_DECOMPRESSED_BYTES as u32 + 1).to_le_bytes(),
+            &bomb,
+        ]
+        .concat();
         assert!(Entry::decode(&bomb.into()).is_err());
     }
 
@@ -525,15 +660,33 @@ mod tests {
 
     #[test]
     fn encoding_is_stable() {
-        let hex = |entry: &Entry| encoded(entry).iter().map(|b| format!("{b:02x}")).collect::<String>();
+        let hex = |entry: &Entry| {
+            encoded(entry)
+                .iter()
+                .map(|b| format!("{b:02x}"))
+                .collect::<String>()
+        };
         assert_eq!(hex(&Entry::Seal), "0102");
-        assert_eq!(hex(&Entry::Retention { database: DatabaseId(1), cutoff: Timestamp(-2) }), "010401000000feffffffffffffff");
+        assert_eq!(
+            hex(&Entry::Retention {
+                database: DatabaseId(1),
+                cutoff: Timestamp(-2)
+            }),
+            "010401000000feffffffffffffff"
+        );
         assert_eq!(hex(&Entry::DropTables(vec![TableId(3)])), "010503000000");
-        assert_eq!(hex(&Entry::DropTables(vec![TableId(3), TableId(5)])), "010d020000000300000005000000");
-        let split_bytes = "010809000000010000000000000000000000000100".to_owned() + "00ffffffffffffffff0200000000000000";
+        assert_eq!(
+            hex(&Entry::DropTables(vec![TableId(3), TableId(5)])),
+            "010d020000000300000005000000"
+        );
+        let split_bytes = "010809000000010000000000000000000000000100".to_owned()
+            + "00ffffffffffffffff0200000000000000";
         assert_eq!(hex(&Entry::Split(split())), split_bytes);
         assert_eq!(hex(&Entry::SplitDone { child: ShardId(9) }), "010909000000");
-        assert_eq!(hex(&Entry::Range(split().upper())), "010a0000000000010000ffffffffffffffff0300000000000000");
+        assert_eq!(
+            hex(&Entry::Range(split().upper())),
+            "010a0000000000010000ffffffffffffffff0300000000000000"
+        );
         let write = ShardWrite {
             producer_id: 1,
             sequence: 2,
@@ -544,17 +697,33 @@ mod tests {
         };
         let expected = "010101000000010000000000000000000000000000000200000000000000030000000000000004000000000000000100000000";
         assert_eq!(hex(&Entry::Write(vec![write.clone()])), expected);
-        let chunk = WriteChunk { index: 2, count: 5, write: Arc::new(write) };
-        assert_eq!(hex(&Entry::Chunk(chunk)), format!("010c0200000005000000{}", &expected[12..]));
+        let chunk = WriteChunk {
+            index: 2,
+            count: 5,
+            write: Arc::new(write),
+        };
+        assert_eq!(
+            hex(&Entry::Chunk(chunk)),
+            format!("010c0200000005000000{}", &expected[12..])
+        );
     }
 
     #[test]
     fn drop_tables_uses_few_entries_of_bounded_size() {
-        let tables: Vec<TableId> = (0..=2 * MAX_TABLES_PER_DATABASE as u32).map(TableId).collect();
-        assert_eq!(Entry::drop_tables(&tables[1..=MAX_TABLES_PER_DATABASE]).len(), 1);
+        let tables: Vec<TableId> = (0..=2 * MAX_TABLES_PER_DATABASE as u32)
+            .map(TableId)
+            .collect();
+        assert_eq!(
+            Entry::drop_tables(&tables[1..=MAX_TABLES_PER_DATABASE]).len(),
+            1
+        );
         assert_eq!(Entry::drop_tables(&[]), []);
         let entries = Entry::drop_tables(&tables);
-        assert!(entries.iter().all(|entry| encoded(entry).len() <= MAX_ENTRY_BYTES));
+        assert!(
+            entries
+                .iter()
+                .all(|entry| encoded(entry).len() <= MAX_ENTRY_BYTES)
+        );
         let dropped = entries.into_iter().flat_map(|entry| match entry {
             Entry::DropTables(tables) => tables,
             other => panic!("{other:?} is not a drop"),

@@ -21,7 +21,8 @@ pub enum Error {
     },
     /// The disk is full. Nothing was corrupted, and the same request succeeds once space is
     /// available.
-    #[error("disk full while writing {}: free some space (or inodes: df -i); writes resume automatically", path.display())]
+    #[error("disk full while writing {}: free some space (or inodes: df -i); writes resume \
+         automatically", path.display())]
     DiskFull {
         /// The file that could not be written.
         path: PathBuf,
@@ -36,7 +37,8 @@ pub enum Error {
         source: io::Error,
     },
     /// Stored data is corrupt.
-    #[error("corruption in {} at byte {offset}: {reason}; the file is not served, restore it from a replica or a backup", path.display())]
+    #[error("corruption in {} at byte {offset}: {reason}; the file is not served, restore it from a \
+         replica or a backup", path.display())]
     Corrupt {
         /// The corrupt file.
         path: PathBuf,
@@ -46,7 +48,8 @@ pub enum Error {
         reason: String,
     },
     /// A file is corrupt and is being replaced with an intact copy.
-    #[error("corruption in {} at byte {offset}: {reason}; the file is being replaced with an intact copy, retry shortly", path.display())]
+    #[error("corruption in {} at byte {offset}: {reason}; the file is being replaced with an intact \
+         copy, retry shortly", path.display())]
     Repairing {
         /// The corrupt file.
         path: PathBuf,
@@ -56,7 +59,8 @@ pub enum Error {
         reason: String,
     },
     /// A file has a format version that this binary does not support.
-    #[error("unsupported format in {}: found version {found}, this binary supports up to {supported}; upgrade alluvium", path.display())]
+    #[error("unsupported format in {}: found version {found}, this binary supports up to \
+         {supported}; upgrade alluvium", path.display())]
     NewerFormat {
         /// The file.
         path: PathBuf,
@@ -91,7 +95,8 @@ pub enum Error {
     },
     /// The query was planned with an older schema than some of the rows it would read, and must be
     /// planned again.
-    #[error("stale schema: table '{table}' {}, but the request used schema version {planned}; retry the request", describe_schema(*newest))]
+    #[error("stale schema: table '{table}' {}, but the request used schema version {planned}; retry \
+         the request", describe_schema(*newest))]
     StaleSchema {
         /// The table.
         table: std::sync::Arc<str>,
@@ -101,7 +106,10 @@ pub enum Error {
         newest: Option<u32>,
     },
     /// This replica is missing files that its manifest references.
-    #[error("shard {shard} is {edits} manifest edits behind: it cannot flush or compact until it has fetched the missing files")]
+    #[error(
+        "shard {shard} is {edits} manifest edits behind: it cannot flush or compact until it has \
+         fetched the missing files"
+    )]
     Behind {
         /// The shard.
         shard: ShardId,
@@ -115,7 +123,10 @@ pub enum Error {
         shard: ShardId,
     },
     /// A snapshot references files that have not been received.
-    #[error("shard {shard} is missing {files} files of a snapshot, starting with {first}: fetch them first")]
+    #[error(
+        "shard {shard} is missing {files} files of a snapshot, starting with {first}: fetch them \
+         first"
+    )]
     MissingFiles {
         /// The shard.
         shard: ShardId,
@@ -159,13 +170,19 @@ pub enum Error {
 
 /// Describes a table's current schema for [`Error::StaleSchema`].
 fn describe_schema(newest: Option<u32>) -> String {
-    newest.map_or_else(|| "was dropped".to_owned(), |version| format!("now has schema version {version}"))
+    newest.map_or_else(
+        || "was dropped".to_owned(),
+        |version| format!("now has schema version {version}"),
+    )
 }
 
 /// Returns whether the process or the system is out of file descriptors, or of memory for one.
 fn is_fd_exhaustion(error: &io::Error) -> bool {
     use rustix::io::Errno;
-    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM)
+    )
 }
 
 impl Error {
@@ -191,7 +208,11 @@ impl Error {
         let path = path.into();
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Error::DiskFull { path },
-            _ => Error::Io { operation, path, source },
+            _ => Error::Io {
+                operation,
+                path,
+                source,
+            },
         }
     }
 }

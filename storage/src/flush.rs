@@ -57,7 +57,9 @@ pub fn flush(
     let mut written = Vec::new();
     match write_tables(files, (from, to), range_version, tables, &mut written) {
         Ok(()) => {
-            let (rows, bytes) = written.iter().fold((0, 0), |(rows, bytes), f| (rows + f.rows, bytes + f.bytes));
+            let (rows, bytes) = written
+                .iter()
+                .fold((0, 0), |(rows, bytes), f| (rows + f.rows, bytes + f.bytes));
             tracing::info!(%from, %to, files = written.len(), rows, bytes, elapsed = ?start.elapsed(), "flushed");
             truncate_bounds(&mut written);
             Ok(written)
@@ -79,7 +81,16 @@ fn write_tables(
     for table in tables {
         let table = table?;
         let (database, table, rows, days) = (table.database, table.schema, table.rows, table.days);
-        let spec = FileSpec { database, table, day: None, level: 0, from, to, range_version, profile: EncodingProfile::Fast };
+        let spec = FileSpec {
+            database,
+            table,
+            day: None,
+            level: 0,
+            from,
+            to,
+            range_version,
+            profile: EncodingProfile::Fast,
+        };
         let mut writer = DayPartitionedWriter::with_days(files, spec, &days_with_own_file(&days));
         for batch in rows {
             writer.write(&batch?)?;
@@ -91,8 +102,15 @@ fn write_tables(
 
 /// Returns the schema for files whose rows use only `used_fields`. An all-null column costs almost
 /// as much to encode as a full one, and a single line can add a thousand fields to a table.
-pub(crate) fn file_schema_for(table: &Arc<TableSchema>, used_fields: &BTreeSet<ColumnId>) -> Arc<TableSchema> {
-    match table.fields().filter(|field| !used_fields.contains(&field.id)).count() {
+pub(crate) fn file_schema_for(
+    table: &Arc<TableSchema>,
+    used_fields: &BTreeSet<ColumnId>,
+) -> Arc<TableSchema> {
+    match table
+        .fields()
+        .filter(|field| !used_fields.contains(&field.id))
+        .count()
+    {
         ..=MAX_EMPTY_FIELDS => table.clone(),
         _ => Arc::new(table.with_fields(|field| used_fields.contains(&field))),
     }
@@ -104,8 +122,11 @@ pub(crate) fn file_schema_for(table: &Arc<TableSchema>, used_fields: &BTreeSet<C
 /// single remaining day, because a `late/` file with one day saves nothing.
 fn days_with_own_file(days: &BTreeMap<i32, u64>) -> Vec<i32> {
     let newest = days.keys().next_back().copied();
-    let mut own_file_days: Vec<i32> =
-        days.iter().filter(|&(&day, &rows)| rows >= MIN_DAY_FILE_ROWS || Some(day) == newest).map(|(&day, _)| day).collect();
+    let mut own_file_days: Vec<i32> = days
+        .iter()
+        .filter(|&(&day, &rows)| rows >= MIN_DAY_FILE_ROWS || Some(day) == newest)
+        .map(|(&day, _)| day)
+        .collect();
     if own_file_days.len() + 1 == days.len() {
         own_file_days = days.keys().copied().collect();
     }
@@ -122,21 +143,41 @@ pub(crate) struct DayPartitionedWriter {
 
 impl DayPartitionedWriter {
     /// Creates a writer with a separate file for each of `days`.
-    pub(crate) fn with_days(files: &Arc<ParquetFiles>, spec: FileSpec, days: &[i32]) -> DayPartitionedWriter {
-        DayPartitionedWriter { files: files.clone(), spec, day_writers: days.iter().map(|&day| (day, None)).collect(), late_writer: None }
+    pub(crate) fn with_days(
+        files: &Arc<ParquetFiles>,
+        spec: FileSpec,
+        days: &[i32],
+    ) -> DayPartitionedWriter {
+        DayPartitionedWriter {
+            files: files.clone(),
+            spec,
+            day_writers: days.iter().map(|&day| (day, None)).collect(),
+            late_writer: None,
+        }
     }
 
     pub(crate) fn write(&mut self, batch: &RecordBatch) -> Result<()> {
-        let times = batch.column(0).as_primitive::<TimestampNanosecondType>().values();
-        let Some(&first) = times.first() else { return Ok(()) };
+        let times = batch
+            .column(0)
+            .as_primitive::<TimestampNanosecondType>()
+            .values();
+        let Some(&first) = times.first() else {
+            return Ok(());
+        };
         self.enforce_buffer_limit()?;
-        let (min, max) = times.iter().fold((first, first), |(lo, hi), &t| (lo.min(t), hi.max(t)));
+        let (min, max) = times
+            .iter()
+            .fold((first, first), |(lo, hi), &t| (lo.min(t), hi.max(t)));
         let (first_day, last_day) = (Timestamp(min).day(), Timestamp(max).day());
         if first_day == last_day {
             return self.writer_for_day(first_day)?.write(batch);
         }
         let days: Vec<i32> = times.iter().map(|&t| Timestamp(t).day()).collect();
-        let own_file_days: Vec<i32> = self.day_writers.range(first_day..=last_day).map(|(&day, _)| day).collect();
+        let own_file_days: Vec<i32> = self
+            .day_writers
+            .range(first_day..=last_day)
+            .map(|(&day, _)| day)
+            .collect();
         let mut remaining = batch.num_rows();
         for day in own_file_days {
             let rows = filter_rows(batch, |i| days[i] == day);
@@ -147,8 +188,11 @@ impl DayPartitionedWriter {
         }
         if remaining > 0 {
             let rows = filter_rows(batch, |i| !self.day_writers.contains_key(&days[i]));
-            let day =
-                days.iter().copied().find(|day| !self.day_writers.contains_key(day)).expect("the remaining rows belong to a late day");
+            let day = days
+                .iter()
+                .copied()
+                .find(|day| !self.day_writers.contains_key(day))
+                .expect("the remaining rows belong to a late day");
             return self.writer_for_day(day)?.write(&rows);
         }
         Ok(())
@@ -157,13 +201,25 @@ impl DayPartitionedWriter {
     /// If the writers together buffer too much, flushes the row group of the largest one. That
     /// frees far more than one batch adds.
     fn enforce_buffer_limit(&mut self) -> Result<()> {
-        if self.day_writers.values().chain([&self.late_writer]).flatten().map(FileWriter::buffered_bytes).sum::<usize>()
+        if self
+            .day_writers
+            .values()
+            .chain([&self.late_writer])
+            .flatten()
+            .map(FileWriter::buffered_bytes)
+            .sum::<usize>()
             < MAX_BUFFERED_BYTES
         {
             return Ok(());
         }
-        let files = self.day_writers.values_mut().chain([&mut self.late_writer]).flatten();
-        files.max_by_key(|file| file.buffered_bytes()).map_or(Ok(()), FileWriter::flush_row_group)
+        let files = self
+            .day_writers
+            .values_mut()
+            .chain([&mut self.late_writer])
+            .flatten();
+        files
+            .max_by_key(|file| file.buffered_bytes())
+            .map_or(Ok(()), FileWriter::flush_row_group)
     }
 
     fn writer_for_day(&mut self, day: i32) -> Result<&mut FileWriter> {
@@ -173,14 +229,22 @@ impl DayPartitionedWriter {
         };
         match slot {
             Some(file) => Ok(file),
-            None => Ok(slot.insert(self.files.create(FileSpec { day, ..self.spec.clone() })?)),
+            None => Ok(slot.insert(self.files.create(FileSpec {
+                day,
+                ..self.spec.clone()
+            })?)),
         }
     }
 
     /// Finishes the files and appends them to `written`. On error, the caller must remove the files
     /// in `written`.
     pub(crate) fn finish(self, written: &mut Vec<FileMeta>) -> Result<()> {
-        for file in self.day_writers.into_values().chain([self.late_writer]).flatten() {
+        for file in self
+            .day_writers
+            .into_values()
+            .chain([self.late_writer])
+            .flatten()
+        {
             written.push(file.finish()?);
         }
         Ok(())
@@ -209,7 +273,11 @@ mod tests {
             (&[(1, 9), (3, MIN_DAY_FILE_ROWS), (5, 3)], &[1, 3, 5]),
         ];
         for (days, expected) in cases {
-            assert_eq!(days_with_own_file(&days.iter().copied().collect()), expected, "{days:?}");
+            assert_eq!(
+                days_with_own_file(&days.iter().copied().collect()),
+                expected,
+                "{days:?}"
+            );
         }
     }
 }

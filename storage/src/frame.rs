@@ -41,7 +41,11 @@ pub(crate) fn encode(kind: FrameKind, body: &[u8]) -> Vec<u8> {
 
 /// Validates the frame and returns the body. `path` is used only in errors.
 pub(crate) fn decode<'a>(kind: FrameKind, path: &Path, bytes: &'a [u8]) -> Result<&'a [u8]> {
-    let corrupt = |offset: usize, reason: String| Error::Corrupt { path: path.to_owned(), offset: offset as u64, reason };
+    let corrupt = |offset: usize, reason: String| Error::Corrupt {
+        path: path.to_owned(),
+        offset: offset as u64,
+        reason,
+    };
     if bytes.len() < HEADER_BYTES {
         return Err(corrupt(bytes.len(), "truncated header".to_owned()));
     }
@@ -51,14 +55,21 @@ pub(crate) fn decode<'a>(kind: FrameKind, path: &Path, bytes: &'a [u8]) -> Resul
     }
     let length = u64::from_le_bytes(header[16..24].try_into().expect("eight bytes"));
     if length != body.len() as u64 {
-        return Err(corrupt(16, format!("body has {} bytes, expected {length}", body.len())));
+        return Err(corrupt(
+            16,
+            format!("body has {} bytes, expected {length}", body.len()),
+        ));
     }
     if checksum(&header[..24], body).to_le_bytes() != header[24..] {
         return Err(corrupt(24, "checksum mismatch".to_owned()));
     }
     let format = u32::from_le_bytes(header[8..12].try_into().expect("four bytes"));
     if !(1..=kind.format).contains(&format) {
-        return Err(Error::NewerFormat { path: path.to_owned(), found: format, supported: kind.format });
+        return Err(Error::NewerFormat {
+            path: path.to_owned(),
+            found: format,
+            supported: kind.format,
+        });
     }
     Ok(body)
 }

@@ -21,8 +21,13 @@ impl KeyColumns {
     /// Returns the key columns of batches laid out by [`crate::merge::layout`].
     pub(crate) fn for_table(table: &TableSchema) -> KeyColumns {
         let tags = table.tags();
-        let has_routing_tag = tags.first().is_some_and(|tag| tag.kind == ColumnKind::Tag { position: 0 });
-        KeyColumns { count: tags.len(), leading_absent: usize::from(!has_routing_tag) }
+        let has_routing_tag = tags
+            .first()
+            .is_some_and(|tag| tag.kind == ColumnKind::Tag { position: 0 });
+        KeyColumns {
+            count: tags.len(),
+            leading_absent: usize::from(!has_routing_tag),
+        }
     }
 
     /// Returns the number of tag columns.
@@ -32,13 +37,20 @@ impl KeyColumns {
 
     /// Returns the tag columns of `batch`.
     pub(crate) fn tag_arrays(self, batch: &RecordBatch) -> Vec<&StringViewArray> {
-        (1..=self.count).map(|i| batch.column(i).as_string_view()).collect()
+        (1..=self.count)
+            .map(|i| batch.column(i).as_string_view())
+            .collect()
     }
 
     /// Appends the series key of `row` to `key`.
     pub(crate) fn write_key(self, key: &mut Vec<u8>, columns: &[&StringViewArray], row: usize) {
-        let tags = columns.iter().map(|column| column.is_valid(row).then(|| column.value(row)));
-        write_key(key, std::iter::repeat_n(None, self.leading_absent).chain(tags));
+        let tags = columns
+            .iter()
+            .map(|column| column.is_valid(row).then(|| column.value(row)));
+        write_key(
+            key,
+            std::iter::repeat_n(None, self.leading_absent).chain(tags),
+        );
     }
 
     /// Returns the series key of `row`.

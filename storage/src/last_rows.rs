@@ -65,7 +65,11 @@ pub(crate) struct TableLastCache {
 impl TableLastCache {
     /// Builds the cache from sorted rows that have all of the table's columns. Returns `None` if it
     /// would exceed `max_bytes`.
-    pub(crate) fn from_sorted_rows(table: &TableSchema, rows: BatchIter, max_bytes: usize) -> Result<Option<TableLastCache>> {
+    pub(crate) fn from_sorted_rows(
+        table: &TableSchema,
+        rows: BatchIter,
+        max_bytes: usize,
+    ) -> Result<Option<TableLastCache>> {
         let columns = full_layout(table);
         let mut batches = Vec::new();
         let mut bytes = 0;
@@ -77,9 +81,14 @@ impl TableLastCache {
             }
             batches.push(batch);
         }
-        let rows = concat_batches(&projected_schema(table, &columns), &batches).expect("batches of one table have one schema");
+        let rows = concat_batches(&projected_schema(table, &columns), &batches)
+            .expect("batches of one table have one schema");
         let keys = SeriesRuns::with_keys(&rows, KeyColumns::for_table(table));
-        Ok(Some(TableLastCache { columns, rows, keys }))
+        Ok(Some(TableLastCache {
+            columns,
+            rows,
+            keys,
+        }))
     }
 
     /// Returns the number of series.
@@ -110,34 +119,64 @@ impl TableLastCache {
     /// time. The end time is ignored.
     pub(crate) fn read(&self, request: &ScanRequest) -> BatchIter {
         let (filter, start) = (KeyFilter::new(request), *request.times.start());
-        let times = self.rows.column(0).as_primitive::<TimestampNanosecondType>().values();
+        let times = self
+            .rows
+            .column(0)
+            .as_primitive::<TimestampNanosecondType>()
+            .values();
         let is_selected = |i: &usize| times[*i] >= start && filter.matches(self.keys.key(*i));
-        let selected: Vec<u32> = (0..self.keys.len()).filter(is_selected).map(|i| i as u32).collect();
+        let selected: Vec<u32> = (0..self.keys.len())
+            .filter(is_selected)
+            .map(|i| i as u32)
+            .collect();
         let rows = match selected.len() == self.keys.len() {
             true => self.rows.clone(),
-            false => take_record_batch(&self.rows, &UInt32Array::from(selected)).expect("indices are in range"),
+            false => take_record_batch(&self.rows, &UInt32Array::from(selected))
+                .expect("indices are in range"),
         };
         let schema = projected_schema(&request.table, &request.projection);
         // `None` marks a column added after the rows were cached. Its null arrays are allocated in
         // small batches.
-        let column_indices: Vec<Option<usize>> =
-            request.projection.iter().map(|column| self.columns.iter().position(|c| c == column)).collect();
-        let batch_size = rows_per_batch((column_indices.iter().filter(|index| index.is_none()).count() * VALUE_BYTES) as u64, usize::MAX);
+        let column_indices: Vec<Option<usize>> = request
+            .projection
+            .iter()
+            .map(|column| self.columns.iter().position(|c| c == column))
+            .collect();
+        let batch_size = rows_per_batch(
+            (column_indices
+                .iter()
+                .filter(|index| index.is_none())
+                .count()
+                * VALUE_BYTES) as u64,
+            usize::MAX,
+        );
         Box::new((0..rows.num_rows()).step_by(batch_size).map(move |start| {
             let len = batch_size.min(rows.num_rows() - start);
-            let columns = column_indices.iter().zip(schema.fields()).map(|(index, field)| match index {
-                Some(i) => rows.column(*i).slice(start, len),
-                None => new_null_array(field.data_type(), len),
-            });
-            Ok(RecordBatch::try_new(schema.clone(), columns.collect()).expect("a table's columns keep their types"))
+            let columns = column_indices
+                .iter()
+                .zip(schema.fields())
+                .map(|(index, field)| match index {
+                    Some(i) => rows.column(*i).slice(start, len),
+                    None => new_null_array(field.data_type(), len),
+                });
+            Ok(RecordBatch::try_new(schema.clone(), columns.collect())
+                .expect("a table's columns keep their types"))
         }))
     }
 }
 
 /// Returns the last row of each series. The input must be sorted and start with the time column and
 /// all tags.
-pub(crate) fn last_row_per_series(table: &TableSchema, rows: BatchIter) -> impl Iterator<Item = Result<RecordBatch>> + use<> {
-    LastRowIter { rows, tags: KeyColumns::for_table(table), pending: None, finished: false }
+pub(crate) fn last_row_per_series(
+    table: &TableSchema,
+    rows: BatchIter,
+) -> impl Iterator<Item = Result<RecordBatch>> + use<> {
+    LastRowIter {
+        rows,
+        tags: KeyColumns::for_table(table),
+        pending: None,
+        finished: false,
+    }
 }
 
 struct LastRowIter {
@@ -151,12 +190,15 @@ struct LastRowIter {
 impl LastRowIter {
     fn process_batch(&mut self, batch: RecordBatch) -> RecordBatch {
         let batch = match self.pending.take() {
-            Some(pending) => concat_batches(&batch.schema(), [&pending, &batch]).expect("batches of one read have one schema"),
+            Some(pending) => concat_batches(&batch.schema(), [&pending, &batch])
+                .expect("batches of one read have one schema"),
             None => batch,
         };
         let runs = SeriesRuns::new(&batch, self.tags);
         let last = runs.len() - 1;
-        let pick = |rows: Vec<u32>| take_record_batch(&batch, &UInt32Array::from(rows)).expect("indices are in range");
+        let pick = |rows: Vec<u32>| {
+            take_record_batch(&batch, &UInt32Array::from(rows)).expect("indices are in range")
+        };
         // Compact the row, or it would retain the string buffers of this and all earlier batches.
         self.pending = Some(compact_batch(pick(vec![batch.num_rows() as u32 - 1])));
         pick((0..last).map(|run| runs.end(run) as u32 - 1).collect())
@@ -199,17 +241,34 @@ mod tests {
     #[test]
     fn pending_row_does_not_retain_earlier_string_buffers() {
         let mut table = TableSchema::new(TableId(1), DatabaseId(1), "phone".into());
-        table.add(&NewColumn { name: "device_id".into(), field: None }, "device_id", 10).unwrap();
+        table
+            .add(
+                &NewColumn {
+                    name: "device_id".into(),
+                    field: None,
+                },
+                "device_id",
+                10,
+            )
+            .unwrap();
         let schema = projected_schema(&table, &full_layout(&table));
         let batch = move |i: i64| -> Result<RecordBatch> {
             let devices = [i, i + 1].map(|device| format!("longer than a view, {device}"));
-            let columns: Vec<arrow::array::ArrayRef> =
-                vec![Arc::new(TimestampNanosecondArray::from(vec![i, i])), Arc::new(StringViewArray::from_iter_values(devices))];
+            let columns: Vec<arrow::array::ArrayRef> = vec![
+                Arc::new(TimestampNanosecondArray::from(vec![i, i])),
+                Arc::new(StringViewArray::from_iter_values(devices)),
+            ];
             Ok(RecordBatch::try_new(schema.clone(), columns).unwrap())
         };
-        let newest: Vec<RecordBatch> = last_row_per_series(&table, Box::new((0..9).map(batch))).map(|batch| batch.unwrap()).collect();
+        let newest: Vec<RecordBatch> = last_row_per_series(&table, Box::new((0..9).map(batch)))
+            .map(|batch| batch.unwrap())
+            .collect();
         assert_eq!(newest.iter().map(RecordBatch::num_rows).sum::<usize>(), 10);
         // One buffer for the pending row and one for the batch.
-        assert!(newest.iter().all(|batch| batch.column(1).as_string_view().data_buffers().len() <= 2));
+        assert!(
+            newest
+                .iter()
+                .all(|batch| batch.column(1).as_string_view().data_buffers().len() <= 2)
+        );
     }
 }

@@ -53,7 +53,9 @@ pub use error::Error;
 pub use parquet_file::is_catching_decode_panics;
 pub use range::{HashRange, Split, SplitChild};
 pub use scan::{ReadView, ScanColumn, ScanRequest, TagFilter};
-pub use shard::{CatchUpResult, FileReceiver, FileSender, Scrubber, Shard, ShardOptions, ShardStats};
+pub use shard::{
+    CatchUpResult, FileReceiver, FileSender, Scrubber, Shard, ShardOptions, ShardStats,
+};
 pub use snapshot::Snapshot;
 
 /// The result type of this crate.

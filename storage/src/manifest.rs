@@ -29,7 +29,11 @@ use crate::{Error, Result};
 pub const FILE_NAME: &str = "MANIFEST";
 /// Temporary name used until the file is complete and durable. A leftover from a crash is ignored.
 const TEMP_FILE_NAME: &str = "MANIFEST.new";
-const FRAME_KIND: frame::FrameKind = frame::FrameKind { magic: b"ALLUMANI", format: 3, name: "a manifest" };
+const FRAME_KIND: frame::FrameKind = frame::FrameKind {
+    magic: b"ALLUMANI",
+    format: 3,
+    name: "a manifest",
+};
 
 /// Metadata of one Parquet file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,7 +111,9 @@ impl FileMeta {
         match (&self.day, &self.days) {
             (Some(day), _) => Cow::Borrowed(std::slice::from_ref(day)),
             (None, Some(days)) => Cow::Borrowed(days),
-            (None, None) => (Timestamp(self.min_time).day()..=Timestamp(self.max_time).day()).collect(),
+            (None, None) => {
+                (Timestamp(self.min_time).day()..=Timestamp(self.max_time).day()).collect()
+            }
         }
     }
 
@@ -119,7 +125,9 @@ impl FileMeta {
             let next = days.get(days.partition_point(|&day| day < Timestamp(first).day()));
             days.is_empty() || next.is_some_and(|&day| day <= Timestamp(last).day())
         };
-        self.min_time <= last && first <= self.max_time && self.days.as_ref().is_none_or(has_day_in_range)
+        self.min_time <= last
+            && first <= self.max_time
+            && self.days.as_ref().is_none_or(has_day_in_range)
     }
 
     /// Returns whether the path stays inside the shard directory. Files received from peers are
@@ -128,8 +136,12 @@ impl FileMeta {
         let mut components = self.path.split('/');
         components.next() == Some(crate::parquet_file::names::PARQUET_DIR)
             && self.path.ends_with(".parquet")
-            && components
-                .all(|component| !component.is_empty() && component != "." && component != ".." && !component.contains(['\\', '\0']))
+            && components.all(|component| {
+                !component.is_empty()
+                    && component != "."
+                    && component != ".."
+                    && !component.contains(['\\', '\0'])
+            })
     }
 }
 
@@ -177,7 +189,9 @@ impl ManifestEdit {
     pub fn files(&self) -> &[FileMeta] {
         match self {
             ManifestEdit::Flush { files, .. } => files,
-            ManifestEdit::Compact { outputs, .. } | ManifestEdit::Rebuild { outputs, .. } => outputs,
+            ManifestEdit::Compact { outputs, .. } | ManifestEdit::Rebuild { outputs, .. } => {
+                outputs
+            }
         }
     }
 }
@@ -237,31 +251,51 @@ impl Manifest {
     /// and that no split is in progress, because the child shard must start with the same files on
     /// all replicas. Added files must be inside the shard directory and not yet live.
     pub fn apply_edit(&mut self, edit: &ManifestEdit) -> Option<Vec<FileMeta>> {
-        if edit.files().iter().any(|f| !f.has_valid_path() || self.files.contains_key(&f.path)) {
+        if edit
+            .files()
+            .iter()
+            .any(|f| !f.has_valid_path() || self.files.contains_key(&f.path))
+        {
             return None;
         }
         match edit {
-            ManifestEdit::Flush { start, end, term, files, .. } => {
+            ManifestEdit::Flush {
+                start,
+                end,
+                term,
+                files,
+                ..
+            } => {
                 let flushed = self.flushed.map(|(_, index)| index);
                 if flushed != *start || flushed.is_some_and(|index| *end <= index) {
                     return None;
                 }
                 self.flushed = Some((*term, *end));
-                self.files.extend(files.iter().map(|f| (f.path.clone(), f.clone())));
+                self.files
+                    .extend(files.iter().map(|f| (f.path.clone(), f.clone())));
                 Some(Vec::new())
             }
-            ManifestEdit::Compact { inputs, outputs, .. } => {
-                if inputs.is_empty() || self.split.is_some() || !inputs.iter().all(|path| self.files.contains_key(path)) {
+            ManifestEdit::Compact {
+                inputs, outputs, ..
+            } => {
+                if inputs.is_empty()
+                    || self.split.is_some()
+                    || !inputs.iter().all(|path| self.files.contains_key(path))
+                {
                     return None;
                 }
                 Some(replace_files(&mut self.files, inputs, outputs))
             }
-            ManifestEdit::Rebuild { inputs, outputs, .. } => {
+            ManifestEdit::Rebuild {
+                inputs, outputs, ..
+            } => {
                 if inputs.is_empty() || !inputs.iter().all(|path| self.files.contains_key(path)) {
                     return None;
                 }
                 let child_files = self.split.as_mut().map(|split| &mut split.manifest.files);
-                if let Some(files) = child_files.filter(|files| inputs.iter().all(|path| files.contains_key(path))) {
+                if let Some(files) =
+                    child_files.filter(|files| inputs.iter().all(|path| files.contains_key(path)))
+                {
                     replace_files(files, inputs, outputs);
                 }
                 Some(replace_files(&mut self.files, inputs, outputs))
@@ -290,15 +324,26 @@ impl Manifest {
     }
 
     fn drop_files(&mut self, should_drop: impl Fn(&FileMeta) -> bool) -> Vec<FileMeta> {
-        let paths: Vec<String> = self.files.values().filter(|f| should_drop(f)).map(|f| f.path.clone()).collect();
+        let paths: Vec<String> = self
+            .files
+            .values()
+            .filter(|f| should_drop(f))
+            .map(|f| f.path.clone())
+            .collect();
         self.dropped_files.extend(paths.iter().cloned());
-        paths.iter().filter_map(|path| self.files.remove(path)).collect()
+        paths
+            .iter()
+            .filter_map(|path| self.files.remove(path))
+            .collect()
     }
 
     /// Returns those of `paths` (relative to the shard directory) that the manifest does not
     /// reference. They are left by a crash or by an edit that was not applied.
     pub fn orphans<'a>(&self, paths: impl IntoIterator<Item = &'a str>) -> Vec<&'a str> {
-        paths.into_iter().filter(|path| !self.files.contains_key(*path) && !self.dropped_files.contains(*path)).collect()
+        paths
+            .into_iter()
+            .filter(|path| !self.files.contains_key(*path) && !self.dropped_files.contains(*path))
+            .collect()
     }
 
     /// Reads the manifest in `dir`. Returns `None` if there is none.
@@ -329,13 +374,17 @@ impl Manifest {
             let _ = fs.remove(&temp_path);
             return Err(error);
         }
-        fs.rename(&temp_path, &path).map_err(|e| Error::io("rename", &temp_path, e))?;
+        fs.rename(&temp_path, &path)
+            .map_err(|e| Error::io("rename", &temp_path, e))?;
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
     }
 
     /// Returns the contents of the manifest file.
     pub fn encode(&self) -> Vec<u8> {
-        frame::encode(FRAME_KIND, &serde_json::to_vec(self).expect("serializing a manifest cannot fail"))
+        frame::encode(
+            FRAME_KIND,
+            &serde_json::to_vec(self).expect("serializing a manifest cannot fail"),
+        )
     }
 
     /// Decodes the contents of a manifest file. `path` is used only in errors.
@@ -345,21 +394,42 @@ impl Manifest {
 
     /// Parses and validates the JSON body of a frame. `path` is used only in errors.
     pub(crate) fn parse(path: &Path, body: &[u8]) -> Result<Manifest> {
-        let corrupt = |reason: String| Error::Corrupt { path: path.to_owned(), offset: HEADER_BYTES as u64, reason };
-        let manifest: Manifest = serde_json::from_slice(body).map_err(|e| corrupt(format!("invalid JSON body: {e}")))?;
-        let child_files = manifest.split.iter().flat_map(|split| &split.manifest.files);
-        if let Some((path, file)) =
-            manifest.files.iter().chain(child_files).find(|(path, file)| **path != file.path || !file.has_valid_path())
+        let corrupt = |reason: String| Error::Corrupt {
+            path: path.to_owned(),
+            offset: HEADER_BYTES as u64,
+            reason,
+        };
+        let manifest: Manifest =
+            serde_json::from_slice(body).map_err(|e| corrupt(format!("invalid JSON body: {e}")))?;
+        let child_files = manifest
+            .split
+            .iter()
+            .flat_map(|split| &split.manifest.files);
+        if let Some((path, file)) = manifest
+            .files
+            .iter()
+            .chain(child_files)
+            .find(|(path, file)| **path != file.path || !file.has_valid_path())
         {
-            return Err(corrupt(format!("invalid entry for file {path}: its path is {}", file.path)));
+            return Err(corrupt(format!(
+                "invalid entry for file {path}: its path is {}",
+                file.path
+            )));
         }
         Ok(manifest)
     }
 }
 
 /// Replaces `inputs` with `outputs` and returns the removed files.
-fn replace_files(files: &mut BTreeMap<String, FileMeta>, inputs: &[String], outputs: &[FileMeta]) -> Vec<FileMeta> {
-    let removed = inputs.iter().filter_map(|path| files.remove(path)).collect();
+fn replace_files(
+    files: &mut BTreeMap<String, FileMeta>,
+    inputs: &[String],
+    outputs: &[FileMeta],
+) -> Vec<FileMeta> {
+    let removed = inputs
+        .iter()
+        .filter_map(|path| files.remove(path))
+        .collect();
     files.extend(outputs.iter().map(|f| (f.path.clone(), f.clone())));
     removed
 }
@@ -371,7 +441,8 @@ fn write_temp_file(fs: &dyn FileSystem, path: &Path, bytes: &[u8]) -> Result<()>
         Err(error) => return Err(Error::io("remove", path, error)),
     }
     let mut file = fs.create(path).map_err(|e| Error::io("create", path, e))?;
-    file.write_all(bytes).map_err(|e| Error::io("write", path, e))?;
+    file.write_all(bytes)
+        .map_err(|e| Error::io("write", path, e))?;
     // A failed sync is not fatal here: nothing references the file yet, so it is removed and
     // rewritten.
     file.sync().map_err(|e| Error::io("sync", path, e))
@@ -401,10 +472,19 @@ pub fn find_manifests(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<ManifestLoc
                 // Not a directory.
                 Err(_) => continue,
             };
-            let entries: Vec<PathBuf> = entries.iter().filter_map(|name| Some(current_dir.join(name.file_name()?))).collect();
-            if entries.iter().any(|path| path.file_name().is_some_and(|n| n == FILE_NAME)) {
+            let entries: Vec<PathBuf> = entries
+                .iter()
+                .filter_map(|name| Some(current_dir.join(name.file_name()?)))
+                .collect();
+            if entries
+                .iter()
+                .any(|path| path.file_name().is_some_and(|n| n == FILE_NAME))
+            {
                 let manifest = Manifest::load(fs, &current_dir).map(Option::unwrap_or_default);
-                manifests.push(ManifestLocation { dir: current_dir, manifest });
+                manifests.push(ManifestLocation {
+                    dir: current_dir,
+                    manifest,
+                });
             } else {
                 next_level.extend(entries);
             }
@@ -420,17 +500,32 @@ mod hex {
 
     pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
-        let encoded: String = bytes.iter().flat_map(|b| [b >> 4, b & 15]).map(|digit| char::from(DIGITS[usize::from(digit)])).collect();
+        let encoded: String = bytes
+            .iter()
+            .flat_map(|b| [b >> 4, b & 15])
+            .map(|digit| char::from(DIGITS[usize::from(digit)]))
+            .collect();
         to.serialize_str(&encoded)
     }
 
-    pub(super) fn deserialize<'de, T: From<Vec<u8>>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
+    pub(super) fn deserialize<'de, T: From<Vec<u8>>, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<T, D::Error> {
         let encoded = String::deserialize(from)?;
-        let digit = |byte: u8| char::from(byte).to_digit(16).map(|d| d as u8).ok_or(D::Error::custom("not a hexadecimal digit"));
+        let digit = |byte: u8| {
+            char::from(byte)
+                .to_digit(16)
+                .map(|d| d as u8)
+                .ok_or(D::Error::custom("not a hexadecimal digit"))
+        };
         if !encoded.len().is_multiple_of(2) {
             return Err(D::Error::custom("odd number of hexadecimal digits"));
         }
-        let bytes: Result<Vec<u8>, _> = encoded.as_bytes().chunks_exact(2).map(|pair| Ok(digit(pair[0])? << 4 | digit(pair[1])?)).collect();
+        let bytes: Result<Vec<u8>, _> = encoded
+            .as_bytes()
+            .chunks_exact(2)
+            .map(|pair| Ok(digit(pair[0])? << 4 | digit(pair[1])?))
+            .collect();
         bytes.map(T::from)
     }
 }
@@ -469,18 +564,34 @@ pub(crate) mod tests {
     }
 
     fn flush(start: Option<u64>, end: u64, files: Vec<FileMeta>) -> ManifestEdit {
-        ManifestEdit::Flush { start: start.map(LogIndex), end: LogIndex(end), term: Term(3), files, replica: ReplicaId(u128::MAX) }
+        ManifestEdit::Flush {
+            start: start.map(LogIndex),
+            end: LogIndex(end),
+            term: Term(3),
+            files,
+            replica: ReplicaId(u128::MAX),
+        }
     }
 
     fn compact(inputs: &[&FileMeta], outputs: Vec<FileMeta>) -> ManifestEdit {
-        ManifestEdit::Compact { inputs: inputs.iter().map(|f| f.path.clone()).collect(), outputs, replica: ReplicaId(1) }
+        ManifestEdit::Compact {
+            inputs: inputs.iter().map(|f| f.path.clone()).collect(),
+            outputs,
+            replica: ReplicaId(1),
+        }
     }
 
     fn with_two_files() -> (Manifest, FileMeta, FileMeta) {
         let (a, b) = (file("a", 1, 0..=4), file("b", 1, 5..=9));
         let mut manifest = Manifest::default();
-        assert_eq!(manifest.apply_edit(&flush(None, 4, vec![a.clone()])), Some(vec![]));
-        assert_eq!(manifest.apply_edit(&flush(Some(4), 9, vec![b.clone()])), Some(vec![]));
+        assert_eq!(
+            manifest.apply_edit(&flush(None, 4, vec![a.clone()])),
+            Some(vec![])
+        );
+        assert_eq!(
+            manifest.apply_edit(&flush(Some(4), 9, vec![b.clone()])),
+            Some(vec![])
+        );
         (manifest, a, b)
     }
 
@@ -488,7 +599,12 @@ pub(crate) mod tests {
     fn flush_applies_only_at_the_flushed_index() {
         let (manifest, ..) = with_two_files();
         let new = || vec![file("new", 1, 10..=12)];
-        for stale in [flush(None, 12, new()), flush(Some(4), 12, new()), flush(Some(10), 12, new()), flush(Some(9), 9, new())] {
+        for stale in [
+            flush(None, 12, new()),
+            flush(Some(4), 12, new()),
+            flush(Some(10), 12, new()),
+            flush(Some(9), 9, new()),
+        ] {
             let mut copy = manifest.clone();
             assert_eq!(copy.apply_edit(&stale), None, "{stale:?}");
             assert_eq!(copy, manifest);
@@ -504,8 +620,14 @@ pub(crate) mod tests {
         let (mut manifest, a, b) = with_two_files();
         let merged = file("merged", 1, 0..=9);
         let unknown = file("unknown", 1, 0..=9);
-        assert_eq!(manifest.apply_edit(&compact(&[&a, &unknown], vec![merged.clone()])), None);
-        assert_eq!(manifest.apply_edit(&compact(&[], vec![merged.clone()])), None);
+        assert_eq!(
+            manifest.apply_edit(&compact(&[&a, &unknown], vec![merged.clone()])),
+            None
+        );
+        assert_eq!(
+            manifest.apply_edit(&compact(&[], vec![merged.clone()])),
+            None
+        );
         let edit = compact(&[&a, &b], vec![merged.clone()]);
         assert_eq!(manifest.apply_edit(&edit), Some(vec![a, b]));
         assert_eq!(manifest.apply_edit(&edit), None);
@@ -514,11 +636,24 @@ pub(crate) mod tests {
 
     #[test]
     fn edit_with_path_outside_the_shard_is_ignored() {
-        for path in ["../x.parquet", "parquet/../../x.parquet", "/etc/x.parquet", "parquet//x.parquet", "parquet/x", "parquet/a\\b.parquet"]
-        {
+        for path in [
+            "../x.parquet",
+            "parquet/../../x.parquet",
+            "/etc/x.parquet",
+            "parquet//x.parquet",
+            "parquet/x",
+            "parquet/a\\b.parquet",
+        ] {
             let mut manifest = Manifest::default();
-            let bad = FileMeta { path: path.to_owned(), ..file("a", 1, 0..=1) };
-            assert_eq!(manifest.apply_edit(&flush(None, 1, vec![bad])), None, "{path}");
+            let bad = FileMeta {
+                path: path.to_owned(),
+                ..file("a", 1, 0..=1)
+            };
+            assert_eq!(
+                manifest.apply_edit(&flush(None, 1, vec![bad])),
+                None,
+                "{path}"
+            );
         }
     }
 
@@ -526,26 +661,63 @@ pub(crate) mod tests {
     fn retention_drops_expired_files_and_cutoff_is_monotonic() {
         let (mut manifest, a, b) = with_two_files();
         let recent = file("young", 2, 10..=12);
-        assert!(manifest.apply_edit(&flush(Some(9), 12, vec![recent.clone()])).is_some());
-        assert!(manifest.expire(DatabaseId(1), Timestamp(a.max_time)).is_empty());
-        assert!(manifest.expire(DatabaseId(2), Timestamp(i64::MAX)).is_empty());
-        assert_eq!(manifest.expire(DatabaseId(1), Timestamp(a.max_time + 1)), [a.clone(), b]);
+        assert!(
+            manifest
+                .apply_edit(&flush(Some(9), 12, vec![recent.clone()]))
+                .is_some()
+        );
+        assert!(
+            manifest
+                .expire(DatabaseId(1), Timestamp(a.max_time))
+                .is_empty()
+        );
+        assert!(
+            manifest
+                .expire(DatabaseId(2), Timestamp(i64::MAX))
+                .is_empty()
+        );
+        assert_eq!(
+            manifest.expire(DatabaseId(1), Timestamp(a.max_time + 1)),
+            [a.clone(), b]
+        );
         assert!(manifest.expire(DatabaseId(1), Timestamp(5)).is_empty());
         assert_eq!(manifest.cutoffs[&1], a.max_time + 1);
         // Dropped files are retained on disk, so they are not orphans.
-        let paths = [a.path.as_str(), recent.path.as_str(), "parquet/default/phone/day=1/left-over.parquet"];
-        assert_eq!(manifest.orphans(paths), ["parquet/default/phone/day=1/left-over.parquet"]);
+        let paths = [
+            a.path.as_str(),
+            recent.path.as_str(),
+            "parquet/default/phone/day=1/left-over.parquet",
+        ];
+        assert_eq!(
+            manifest.orphans(paths),
+            ["parquet/default/phone/day=1/left-over.parquet"]
+        );
     }
 
     #[test]
     fn dropped_tables_lose_the_files_written_before_the_drop() {
         let (mut manifest, a, b) = with_two_files();
-        let other = |table| FileMeta { table: TableId(table), ..file(&format!("of table {table}"), 1, 0..=4) };
-        manifest.files.extend([2, 3].map(|table| (other(table).path, other(table))));
-        assert_eq!(manifest.drop_tables(&[TableId(1), TableId(3)], LogIndex(4)), [a, other(3)]);
-        assert!(manifest.drop_tables(&[TableId(3), TableId(4)], LogIndex(20)).is_empty());
+        let other = |table| FileMeta {
+            table: TableId(table),
+            ..file(&format!("of table {table}"), 1, 0..=4)
+        };
+        manifest
+            .files
+            .extend([2, 3].map(|table| (other(table).path, other(table))));
+        assert_eq!(
+            manifest.drop_tables(&[TableId(1), TableId(3)], LogIndex(4)),
+            [a, other(3)]
+        );
+        assert!(
+            manifest
+                .drop_tables(&[TableId(3), TableId(4)], LogIndex(20))
+                .is_empty()
+        );
         assert_eq!(manifest.dropped_tables, [(1, 4), (3, 4), (4, 20)].into());
-        assert_eq!(manifest.files.into_values().collect::<Vec<_>>(), [b, other(2)]);
+        assert_eq!(
+            manifest.files.into_values().collect::<Vec<_>>(),
+            [b, other(2)]
+        );
     }
 
     #[test]
@@ -563,7 +735,13 @@ pub(crate) mod tests {
             assert!(error.to_string().contains("shard/MANIFEST"), "{error}");
         }
         for len in 0..bytes.len() {
-            assert!(matches!(Manifest::decode(path, &bytes[..len]), Err(Error::Corrupt { .. })), "{len} bytes");
+            assert!(
+                matches!(
+                    Manifest::decode(path, &bytes[..len]),
+                    Err(Error::Corrupt { .. })
+                ),
+                "{len} bytes"
+            );
         }
     }
 
@@ -572,15 +750,32 @@ pub(crate) mod tests {
         let mut bytes = Manifest::default().encode();
         frame::set_format(&mut bytes, 4);
         let error = Manifest::decode(Path::new("MANIFEST"), &bytes).unwrap_err();
-        assert!(matches!(error, Error::NewerFormat { found: 4, supported: 3, .. }), "{error}");
+        assert!(
+            matches!(
+                error,
+                Error::NewerFormat {
+                    found: 4,
+                    supported: 3,
+                    ..
+                }
+            ),
+            "{error}"
+        );
     }
 
     #[test]
     fn manifest_of_older_version_is_readable() {
         let (manifest, ..) = with_two_files();
         let fixture = include_bytes!("../tests/fixtures/manifest-1-without-as-of");
-        assert_eq!(Manifest::decode(Path::new(FILE_NAME), fixture).unwrap(), manifest);
-        assert_eq!(manifest.encode()[HEADER_BYTES..], fixture[HEADER_BYTES..], "fields added since are omitted when empty");
+        assert_eq!(
+            Manifest::decode(Path::new(FILE_NAME), fixture).unwrap(),
+            manifest
+        );
+        assert_eq!(
+            manifest.encode()[HEADER_BYTES..],
+            fixture[HEADER_BYTES..],
+            "fields added since are omitted when empty"
+        );
     }
 
     #[test]
@@ -593,7 +788,10 @@ pub(crate) mod tests {
                 let fs = FaultInjectionFileSystem::new(n);
                 old.save(&fs, dir).unwrap();
                 let mut new = old.clone();
-                assert!(new.apply_edit(&flush(Some(9), 12, vec![file("c", 1, 10..=12)])).is_some());
+                assert!(
+                    new.apply_edit(&flush(Some(9), 12, vec![file("c", 1, 10..=12)]))
+                        .is_some()
+                );
                 fs.fail_once(n, kind);
                 let saved = new.save(&fs, dir);
                 fs.clear_faults();
@@ -626,7 +824,13 @@ pub(crate) mod tests {
         }
         fs.flip_bit(Path::new("data/shards/1/MANIFEST"), 40, 0);
         let manifests = find_manifests(&fs, Path::new("data")).unwrap();
-        assert_eq!(manifests.iter().map(|f| f.dir.to_str().unwrap()).collect::<Vec<_>>(), ["data/shards/0", "data/shards/1"]);
+        assert_eq!(
+            manifests
+                .iter()
+                .map(|f| f.dir.to_str().unwrap())
+                .collect::<Vec<_>>(),
+            ["data/shards/0", "data/shards/1"]
+        );
         assert_eq!(manifests[0].manifest.as_ref().unwrap().files.len(), 2);
         assert!(matches!(manifests[1].manifest, Err(Error::Corrupt { .. })));
     }

@@ -27,7 +27,11 @@ pub(crate) const FIRST_VERSION: Epoch = Epoch(1);
 
 impl Default for HashRange {
     fn default() -> HashRange {
-        HashRange { start: 0, last: u64::MAX, version: FIRST_VERSION }
+        HashRange {
+            start: 0,
+            last: u64::MAX,
+            version: FIRST_VERSION,
+        }
     }
 }
 
@@ -66,18 +70,27 @@ pub struct Split {
 impl Split {
     /// Returns whether this is a valid split of `range`.
     pub(crate) fn applies_to(&self, range: &HashRange) -> bool {
-        let same_bounds = range.was_never_split() || (range.start, range.last) == (self.start, self.last);
+        let same_bounds =
+            range.was_never_split() || (range.start, range.last) == (self.start, self.last);
         self.version == range.version && same_bounds && self.start < self.at && self.at <= self.last
     }
 
     /// Returns the parent's new range.
     pub fn lower(&self) -> HashRange {
-        HashRange { start: self.start, last: self.at - 1, version: Epoch(self.version.0 + 1) }
+        HashRange {
+            start: self.start,
+            last: self.at - 1,
+            version: Epoch(self.version.0 + 1),
+        }
     }
 
     /// Returns the child's range.
     pub fn upper(&self) -> HashRange {
-        HashRange { start: self.at, last: self.last, version: Epoch(self.version.0 + 1) }
+        HashRange {
+            start: self.at,
+            last: self.last,
+            version: Epoch(self.version.0 + 1),
+        }
     }
 }
 
@@ -94,7 +107,10 @@ pub struct SplitChild {
 impl SplitChild {
     /// Returns the log index of the split.
     pub fn index(&self) -> LogIndex {
-        self.manifest.flushed.map(|(_, index)| index).unwrap_or_default()
+        self.manifest
+            .flushed
+            .map(|(_, index)| index)
+            .unwrap_or_default()
     }
 
     /// Returns the Raft membership at the split, opaque to this crate.
@@ -114,20 +130,54 @@ mod tests {
 
     #[test]
     fn halves_are_adjacent_and_have_the_next_version() {
-        let split = Split { child: ShardId(3), start: 10, at: 15, last: 20, version: Epoch(4) };
-        assert_eq!(split.lower(), HashRange { start: 10, last: 14, version: Epoch(5) });
-        assert_eq!(split.upper(), HashRange { start: 15, last: 20, version: Epoch(5) });
-        let range = HashRange { start: 10, last: 20, version: Epoch(4) };
+        let split = Split {
+            child: ShardId(3),
+            start: 10,
+            at: 15,
+            last: 20,
+            version: Epoch(4),
+        };
+        assert_eq!(
+            split.lower(),
+            HashRange {
+                start: 10,
+                last: 14,
+                version: Epoch(5)
+            }
+        );
+        assert_eq!(
+            split.upper(),
+            HashRange {
+                start: 15,
+                last: 20,
+                version: Epoch(5)
+            }
+        );
+        let range = HashRange {
+            start: 10,
+            last: 20,
+            version: Epoch(4),
+        };
         assert!(split.applies_to(&range));
         for invalid in [
             Split { at: 10, ..split },
             Split { at: 21, ..split },
             Split { start: 9, ..split },
             Split { last: 21, ..split },
-            Split { version: Epoch(3), ..split },
+            Split {
+                version: Epoch(3),
+                ..split
+            },
         ] {
             assert!(!invalid.applies_to(&range), "{invalid:?}");
         }
-        assert!(Split { version: Epoch(1), ..split }.applies_to(&HashRange::default()), "a shard that was never split accepts any bounds");
+        assert!(
+            Split {
+                version: Epoch(1),
+                ..split
+            }
+            .applies_to(&HashRange::default()),
+            "a shard that was never split accepts any bounds"
+        );
     }
 }

@@ -22,7 +22,11 @@ use crate::manifest::{FileMeta, Manifest};
 use crate::retries::IdempotencyTable;
 use crate::{Error, Result};
 
-const FRAME_KIND: frame::FrameKind = frame::FrameKind { magic: b"ALLUSNAP", format: 3, name: "a snapshot" };
+const FRAME_KIND: frame::FrameKind = frame::FrameKind {
+    magic: b"ALLUSNAP",
+    format: 3,
+    name: "a snapshot",
+};
 /// Used in errors in place of a path.
 const NAME: &str = "a snapshot";
 
@@ -38,27 +42,39 @@ pub struct Snapshot {
 
 impl Snapshot {
     pub(crate) fn new(mut manifest: Manifest, pins: Vec<Arc<FileMeta>>) -> Result<Snapshot> {
-        let idempotency = IdempotencyTable::decode(&manifest.idempotency_table).map_err(|e| Error::Corrupt {
-            path: NAME.into(),
-            offset: e.offset as u64,
-            reason: format!("invalid idempotency table: {e}"),
-        })?;
+        let idempotency =
+            IdempotencyTable::decode(&manifest.idempotency_table).map_err(|e| Error::Corrupt {
+                path: NAME.into(),
+                offset: e.offset as u64,
+                reason: format!("invalid idempotency table: {e}"),
+            })?;
         manifest.dropped_files.clear();
         manifest.dropped_hours.clear();
         manifest.version = 0;
         let files = manifest.files.values().cloned().collect();
-        Ok(Snapshot { manifest, files, idempotency, _pins: pins })
+        Ok(Snapshot {
+            manifest,
+            files,
+            idempotency,
+            _pins: pins,
+        })
     }
 
     /// Encodes the snapshot in the layout given in the module documentation.
     pub fn encode(&self) -> Vec<u8> {
-        frame::encode(FRAME_KIND, &serde_json::to_vec(&self.manifest).expect("serializing a manifest cannot fail"))
+        frame::encode(
+            FRAME_KIND,
+            &serde_json::to_vec(&self.manifest).expect("serializing a manifest cannot fail"),
+        )
     }
 
     /// Decodes a snapshot. Never panics on malformed input.
     pub fn decode(bytes: &[u8]) -> Result<Snapshot> {
         let path = Path::new(NAME);
-        Snapshot::new(Manifest::parse(path, frame::decode(FRAME_KIND, path, bytes)?)?, Vec::new())
+        Snapshot::new(
+            Manifest::parse(path, frame::decode(FRAME_KIND, path, bytes)?)?,
+            Vec::new(),
+        )
     }
 
     /// Returns the flushed term and index, or `None` if nothing was flushed and the log is
@@ -114,7 +130,9 @@ mod tests {
         }
         manifest.cutoffs.insert(1, -5);
         manifest.dropped_tables.insert(4, 11);
-        manifest.dropped_files.insert("parquet/x/y/late/gone.parquet".to_owned());
+        manifest
+            .dropped_files
+            .insert("parquet/x/y/late/gone.parquet".to_owned());
         Snapshot::new(manifest, Vec::new()).unwrap()
     }
 
@@ -124,7 +142,10 @@ mod tests {
         let decoded = Snapshot::decode(&sent.encode()).unwrap();
         assert_eq!(decoded.manifest, sent.manifest);
         assert!(decoded.manifest.dropped_files.is_empty());
-        assert_eq!((decoded.flushed(), decoded.membership()), (Some((Term(2), LogIndex(9))), [1, 0, 255].as_slice()));
+        assert_eq!(
+            (decoded.flushed(), decoded.membership()),
+            (Some((Term(2), LogIndex(9))), [1, 0, 255].as_slice())
+        );
         assert_eq!(decoded.files(), [file("a", 1, 0..=4), file("b", 1, 5..=9)]);
     }
 
@@ -134,10 +155,16 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut corrupt = bytes.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(Snapshot::decode(&corrupt), Err(Error::Corrupt { .. })), "bit {bit}");
+            assert!(
+                matches!(Snapshot::decode(&corrupt), Err(Error::Corrupt { .. })),
+                "bit {bit}"
+            );
         }
         for len in 0..bytes.len() {
-            assert!(matches!(Snapshot::decode(&bytes[..len]), Err(Error::Corrupt { .. })), "{len} bytes");
+            assert!(
+                matches!(Snapshot::decode(&bytes[..len]), Err(Error::Corrupt { .. })),
+                "{len} bytes"
+            );
         }
     }
 
@@ -146,18 +173,43 @@ mod tests {
         let mut bytes = snapshot().encode();
         frame::set_format(&mut bytes, 4);
         let error = Snapshot::decode(&bytes).unwrap_err();
-        assert!(matches!(error, Error::NewerFormat { found: 4, supported: 3, .. }), "{error}");
+        assert!(
+            matches!(
+                error,
+                Error::NewerFormat {
+                    found: 4,
+                    supported: 3,
+                    ..
+                }
+            ),
+            "{error}"
+        );
     }
 
     #[test]
     fn snapshot_with_path_outside_the_shard_is_rejected() {
         let mut manifest = snapshot().manifest;
-        let outside = FileMeta { path: "parquet/../../x.parquet".to_owned(), ..file("a", 1, 0..=1) };
+        let outside = FileMeta {
+            path: "parquet/../../x.parquet".to_owned(),
+            ..file("a", 1, 0..=1)
+        };
         manifest.files.insert(outside.path.clone(), outside);
-        let split = Box::new(SplitChild { child: ShardId(9), manifest: manifest.clone() });
-        for manifest in [manifest, Manifest { split: Some(split), ..snapshot().manifest }] {
+        let split = Box::new(SplitChild {
+            child: ShardId(9),
+            manifest: manifest.clone(),
+        });
+        for manifest in [
+            manifest,
+            Manifest {
+                split: Some(split),
+                ..snapshot().manifest
+            },
+        ] {
             let bytes = frame::encode(FRAME_KIND, &serde_json::to_vec(&manifest).unwrap());
-            assert!(matches!(Snapshot::decode(&bytes), Err(Error::Corrupt { .. })));
+            assert!(matches!(
+                Snapshot::decode(&bytes),
+                Err(Error::Corrupt { .. })
+            ));
         }
     }
 
@@ -166,6 +218,12 @@ mod tests {
         let fixture = Snapshot::decode(include_bytes!("../tests/fixtures/snapshot-1")).unwrap();
         // The fixture's idempotency table is in format 1, so re-encode it.
         let idempotency = fixture.idempotency.snapshot().encode().into();
-        assert_eq!(Manifest { idempotency_table: idempotency, ..fixture.manifest }, snapshot().manifest);
+        assert_eq!(
+            Manifest {
+                idempotency_table: idempotency,
+                ..fixture.manifest
+            },
+            snapshot().manifest
+        );
     }
 }

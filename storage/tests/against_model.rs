@@ -12,8 +12,9 @@ use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{DataType, Float64Type, Int64Type, TimestampNanosecondType, UInt64Type};
 use model::schema::NewColumn;
 use model::{
-    Bitmap, Catalog, ColumnId, ColumnKind, ColumnType, DatabaseId, DatabaseSchema, Epoch, FieldColumn, FieldValue, LogIndex, PointBatch,
-    ReplicaId, SeriesKey, ShardId, TableId, TableSchema, Term, Timestamp, Values, routing_hash,
+    Bitmap, Catalog, ColumnId, ColumnKind, ColumnType, DatabaseId, DatabaseSchema, Epoch,
+    FieldColumn, FieldValue, LogIndex, PointBatch, ReplicaId, SeriesKey, ShardId, TableId,
+    TableSchema, Term, Timestamp, Values, routing_hash,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -22,13 +23,18 @@ use storage::compaction::CompactionMode;
 use storage::disk::LocalFileSystem;
 use storage::entry::RetryWindow;
 use storage::manifest::ManifestEdit;
-use storage::{ApplyOutcome, Entry, HashRange, ReadView, ScanColumn, ScanRequest, Shard, ShardOptions, ShardWrite, Split, TagFilter};
+use storage::{
+    ApplyOutcome, Entry, HashRange, ReadView, ScanColumn, ScanRequest, Shard, ShardOptions,
+    ShardWrite, Split, TagFilter,
+};
 
 const CASES: u64 = 10;
 const STEPS: usize = 120;
 const DATABASE: DatabaseId = DatabaseId(1);
 const TAGS: usize = 4;
-const FULL: CompactionMode = CompactionMode::Full { up_to: LogIndex(u64::MAX) };
+const FULL: CompactionMode = CompactionMode::Full {
+    up_to: LogIndex(u64::MAX),
+};
 const HOUR: i64 = 3_600_000_000_000;
 /// 36 hours before the start of day 19,700.
 const START: i64 = 19_700 * Timestamp::DAY - 36 * HOUR;
@@ -81,19 +87,43 @@ fn open_as(dir: &tempfile::TempDir, last_rows_bytes: usize, replica: ReplicaId) 
 }
 
 fn initial_catalog() -> Catalog {
-    let mut database =
-        DatabaseSchema { id: DATABASE, name: "fleet".into(), routing_tag: "device_id".into(), retention_ns: None, tables: BTreeMap::new() };
+    let mut database = DatabaseSchema {
+        id: DATABASE,
+        name: "fleet".into(),
+        routing_tag: "device_id".into(),
+        retention_ns: None,
+        tables: BTreeMap::new(),
+    };
     // One table begins without the routing tag.
     for (id, name, first) in [(1, "phone", 0), (2, "watch", 1)] {
         let mut table = TableSchema::new(TableId(id), DATABASE, name.into());
-        let columns =
-            [("device_id", None), ("os", None), ("a", Some(ColumnType::F64)), ("b", Some(ColumnType::I64)), ("c", Some(ColumnType::Str))];
+        let columns = [
+            ("device_id", None),
+            ("os", None),
+            ("a", Some(ColumnType::F64)),
+            ("b", Some(ColumnType::I64)),
+            ("c", Some(ColumnType::Str)),
+        ];
         for &(name, field) in &columns[first..] {
-            table.add(&NewColumn { name: name.into(), field }, "device_id", 100).unwrap();
+            table
+                .add(
+                    &NewColumn {
+                        name: name.into(),
+                        field,
+                    },
+                    "device_id",
+                    100,
+                )
+                .unwrap();
         }
         database.tables.insert(name.into(), Arc::new(table));
     }
-    Catalog { version: 1, databases: [(database.name.clone(), Arc::new(database))].into(), next_table: 10_000, ..Catalog::default() }
+    Catalog {
+        version: 1,
+        databases: [(database.name.clone(), Arc::new(database))].into(),
+        next_table: 10_000,
+        ..Catalog::default()
+    }
 }
 
 impl Harness {
@@ -122,7 +152,9 @@ impl Harness {
     }
 
     fn propose(&mut self, entry: Entry) -> Vec<ApplyOutcome> {
-        let outcomes = self.shard.apply(Term(1), LogIndex(self.log.len() as u64), &entry);
+        let outcomes = self
+            .shard
+            .apply(Term(1), LogIndex(self.log.len() as u64), &entry);
         self.log.push(entry);
         outcomes
     }
@@ -133,22 +165,41 @@ impl Harness {
     }
 
     fn any_table_in(&mut self, catalog: &Catalog) -> Arc<TableSchema> {
-        let tables: Vec<_> = catalog.database("fleet").unwrap().tables.values().cloned().collect();
+        let tables: Vec<_> = catalog
+            .database("fleet")
+            .unwrap()
+            .tables
+            .values()
+            .cloned()
+            .collect();
         tables.choose(&mut self.rng).unwrap().clone()
     }
 
     /// Returns random tags of a series within the shard's hash range.
     fn tags_in_range(&mut self, table: &TableSchema) -> Tags {
         let range = self.range;
-        let tags = (0..1_000).map(|_| self.any_tags(table)).find(|tags| range.contains(hash_of(tags)));
+        let tags = (0..1_000)
+            .map(|_| self.any_tags(table))
+            .find(|tags| range.contains(hash_of(tags)));
         tags.expect("the shard's range contains some series")
     }
 
     fn any_tags(&mut self, table: &TableSchema) -> Tags {
         let mut tags = vec![None; TAGS];
-        for position in table.tags().iter().map(|tag| position(table, tag.id).expect("a tag has a position")) {
+        for position in table
+            .tags()
+            .iter()
+            .map(|tag| position(table, tag.id).expect("a tag has a position"))
+        {
             let values: &[Option<&str>] = match position {
-                0 => &[Some("d1"), Some("d1\0"), Some("d10"), Some("d2"), Some("a-device-with-a-long-name"), None],
+                0 => &[
+                    Some("d1"),
+                    Some("d1\0"),
+                    Some("d10"),
+                    Some("d2"),
+                    Some("a-device-with-a-long-name"),
+                    None,
+                ],
                 1 => &[Some("ios"), Some("an operating system"), None, None],
                 _ => &[Some("x"), None, None],
             };
@@ -184,8 +235,11 @@ impl Harness {
     /// Returns random rows of one table, both as a batch and individually for the model.
     fn any_batch(&mut self) -> (PointBatch, Vec<(Tags, i64, Row)>) {
         let table = self.any_table();
-        let fields: Vec<(ColumnId, ColumnType)> = table.fields().map(|c| (c.id, field_type(c.kind))).collect();
-        let series: Vec<Tags> = (0..self.rng.random_range(1..6)).map(|_| self.tags_in_range(&table)).collect();
+        let fields: Vec<(ColumnId, ColumnType)> =
+            table.fields().map(|c| (c.id, field_type(c.kind))).collect();
+        let series: Vec<Tags> = (0..self.rng.random_range(1..6))
+            .map(|_| self.tags_in_range(&table))
+            .collect();
         let all_fields = self.rng.random_bool(0.3);
         let mut rows = Vec::new();
         for _ in 0..self.rng.random_range(1..40) {
@@ -211,9 +265,15 @@ impl Harness {
         let mut parts = Vec::new();
         let mut all = Vec::new();
         for _ in 0..self.rng.random_range(1..4) {
-            let generated: Vec<_> = (0..self.rng.random_range(1..3)).map(|_| self.any_batch()).collect();
+            let generated: Vec<_> = (0..self.rng.random_range(1..3))
+                .map(|_| self.any_batch())
+                .collect();
             self.sequence += 1;
-            let retry_window = if self.rng.random_bool(0.5) { RetryWindow::Recent } else { RetryWindow::Day };
+            let retry_window = if self.rng.random_bool(0.5) {
+                RetryWindow::Recent
+            } else {
+                RetryWindow::Day
+            };
             parts.push(ShardWrite {
                 producer_id: 5,
                 sequence: self.sequence,
@@ -227,11 +287,22 @@ impl Harness {
             }
         }
         for (table, (tags, time, row)) in all {
-            self.model.rows.entry(table).or_default().entry((tags, time)).or_default().extend(row);
+            self.model
+                .rows
+                .entry(table)
+                .or_default()
+                .entry((tags, time))
+                .or_default()
+                .extend(row);
         }
         let outcomes = self.propose(Entry::Write(parts.clone()));
         for (part, outcome) in parts.into_iter().zip(outcomes) {
-            assert_eq!(outcome, ApplyOutcome::Stored { rows: part.batches.iter().map(|b| b.rows() as u32).sum() });
+            assert_eq!(
+                outcome,
+                ApplyOutcome::Stored {
+                    rows: part.batches.iter().map(|b| b.rows() as u32).sum()
+                }
+            );
             self.parts.push((part, outcome));
         }
     }
@@ -254,7 +325,12 @@ impl Harness {
             retry_window: RetryWindow::Day,
             batches: vec![batch],
         };
-        assert_eq!(self.propose(Entry::Write(vec![part])), [ApplyOutcome::WrongRange { current: self.range.version }]);
+        assert_eq!(
+            self.propose(Entry::Write(vec![part])),
+            [ApplyOutcome::WrongRange {
+                current: self.range.version
+            }]
+        );
     }
 
     fn flush(&mut self) {
@@ -268,31 +344,55 @@ impl Harness {
                 1 => self.drop_table(),
                 _ => {}
             }
-            assert_eq!(self.propose(Entry::Manifest(edit.clone())), [ApplyOutcome::Applied]);
+            assert_eq!(
+                self.propose(Entry::Manifest(edit.clone())),
+                [ApplyOutcome::Applied]
+            );
             assert_eq!(self.propose(Entry::Manifest(edit)), [ApplyOutcome::Ignored]);
         }
     }
 
     fn compact(&mut self) {
         let full = self.rng.random_bool(0.5);
-        let automatic_modes = [CompactionMode::Incremental, CompactionMode::IncludeIdleDays { since: LogIndex(u64::MAX) }];
-        let mode = if full { FULL } else { *automatic_modes.choose(&mut self.rng).unwrap() };
+        let automatic_modes = [
+            CompactionMode::Incremental,
+            CompactionMode::IncludeIdleDays {
+                since: LogIndex(u64::MAX),
+            },
+        ];
+        let mode = if full {
+            FULL
+        } else {
+            *automatic_modes.choose(&mut self.rng).unwrap()
+        };
         self.shard.load_last_cache(&self.catalog, &Arc::default());
         while let Some(edit) = self.shard.compact(&self.catalog, None, mode).unwrap() {
-            let ManifestEdit::Compact { inputs, .. } = &edit else { panic!("expected a compaction edit") };
+            let ManifestEdit::Compact { inputs, .. } = &edit else {
+                panic!("expected a compaction edit")
+            };
             let live: Vec<String> = self.shard.files().into_iter().map(|f| f.path).collect();
             assert!(inputs.iter().all(|i| live.contains(i)));
             if self.rng.random_bool(0.1) {
                 self.drop_table();
             }
             let still_live: Vec<String> = self.shard.files().into_iter().map(|f| f.path).collect();
-            let ManifestEdit::Compact { inputs, .. } = &edit else { panic!("expected a compaction edit") };
-            let expected = if inputs.iter().all(|i| still_live.contains(i)) { ApplyOutcome::Applied } else { ApplyOutcome::Ignored };
+            let ManifestEdit::Compact { inputs, .. } = &edit else {
+                panic!("expected a compaction edit")
+            };
+            let expected = if inputs.iter().all(|i| still_live.contains(i)) {
+                ApplyOutcome::Applied
+            } else {
+                ApplyOutcome::Ignored
+            };
             assert_eq!(self.propose(Entry::Manifest(edit)), [expected]);
         }
         if full && self.model.cutoff.is_none() && !self.shard.has_unflushed(None) {
             let rows: usize = self.model.rows.values().map(BTreeMap::len).sum();
-            assert_eq!(self.shard.stats().file_rows, rows as u64, "a full compaction leaves no duplicate rows");
+            assert_eq!(
+                self.shard.stats().file_rows,
+                rows as u64,
+                "a full compaction leaves no duplicate rows"
+            );
         }
     }
 
@@ -302,22 +402,40 @@ impl Harness {
         self.shard = open(&self.dir, self.last_rows_bytes);
         let first = self.shard.flushed().0.map_or(0, |(_, index)| index.0 + 1);
         for index in first..self.log.len() as u64 {
-            self.shard.apply(Term(1), LogIndex(index), &self.log[index as usize]);
+            self.shard
+                .apply(Term(1), LogIndex(index), &self.log[index as usize]);
         }
     }
 
     /// Splits off the device with the highest hash, with all its history, into a new shard.
     fn split(&mut self) {
-        let devices = ["d1", "d1\0", "d10", "d2", "a-device-with-a-long-name"].map(|d| hash_of(&vec![Some(d.to_owned())]));
-        let Some(at) = devices.into_iter().filter(|hash| self.range.contains(*hash)).max() else { return };
+        let devices = ["d1", "d1\0", "d10", "d2", "a-device-with-a-long-name"]
+            .map(|d| hash_of(&vec![Some(d.to_owned())]));
+        let Some(at) = devices
+            .into_iter()
+            .filter(|hash| self.range.contains(*hash))
+            .max()
+        else {
+            return;
+        };
         if self.splits == 2 {
             return;
         }
         self.splits += 1;
-        let split = Split { child: ShardId(self.splits), start: self.range.start, at, last: self.range.last, version: self.range.version };
+        let split = Split {
+            child: ShardId(self.splits),
+            start: self.range.start,
+            at,
+            last: self.range.last,
+            version: self.range.version,
+        };
         let before_split = self.model.clone();
         assert_eq!(self.propose(Entry::Split(split)), [ApplyOutcome::Applied]);
-        assert_eq!(self.propose(Entry::Split(split)), [ApplyOutcome::Ignored], "the range has already changed");
+        assert_eq!(
+            self.propose(Entry::Split(split)),
+            [ApplyOutcome::Ignored],
+            "the range has already changed"
+        );
         let index = LogIndex(self.log.len() as u64 - 2);
         self.range = split.lower();
         self.model = before_split.within(&split.lower());
@@ -328,21 +446,51 @@ impl Harness {
         }
         assert!(self.shard.range() == split.lower());
         while self.shard.pending_split().is_none() {
-            let edit = self.shard.flush(&self.catalog).unwrap().expect("the split has sealed the memtable");
+            let edit = self
+                .shard
+                .flush(&self.catalog)
+                .unwrap()
+                .expect("the split has sealed the memtable");
             assert_eq!(self.propose(Entry::Manifest(edit)), [ApplyOutcome::Applied]);
         }
         for _ in 0..self.rng.random_range(0..4) {
             self.step_during_split();
         }
-        let pending_split = self.shard.pending_split().expect("the split is pending until SplitDone");
-        assert_eq!((pending_split.child, pending_split.index(), pending_split.range()), (split.child, index, split.upper()));
+        let pending_split = self
+            .shard
+            .pending_split()
+            .expect("the split is pending until SplitDone");
+        assert_eq!(
+            (
+                pending_split.child,
+                pending_split.index(),
+                pending_split.range()
+            ),
+            (split.child, index, split.upper())
+        );
         let dir = tempfile::tempdir_in(self.dir.path()).unwrap();
-        self.shard.create_child_shard(&pending_split, &dir.path().join("shard"), ReplicaId(8), b"members".to_vec()).unwrap();
+        self.shard
+            .create_child_shard(
+                &pending_split,
+                &dir.path().join("shard"),
+                ReplicaId(8),
+                b"members".to_vec(),
+            )
+            .unwrap();
         let child = open_as(&dir, self.last_rows_bytes, ReplicaId(8));
-        assert_eq!(child.flushed(), (Some((Term(0), index)), b"members".to_vec()));
+        assert_eq!(
+            child.flushed(),
+            (Some((Term(0), index)), b"members".to_vec())
+        );
         assert_eq!(child.range(), split.upper());
-        assert_eq!(self.propose(Entry::SplitDone { child: split.child }), [ApplyOutcome::Applied]);
-        assert_eq!(self.propose(Entry::SplitDone { child: split.child }), [ApplyOutcome::Ignored]);
+        assert_eq!(
+            self.propose(Entry::SplitDone { child: split.child }),
+            [ApplyOutcome::Applied]
+        );
+        assert_eq!(
+            self.propose(Entry::SplitDone { child: split.child }),
+            [ApplyOutcome::Ignored]
+        );
         // A file that one half compacts or drops remains readable in the other.
         let catalog = self.catalog.clone();
         self.compact();
@@ -355,14 +503,21 @@ impl Harness {
         let mut next = index;
         while let Some(edit) = child.compact(&catalog, None, FULL).unwrap() {
             next = next.next();
-            assert_eq!(child.apply(Term(1), next, &Entry::Manifest(edit)), [ApplyOutcome::Applied]);
+            assert_eq!(
+                child.apply(Term(1), next, &Entry::Manifest(edit)),
+                [ApplyOutcome::Applied]
+            );
         }
         for _ in 0..5 {
             self.check_view(&child.view(), &upper, &catalog);
         }
         if upper.cutoff.is_none() {
             let rows: usize = upper.rows.values().map(BTreeMap::len).sum();
-            assert_eq!(child.stats().file_rows, rows as u64, "a full compaction leaves each row exactly once, in its own shard");
+            assert_eq!(
+                child.stats().file_rows,
+                rows as u64,
+                "a full compaction leaves each row exactly once, in its own shard"
+            );
         }
     }
 
@@ -380,7 +535,10 @@ impl Harness {
     fn apply_retention(&mut self) {
         let cutoff = START + self.rng.random_range(-10..40) * HOUR;
         self.model.cutoff = Some(self.model.cutoff.map_or(cutoff, |c| c.max(cutoff)));
-        self.propose(Entry::Retention { database: DATABASE, cutoff: Timestamp(cutoff) });
+        self.propose(Entry::Retention {
+            database: DATABASE,
+            cutoff: Timestamp(cutoff),
+        });
     }
 
     /// Drops a table and creates another with the same name. A stale write to the old table is
@@ -391,15 +549,31 @@ impl Harness {
         self.model.rows.remove(&table);
         self.propose(Entry::DropTables(vec![table]));
         let mut database = (**self.catalog.database("fleet").unwrap()).clone();
-        let dropped = database.tables.values().find(|t| t.id == table).unwrap().clone();
+        let dropped = database
+            .tables
+            .values()
+            .find(|t| t.id == table)
+            .unwrap()
+            .clone();
         let mut new = TableSchema::new(TableId(self.next_table), DATABASE, dropped.name.clone());
         self.next_table += 1;
         for column in dropped.columns() {
-            let field = (!dropped.tags().iter().any(|tag| tag.id == column.id)).then(|| field_type(column.kind));
-            new.add(&NewColumn { name: column.name.clone(), field }, "device_id", 100).unwrap();
+            let field = (!dropped.tags().iter().any(|tag| tag.id == column.id))
+                .then(|| field_type(column.kind));
+            new.add(
+                &NewColumn {
+                    name: column.name.clone(),
+                    field,
+                },
+                "device_id",
+                100,
+            )
+            .unwrap();
         }
         database.tables.insert(new.name.clone(), Arc::new(new));
-        self.catalog.databases.insert(database.name.clone(), Arc::new(database));
+        self.catalog
+            .databases
+            .insert(database.name.clone(), Arc::new(database));
         self.sequence += 1;
         let part = ShardWrite {
             producer_id: 5,
@@ -409,13 +583,20 @@ impl Harness {
             retry_window: RetryWindow::Recent,
             batches: vec![stale_batch],
         };
-        assert_eq!(self.propose(Entry::Write(vec![part])), [ApplyOutcome::TableDropped]);
+        assert_eq!(
+            self.propose(Entry::Write(vec![part])),
+            [ApplyOutcome::TableDropped]
+        );
     }
 
     fn add_column(&mut self) {
         let table = self.any_table();
         let name = format!("column{}", table.columns().len());
-        let others = table.tags().iter().filter(|tag| &*tag.name != "device_id").count();
+        let others = table
+            .tags()
+            .iter()
+            .filter(|tag| &*tag.name != "device_id")
+            .count();
         let (name, field) = match self.rng.random_range(0..4) {
             0 if table.column("device_id").is_none() => ("device_id".to_owned(), None),
             0 if others + 1 < TAGS => (name, None),
@@ -424,10 +605,21 @@ impl Harness {
             _ => (name, Some(ColumnType::F64)),
         };
         let mut table = (*table).clone();
-        table.add(&NewColumn { name: name.into(), field }, "device_id", 100).unwrap();
+        table
+            .add(
+                &NewColumn {
+                    name: name.into(),
+                    field,
+                },
+                "device_id",
+                100,
+            )
+            .unwrap();
         let mut database = (**self.catalog.database("fleet").unwrap()).clone();
         database.tables.insert(table.name.clone(), Arc::new(table));
-        self.catalog.databases.insert(database.name.clone(), Arc::new(database));
+        self.catalog
+            .databases
+            .insert(database.name.clone(), Arc::new(database));
     }
 
     fn query(&mut self) {
@@ -456,24 +648,39 @@ impl Harness {
         let table = self.any_table_in(catalog);
         let request = self.any_request(table);
         let expected = model.scan(&request);
-        assert_eq!(read(view.scan(&request).unwrap(), &request), expected, "{request:?}");
+        assert_eq!(
+            read(view.scan(&request).unwrap(), &request),
+            expected,
+            "{request:?}"
+        );
         let sorted = |mut rows: Vec<Vec<Option<FieldValue>>>| {
             rows.sort_by_cached_key(|row| format!("{row:?}"));
             rows
         };
-        assert_eq!(sorted(read(view.scan_by_time(&request).unwrap(), &request)), sorted(expected.clone()), "by time {request:?}");
+        assert_eq!(
+            sorted(read(view.scan_by_time(&request).unwrap(), &request)),
+            sorted(expected.clone()),
+            "by time {request:?}"
+        );
         assert!(view.estimate_rows(&request) >= expected.len() as u64);
         if let Some(batches) = view.latest(&request).unwrap() {
-            assert_eq!(read(batches.into_iter().map(Ok), &request), model.latest(&request), "latest {request:?}");
+            assert_eq!(
+                read(batches.into_iter().map(Ok), &request),
+                model.latest(&request),
+                "latest {request:?}"
+            );
             self.cache_hits += 1;
         }
         self.queries += 1;
     }
 
     fn any_request(&mut self, table: Arc<TableSchema>) -> ScanRequest {
-        let all: Vec<ScanColumn> =
-            std::iter::once(ScanColumn::Time).chain(table.columns().iter().map(|c| ScanColumn::Column(c.id))).collect();
-        let projection = (0..self.rng.random_range(0..8)).map(|_| *all.choose(&mut self.rng).unwrap()).collect();
+        let all: Vec<ScanColumn> = std::iter::once(ScanColumn::Time)
+            .chain(table.columns().iter().map(|c| ScanColumn::Column(c.id)))
+            .collect();
+        let projection = (0..self.rng.random_range(0..8))
+            .map(|_| *all.choose(&mut self.rng).unwrap())
+            .collect();
         let times = match self.rng.random_range(0..3) {
             0 => i64::MIN..=i64::MAX,
             1 => {
@@ -486,11 +693,23 @@ impl Harness {
         for column in table.tags() {
             let position = position(&table, column.id).expect("a tag has a position");
             if self.rng.random_bool(0.3) {
-                let values = (0..self.rng.random_range(1..3)).map(|_| self.any_tags(&table)[position].clone()).collect();
-                tags.push(TagFilter { column: column.id, values });
+                let values = (0..self.rng.random_range(1..3))
+                    .map(|_| self.any_tags(&table)[position].clone())
+                    .collect();
+                tags.push(TagFilter {
+                    column: column.id,
+                    values,
+                });
             }
         }
-        ScanRequest { table, projection, times, tags, batch_rows: self.rng.random_range(1..200), cancelled: Arc::default() }
+        ScanRequest {
+            table,
+            projection,
+            times,
+            tags,
+            batch_rows: self.rng.random_range(1..200),
+            cancelled: Arc::default(),
+        }
     }
 
     fn step(&mut self) {
@@ -517,34 +736,61 @@ impl Harness {
 }
 
 fn hash_of(tags: &Tags) -> u64 {
-    routing_hash(DATABASE, SeriesKey::new(tags.iter().map(|t| t.as_deref())).as_bytes())
+    routing_hash(
+        DATABASE,
+        SeriesKey::new(tags.iter().map(|t| t.as_deref())).as_bytes(),
+    )
 }
 
 impl Model {
     fn within(&self, range: &HashRange) -> Model {
         let mut model = self.clone();
-        model.rows.values_mut().for_each(|rows| rows.retain(|(tags, _), _| range.contains(hash_of(tags))));
+        model
+            .rows
+            .values_mut()
+            .for_each(|rows| rows.retain(|(tags, _), _| range.contains(hash_of(tags))));
         model
     }
 
-    fn matching_rows<'a>(&'a self, request: &'a ScanRequest) -> impl Iterator<Item = (&'a (Tags, i64), &'a Row)> {
-        let positions: Vec<(usize, &TagFilter)> = request.tags.iter().map(|f| (position(&request.table, f.column).unwrap(), f)).collect();
-        self.rows.get(&request.table.id).into_iter().flatten().filter(move |((tags, time), _)| {
-            self.cutoff.is_none_or(|cutoff| *time >= cutoff) && positions.iter().all(|(p, f)| f.values.contains(&tags[*p]))
-        })
+    fn matching_rows<'a>(
+        &'a self,
+        request: &'a ScanRequest,
+    ) -> impl Iterator<Item = (&'a (Tags, i64), &'a Row)> {
+        let positions: Vec<(usize, &TagFilter)> = request
+            .tags
+            .iter()
+            .map(|f| (position(&request.table, f.column).unwrap(), f))
+            .collect();
+        self.rows
+            .get(&request.table.id)
+            .into_iter()
+            .flatten()
+            .filter(move |((tags, time), _)| {
+                self.cutoff.is_none_or(|cutoff| *time >= cutoff)
+                    && positions.iter().all(|(p, f)| f.values.contains(&tags[*p]))
+            })
     }
 
     fn scan(&self, request: &ScanRequest) -> Vec<Vec<Option<FieldValue>>> {
         let times: &RangeInclusive<i64> = &request.times;
-        self.matching_rows(request).filter(|((_, time), _)| times.contains(time)).map(|(key, row)| project(key, row, request)).collect()
+        self.matching_rows(request)
+            .filter(|((_, time), _)| times.contains(time))
+            .map(|(key, row)| project(key, row, request))
+            .collect()
     }
 
     fn latest(&self, request: &ScanRequest) -> Vec<Vec<Option<FieldValue>>> {
         let mut latest: BTreeMap<&Tags, (&(Tags, i64), &Row)> = BTreeMap::new();
-        for (key, row) in self.matching_rows(request).filter(|((_, time), _)| time >= request.times.start()) {
+        for (key, row) in self
+            .matching_rows(request)
+            .filter(|((_, time), _)| time >= request.times.start())
+        {
             latest.insert(&key.0, (key, row));
         }
-        latest.into_values().map(|(key, row)| project(key, row, request)).collect()
+        latest
+            .into_values()
+            .map(|(key, row)| project(key, row, request))
+            .collect()
     }
 }
 
@@ -562,7 +808,11 @@ fn position(table: &TableSchema, id: ColumnId) -> Option<usize> {
     }
 }
 
-fn project((tags, time): &(Tags, i64), row: &Row, request: &ScanRequest) -> Vec<Option<FieldValue>> {
+fn project(
+    (tags, time): &(Tags, i64),
+    row: &Row,
+    request: &ScanRequest,
+) -> Vec<Option<FieldValue>> {
     let value = |column: &ScanColumn| match column {
         ScanColumn::Time => Some(FieldValue::I64(*time)),
         ScanColumn::Column(id) => match position(&request.table, *id) {
@@ -573,14 +823,22 @@ fn project((tags, time): &(Tags, i64), row: &Row, request: &ScanRequest) -> Vec<
     request.projection.iter().map(value).collect()
 }
 
-fn batch_of(table: &TableSchema, fields: &[(ColumnId, ColumnType)], rows: &[(Tags, i64, Row)]) -> PointBatch {
+fn batch_of(
+    table: &TableSchema,
+    fields: &[(ColumnId, ColumnType)],
+    rows: &[(Tags, i64, Row)],
+) -> PointBatch {
     let mut batch = PointBatch::new(table.id, table.version);
     let mut seen_series: Vec<&Tags> = Vec::new();
     for (tags, time, _) in rows {
-        let series_index = seen_series.iter().position(|k| *k == tags).unwrap_or_else(|| {
-            seen_series.push(tags);
-            batch.push_series(SeriesKey::new(tags.iter().map(|t| t.as_deref())).as_bytes()) as usize
-        });
+        let series_index = seen_series
+            .iter()
+            .position(|k| *k == tags)
+            .unwrap_or_else(|| {
+                seen_series.push(tags);
+                batch.push_series(SeriesKey::new(tags.iter().map(|t| t.as_deref())).as_bytes())
+                    as usize
+            });
         batch.row_series.push(series_index as u32);
         batch.times.push(*time);
     }
@@ -601,13 +859,20 @@ fn batch_of(table: &TableSchema, fields: &[(ColumnId, ColumnType)], rows: &[(Tag
         }
         match valid.count() {
             0 => {}
-            n => batch.columns.push(FieldColumn { id, values, valid: (n < rows.len()).then_some(valid) }),
+            n => batch.columns.push(FieldColumn {
+                id,
+                values,
+                valid: (n < rows.len()).then_some(valid),
+            }),
         }
     }
     batch
 }
 
-fn read(batches: impl IntoIterator<Item = storage::Result<RecordBatch>>, request: &ScanRequest) -> Vec<Vec<Option<FieldValue>>> {
+fn read(
+    batches: impl IntoIterator<Item = storage::Result<RecordBatch>>,
+    request: &ScanRequest,
+) -> Vec<Vec<Option<FieldValue>>> {
     let mut rows = Vec::new();
     for batch in batches {
         let batch = batch.unwrap();
@@ -621,7 +886,9 @@ fn read(batches: impl IntoIterator<Item = storage::Result<RecordBatch>>, request
 
 fn cell(column: &dyn Array, row: usize) -> Option<FieldValue> {
     column.is_valid(row).then(|| match column.data_type() {
-        DataType::Timestamp(..) => FieldValue::I64(column.as_primitive::<TimestampNanosecondType>().value(row)),
+        DataType::Timestamp(..) => {
+            FieldValue::I64(column.as_primitive::<TimestampNanosecondType>().value(row))
+        }
         DataType::Float64 => FieldValue::F64(column.as_primitive::<Float64Type>().value(row)),
         DataType::Int64 => FieldValue::I64(column.as_primitive::<Int64Type>().value(row)),
         DataType::UInt64 => FieldValue::U64(column.as_primitive::<UInt64Type>().value(row)),
@@ -654,5 +921,8 @@ fn shard_matches_the_model() {
     }
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
     // A third of the shards have no last-value cache, so this is not meaningful for a single seed.
-    assert!(seeds.len() == 1 || cache_hits * 3 > queries, "the last-value cache served only {cache_hits} of {queries} queries");
+    assert!(
+        seeds.len() == 1 || cache_hits * 3 > queries,
+        "the last-value cache served only {cache_hits} of {queries} queries"
+    );
 }

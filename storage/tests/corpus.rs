@@ -9,8 +9,14 @@ mod entry_decode;
 mod wal_record;
 
 fn replay(target: &str, check: fn(&[u8])) {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
-    let mut files: Vec<_> = dir.read_dir().expect("the corpus directory exists").map(|f| f.expect("read directory entry").path()).collect();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../fuzz/corpus")
+        .join(target);
+    let mut files: Vec<_> = dir
+        .read_dir()
+        .expect("the corpus directory exists")
+        .map(|f| f.expect("read directory entry").path())
+        .collect();
     files.sort();
     assert!(!files.is_empty(), "{} is empty", dir.display());
     for file in files {

@@ -24,16 +24,32 @@ fn wal_rolls_over_without_a_new_file_descriptor() {
     let (mut wal, _) = Wal::open(options).unwrap();
     let payload = [7; SEGMENT_BYTES as usize * 2 / 5];
     let mut append = |index| {
-        wal.append(&[NewRecord { kind: 1, term: Term(1), index: LogIndex(index), payload: &payload }]).unwrap();
+        wal.append(&[NewRecord {
+            kind: 1,
+            term: Term(1),
+            index: LogIndex(index),
+            payload: &payload,
+        }])
+        .unwrap();
         wal.sync()
     };
     // Two records fill a segment, and by then the next segment is already open.
     (1..=2).for_each(|index| append(index).unwrap());
     let before = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: Some(0), maximum: before.maximum }).unwrap();
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: Some(0),
+            maximum: before.maximum,
+        },
+    )
+    .unwrap();
     let opened = File::open("/dev/null");
     let synced = append(3);
     setrlimit(Resource::Nofile, before).unwrap();
-    assert!(opened.is_err(), "the file descriptor limit was not in effect");
+    assert!(
+        opened.is_err(),
+        "the file descriptor limit was not in effect"
+    );
     synced.unwrap();
 }

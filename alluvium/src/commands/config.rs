@@ -12,7 +12,8 @@ use crate::exit::ExitError;
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium config show\n  alluvium config default > alluvium.toml\n  alluvium config check alluvium.toml"
+    after_help = "Examples:\n  alluvium config show\n  alluvium config default > alluvium.toml\n  \
+         alluvium config check alluvium.toml"
 )]
 pub(super) struct ConfigArgs {
     #[command(subcommand)]
@@ -31,7 +32,10 @@ enum ConfigCommand {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium config show\n  ALLUVIUM_SHARDS=4 alluvium config show --listen 127.0.0.1:0 --format json")]
+#[command(
+    after_help = "Examples:\n  alluvium config show\n  ALLUVIUM_SHARDS=4 alluvium config show --listen \
+         127.0.0.1:0 --format json"
+)]
 struct ShowArgs {
     /// Configuration file [default: ./alluvium.toml or /etc/alluvium/alluvium.toml, if present]
     #[arg(long, env = "ALLUVIUM_CONFIG", value_name = "FILE")]
@@ -52,7 +56,9 @@ enum ShowFormat {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium config check\n  alluvium config check /etc/alluvium/alluvium.toml")]
+#[command(
+    after_help = "Examples:\n  alluvium config check\n  alluvium config check /etc/alluvium/alluvium.toml"
+)]
 struct CheckArgs {
     /// Configuration file to validate [default: ./alluvium.toml or /etc/alluvium/alluvium.toml]
     file: Option<PathBuf>,
@@ -71,7 +77,12 @@ pub(super) fn run(args: &ConfigArgs, argv: &[OsString]) -> anyhow::Result<()> {
 }
 
 fn show(args: &ShowArgs, argv: &[OsString]) -> anyhow::Result<()> {
-    let loaded = config::load(&super::command_line(), argv, &["config", "show"], args.config.as_deref())?;
+    let loaded = config::load(
+        &super::command_line(),
+        argv,
+        &["config", "show"],
+        args.config.as_deref(),
+    )?;
     let text = match args.format {
         ShowFormat::Toml => format_toml(&loaded),
         ShowFormat::Json => format_json(&loaded)?,
@@ -83,7 +94,12 @@ fn show(args: &ShowArgs, argv: &[OsString]) -> anyhow::Result<()> {
 fn format_toml(loaded: &LoadedConfig) -> String {
     let lines: Vec<String> = loaded.effective.iter().map(format_toml_line).collect();
     let widest = lines.iter().map(String::len).max().unwrap_or(0);
-    loaded.effective.iter().zip(lines).map(|(setting, line)| format!("{line:widest$}  # {}\n", setting.source)).collect()
+    loaded
+        .effective
+        .iter()
+        .zip(lines)
+        .map(|(setting, line)| format!("{line:widest$}  # {}\n", setting.source))
+        .collect()
 }
 
 fn format_toml_line(setting: &EffectiveSetting) -> String {
@@ -95,8 +111,13 @@ fn format_toml_line(setting: &EffectiveSetting) -> String {
 }
 
 fn format_json(loaded: &LoadedConfig) -> anyhow::Result<String> {
-    let settings: Vec<_> =
-        loaded.effective.iter().map(|s| serde_json::json!({"key": s.key, "value": s.value, "origin": s.source.to_string()})).collect();
+    let settings: Vec<_> = loaded
+        .effective
+        .iter()
+        .map(
+            |s| serde_json::json!({"key": s.key, "value": s.value, "origin": s.source.to_string()}),
+        )
+        .collect();
     Ok(serde_json::to_string_pretty(&settings)? + "\n")
 }
 
@@ -105,7 +126,11 @@ fn check(args: &CheckArgs, argv: &[OsString]) -> anyhow::Result<()> {
     // `serve` and point to a different file.
     let is_flag = |arg: &OsString| arg.to_string_lossy().split('=').next() == Some("--config");
     if let Some(file) = args.file.as_ref().filter(|_| argv.iter().any(is_flag)) {
-        return Err(ExitError::Usage(format!("only one file can be checked at a time; pass either {} or --config", file.display())).into());
+        return Err(ExitError::Usage(format!(
+            "only one file can be checked at a time; pass either {} or --config",
+            file.display()
+        ))
+        .into());
     }
     let loaded = config::load_file_only(args.file.as_deref().or(args.config.as_deref()))?;
     let Some(file) = &loaded.file else {
@@ -121,7 +146,16 @@ fn check(args: &CheckArgs, argv: &[OsString]) -> anyhow::Result<()> {
         super::serve::ensure_cluster_is_discoverable(&loaded.settings)?;
     }
     crate::node::validate_config(&loaded)?;
-    let set_count = loaded.effective.iter().filter(|s| matches!(s.source, config::SettingSource::File(_))).count();
-    writeln!(std::io::stderr(), "{} is valid ({set_count} of {} settings set)", file.display(), loaded.effective.len())?;
+    let set_count = loaded
+        .effective
+        .iter()
+        .filter(|s| matches!(s.source, config::SettingSource::File(_)))
+        .count();
+    writeln!(
+        std::io::stderr(),
+        "{} is valid ({set_count} of {} settings set)",
+        file.display(),
+        loaded.effective.len()
+    )?;
     Ok(())
 }

@@ -21,7 +21,10 @@ use crate::exit::ExitError;
 use crate::node::Node;
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium demo\n  alluvium demo --once\n  alluvium demo --url http://127.0.0.1:2558")]
+#[command(
+    after_help = "Examples:\n  alluvium demo\n  alluvium demo --once\n  alluvium demo --url \
+         http://127.0.0.1:2558"
+)]
 pub(super) struct DemoArgs {
     /// Exit after the example queries instead of keeping the node running
     #[arg(long)]
@@ -50,16 +53,20 @@ const INTERVAL: Duration = Duration::from_secs(576);
 const EXAMPLE_QUERIES: [(&str, &str); 3] = [
     (
         "How many points were written?",
-        "SELECT 'phone' AS kind, count(*) AS points, count(DISTINCT device_id) AS devices, max(time) AS newest FROM phone\n\
-         UNION ALL\n\
-         SELECT 'watch', count(*), count(DISTINCT device_id), max(time) FROM watch",
+        "SELECT 'phone' AS kind, count(*) AS points, count(DISTINCT device_id) AS devices, \
+         max(time) AS newest FROM phone\nUNION ALL\nSELECT 'watch', count(*), count(DISTINCT \
+         device_id), max(time) FROM watch",
     ),
     (
         "How does heart rate vary over the day?",
-        "SELECT time_bucket(INTERVAL '6 hours', time) AS span, round(avg(heart_rate), 1) AS heart_rate, max(steps) AS most_steps\n\
-         FROM watch GROUP BY span ORDER BY span",
+        "SELECT time_bucket(INTERVAL '6 hours', time) AS span, round(avg(heart_rate), 1) AS \
+         heart_rate, max(steps) AS most_steps\nFROM watch GROUP BY span ORDER BY span",
     ),
-    ("Which phones need charging right now?", "SELECT device_id, model, battery_pct, time FROM latest(phone) ORDER BY battery_pct LIMIT 5"),
+    (
+        "Which phones need charging right now?",
+        "SELECT device_id, model, battery_pct, time FROM latest(phone) ORDER BY battery_pct \
+         LIMIT 5",
+    ),
 ];
 
 pub(super) async fn run(args: DemoArgs) -> anyhow::Result<()> {
@@ -70,7 +77,15 @@ pub(super) async fn run(args: DemoArgs) -> anyhow::Result<()> {
         Some(url) => {
             let db = format!("demo_{:08x}", now_ns() as u32);
             writeln!(err, "alluvium demo · {url} · database {db}")?;
-            (None, ServerArgs { url, db, token: args.token, ca_file: args.ca_file })
+            (
+                None,
+                ServerArgs {
+                    url,
+                    db,
+                    token: args.token,
+                    ca_file: args.ca_file,
+                },
+            )
         }
         None => {
             let (node, temp_dir) = tokio::select! {
@@ -78,8 +93,20 @@ pub(super) async fn run(args: DemoArgs) -> anyhow::Result<()> {
                 _ = signals.next() => return Err(ExitError::Interrupted.into()),
             };
             let url = node.startup_info().url.clone();
-            writeln!(err, "alluvium demo · temporary node at {url} · data in {}", temp_dir.path().display())?;
-            (Some((node, temp_dir)), ServerArgs { url, db: "demo".to_owned(), token: None, ca_file: None })
+            writeln!(
+                err,
+                "alluvium demo · temporary node at {url} · data in {}",
+                temp_dir.path().display()
+            )?;
+            (
+                Some((node, temp_dir)),
+                ServerArgs {
+                    url,
+                    db: "demo".to_owned(),
+                    token: None,
+                    ca_file: None,
+                },
+            )
         }
     };
     let result = tokio::select! {
@@ -88,9 +115,21 @@ pub(super) async fn run(args: DemoArgs) -> anyhow::Result<()> {
     };
     let keep_running = node.is_some() && !args.once;
     if result.is_ok() && keep_running {
-        writeln!(err, "\nThe node is still running, so you can try your own queries. Press Ctrl-C to stop it and delete its data.")?;
-        writeln!(err, "  alluvium sql --url {} --db {}", server.url, server.db)?;
-        writeln!(err, "  curl '{}/sql?db={}&format=table' -d 'SELECT * FROM latest(watch) LIMIT 3'", server.url, server.db)?;
+        writeln!(
+            err,
+            "\nThe node is still running, so you can try your own queries. Press Ctrl-C to stop \
+             it and delete its data."
+        )?;
+        writeln!(
+            err,
+            "  alluvium sql --url {} --db {}",
+            server.url, server.db
+        )?;
+        writeln!(
+            err,
+            "  curl '{}/sql?db={}&format=table' -d 'SELECT * FROM latest(watch) LIMIT 3'",
+            server.url, server.db
+        )?;
         signals.next().await;
     }
     match node {
@@ -98,7 +137,8 @@ pub(super) async fn run(args: DemoArgs) -> anyhow::Result<()> {
         None if result.is_ok() => {
             writeln!(
                 err,
-                "\nThe demo database was not deleted. To delete it, run:\n  alluvium sql --url {} 'DROP DATABASE {}'",
+                "\nThe demo database was not deleted. To delete it, run:\n  alluvium sql --url \
+                 {} 'DROP DATABASE {}'",
                 server.url, server.db
             )?;
         }
@@ -111,9 +151,15 @@ pub(super) async fn run(args: DemoArgs) -> anyhow::Result<()> {
 ///
 /// The node ignores configuration files and the environment, which may point to a real cluster.
 async fn start_temporary_node() -> anyhow::Result<(Node, tempfile::TempDir)> {
-    let temp_dir = tempfile::Builder::new().prefix("alluvium-demo-").tempdir()?;
+    let temp_dir = tempfile::Builder::new()
+        .prefix("alluvium-demo-")
+        .tempdir()?;
     let data_dir = temp_dir.path().join("data");
-    let loaded = config::load_isolated(&[("listen", "127.0.0.1:0"), ("data_dir", &*data_dir.to_string_lossy()), ("log", "warn")])?;
+    let loaded = config::load_isolated(&[
+        ("listen", "127.0.0.1:0"),
+        ("data_dir", &*data_dir.to_string_lossy()),
+        ("log", "warn"),
+    ])?;
     crate::telemetry::init_logging(loaded.settings.log_format, &loaded.settings.log, None)?;
     Ok((Node::start(&loaded).await?, temp_dir))
 }
@@ -147,29 +193,55 @@ async fn run_demo(server: &ServerArgs) -> anyhow::Result<()> {
     };
     let client = Client::new(server)?;
     // Send an empty write to fail fast if the token is missing or scoped to another database.
-    read_body(client.send(Method::POST, "/write", &[("db", &server.db)], &[], "").await?).await?;
+    read_body(
+        client
+            .send(Method::POST, "/write", &[("db", &server.db)], &[], "")
+            .await?,
+    )
+    .await?;
     writeln!(
         out,
-        "\nWriting from {DEVICES} simulated phones and watches over HTTP, including late, duplicate and offline-buffered points:"
+        "\nWriting from {DEVICES} simulated phones and watches over HTTP, including late, \
+         duplicate and offline-buffered points:"
     )?;
     let (report, mut simulation) = run_simulation(fleet, send_options).await?;
     writeln!(out, "{}", format_summary(&report))?;
     for (title, sql) in EXAMPLE_QUERIES {
         writeln!(out, "\n{title}\n\n{sql};")?;
-        let summary_line =
-            execute_and_print(&client, sql, DisplayOptions { format: OutputFormat::Table, expanded: false }, &mut out).await?;
+        let summary_line = execute_and_print(
+            &client,
+            sql,
+            DisplayOptions {
+                format: OutputFormat::Table,
+                expanded: false,
+            },
+            &mut out,
+        )
+        .await?;
         writeln!(out, "{summary_line}")?;
     }
-    writeln!(out, "\nVerifying that the stored data matches the acknowledged writes exactly:")?;
+    writeln!(
+        out,
+        "\nVerifying that the stored data matches the acknowledged writes exactly:"
+    )?;
     let verification = simulation.verify().await?;
     writeln!(out, "{}", format_verification(&verification))?;
     if !verification.is_ok() {
-        return Err(ExitError::Failed("verification failed: the stored data does not match the acknowledged writes".to_owned()).into());
+        return Err(ExitError::Failed(
+            "verification failed: the stored data does not match the acknowledged writes"
+                .to_owned(),
+        )
+        .into());
     }
     Ok(())
 }
 
-#[expect(clippy::disallowed_methods, reason = "the CLI is allowed to read the wall clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the CLI is allowed to read the wall clock"
+)]
 fn now_ns() -> i64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |since| since.as_nanos() as i64)
 }

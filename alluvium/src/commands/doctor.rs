@@ -25,7 +25,8 @@ use crate::print::format_thousands;
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium doctor ./alluvium-data\n\nExit codes: 0 no corruption found, 1 corruption found or directory in use."
+    after_help = "Examples:\n  alluvium doctor ./alluvium-data\n\nExit codes: 0 no corruption found, 1 \
+         corruption found or directory in use."
 )]
 pub(super) struct DoctorArgs {
     /// Data directory of a stopped node
@@ -35,13 +36,19 @@ pub(super) struct DoctorArgs {
 pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
     let dir = &args.dir;
     anyhow::ensure!(
-        ["shards", "meta", "identity"].iter().any(|name| dir.join(name).exists()),
+        ["shards", "meta", "identity"]
+            .iter()
+            .any(|name| dir.join(name).exists()),
         "{} is not an alluvium data directory: it contains none of 'shards', 'meta' and 'identity'",
         dir.display()
     );
     let _lock = DirLock::acquire_read_only(dir)?;
     let disk: Arc<dyn FileSystem> = Arc::new(LocalFileSystem);
-    let mut checker = DataDirChecker { disk, bar: ProgressBar::hidden(), counts: CheckCounts::default() };
+    let mut checker = DataDirChecker {
+        disk,
+        bar: ProgressBar::hidden(),
+        counts: CheckCounts::default(),
+    };
     checker.check_state_files(dir)?;
     let logs = list_wal_dirs(dir)?;
     let shards = manifest::find_manifests(&*checker.disk, dir)?;
@@ -61,13 +68,18 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
         counts.manifests,
         format_thousands(counts.files),
         format_thousands(counts.rows),
-        if counts.corrupt == 0 { "no corruption found".to_owned() } else { format!("{} CORRUPT", counts.corrupt) }
+        if counts.corrupt == 0 {
+            "no corruption found".to_owned()
+        } else {
+            format!("{} CORRUPT", counts.corrupt)
+        }
     );
     print_line(io::stdout(), &summary)?;
     match counts.corrupt {
         0 => Ok(()),
         n => Err(ExitError::Failed(format!(
-            "corruption found ({n} listed above); corrupt data is not served; restore it from a replica or a backup"
+            "corruption found ({n} listed above); corrupt data is not served; restore it from a \
+             replica or a backup"
         ))
         .into()),
     }
@@ -90,7 +102,9 @@ struct DataDirChecker {
 
 impl DataDirChecker {
     fn check_state_files(&mut self, dir: &Path) -> io::Result<()> {
-        cluster::check_data_dir(&self.disk, dir).into_iter().try_for_each(|(path, error)| self.report_corruption(&path, &error))
+        cluster::check_data_dir(&self.disk, dir)
+            .into_iter()
+            .try_for_each(|(path, error)| self.report_corruption(&path, &error))
     }
 
     fn check_wal(&mut self, dir: &Path) -> io::Result<()> {
@@ -101,7 +115,11 @@ impl DataDirChecker {
                 for segment in log.segments.iter().filter(|s| s.torn_bytes > 0) {
                     self.report_note(
                         &segment.path,
-                        format!("torn tail of {} bytes (never acknowledged); it will be truncated on the next start", segment.torn_bytes),
+                        format!(
+                            "torn tail of {} bytes (never acknowledged); it will be truncated on \
+                             the next start",
+                            segment.torn_bytes
+                        ),
                     )?;
                 }
                 if let Some(error) = log.corruption {
@@ -135,7 +153,8 @@ impl DataDirChecker {
                     self.report_note(
                         &check_shard.dir,
                         format!(
-                            "{orphans} orphaned files not referenced by the manifest; a running node deletes them within about an hour"
+                            "{orphans} orphaned files not referenced by the manifest; a running \
+                             node deletes them within about an hour"
                         ),
                     )?;
                 }
@@ -149,12 +168,22 @@ impl DataDirChecker {
         self.counts.corrupt += 1;
         // Most errors already contain the path. Prefix it only if it is missing.
         let text = error.to_string();
-        let text = if text.contains(&*path.to_string_lossy()) { text } else { format!("{}: {text}", path.display()) };
-        self.bar.suspend(|| print_line(io::stdout(), &format!("corrupt  {text}")))
+        let text = if text.contains(&*path.to_string_lossy()) {
+            text
+        } else {
+            format!("{}: {text}", path.display())
+        };
+        self.bar
+            .suspend(|| print_line(io::stdout(), &format!("corrupt  {text}")))
     }
 
     fn report_note(&self, path: &Path, text: String) -> io::Result<()> {
-        self.bar.suspend(|| print_line(io::stdout(), &format!("note     {}: {text}", path.display())))
+        self.bar.suspend(|| {
+            print_line(
+                io::stdout(),
+                &format!("note     {}: {text}", path.display()),
+            )
+        })
     }
 }
 
@@ -162,7 +191,9 @@ impl DataDirChecker {
 pub(super) fn list_wal_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut logs = vec![dir.join("meta").join("wal")];
     if let Ok(shards) = std::fs::read_dir(dir.join("shards")) {
-        let mut wal_dirs = shards.map(|entry| Ok(entry?.path().join("wal"))).collect::<std::io::Result<Vec<_>>>()?;
+        let mut wal_dirs = shards
+            .map(|entry| Ok(entry?.path().join("wal")))
+            .collect::<std::io::Result<Vec<_>>>()?;
         wal_dirs.sort();
         logs.extend(wal_dirs);
     }
@@ -172,13 +203,22 @@ pub(super) fn list_wal_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 
 fn dir_size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
+    entries
+        .filter_map(|entry| entry.metadata().ok())
+        .map(|metadata| metadata.len())
+        .sum()
 }
 
 fn progress_bar(logs: &[PathBuf], shards: &[manifest::ManifestLocation]) -> ProgressBar {
-    let live_file_bytes =
-        |shard: &manifest::ManifestLocation| shard.manifest.as_ref().map_or(0, |m| m.files.values().map(|f| f.bytes).sum());
-    let total = logs.iter().map(|dir| dir_size(dir)).sum::<u64>() + shards.iter().map(live_file_bytes).sum::<u64>();
+    let live_file_bytes = |shard: &manifest::ManifestLocation| {
+        shard
+            .manifest
+            .as_ref()
+            .map_or(0, |m| m.files.values().map(|f| f.bytes).sum())
+    };
+    let total = logs.iter().map(|dir| dir_size(dir)).sum::<u64>()
+        + shards.iter().map(live_file_bytes).sum::<u64>();
     let template = "{wide_bar} {bytes}/{total_bytes} · {bytes_per_sec} · {eta} left";
-    ProgressBar::new(total).with_style(ProgressStyle::with_template(template).expect("the template is constant"))
+    ProgressBar::new(total)
+        .with_style(ProgressStyle::with_template(template).expect("the template is constant"))
 }

@@ -31,7 +31,14 @@ use crate::exit::ExitError;
 use crate::node;
 use crate::print::escape_control_chars;
 
-const EXAMPLES: &str = "Examples:\n  alluvium                              start a node on http://127.0.0.1:2558, with data in ./alluvium-data\n  alluvium demo                         run a 30-second demo\n  curl '127.0.0.1:2558/write?db=home' -d 'phone,device_id=p1 battery=71.5'\n  alluvium sql --db home 'SELECT * FROM phone'\n  alluvium write --db home points.lp    write a line protocol file\n  alluvium simulate --points 1000000 --verify\n  alluvium cluster dev                  run 3 ingest, 3 storage and 3 query nodes locally\n\nExit codes: 0 success, 1 failure or corruption found, 2 usage error, 3 server unreachable, 4 partial success, 130 interrupted.";
+const EXAMPLES: &str = "Examples:\n  alluvium                              start a node on http://127.0.0.1:2558, \
+     with data in ./alluvium-data\n  alluvium demo                         run a 30-second \
+     demo\n  curl '127.0.0.1:2558/write?db=home' -d 'phone,device_id=p1 battery=71.5'\n  alluvium \
+     sql --db home 'SELECT * FROM phone'\n  alluvium write --db home points.lp    write a line \
+     protocol file\n  alluvium simulate --points 1000000 --verify\n  alluvium cluster \
+     dev                  run 3 ingest, 3 storage and 3 query nodes locally\n\nExit codes: 0 \
+     success, 1 failure or corruption found, 2 usage error, 3 server unreachable, 4 partial \
+     success, 130 interrupted.";
 
 /// A sharded time-series database for device telemetry: line protocol in, SQL and Parquet out.
 #[derive(Debug, Parser)]
@@ -83,7 +90,10 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
             // Printing fails only if the output stream is closed.
             let _ = match invalid_env_variable(&error, &argv) {
                 Some((flag, variable)) => {
-                    let text = error.render().to_string().replace(&format!("'{flag}'"), &format!("the environment variable {variable}"));
+                    let text = error.render().to_string().replace(
+                        &format!("'{flag}'"),
+                        &format!("the environment variable {variable}"),
+                    );
                     write!(std::io::stderr(), "{text}")
                 }
                 None => error.print(),
@@ -123,10 +133,13 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
 /// Treats an empty `NO_COLOR` as unset, as no-color.org specifies. clap does this already, but the
 /// `console` crate, which colors all other output, does not.
 fn ignore_empty_no_color() {
-    let env_equals = |name: &str, value: &str| std::env::var_os(name).is_some_and(|set| set == value);
+    let env_equals =
+        |name: &str, value: &str| std::env::var_os(name).is_some_and(|set| set == value);
     if env_equals("NO_COLOR", "") && !env_equals("CLICOLOR", "0") && !console::is_dumb() {
         console::set_colors_enabled(console::colors_enabled() || std::io::stdout().is_terminal());
-        console::set_colors_enabled_stderr(console::colors_enabled_stderr() || std::io::stderr().is_terminal());
+        console::set_colors_enabled_stderr(
+            console::colors_enabled_stderr() || std::io::stderr().is_terminal(),
+        );
     }
 }
 
@@ -138,18 +151,30 @@ fn command_line() -> clap::Command {
 /// Returns the flag as clap prints it and the name of its environment variable, if an invalid value
 /// came from the environment. clap's message names the flag in either case.
 fn invalid_env_variable(error: &clap::Error, argv: &[OsString]) -> Option<(String, String)> {
-    if !matches!(error.kind(), ErrorKind::InvalidValue | ErrorKind::ValueValidation) {
+    if !matches!(
+        error.kind(),
+        ErrorKind::InvalidValue | ErrorKind::ValueValidation
+    ) {
         return None;
     }
-    let ContextValue::String(flag) = error.get(ContextKind::InvalidArg)? else { return None };
+    let ContextValue::String(flag) = error.get(ContextKind::InvalidArg)? else {
+        return None;
+    };
     let name = flag.strip_prefix("--")?.split([' ', '=']).next()?;
-    let matches_flag = |arg: &OsString| arg.to_string_lossy().strip_prefix("--").is_some_and(|rest| rest.split('=').next() == Some(name));
+    let matches_flag = |arg: &OsString| {
+        arg.to_string_lossy()
+            .strip_prefix("--")
+            .is_some_and(|rest| rest.split('=').next() == Some(name))
+    };
     if argv.iter().any(matches_flag) {
         return None;
     }
     let mut commands = vec![command_line()];
     while let Some(command) = commands.pop() {
-        let variable = command.get_arguments().find(|arg| arg.get_long() == Some(name)).and_then(clap::Arg::get_env);
+        let variable = command
+            .get_arguments()
+            .find(|arg| arg.get_long() == Some(name))
+            .and_then(clap::Arg::get_env);
         if let Some(variable) = variable.filter(|variable| std::env::var_os(variable).is_some()) {
             return Some((flag.clone(), variable.to_string_lossy().into_owned()));
         }
@@ -163,13 +188,17 @@ fn invalid_env_variable(error: &clap::Error, argv: &[OsString]) -> Option<(Strin
 fn move_common_flags_after_subcommand(argv: &mut [OsString]) {
     let mut flags_end = 1;
     while let Some(arg) = argv.get(flags_end).map(|arg| arg.to_string_lossy())
-        && ["--url", "--db", "--token", "--format"].contains(&arg.split('=').next().unwrap_or_default())
+        && ["--url", "--db", "--token", "--format"]
+            .contains(&arg.split('=').next().unwrap_or_default())
     {
         flags_end += if arg.contains('=') { 1 } else { 2 };
     }
     let all = command_line();
     let (mut command, mut command_end) = (&all, flags_end);
-    while let Some(inner) = argv.get(command_end).and_then(|arg| command.find_subcommand(arg)) {
+    while let Some(inner) = argv
+        .get(command_end)
+        .and_then(|arg| command.find_subcommand(arg))
+    {
         (command, command_end) = (inner, command_end + 1);
     }
     if let Some(args) = argv.get_mut(1..command_end) {
@@ -184,9 +213,18 @@ fn escape_leading_sql_comment(argv: &mut [OsString]) {
         return;
     }
     for arg in argv {
-        let Some(text) = arg.to_str().filter(|text| text.starts_with("--") && text.contains('\n')) else { continue };
+        let Some(text) = arg
+            .to_str()
+            .filter(|text| text.starts_with("--") && text.contains('\n'))
+        else {
+            continue;
+        };
         // The value of a real flag such as `--token=...` may also contain a newline.
-        if text.split('=').next().is_some_and(|name| name.contains(char::is_whitespace)) {
+        if text
+            .split('=')
+            .next()
+            .is_some_and(|name| name.contains(char::is_whitespace))
+        {
             *arg = format!(" {text}").into();
         }
     }
@@ -195,21 +233,28 @@ fn escape_leading_sql_comment(argv: &mut [OsString]) {
 fn defaults_to_serve(first: Option<&OsStr>) -> bool {
     match first.map(|arg| arg.to_string_lossy()) {
         None => true,
-        Some(arg) => arg.starts_with('-') && !["-h", "--help", "-V", "--version"].contains(&arg.as_ref()),
+        Some(arg) => {
+            arg.starts_with('-') && !["-h", "--help", "-V", "--version"].contains(&arg.as_ref())
+        }
     }
 }
 
 /// Locks the data directory of a stopped node. Fails instead of creating a missing directory.
 fn lock_stopped_data_dir(dir: &Path) -> anyhow::Result<DirLock> {
     if !dir.join("identity").is_file() {
-        let message = format!("{} is not an alluvium data directory; specify one with --data-dir DIR", dir.display());
+        let message = format!(
+            "{} is not an alluvium data directory; specify one with --data-dir DIR",
+            dir.display()
+        );
         return Err(ExitError::Failed(message).into());
     }
     Ok(DirLock::acquire(dir)?)
 }
 
 fn client_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?)
+    Ok(tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?)
 }
 
 /// Signals that arrive within this window count as one.
@@ -224,7 +269,10 @@ struct ShutdownSignals {
 impl ShutdownSignals {
     fn install() -> anyhow::Result<ShutdownSignals> {
         use tokio::signal::unix::{SignalKind, signal};
-        Ok(ShutdownSignals { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+        Ok(ShutdownSignals {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        })
     }
 
     /// Waits for a second signal. Duplicates of the first one are ignored, because supervisors
@@ -269,9 +317,16 @@ fn print_line(mut out: impl Write, line: &str) -> std::io::Result<()> {
 
 /// Prints a command's error and returns the corresponding exit code.
 fn report_error(error: &anyhow::Error) -> ExitCode {
-    let Some(code) = exit_code(error) else { return ExitCode::SUCCESS };
+    let Some(code) = exit_code(error) else {
+        return ExitCode::SUCCESS;
+    };
     // Stderr may be closed too, in which case the error cannot be reported.
-    let _ = writeln!(std::io::stderr(), "{} {}", console::style("error:").for_stderr().red().bold(), format_error_chain(error));
+    let _ = writeln!(
+        std::io::stderr(),
+        "{} {}",
+        console::style("error:").for_stderr().red().bold(),
+        format_error_chain(error)
+    );
     ExitCode::from(code)
 }
 
@@ -287,7 +342,10 @@ fn format_error_chain(error: &anyhow::Error) -> String {
             false => {}
         }
     }
-    text.split('\n').map(escape_control_chars).collect::<Vec<_>>().join("\n")
+    text.split('\n')
+        .map(escape_control_chars)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Returns the exit code for `error`, or `None` for a broken pipe, which is not a failure.
@@ -296,15 +354,23 @@ fn exit_code(error: &anyhow::Error) -> Option<u8> {
         if let Some(exit) = cause.downcast_ref::<ExitError>() {
             return Some(exit.code());
         }
-        if cause.downcast_ref::<node::Error>().is_some_and(node::Error::is_config_error) {
+        if cause
+            .downcast_ref::<node::Error>()
+            .is_some_and(node::Error::is_config_error)
+        {
             return Some(2);
         }
         match cause.downcast_ref::<client::Error>() {
-            Some(client::Error::Unreachable { .. } | client::Error::UntrustedCertificate { .. }) => return Some(3),
+            Some(
+                client::Error::Unreachable { .. } | client::Error::UntrustedCertificate { .. },
+            ) => return Some(3),
             Some(client::Error::InvalidUrl { .. } | client::Error::Tls(_)) => return Some(2),
             _ => {}
         }
-        if cause.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe) {
+        if cause
+            .downcast_ref::<std::io::Error>()
+            .is_some_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe)
+        {
             return None;
         }
     }
@@ -317,13 +383,22 @@ mod tests {
 
     #[test]
     fn errors_map_to_exit_codes() {
-        let unreachable = client::Error::Unreachable { url: String::new(), reason: String::new() };
+        let unreachable = client::Error::Unreachable {
+            url: String::new(),
+            reason: String::new(),
+        };
         let broken_pipe = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
         for (error, code) in [
             (anyhow::anyhow!("something"), Some(1)),
-            (anyhow::Error::from(ExitError::Partial(String::new())).context("more"), Some(4)),
+            (
+                anyhow::Error::from(ExitError::Partial(String::new())).context("more"),
+                Some(4),
+            ),
             (anyhow::Error::from(unreachable), Some(3)),
-            (anyhow::Error::from(broken_pipe).context("could not print"), None),
+            (
+                anyhow::Error::from(broken_pipe).context("could not print"),
+                None,
+            ),
         ] {
             assert_eq!(exit_code(&error), code, "{error:#}");
         }
@@ -332,8 +407,14 @@ mod tests {
     #[test]
     fn common_flags_may_precede_the_subcommand() {
         for (input, expected) in [
-            ("alluvium --url u --token=t cluster status --format json", "alluvium cluster status --url u --token=t --format json"),
-            ("alluvium --db sql sql -- --db", "alluvium sql --db sql -- --db"),
+            (
+                "alluvium --url u --token=t cluster status --format json",
+                "alluvium cluster status --url u --token=t --format json",
+            ),
+            (
+                "alluvium --db sql sql -- --db",
+                "alluvium sql --db sql -- --db",
+            ),
             ("alluvium --listen a", "alluvium --listen a"),
             ("alluvium --url", "alluvium --url"),
             ("alluvium", "alluvium"),
@@ -347,16 +428,24 @@ mod tests {
     #[test]
     fn error_cause_is_printed_once() {
         let cause = || std::io::Error::other("no room");
-        assert_eq!(format_error_chain(&anyhow::Error::from(cause()).context("could not write x")), "could not write x: no room");
         assert_eq!(
-            format_error_chain(&anyhow::Error::from(cause()).context("could not write x: no room\n  take y")),
+            format_error_chain(&anyhow::Error::from(cause()).context("could not write x")),
+            "could not write x: no room"
+        );
+        assert_eq!(
+            format_error_chain(
+                &anyhow::Error::from(cause()).context("could not write x: no room\n  take y")
+            ),
             "could not write x: no room\n  take y"
         );
     }
 
     #[test]
     fn control_characters_in_errors_are_escaped() {
-        assert_eq!(format_error_chain(&anyhow::anyhow!("no table \u{1b}[31m\n  \\d lists them")), "no table \\u{1b}[31m\n  \\d lists them");
+        assert_eq!(
+            format_error_chain(&anyhow::anyhow!("no table \u{1b}[31m\n  \\d lists them")),
+            "no table \\u{1b}[31m\n  \\d lists them"
+        );
     }
 
     #[test]
@@ -368,8 +457,15 @@ mod tests {
     fn every_help_has_examples_that_fit_80_columns() {
         let mut commands = vec![command_line()];
         while let Some(command) = commands.pop() {
-            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-            assert!(help.starts_with("Examples:\n  alluvium"), "{}: {help}", command.get_name());
+            let help = command
+                .get_after_help()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            assert!(
+                help.starts_with("Examples:\n  alluvium"),
+                "{}: {help}",
+                command.get_name()
+            );
             // A description follows two spaces and may wrap. The command itself must fit, since
             // users copy it.
             for line in help.lines().filter_map(|line| line.strip_prefix("  ")) {
@@ -382,7 +478,13 @@ mod tests {
 
     #[test]
     fn flags_without_a_subcommand_default_to_serve() {
-        for (arg, serves) in [(None, true), (Some("--listen"), true), (Some("--help"), false), (Some("-V"), false), (Some("sql"), false)] {
+        for (arg, serves) in [
+            (None, true),
+            (Some("--listen"), true),
+            (Some("--help"), false),
+            (Some("-V"), false),
+            (Some("sql"), false),
+        ] {
             assert_eq!(defaults_to_serve(arg.map(OsStr::new)), serves, "{arg:?}");
         }
     }

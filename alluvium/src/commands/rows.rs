@@ -34,7 +34,11 @@ pub(crate) enum OutputFormat {
 impl OutputFormat {
     /// Returns the requested format, or the default: a table on a terminal and CSV otherwise.
     pub(super) fn or_default(requested: Option<OutputFormat>) -> OutputFormat {
-        requested.unwrap_or(if std::io::stdout().is_terminal() { OutputFormat::Table } else { OutputFormat::Csv })
+        requested.unwrap_or(if std::io::stdout().is_terminal() {
+            OutputFormat::Table
+        } else {
+            OutputFormat::Csv
+        })
     }
 
     /// Returns the value of the server's `format` parameter.
@@ -73,8 +77,14 @@ impl Column {
     }
 
     fn is_valid_in(self, row: &Value) -> bool {
-        row.get(self.name())
-            .is_some_and(|value| value.is_null() || if let Column::Text(_) = self { value.is_string() } else { value.is_u64() })
+        row.get(self.name()).is_some_and(|value| {
+            value.is_null()
+                || if let Column::Text(_) = self {
+                    value.is_string()
+                } else {
+                    value.is_u64()
+                }
+        })
     }
 }
 
@@ -92,8 +102,15 @@ pub(super) struct OutputSchema {
 impl OutputSchema {
     /// Converts the rows to a human-readable table.
     pub(super) fn to_table(&self, rows: &[Value]) -> TextTable {
-        let names: Vec<&str> = self.table_columns.iter().map(|column| column.name()).collect();
-        let cells = rows.iter().map(|row| names.iter().map(|name| format_cell(&row[*name])).collect()).collect();
+        let names: Vec<&str> = self
+            .table_columns
+            .iter()
+            .map(|column| column.name())
+            .collect();
+        let cells = rows
+            .iter()
+            .map(|row| names.iter().map(|name| format_cell(&row[*name])).collect())
+            .collect();
         TextTable::from_strings(&names, cells).with_hide_first(self.hide_first)
     }
 
@@ -102,17 +119,29 @@ impl OutputSchema {
     }
 
     fn matches_row(&self, row: &Value) -> bool {
-        row.as_object().is_some_and(|fields| fields.len() == self.all().count()) && self.all().all(|column| column.is_valid_in(row))
+        row.as_object()
+            .is_some_and(|fields| fields.len() == self.all().count())
+            && self.all().all(|column| column.is_valid_in(row))
     }
 
     fn to_record_batch(&self, rows: &[Value]) -> anyhow::Result<RecordBatch> {
-        Ok(RecordBatch::try_from_iter_with_nullable(self.all().map(|column| (column.name(), column.to_array(rows), true)))?)
+        Ok(RecordBatch::try_from_iter_with_nullable(self.all().map(
+            |column| (column.name(), column.to_array(rows), true),
+        ))?)
     }
 }
 
 /// Prints `rows`, which must be JSON objects with exactly the fields in `columns`.
-pub(super) fn print(out: &mut impl Write, format: OutputFormat, columns: &OutputSchema, rows: &[Value]) -> anyhow::Result<()> {
-    debug_assert!(rows.iter().all(|row| columns.matches_row(row)), "{rows:?} do not match {columns:?}");
+pub(super) fn print(
+    out: &mut impl Write,
+    format: OutputFormat,
+    columns: &OutputSchema,
+    rows: &[Value],
+) -> anyhow::Result<()> {
+    debug_assert!(
+        rows.iter().all(|row| columns.matches_row(row)),
+        "{rows:?} do not match {columns:?}"
+    );
     match format {
         OutputFormat::Table => {
             columns.to_table(rows).render(out, terminal_width())?;
@@ -175,26 +204,49 @@ mod tests {
 
     #[test]
     fn machine_formats_have_all_fields_and_table_has_a_subset() {
-        let rows = [json!({"name": "a, b", "rows": 7, "path": "/x"}), json!({"name": "c", "rows": null, "path": "/y"})];
+        let rows = [
+            json!({"name": "a, b", "rows": 7, "path": "/x"}),
+            json!({"name": "c", "rows": null, "path": "/y"}),
+        ];
         let text = |format| String::from_utf8(render(format, &rows)).unwrap();
-        assert_eq!(text(OutputFormat::Csv), "name,rows,path\n\"a, b\",7,/x\nc,,/y\n");
-        let lines: Vec<Value> = text(OutputFormat::Jsonl).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        assert_eq!(
+            text(OutputFormat::Csv),
+            "name,rows,path\n\"a, b\",7,/x\nc,,/y\n"
+        );
+        let lines: Vec<Value> = text(OutputFormat::Jsonl)
+            .lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect();
         assert_eq!(lines, rows);
-        assert_eq!(serde_json::from_str::<Vec<Value>>(&text(OutputFormat::Json)).unwrap(), rows);
+        assert_eq!(
+            serde_json::from_str::<Vec<Value>>(&text(OutputFormat::Json)).unwrap(),
+            rows
+        );
         assert!(!text(OutputFormat::Table).contains("path"));
         let batches: Vec<RecordBatch> =
-            StreamReader::try_new(render(OutputFormat::Arrow, &rows).as_slice(), None).unwrap().map(|b| b.unwrap()).collect();
+            StreamReader::try_new(render(OutputFormat::Arrow, &rows).as_slice(), None)
+                .unwrap()
+                .map(|b| b.unwrap())
+                .collect();
         assert_eq!((batches[0].num_rows(), batches[0].num_columns()), (2, 3));
         assert!(batches[0].column(1).data_type().is_integer());
         let file = bytes::Bytes::from(render(OutputFormat::Parquet, &rows));
-        let reader = parquet::arrow::arrow_reader::ParquetRecordBatchReader::try_new(file, 10).unwrap();
+        let reader =
+            parquet::arrow::arrow_reader::ParquetRecordBatchReader::try_new(file, 10).unwrap();
         assert_eq!(reader.map(|b| b.unwrap().num_rows()).sum::<usize>(), 2);
     }
 
     #[test]
     fn empty_output_has_the_same_schema() {
-        let schema = |rows: &[Value]| StreamReader::try_new(render(OutputFormat::Arrow, rows).as_slice(), None).unwrap().schema();
-        assert_eq!(schema(&[]), schema(&[json!({"name": "a", "rows": 7, "path": "/x"})]));
+        let schema = |rows: &[Value]| {
+            StreamReader::try_new(render(OutputFormat::Arrow, rows).as_slice(), None)
+                .unwrap()
+                .schema()
+        };
+        assert_eq!(
+            schema(&[]),
+            schema(&[json!({"name": "a", "rows": 7, "path": "/x"})])
+        );
         assert_eq!(render(OutputFormat::Csv, &[]), b"name,rows,path\n");
         assert_eq!(render(OutputFormat::Jsonl, &[]), b"");
         assert_eq!(render(OutputFormat::Json, &[]), b"[]\n");

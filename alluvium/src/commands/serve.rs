@@ -17,7 +17,9 @@ use crate::traces::TraceExporter;
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium serve\n  alluvium serve --data-dir /var/lib/alluvium --listen 127.0.0.1:0 --log debug\n  alluvium config show    print the effective settings and their sources"
+    after_help = "Examples:\n  alluvium serve\n  alluvium serve --data-dir /var/lib/alluvium --listen \
+         127.0.0.1:0 --log debug\n  alluvium config show    print the effective settings and \
+         their sources"
 )]
 pub(super) struct ServeArgs {
     /// Configuration file [default: ./alluvium.toml or /etc/alluvium/alluvium.toml, if present]
@@ -34,14 +36,23 @@ pub(super) const PARENT_PID_ENV: &str = "ALLUVIUM_DEV_PARENT";
 pub(super) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
     exit_with_parent()?;
     crate::system::disable_huge_pages();
-    let loaded = config::load(&super::command_line(), argv, &["serve"], args.config.as_deref())?;
+    let loaded = config::load(
+        &super::command_line(),
+        argv,
+        &["serve"],
+        args.config.as_deref(),
+    )?;
     ensure_cluster_is_discoverable(&loaded.settings)?;
     let runtime = crate::listen::threads::build_runtime()?;
     let traces = {
         let _guard = runtime.enter();
         TraceExporter::from_env()
     };
-    telemetry::init_logging(loaded.settings.log_format, &loaded.settings.log, traces.as_ref().ok().and_then(Option::as_ref))?;
+    telemetry::init_logging(
+        loaded.settings.log_format,
+        &loaded.settings.log,
+        traces.as_ref().ok().and_then(Option::as_ref),
+    )?;
     let traces = traces.unwrap_or_else(|error| {
         tracing::warn!(%error, "trace export disabled");
         None
@@ -60,7 +71,12 @@ pub(super) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
 /// reason.
 fn exit_with_parent() -> anyhow::Result<()> {
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
-    let Some(parent) = std::env::var(PARENT_PID_ENV).ok().and_then(|pid| pid.parse::<i32>().ok()) else { return Ok(()) };
+    let Some(parent) = std::env::var(PARENT_PID_ENV)
+        .ok()
+        .and_then(|pid| pid.parse::<i32>().ok())
+    else {
+        return Ok(());
+    };
     set_parent_process_death_signal(Some(Signal::TERM))?;
     // The parent may have exited before the death signal was set.
     anyhow::ensure!(
@@ -73,12 +89,20 @@ fn exit_with_parent() -> anyhow::Result<()> {
 /// Rejects a node that has only some roles, is not yet in a cluster and has no way to find one.
 /// Such a node would wait forever.
 pub(super) fn ensure_cluster_is_discoverable(settings: &Settings) -> Result<(), ExitError> {
-    let is_cluster_member = ["meta", PEERS_FILE].iter().any(|name| settings.data_dir.join(name).exists());
-    if settings.roles == Roles::ALL || !settings.join.0.is_empty() || settings.bootstrap_expect.0.is_some() || is_cluster_member {
+    let is_cluster_member = ["meta", PEERS_FILE]
+        .iter()
+        .any(|name| settings.data_dir.join(name).exists());
+    if settings.roles == Roles::ALL
+        || !settings.join.0.is_empty()
+        || settings.bootstrap_expect.0.is_some()
+        || is_cluster_member
+    {
         return Ok(());
     }
     Err(ExitError::Usage(format!(
-        "a node with roles {} must be part of a cluster, but {} does not belong to one yet; use --join HOST:PORT to join a cluster, --bootstrap-expect 1 to bootstrap one, or omit --roles to run standalone",
+        "a node with roles {} must be part of a cluster, but {} does not belong to one yet; use \
+         --join HOST:PORT to join a cluster, --bootstrap-expect 1 to bootstrap one, or omit \
+         --roles to run standalone",
         settings.roles,
         settings.data_dir.display()
     )))
@@ -110,7 +134,15 @@ async fn serve(loaded: &config::LoadedConfig) -> anyhow::Result<()> {
 
 /// Prints the readiness banner to stderr. It bypasses the logger so that no log filter can hide it.
 fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
-    let StartupInfo { url, needs_token, shards, is_new, free_bytes, startup_time: took, .. } = ready;
+    let StartupInfo {
+        url,
+        needs_token,
+        shards,
+        is_new,
+        free_bytes,
+        startup_time: took,
+        ..
+    } = ready;
     let mut err = io::stderr().lock();
     // The node keeps running even if stderr is closed.
     let _ = match settings.log_format {
@@ -126,11 +158,19 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
         }
         LogFormat::Text => {
             let dir_state = if *is_new { "new" } else { "existing" };
-            let auth = if *needs_token { "on (access token required)" } else { "off (loopback only)" };
-            let free = free_bytes.map(|bytes| format!("; {:.1} GB free", bytes as f64 / 1e9)).unwrap_or_default();
+            let auth = if *needs_token {
+                "on (access token required)"
+            } else {
+                "off (loopback only)"
+            };
+            let free = free_bytes
+                .map(|bytes| format!("; {:.1} GB free", bytes as f64 / 1e9))
+                .unwrap_or_default();
             writeln!(
                 err,
-                "alluvium {} · node {} · {shards} shards\n  data  {} ({dir_state}{free})\n  http  {url}  line protocol, SQL, /metrics\n  auth  {auth}\nready on {url} in {:.0} ms · try: alluvium simulate --url {url} · press Ctrl-C to stop",
+                "alluvium {} · node {} · {shards} shards\n  data  {} ({dir_state}{free})\n  \
+                 http  {url}  line protocol, SQL, /metrics\n  auth  {auth}\nready on {url} in \
+                 {:.0} ms · try: alluvium simulate --url {url} · press Ctrl-C to stop",
                 env!("CARGO_PKG_VERSION"),
                 settings.node_id,
                 settings.data_dir.display(),

@@ -13,7 +13,10 @@ use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
-use simulator::{DeviceKind, Fleet, FleetOptions, Ledger, Progress, Report, RunOutcome, SendError, SendOptions, VerificationResult};
+use simulator::{
+    DeviceKind, Fleet, FleetOptions, Ledger, Progress, Report, RunOutcome, SendError, SendOptions,
+    VerificationResult,
+};
 
 use super::print_line;
 use crate::client;
@@ -24,9 +27,11 @@ use crate::print::format_thousands;
 use crate::tls;
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium simulate --devices 10000 --points 5000000 --verify\n  \
+#[command(
+    after_help = "Examples:\n  alluvium simulate --devices 10000 --points 5000000 --verify\n  \
     alluvium simulate --duration 60s --rate 20000 --late 5 --duplicate 2\n  \
-    alluvium simulate --points 1000 --seed 7 --out points.lp")]
+    alluvium simulate --points 1000 --seed 7 --out points.lp"
+)]
 pub(super) struct SimulateArgs {
     /// Number of devices, divided evenly among the device kinds
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..))]
@@ -86,11 +91,22 @@ pub(super) struct SimulateArgs {
     offline: f64,
 
     /// Server URLs, used round-robin
-    #[arg(long, env = "ALLUVIUM_URL", value_name = "URL,...", value_delimiter = ',', default_value = "http://127.0.0.1:2558")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_URL",
+        value_name = "URL,...",
+        value_delimiter = ',',
+        default_value = "http://127.0.0.1:2558"
+    )]
     url: Vec<String>,
 
     /// Database name; --verify expects its tables to contain no other data
-    #[arg(long, env = "ALLUVIUM_DB", value_name = "NAME", default_value = "default")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_DB",
+        value_name = "NAME",
+        default_value = "default"
+    )]
     db: String,
 
     /// Access token, if the server requires one
@@ -130,29 +146,44 @@ fn parse_kind(text: &str) -> Result<DeviceKind, String> {
 }
 
 fn parse_rate(text: &str) -> Result<f64, String> {
-    text.parse().ok().filter(|r: &f64| r.is_finite() && *r > 0.0).ok_or_else(|| "expected a number greater than 0".to_owned())
+    text.parse()
+        .ok()
+        .filter(|r: &f64| r.is_finite() && *r > 0.0)
+        .ok_or_else(|| "expected a number greater than 0".to_owned())
 }
 
 fn parse_percent(text: &str) -> Result<f64, String> {
-    text.parse().ok().filter(|p: &f64| (0.0..=100.0).contains(p)).ok_or_else(|| "expected a percentage between 0 and 100".to_owned())
+    text.parse()
+        .ok()
+        .filter(|p: &f64| (0.0..=100.0).contains(p))
+        .ok_or_else(|| "expected a percentage between 0 and 100".to_owned())
 }
 
 fn parse_start_time(text: &str) -> Result<i64, String> {
     if let Ok(ns) = text.parse::<i64>() {
         return Ok(ns);
     }
-    arrow::compute::kernels::cast_utils::string_to_timestamp_nanos(text)
-        .map_err(|_| "expected a timestamp such as 2026-01-01T00:00:00Z, or nanoseconds since the Unix epoch".to_owned())
+    arrow::compute::kernels::cast_utils::string_to_timestamp_nanos(text).map_err(|_| {
+        "expected a timestamp such as 2026-01-01T00:00:00Z, or nanoseconds since the Unix epoch"
+            .to_owned()
+    })
 }
 
 pub(super) async fn run(args: SimulateArgs) -> anyhow::Result<()> {
     let progress = Arc::new(Progress::default());
     let result = super::interruptible(simulate(args, progress.clone())).await;
-    if matches!(&result, Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted))) && progress.bytes.load(Relaxed) > 0 {
-        let (acknowledged, rejected) =
-            (format_thousands(progress.acknowledged.load(Relaxed)), format_thousands(progress.rejected.load(Relaxed)));
+    if matches!(&result, Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted)))
+        && progress.bytes.load(Relaxed) > 0
+    {
+        let (acknowledged, rejected) = (
+            format_thousands(progress.acknowledged.load(Relaxed)),
+            format_thousands(progress.rejected.load(Relaxed)),
+        );
         // Stderr may be closed.
-        let _ = writeln!(io::stderr(), "acknowledged {acknowledged} · rejected {rejected} · outcome of in-flight lines unknown");
+        let _ = writeln!(
+            io::stderr(),
+            "acknowledged {acknowledged} · rejected {rejected} · outcome of in-flight lines unknown"
+        );
     }
     result
 }
@@ -160,14 +191,22 @@ pub(super) async fn run(args: SimulateArgs) -> anyhow::Result<()> {
 async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result<()> {
     let max_devices = machine::memory_bytes() / Fleet::DEVICE_BYTES;
     if u64::from(args.devices) > max_devices {
-        let (devices, max_devices) = (format_thousands(args.devices.into()), format_thousands(max_devices));
-        let reason = format!("not enough memory for {devices} devices: at most {max_devices} fit on this machine; reduce --devices");
+        let (devices, max_devices) = (
+            format_thousands(args.devices.into()),
+            format_thousands(max_devices),
+        );
+        let reason = format!(
+            "not enough memory for {devices} devices: at most {max_devices} fit on this machine; \
+             reduce --devices"
+        );
         return Err(ExitError::Usage(reason).into());
     }
     let fleet = FleetOptions {
         devices: args.devices,
         kinds: args.kinds.clone(),
-        points: args.points.or(args.duration.is_none().then_some(DEFAULT_POINTS)),
+        points: args
+            .points
+            .or(args.duration.is_none().then_some(DEFAULT_POINTS)),
         interval_ns: i64::try_from(args.interval.0.as_nanos()).context("--interval is too long")?,
         start_ns: args.start,
         seed: args.seed,
@@ -176,7 +215,11 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         offline_pct: args.offline,
     };
     if let Some(out) = args.out {
-        let writer = LineFileWriter { duration: args.duration.map(|d| d.0), rate: args.rate, gzip: args.gzip };
+        let writer = LineFileWriter {
+            duration: args.duration.map(|d| d.0),
+            rate: args.rate,
+            gzip: args.gzip,
+        };
         // Run on a blocking thread so that Ctrl-C is still handled.
         return tokio::task::spawn_blocking(move || writer.write(fleet, &out)).await?;
     }
@@ -194,8 +237,13 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
     };
     // A run may take hours, so check up front that the report file is writable.
     let file = args.report.map(ReportFile::open).transpose()?;
-    let rows_before = if args.verify { count_existing_rows(&send_options, &args.kinds).await } else { None };
-    let (mut report, mut simulation, mut abort_error) = run_simulation_allow_abort(fleet, send_options, progress).await?;
+    let rows_before = if args.verify {
+        count_existing_rows(&send_options, &args.kinds).await
+    } else {
+        None
+    };
+    let (mut report, mut simulation, mut abort_error) =
+        run_simulation_allow_abort(fleet, send_options, progress).await?;
     report.rows_before = rows_before;
     if args.verify && abort_error.is_none() {
         match simulation.verify().await {
@@ -210,11 +258,15 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
     if let Some(verification) = &verification {
         print_line(io::stdout(), &format_verification(verification))?;
         if rows_before != Some(0) {
-            let existing = rows_before.map_or_else(|| "an unknown number of".to_owned(), format_thousands);
+            let existing =
+                rows_before.map_or_else(|| "an unknown number of".to_owned(), format_thousands);
             let hint = "hint: pass --db with a new database name to start from empty tables";
             print_line(
                 io::stderr(),
-                &format!("{existing} rows existed before this run; verification proves nothing about them\n  {hint}"),
+                &format!(
+                    "{existing} rows existed before this run; verification proves nothing about \
+                     them\n  {hint}"
+                ),
             )?;
         }
     }
@@ -226,18 +278,25 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
     }
     if verification.is_some_and(|v| !v.is_ok()) {
         return Err(ExitError::Failed(
-            "verification failed: the stored data does not match the acknowledged writes (see the counts above)".to_owned(),
+            "verification failed: the stored data does not match the acknowledged writes (see \
+             the counts above)"
+                .to_owned(),
         )
         .into());
     }
     save_result?;
     match (report.acknowledged, report.rejected, report.unknown) {
         (_, 0, 0) => Ok(()),
-        (0, rejected, 0) => Err(ExitError::Failed(format!("all {} lines were rejected", format_thousands(rejected))).into()),
-        (_, rejected, unknown) => {
-            Err(ExitError::Partial(format!("{} lines were rejected or have an unknown outcome", format_thousands(rejected + unknown)))
-                .into())
-        }
+        (0, rejected, 0) => Err(ExitError::Failed(format!(
+            "all {} lines were rejected",
+            format_thousands(rejected)
+        ))
+        .into()),
+        (_, rejected, unknown) => Err(ExitError::Partial(format!(
+            "{} lines were rejected or have an unknown outcome",
+            format_thousands(rejected + unknown)
+        ))
+        .into()),
     }
 }
 
@@ -252,7 +311,11 @@ struct ReportFile {
 impl ReportFile {
     fn open(path: PathBuf) -> anyhow::Result<ReportFile> {
         let is_new = !path.exists();
-        let file = File::options().write(true).create(true).truncate(false).open(&path);
+        let file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&path);
         let file = file.with_context(|| format!("could not create {}", path.display()))?;
         Ok(ReportFile { path, file, is_new })
     }
@@ -260,7 +323,11 @@ impl ReportFile {
     fn save(mut self, report: &Report) -> anyhow::Result<()> {
         let text = serde_json::to_string_pretty(report)?;
         // Pipes and devices cannot be truncated.
-        let truncated = if self.path.is_file() { self.file.set_len(0) } else { Ok(()) };
+        let truncated = if self.path.is_file() {
+            self.file.set_len(0)
+        } else {
+            Ok(())
+        };
         let written = truncated.and_then(|()| print_line(&self.file, &text));
         written.with_context(|| format!("could not write {}", self.path.display()))?;
         self.is_new = false;
@@ -279,13 +346,25 @@ impl Drop for ReportFile {
 
 /// Counts the rows that already exist in the fleet's tables. Returns `None` on error or timeout.
 async fn count_existing_rows(send_options: &SendOptions, kinds: &[DeviceKind]) -> Option<u64> {
-    tokio::time::timeout(INITIAL_COUNT_TIMEOUT, simulator::count_rows(send_options, kinds)).await.ok()?.ok()
+    tokio::time::timeout(
+        INITIAL_COUNT_TIMEOUT,
+        simulator::count_rows(send_options, kinds),
+    )
+    .await
+    .ok()?
+    .ok()
 }
 
 /// Returns the TLS client configuration if any URL uses HTTPS.
-pub(super) fn tls_config_for(urls: &[String], ca_file: Option<&Path>) -> anyhow::Result<Option<Arc<rustls::ClientConfig>>> {
+pub(super) fn tls_config_for(
+    urls: &[String],
+    ca_file: Option<&Path>,
+) -> anyhow::Result<Option<Arc<rustls::ClientConfig>>> {
     let uses_tls = urls.iter().any(|url| url.starts_with("https:"));
-    Ok(uses_tls.then(|| tls::build_client_config(ca_file)).transpose().map_err(client::Error::from)?)
+    Ok(uses_tls
+        .then(|| tls::build_client_config(ca_file))
+        .transpose()
+        .map_err(client::Error::from)?)
 }
 
 /// Finished simulation run that can be verified.
@@ -297,8 +376,12 @@ pub(super) struct SimulationRun {
 }
 
 /// Runs the simulation with a progress bar. Fails if the run is aborted.
-pub(super) async fn run_simulation(fleet: FleetOptions, send_options: SendOptions) -> anyhow::Result<(Report, SimulationRun)> {
-    let (report, simulation, abort_error) = run_simulation_allow_abort(fleet, send_options, Arc::default()).await?;
+pub(super) async fn run_simulation(
+    fleet: FleetOptions,
+    send_options: SendOptions,
+) -> anyhow::Result<(Report, SimulationRun)> {
+    let (report, simulation, abort_error) =
+        run_simulation_allow_abort(fleet, send_options, Arc::default()).await?;
     abort_error.map_or(Ok((report, simulation)), Err)
 }
 
@@ -315,20 +398,50 @@ async fn run_simulation_allow_abort(
         bar,
         progress.clone(),
         |p| p.completed.load(Relaxed),
-        |p| format!("· {} rejected, {} retried", format_thousands(p.rejected.load(Relaxed)), format_thousands(p.retries.load(Relaxed))),
+        |p| {
+            format!(
+                "· {} rejected, {} retried",
+                format_thousands(p.rejected.load(Relaxed)),
+                format_thousands(p.retries.load(Relaxed))
+            )
+        },
     );
     let result = simulator::run(fleet, send_options.clone(), progress.clone()).await;
     drop(updater);
-    let RunOutcome { report, ledger, failure: reason } = result.map_err(map_send_error)?;
-    Ok((report, SimulationRun { send_options, kinds, ledger, progress }, reason.map(map_send_error)))
+    let RunOutcome {
+        report,
+        ledger,
+        failure: reason,
+    } = result.map_err(map_send_error)?;
+    Ok((
+        report,
+        SimulationRun {
+            send_options,
+            kinds,
+            ledger,
+            progress,
+        },
+        reason.map(map_send_error),
+    ))
 }
 
 impl SimulationRun {
     /// Reads all data back, with a progress bar, and compares it with the ledger.
     pub(super) async fn verify(&mut self) -> anyhow::Result<VerificationResult> {
         let bar = line_progress_bar(Some(self.ledger.len() as u64), "verifying");
-        let updater = spawn_progress_updater(bar, self.progress.clone(), |p| p.verified.load(Relaxed), |_| String::new());
-        let verification = simulator::verify(&self.send_options, &self.kinds, &mut self.ledger, &self.progress).await;
+        let updater = spawn_progress_updater(
+            bar,
+            self.progress.clone(),
+            |p| p.verified.load(Relaxed),
+            |_| String::new(),
+        );
+        let verification = simulator::verify(
+            &self.send_options,
+            &self.kinds,
+            &mut self.ledger,
+            &self.progress,
+        )
+        .await;
         drop(updater);
         verification.map_err(map_send_error)
     }
@@ -336,24 +449,34 @@ impl SimulationRun {
 
 fn map_send_error(error: SendError) -> anyhow::Error {
     match error {
-        SendError::Unreachable { .. } | SendError::Untrusted { .. } | SendError::NoProgress { .. } => {
-            ExitError::Unreachable(error.to_string()).into()
+        SendError::Unreachable { .. }
+        | SendError::Untrusted { .. }
+        | SendError::NoProgress { .. } => ExitError::Unreachable(error.to_string()).into(),
+        SendError::InvalidUrl { .. } | SendError::TimeOverflow => {
+            ExitError::Usage(error.to_string()).into()
         }
-        SendError::InvalidUrl { .. } | SendError::TimeOverflow => ExitError::Usage(error.to_string()).into(),
         SendError::ReadBack(_) => error.into(),
     }
 }
 
 fn line_progress_bar(lines: Option<u64>, label: &'static str) -> ProgressBar {
     let (bar, style) = match lines {
-        Some(lines) => (ProgressBar::new(lines), "{prefix} {wide_bar} {human_pos}/{human_len} lines · {rate} · {eta} left {msg}"),
-        None => (ProgressBar::new_spinner(), "{prefix} {spinner} {human_pos} lines · {rate} · {elapsed} {msg}"),
+        Some(lines) => (
+            ProgressBar::new(lines),
+            "{prefix} {wide_bar} {human_pos}/{human_len} lines · {rate} · {eta} left {msg}",
+        ),
+        None => (
+            ProgressBar::new_spinner(),
+            "{prefix} {spinner} {human_pos} lines · {rate} · {elapsed} {msg}",
+        ),
     };
     let rate = |state: &ProgressState, out: &mut dyn std::fmt::Write| {
         // Ignore errors from drawing the progress bar.
         let _ = write!(out, "{}/s", format_thousands(state.per_sec() as u64));
     };
-    let style = ProgressStyle::with_template(style).expect("the template is constant").with_key("rate", rate);
+    let style = ProgressStyle::with_template(style)
+        .expect("the template is constant")
+        .with_key("rate", rate);
     bar.with_prefix(label).with_style(style)
 }
 
@@ -430,7 +553,8 @@ impl LineFileWriter {
         let mut sink: Box<dyn Write> = if out == Path::new("-") {
             Box::new(io::stdout().lock())
         } else {
-            let file = File::create(out).with_context(|| format!("could not create {}", out.display()))?;
+            let file =
+                File::create(out).with_context(|| format!("could not create {}", out.display()))?;
             Box::new(BufWriter::new(file))
         };
         let mut fleet = Fleet::new(fleet);
@@ -438,11 +562,18 @@ impl LineFileWriter {
             false => self.write_all(&mut fleet, &mut sink),
             true => {
                 let mut encoder = GzEncoder::new(&mut sink, Compression::fast());
-                self.write_all(&mut fleet, &mut encoder).and_then(|()| encoder.finish().map(|_| ()))
+                self.write_all(&mut fleet, &mut encoder)
+                    .and_then(|()| encoder.finish().map(|_| ()))
             }
         };
-        written.and_then(|()| sink.flush()).with_context(|| format!("could not write {}", out.display()))?;
-        if fleet.has_time_overflowed() { Err(map_send_error(SendError::TimeOverflow)) } else { Ok(()) }
+        written
+            .and_then(|()| sink.flush())
+            .with_context(|| format!("could not write {}", out.display()))?;
+        if fleet.has_time_overflowed() {
+            Err(map_send_error(SendError::TimeOverflow))
+        } else {
+            Ok(())
+        }
     }
 
     fn write_all(&self, fleet: &mut Fleet, sink: &mut impl Write) -> io::Result<()> {
@@ -459,7 +590,9 @@ impl LineFileWriter {
             let has_more = fleet.next_line(&mut chunk).is_some();
             generated += u64::from(has_more);
             // Earliest time for the next line, relative to the start.
-            let due = self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64((generated as f64 / rate).min(MAX_DELAY_SECS)));
+            let due = self.rate.map_or(Duration::ZERO, |rate| {
+                Duration::from_secs_f64((generated as f64 / rate).min(MAX_DELAY_SECS))
+            });
             let should_flush = due >= last_flush + FLUSH_INTERVAL;
             if chunk.len() >= CHUNK_BYTES || should_flush || !has_more {
                 sink.write_all(&chunk)?;
@@ -470,7 +603,10 @@ impl LineFileWriter {
             }
             if should_flush {
                 sink.flush()?;
-                std::thread::sleep(end.map_or(due, |end| due.min(end)).saturating_sub(started.elapsed()));
+                std::thread::sleep(
+                    end.map_or(due, |end| due.min(end))
+                        .saturating_sub(started.elapsed()),
+                );
                 last_flush = due;
             }
         }

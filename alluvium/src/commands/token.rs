@@ -27,7 +27,11 @@ const DATABASE_API_PATH: &str = "/api/v3/configure/database";
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium token create admin --can admin            the first token enables authentication\n  export ALLUVIUM_TOKEN=$(alluvium token create admin --can admin)\n  alluvium token create gateway --can write --db home\n  alluvium token list\n  alluvium token revoke gateway\n  alluvium token reset --data-dir ./alluvium-data    replace a lost admin token (stop the node first)"
+    after_help = "Examples:\n  alluvium token create admin --can admin            the first token enables \
+         authentication\n  export ALLUVIUM_TOKEN=$(alluvium token create admin --can admin)\n  \
+         alluvium token create gateway --can write --db home\n  alluvium token list\n  alluvium \
+         token revoke gateway\n  alluvium token reset --data-dir ./alluvium-data    replace a \
+         lost admin token (stop the node first)"
 )]
 pub(super) struct TokenArgs {
     #[command(subcommand)]
@@ -48,14 +52,20 @@ enum TokenCommand {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium token create admin --can admin    the first token enables authentication\n  alluvium token create gateway --can write --db home"
+    after_help = "Examples:\n  alluvium token create admin --can admin    the first token enables \
+         authentication\n  alluvium token create gateway --can write --db home"
 )]
 struct CreateArgs {
     /// Token name
     name: String,
 
     /// Permissions to grant: read, write, admin
-    #[arg(long, value_name = "PERMISSION,...", value_delimiter = ',', required = true)]
+    #[arg(
+        long,
+        value_name = "PERMISSION,...",
+        value_delimiter = ',',
+        required = true
+    )]
     can: Vec<Permission>,
 
     /// Restrict the token to one database [default: all databases]
@@ -108,7 +118,12 @@ struct ResetArgs {
 #[derive(Args, Debug)]
 struct TokenConnectionArgs {
     /// Server URL
-    #[arg(long, env = "ALLUVIUM_URL", value_name = "URL", default_value = "http://127.0.0.1:2558")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_URL",
+        value_name = "URL",
+        default_value = "http://127.0.0.1:2558"
+    )]
     url: String,
 
     /// Admin token; required once any token exists
@@ -122,7 +137,12 @@ struct TokenConnectionArgs {
 
 impl TokenConnectionArgs {
     fn into_client(self) -> anyhow::Result<Client> {
-        Ok(Client::new(&ServerArgs { url: self.url, db: String::new(), token: self.token, ca_file: self.ca_file })?)
+        Ok(Client::new(&ServerArgs {
+            url: self.url,
+            db: String::new(),
+            token: self.token,
+            ca_file: self.ca_file,
+        })?)
     }
 }
 
@@ -154,11 +174,25 @@ pub(super) fn run(args: TokenArgs) -> anyhow::Result<()> {
 
 async fn create(args: CreateArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
-    let request = serde_json::json!({"name": args.name, "permissions": args.can, "database": args.database});
+    let request =
+        serde_json::json!({"name": args.name, "permissions": args.can, "database": args.database});
     let headers = [("content-type", "application/json")];
-    let response = client.send(Method::POST, TOKEN_API_PATH, &[], &headers, request.to_string()).await?;
+    let response = client
+        .send(
+            Method::POST,
+            TOKEN_API_PATH,
+            &[],
+            &headers,
+            request.to_string(),
+        )
+        .await?;
     let created_token: TokenResponse = serde_json::from_slice(&read_body(response).await?)?;
-    let scope = created_token.database.as_deref().map_or("all databases".to_owned(), |name| format!("database {name}"));
+    let scope = created_token
+        .database
+        .as_deref()
+        .map_or("all databases".to_owned(), |name| {
+            format!("database {name}")
+        });
     let mut err = std::io::stderr();
     writeln!(
         err,
@@ -167,17 +201,29 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         created_token.format_permissions(),
         escape_control_chars(&scope)
     )?;
-    writeln!(std::io::stdout(), "{}", created_token.token.unwrap_or_default()).map_err(|error| {
-        let hint = "hint: revoke it with 'alluvium token revoke'; if it is the only admin token, replace it with 'alluvium token reset'";
-        ExitError::Failed(format!("token {} was created, but its secret could not be printed: {error}\n  {hint}", created_token.name))
+    writeln!(
+        std::io::stdout(),
+        "{}",
+        created_token.token.unwrap_or_default()
+    )
+    .map_err(|error| {
+        let hint = "hint: revoke it with 'alluvium token revoke'; if it is the only admin token, \
+             replace it with 'alluvium token reset'";
+        ExitError::Failed(format!(
+            "token {} was created, but its secret could not be printed: {error}\n  {hint}",
+            created_token.name
+        ))
     })?;
     // The token has been created, so a failure of this lookup is ignored.
     if let Some(name) = &created_token.database
-        && list_databases(&client).await.is_ok_and(|names| !names.contains(name))
+        && list_databases(&client)
+            .await
+            .is_ok_and(|names| !names.contains(name))
     {
         writeln!(
             err,
-            "note: database {} does not exist yet; --db takes a single database name, or omit it to allow all databases",
+            "note: database {} does not exist yet; --db takes a single database name, or omit it \
+             to allow all databases",
             escape_control_chars(name)
         )?;
     }
@@ -191,14 +237,21 @@ async fn list_databases(client: &Client) -> anyhow::Result<Vec<String>> {
         #[serde(rename = "iox::database")]
         name: String,
     }
-    let response = client.send(Method::GET, DATABASE_API_PATH, &[], &[], "").await?;
+    let response = client
+        .send(Method::GET, DATABASE_API_PATH, &[], &[], "")
+        .await?;
     let entries: Vec<DatabaseEntry> = serde_json::from_slice(&read_body(response).await?)?;
     Ok(entries.into_iter().map(|database| database.name).collect())
 }
 
 async fn list(args: ListArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
-    let body = read_body(client.send(Method::GET, TOKEN_API_PATH, &[], &[], "").await?).await?;
+    let body = read_body(
+        client
+            .send(Method::GET, TOKEN_API_PATH, &[], &[], "")
+            .await?,
+    )
+    .await?;
     let mut out = std::io::stdout();
     let format = OutputFormat::or_default(args.format);
     if format == OutputFormat::Json {
@@ -208,27 +261,55 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
     let tokens: Vec<TokenResponse> = serde_json::from_slice(&body)?;
     let row = |t: &TokenResponse| serde_json::json!({"name": t.name, "permissions": t.format_permissions(), "database": t.database, "created": t.created});
     let columns = OutputSchema {
-        table_columns: &[Text("name"), Text("permissions"), Text("database"), Text("created")],
+        table_columns: &[
+            Text("name"),
+            Text("permissions"),
+            Text("database"),
+            Text("created"),
+        ],
         hide_first: &[],
         extra_columns: &[],
     };
-    rows::print(&mut out, format, &columns, &tokens.iter().map(row).collect::<Vec<_>>())
+    rows::print(
+        &mut out,
+        format,
+        &columns,
+        &tokens.iter().map(row).collect::<Vec<_>>(),
+    )
 }
 
 async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
-    client.send(Method::DELETE, TOKEN_API_PATH, &[("name", &args.name)], &[], "").await?;
-    Ok(writeln!(std::io::stderr(), "revoked token {}", escape_control_chars(&args.name))?)
+    client
+        .send(
+            Method::DELETE,
+            TOKEN_API_PATH,
+            &[("name", &args.name)],
+            &[],
+            "",
+        )
+        .await?;
+    Ok(writeln!(
+        std::io::stderr(),
+        "revoked token {}",
+        escape_control_chars(&args.name)
+    )?)
 }
 
 fn parse_token_name(text: &str) -> Result<String, String> {
-    cluster::tokens::check_token_name(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
+    cluster::tokens::check_token_name(text)
+        .map(|()| text.to_owned())
+        .map_err(|error| error.to_string())
 }
 
 fn reset(args: &ResetArgs) -> anyhow::Result<()> {
     let dir = &match &args.data_dir {
         Some(dir) => dir.clone(),
-        None => config::load_without_flags(args.config.as_deref())?.settings.data_dir,
+        None => {
+            config::load_without_flags(args.config.as_deref())?
+                .settings
+                .data_dir
+        }
     };
     let _lock = super::lock_stopped_data_dir(dir)?;
     // Overwrite an unreadable reset file too, since it would prevent the node from starting.
@@ -236,19 +317,32 @@ fn reset(args: &ResetArgs) -> anyhow::Result<()> {
     let secret = tokens::write_reset_token(dir, &args.name, now())?;
     let mut err = std::io::stderr();
     if let Some(earlier) = replaced {
-        let (name, created_at) = (escape_control_chars(&earlier.name), tokens::format_created_at(&earlier));
-        writeln!(err, "replacing the pending reset of token {name} from {created_at}; its secret is no longer valid")?;
+        let (name, created_at) = (
+            escape_control_chars(&earlier.name),
+            tokens::format_created_at(&earlier),
+        );
+        writeln!(
+            err,
+            "replacing the pending reset of token {name} from {created_at}; its secret is no \
+             longer valid"
+        )?;
     }
     writeln!(
         err,
-        "admin token {} will be created on the next start of this node; other tokens are unaffected. Its secret is shown only once:",
+        "admin token {} will be created on the next start of this node; other tokens are \
+         unaffected. Its secret is shown only once:",
         escape_control_chars(&args.name)
     )?;
     Ok(writeln!(std::io::stdout(), "{secret}")?)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the CLI is allowed to read the wall clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the CLI is allowed to read the wall clock"
+)]
 fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     Timestamp(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }

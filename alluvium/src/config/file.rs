@@ -30,25 +30,46 @@ pub(super) fn setting_specs() -> Vec<SettingSpec> {
             flag: arg.get_long()?.to_owned(),
             env: arg.get_env()?.to_string_lossy().into_owned(),
             help: arg.get_help()?.to_string(),
-            default: arg.get_default_values().first()?.to_string_lossy().into_owned(),
-            is_list: arg.get_value_names().into_iter().flatten().any(|name| name.ends_with(",...")),
+            default: arg
+                .get_default_values()
+                .first()?
+                .to_string_lossy()
+                .into_owned(),
+            is_list: arg
+                .get_value_names()
+                .into_iter()
+                .flatten()
+                .any(|name| name.ends_with(",...")),
         })
     });
     keys.collect()
 }
 
 /// Parses a configuration file into a map from key to value in command-line syntax.
-pub(super) fn parse_file(text: &str, keys: &[SettingSpec]) -> Result<BTreeMap<String, String>, String> {
+pub(super) fn parse_file(
+    text: &str,
+    keys: &[SettingSpec],
+) -> Result<BTreeMap<String, String>, String> {
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| e.to_string())?;
     let mut values = BTreeMap::new();
     for (name, value) in table {
-        let Some(key) = keys.iter().find(|key| key.id == name) else { return Err(unknown_key_message(&name, keys)) };
+        let Some(key) = keys.iter().find(|key| key.id == name) else {
+            return Err(unknown_key_message(&name, keys));
+        };
         let to_scalar = |value| {
-            scalar_to_string(value)
-                .map_err(|kind| format!("invalid type for setting '{name}': expected a string, number or boolean, found {kind}"))
+            scalar_to_string(value).map_err(|kind| {
+                format!(
+                    "invalid type for setting '{name}': expected a string, number or \
+                         boolean, found {kind}"
+                )
+            })
         };
         let value = match value {
-            toml::Value::Array(items) if key.is_list => items.into_iter().map(to_scalar).collect::<Result<Vec<_>, _>>()?.join(","),
+            toml::Value::Array(items) if key.is_list => items
+                .into_iter()
+                .map(to_scalar)
+                .collect::<Result<Vec<_>, _>>()?
+                .join(","),
             value => to_scalar(value)?,
         };
         values.insert(name, value);
@@ -76,18 +97,31 @@ fn unknown_key_message(name: &str, keys: &[SettingSpec]) -> String {
         .filter(|(similarity, _)| *similarity > 0.7);
     match nearest {
         Some((_, suggestion)) => format!("unknown setting '{name}': did you mean '{suggestion}'?"),
-        None => format!("unknown setting '{name}': run 'alluvium config default' to list all settings"),
+        None => {
+            format!("unknown setting '{name}': run 'alluvium config default' to list all settings")
+        }
     }
 }
 
 /// Returns a configuration file with every setting commented out at its default value.
 pub fn default_file() -> String {
     let mut text = String::from(
-        "# alluvium node configuration. Each key is also available as a flag (--data-dir) and as an\n# environment variable (ALLUVIUM_DATA_DIR). Precedence: flag > environment > file > default.\n# Run 'alluvium config show' to see the effective values and their sources.\n",
+        "# alluvium node configuration. Each key is also available as a flag (--data-dir) and as \
+         an\n# environment variable (ALLUVIUM_DATA_DIR). Precedence: flag > environment > file > \
+         default.\n# Run 'alluvium config show' to see the effective values and their sources.\n",
     );
     for key in setting_specs() {
-        let help = key.help.split(" [default:").next().unwrap_or_default().to_owned();
-        text.push_str(&format!("\n# {help}.\n# {} = {}\n", key.id, toml_value(&key.default)));
+        let help = key
+            .help
+            .split(" [default:")
+            .next()
+            .unwrap_or_default()
+            .to_owned();
+        text.push_str(&format!(
+            "\n# {help}.\n# {} = {}\n",
+            key.id,
+            toml_value(&key.default)
+        ));
     }
     text
 }

@@ -97,7 +97,12 @@ pub struct LoadedConfig {
 impl LoadedConfig {
     /// Returns the source of the setting `key`. Panics if there is no such setting.
     pub fn source(&self, key: &str) -> &SettingSource {
-        &self.effective.iter().find(|setting| setting.key == key).expect("every setting has a source").source
+        &self
+            .effective
+            .iter()
+            .find(|setting| setting.key == key)
+            .expect("every setting has a source")
+            .source
     }
 }
 
@@ -110,26 +115,43 @@ impl LoadedConfig {
 ///
 /// Returns [`ExitError::Usage`] for an unreadable file, an unknown key, an invalid value or an
 /// inconsistent combination of settings.
-pub fn load(command: &Command, argv: &[OsString], subcommand_path: &[&str], file: Option<&Path>) -> Result<LoadedConfig, ExitError> {
+pub fn load(
+    command: &Command,
+    argv: &[OsString],
+    subcommand_path: &[&str],
+    file: Option<&Path>,
+) -> Result<LoadedConfig, ExitError> {
     merge_sources(command, argv, subcommand_path, resolve_config_path(file))
 }
 
 /// Loads the settings from environment, file and defaults. Used by commands that act on the node
 /// that `serve` would start.
 pub fn load_without_flags(file: Option<&Path>) -> Result<LoadedConfig, ExitError> {
-    merge_sources(&settings_command(), &["settings".into()], &[], resolve_config_path(file))
+    merge_sources(
+        &settings_command(),
+        &["settings".into()],
+        &[],
+        resolve_config_path(file),
+    )
 }
 
 /// Loads the settings from file and defaults in order to validate the file. The environment is
 /// ignored, since it could mask an invalid value or introduce one.
 pub fn load_file_only(file: Option<&Path>) -> Result<LoadedConfig, ExitError> {
-    merge_sources(&without_env(settings_command()), &["settings".into()], &[], resolve_config_path(file))
+    merge_sources(
+        &without_env(settings_command()),
+        &["settings".into()],
+        &[],
+        resolve_config_path(file),
+    )
 }
 
 /// Returns the defaults with the given (key, value) overrides, ignoring files and environment. Used
 /// for a node that must be isolated from any other on this host.
 pub fn load_isolated(overrides: &[(&str, &str)]) -> Result<LoadedConfig, ExitError> {
-    let flags = overrides.iter().map(|(key, value)| OsString::from(format!("--{}={value}", key.replace('_', "-"))));
+    let flags = overrides
+        .iter()
+        .map(|(key, value)| OsString::from(format!("--{}={value}", key.replace('_', "-"))));
     let argv: Vec<OsString> = std::iter::once("settings".into()).chain(flags).collect();
     merge_sources(&without_env(settings_command()), &argv, &[], None)
 }
@@ -141,17 +163,27 @@ fn without_env(command: Command) -> Command {
 fn resolve_config_path(file: Option<&Path>) -> Option<PathBuf> {
     match file {
         Some(path) => Some(path.to_owned()),
-        None => DEFAULT_FILES.iter().map(PathBuf::from).find(|path| path.is_file()),
+        None => DEFAULT_FILES
+            .iter()
+            .map(PathBuf::from)
+            .find(|path| path.is_file()),
     }
 }
 
-fn merge_sources(command: &Command, argv: &[OsString], subcommand_path: &[&str], file: Option<PathBuf>) -> Result<LoadedConfig, ExitError> {
+fn merge_sources(
+    command: &Command,
+    argv: &[OsString],
+    subcommand_path: &[&str],
+    file: Option<PathBuf>,
+) -> Result<LoadedConfig, ExitError> {
     let initial_matches = parse_matches(command, argv, subcommand_path)?;
     let keys = setting_specs();
     let mut from_file = BTreeMap::new();
     if let Some(path) = &file {
-        let text = std::fs::read_to_string(path).map_err(|e| ExitError::Usage(format!("could not read {}: {e}", path.display())))?;
-        from_file = parse_file(&text, &keys).map_err(|reason| ExitError::Usage(format!("{}: {reason}", path.display())))?;
+        let text = std::fs::read_to_string(path)
+            .map_err(|e| ExitError::Usage(format!("could not read {}: {e}", path.display())))?;
+        from_file = parse_file(&text, &keys)
+            .map_err(|reason| ExitError::Usage(format!("{}: {reason}", path.display())))?;
     }
 
     let mut argv = argv.to_vec();
@@ -169,27 +201,54 @@ fn merge_sources(command: &Command, argv: &[OsString], subcommand_path: &[&str],
                 _ => SettingSource::Default,
             },
         };
-        effective.push(EffectiveSetting { key: key.id.clone(), value: String::new(), source });
+        effective.push(EffectiveSetting {
+            key: key.id.clone(),
+            value: String::new(),
+            source,
+        });
     }
     let matches = parse_matches(command, &argv, subcommand_path).map_err(|e| match &file {
-        Some(path) if !from_file.is_empty() => ExitError::Usage(format!("in {}: {e}", path.display())),
+        Some(path) if !from_file.is_empty() => {
+            ExitError::Usage(format!("in {}: {e}", path.display()))
+        }
         _ => e,
     })?;
     for setting in &mut effective {
-        setting.value = matches.get_raw(&setting.key).into_iter().flatten().map(|v| v.to_string_lossy()).collect::<Vec<_>>().join(",");
+        setting.value = matches
+            .get_raw(&setting.key)
+            .into_iter()
+            .flatten()
+            .map(|v| v.to_string_lossy())
+            .collect::<Vec<_>>()
+            .join(",");
         if is_secret(&setting.key) && !setting.value.is_empty() {
             setting.value = "***".to_owned();
         }
     }
-    let settings = Settings::from_arg_matches(&matches).map_err(|e| ExitError::Usage(first_error_line(&e)))?;
+    let settings =
+        Settings::from_arg_matches(&matches).map_err(|e| ExitError::Usage(first_error_line(&e)))?;
     settings.validate().map_err(ExitError::Usage)?;
-    Ok(LoadedConfig { settings, effective, file })
+    Ok(LoadedConfig {
+        settings,
+        effective,
+        file,
+    })
 }
 
-fn parse_matches(command: &Command, argv: &[OsString], subcommand_path: &[&str]) -> Result<ArgMatches, ExitError> {
-    let mut matches = ignore_empty_env(command.clone()).try_get_matches_from(argv).map_err(|e| ExitError::Usage(first_error_line(&e)))?;
+fn parse_matches(
+    command: &Command,
+    argv: &[OsString],
+    subcommand_path: &[&str],
+) -> Result<ArgMatches, ExitError> {
+    let mut matches = ignore_empty_env(command.clone())
+        .try_get_matches_from(argv)
+        .map_err(|e| ExitError::Usage(first_error_line(&e)))?;
     for name in subcommand_path {
-        matches = matches.remove_subcommand().filter(|(subcommand, _)| subcommand == name).map(|(_, inner)| inner).unwrap_or_default();
+        matches = matches
+            .remove_subcommand()
+            .filter(|(subcommand, _)| subcommand == name)
+            .map(|(_, inner)| inner)
+            .unwrap_or_default();
     }
     Ok(matches)
 }
@@ -197,8 +256,20 @@ fn parse_matches(command: &Command, argv: &[OsString], subcommand_path: &[&str])
 /// Makes `command` treat empty environment variables such as `ALLUVIUM_URL=` as unset, which is
 /// what they mean in a systemd unit or Compose file.
 pub fn ignore_empty_env(command: Command) -> Command {
-    let is_empty = |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
-    command.mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg }).mut_subcommands(ignore_empty_env)
+    let is_empty = |arg: &Arg| {
+        arg.get_env()
+            .and_then(std::env::var_os)
+            .is_some_and(|value| value.is_empty())
+    };
+    command
+        .mut_args(|arg| {
+            if is_empty(&arg) {
+                arg.env(Resettable::Reset)
+            } else {
+                arg
+            }
+        })
+        .mut_subcommands(ignore_empty_env)
 }
 
 /// Returns the first line of a clap error, without the `error: ` prefix.
@@ -222,18 +293,31 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("alluvium.toml");
         std::fs::write(&path, file.unwrap_or_default()).unwrap();
-        let argv: Vec<OsString> = std::iter::once("alluvium").chain(args.iter().copied()).map(OsString::from).collect();
+        let argv: Vec<OsString> = std::iter::once("alluvium")
+            .chain(args.iter().copied())
+            .map(OsString::from)
+            .collect();
         load(&command(), &argv, &[], Some(&path))
     }
 
     fn source_of(loaded: &LoadedConfig, key: &str) -> SettingSource {
-        loaded.effective.iter().find(|e| e.key == key).unwrap().source.clone()
+        loaded
+            .effective
+            .iter()
+            .find(|e| e.key == key)
+            .unwrap()
+            .source
+            .clone()
     }
 
     #[test]
     fn flag_env_and_key_names_are_consistent() {
         let keys = setting_specs();
-        assert_eq!(keys.len(), command().get_arguments().count(), "a setting has no environment variable, help text or default");
+        assert_eq!(
+            keys.len(),
+            command().get_arguments().count(),
+            "a setting has no environment variable, help text or default"
+        );
         for key in keys {
             assert_eq!(key.flag, key.id.replace('_', "-"));
             assert_eq!(key.env, format!("ALLUVIUM_{}", key.id.to_uppercase()));
@@ -248,7 +332,10 @@ mod tests {
         assert_eq!(loaded.settings.shards, 3);
         assert!(!loaded.settings.auto_create_databases);
         assert_eq!(source_of(&loaded, "listen"), SettingSource::Flag);
-        assert!(matches!(source_of(&loaded, "shards"), SettingSource::File(_)));
+        assert!(matches!(
+            source_of(&loaded, "shards"),
+            SettingSource::File(_)
+        ));
         assert_eq!(source_of(&loaded, "flush_bytes"), SettingSource::Default);
     }
 
@@ -262,13 +349,32 @@ mod tests {
     #[test]
     fn inconsistent_settings_are_rejected() {
         for (args, expected) in [
-            (&["--tls-cert", "a.pem"][..], "tls_cert is given without tls_key"),
-            (&["--rpc-ca", "a.pem"], "rpc_ca is given without rpc_tls_cert"),
+            (
+                &["--tls-cert", "a.pem"][..],
+                "tls_cert is given without tls_key",
+            ),
+            (
+                &["--rpc-ca", "a.pem"],
+                "rpc_ca is given without rpc_tls_cert",
+            ),
             (&["--roles", "ingest"], "needs join"),
-            (&["--roles", "query", "--join", "a:1", "--bootstrap-expect", "1"], "cannot found a cluster"),
+            (
+                &[
+                    "--roles",
+                    "query",
+                    "--join",
+                    "a:1",
+                    "--bootstrap-expect",
+                    "1",
+                ],
+                "cannot found a cluster",
+            ),
             (&["--bootstrap-expect", "3"], "needs join"),
             (&["--join", "storage-0"], "'storage-0' is no address"),
-            (&["--join", "http://storage-0:2559"], "write it like storage-0:2559"),
+            (
+                &["--join", "http://storage-0:2559"],
+                "write it like storage-0:2559",
+            ),
             (&["--roles", "clerk"], "clerk"),
             (&["--bootstrap-expect", "0"], "bootstrap-expect"),
         ] {
@@ -278,18 +384,39 @@ mod tests {
         let loaded = load_with(&["--join", "a:1, b:2", "--roles", "ingest,query"], None).unwrap();
         assert_eq!(loaded.settings.join.0, ["a:1", "b:2"]);
         assert!(loaded.settings.is_clustered());
-        let listed = load_with(&[], Some("join = [\"a:1\", \"b:2\"]\nroles = [\"ingest\", \"query\"]")).unwrap();
-        assert_eq!((&listed.settings.join, listed.settings.roles), (&loaded.settings.join, loaded.settings.roles));
-        let error = load_with(&[], Some("listen = [\"a:1\"]")).unwrap_err().to_string();
+        let listed = load_with(
+            &[],
+            Some("join = [\"a:1\", \"b:2\"]\nroles = [\"ingest\", \"query\"]"),
+        )
+        .unwrap();
+        assert_eq!(
+            (&listed.settings.join, listed.settings.roles),
+            (&loaded.settings.join, loaded.settings.roles)
+        );
+        let error = load_with(&[], Some("listen = [\"a:1\"]"))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("'listen' is array"), "{error}");
         assert!(!load_with(&[], None).unwrap().settings.is_clustered());
     }
 
     #[test]
     fn unknown_key_suggests_closest_match() {
-        for (invalid, suggestion) in [("lisen", "listen"), ("data-dir", "data_dir"), ("flush_byte", "flush_bytes"), ("Shards", "shards")] {
-            let error = load_with(&[], Some(&format!("{invalid} = 1"))).unwrap_err().to_string();
-            assert!(error.contains(&format!("unknown setting '{invalid}': did you mean '{suggestion}'?")), "{error}");
+        for (invalid, suggestion) in [
+            ("lisen", "listen"),
+            ("data-dir", "data_dir"),
+            ("flush_byte", "flush_bytes"),
+            ("Shards", "shards"),
+        ] {
+            let error = load_with(&[], Some(&format!("{invalid} = 1")))
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains(&format!(
+                    "unknown setting '{invalid}': did you mean '{suggestion}'?"
+                )),
+                "{error}"
+            );
         }
         let error = load_with(&[], Some("zzz = 1")).unwrap_err().to_string();
         assert!(error.contains("alluvium config default"), "{error}");
@@ -298,15 +425,23 @@ mod tests {
     #[test]
     fn invalid_file_value_error_names_the_file() {
         let error = load_with(&[], Some("shards = 0")).unwrap_err().to_string();
-        assert!(error.contains("alluvium.toml") && error.contains("--shards"), "{error}");
-        let error = load_with(&[], Some("[listen]\nport = 1")).unwrap_err().to_string();
+        assert!(
+            error.contains("alluvium.toml") && error.contains("--shards"),
+            "{error}"
+        );
+        let error = load_with(&[], Some("[listen]\nport = 1"))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("'listen' is table"), "{error}");
     }
 
     #[test]
     fn invalid_values_are_rejected_at_load_time() {
         for (invalid, expected) in [
-            ("listen = \"nonsense\"", "'nonsense' for '--listen <HOST:PORT>': no address; write it like 127.0.0.1:2558"),
+            (
+                "listen = \"nonsense\"",
+                "'nonsense' for '--listen <HOST:PORT>': no address; write it like 127.0.0.1:2558",
+            ),
             ("listen = 1", "'1' for '--listen <HOST:PORT>'"),
             ("listen = \":2558\"", "':2558'"),
             ("listen = \"127.0.0.1:99999\"", "'127.0.0.1:99999'"),
@@ -320,9 +455,16 @@ mod tests {
         ] {
             let error = load_with(&[], Some(invalid)).unwrap_err();
             assert_eq!(error.code(), 2, "{invalid}");
-            assert!(error.to_string().contains(expected) && error.to_string().contains("alluvium.toml"), "{invalid}: {error}");
+            assert!(
+                error.to_string().contains(expected) && error.to_string().contains("alluvium.toml"),
+                "{invalid}: {error}"
+            );
         }
-        for valid in ["listen = \"[::1]:0\"", "listen = \"localhost:2558\"", "log = \"info,storage=debug\""] {
+        for valid in [
+            "listen = \"[::1]:0\"",
+            "listen = \"localhost:2558\"",
+            "log = \"info,storage=debug\"",
+        ] {
             assert!(load_with(&[], Some(valid)).is_ok(), "{valid}");
         }
     }
@@ -331,7 +473,13 @@ mod tests {
     fn default_file_is_valid_and_matches_defaults() {
         let uncommented: String = default_file()
             .lines()
-            .map(|line| if line.contains(" = ") { line.trim_start_matches("# ") } else { line })
+            .map(|line| {
+                if line.contains(" = ") {
+                    line.trim_start_matches("# ")
+                } else {
+                    line
+                }
+            })
             .map(|line| format!("{line}\n"))
             .collect();
         let loaded = load_with(&[], Some(&uncommented)).unwrap();

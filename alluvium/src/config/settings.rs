@@ -11,7 +11,8 @@ use clap::Args;
 use cluster::Roles;
 
 use super::values::{
-    self, AddressList, ByteCount, HumanDuration, OptionalValue, parse_address, parse_body_bytes, parse_line_bytes, parse_log_filter,
+    self, AddressList, ByteCount, HumanDuration, OptionalValue, parse_address, parse_body_bytes,
+    parse_line_bytes, parse_log_filter,
 };
 use crate::machine;
 use crate::telemetry::LogFormat;
@@ -20,7 +21,12 @@ use crate::telemetry::LogFormat;
 #[derive(Args, Clone, Debug)]
 pub struct Settings {
     /// Data directory; created if missing
-    #[arg(long, env = "ALLUVIUM_DATA_DIR", value_name = "DIR", default_value = "./alluvium-data")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_DATA_DIR",
+        value_name = "DIR",
+        default_value = "./alluvium-data"
+    )]
     pub data_dir: PathBuf,
 
     /// HTTP listen address; port 0 picks a free port. A non-loopback address requires an access
@@ -29,11 +35,23 @@ pub struct Settings {
     pub listen: String,
 
     /// TLS certificate for HTTPS, in PEM format; reloaded when the file changes
-    #[arg(long, env = "ALLUVIUM_TLS_CERT", value_name = "FILE", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        env = "ALLUVIUM_TLS_CERT",
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub tls_cert: OptionalValue<PathBuf>,
 
     /// Private key for --tls-cert, in PEM format
-    #[arg(long, env = "ALLUVIUM_TLS_KEY", value_name = "FILE", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        env = "ALLUVIUM_TLS_KEY",
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub tls_key: OptionalValue<PathBuf>,
 
     /// Admin token. Prefer the environment variable or --admin-token-file, because flags are
@@ -80,7 +98,13 @@ pub struct Settings {
     pub shards: u32,
 
     /// Roles of this node: any combination of ingest, storage and query
-    #[arg(long, env = "ALLUVIUM_ROLES", value_name = "ROLE,...", default_value = "ingest,storage,query", help_heading = "Cluster")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_ROLES",
+        value_name = "ROLE,...",
+        default_value = "ingest,storage,query",
+        help_heading = "Cluster"
+    )]
     pub roles: Roles,
 
     /// RPC addresses of seed nodes for joining a cluster; a hostname that resolves to several
@@ -180,11 +204,23 @@ pub struct Settings {
     pub rpc_tls_key: OptionalValue<PathBuf>,
 
     /// CA certificate for verifying other nodes, in PEM format
-    #[arg(long, env = "ALLUVIUM_RPC_CA", value_name = "FILE", default_value = "", hide_default_value = true, help_heading = "Cluster")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_RPC_CA",
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true,
+        help_heading = "Cluster"
+    )]
     pub rpc_ca: OptionalValue<PathBuf>,
 
     /// Format of the logs written to standard error
-    #[arg(long, env = "ALLUVIUM_LOG_FORMAT", value_name = "text|json", default_value = "text")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_LOG_FORMAT",
+        value_name = "text|json",
+        default_value = "text"
+    )]
     pub log_format: LogFormat,
 
     /// Log filter, such as `debug` or `info,storage=debug`
@@ -224,15 +260,33 @@ pub struct Settings {
     pub max_line_bytes: ByteCount,
 
     /// Maximum total size of in-flight request bodies; further requests return 503
-    #[arg(long, env = "ALLUVIUM_MAX_IN_FLIGHT_BYTES", value_name = "BYTES", default_value = "256MiB", help_heading = "Writes")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_MAX_IN_FLIGHT_BYTES",
+        value_name = "BYTES",
+        default_value = "256MiB",
+        help_heading = "Writes"
+    )]
     pub max_in_flight_bytes: ByteCount,
 
     /// Maximum total size of queued writes per shard; further writes return 503
-    #[arg(long, env = "ALLUVIUM_MAX_WAITING_BYTES", value_name = "BYTES", default_value = "64MiB", help_heading = "Writes")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_MAX_WAITING_BYTES",
+        value_name = "BYTES",
+        default_value = "64MiB",
+        help_heading = "Writes"
+    )]
     pub max_waiting_bytes: ByteCount,
 
     /// Memtable size at which a shard is flushed to Parquet files
-    #[arg(long, env = "ALLUVIUM_FLUSH_BYTES", value_name = "BYTES", default_value = "128MiB", help_heading = "Storage")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_FLUSH_BYTES",
+        value_name = "BYTES",
+        default_value = "128MiB",
+        help_heading = "Storage"
+    )]
     pub flush_bytes: ByteCount,
 
     /// Memory limit for the memtables of all shards; shards are flushed early to stay within it
@@ -244,17 +298,35 @@ pub struct Settings {
     pub memtable_bytes: ByteCount,
 
     /// Memory limit per shard for the last-value cache, which holds the latest row of each series
-    #[arg(long, env = "ALLUVIUM_LAST_ROWS_BYTES", value_name = "BYTES", default_value = "64MiB", help_heading = "Storage")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_LAST_ROWS_BYTES",
+        value_name = "BYTES",
+        default_value = "64MiB",
+        help_heading = "Storage"
+    )]
     pub last_rows_bytes: ByteCount,
 
     /// Memory limit for all queries combined; beyond it, queries spill to disk or fail with 507.
     /// Allocations that cannot spill may use the same amount again (at least 512MiB)
-    #[arg(long, env = "ALLUVIUM_QUERY_MEMORY_BYTES", value_name = "BYTES", default_value = "1GiB", help_heading = "Queries")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_QUERY_MEMORY_BYTES",
+        value_name = "BYTES",
+        default_value = "1GiB",
+        help_heading = "Queries"
+    )]
     pub query_memory_bytes: ByteCount,
 
     /// Default query timeout, used if the request does not set one; queries that exceed it return
     /// 408
-    #[arg(long, env = "ALLUVIUM_QUERY_TIMEOUT", value_name = "DURATION", default_value = "60s", help_heading = "Queries")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_QUERY_TIMEOUT",
+        value_name = "DURATION",
+        default_value = "60s",
+        help_heading = "Queries"
+    )]
     pub query_timeout: HumanDuration,
 
     /// Maximum number of concurrent queries; further queries return 429
@@ -272,16 +344,34 @@ pub struct Settings {
     pub query_max_concurrent_per_token: u32,
 
     /// Maximum length of a SQL statement; longer statements return 400
-    #[arg(long, env = "ALLUVIUM_QUERY_MAX_SQL_BYTES", value_name = "BYTES", default_value = "1MiB", help_heading = "Queries")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_QUERY_MAX_SQL_BYTES",
+        value_name = "BYTES",
+        default_value = "1MiB",
+        help_heading = "Queries"
+    )]
     pub query_max_sql_bytes: ByteCount,
 
     /// Maximum disk space for query spill files; queries that exceed it return 507
-    #[arg(long, env = "ALLUVIUM_QUERY_SPILL_BYTES", value_name = "BYTES", default_value = "10GiB", help_heading = "Queries")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_QUERY_SPILL_BYTES",
+        value_name = "BYTES",
+        default_value = "10GiB",
+        help_heading = "Queries"
+    )]
     pub query_spill_bytes: ByteCount,
 
     /// Graceful shutdown timeout after SIGTERM or Ctrl-C; requests still in flight after it return
     /// 503
-    #[arg(long, env = "ALLUVIUM_DRAIN_TIMEOUT", value_name = "DURATION", default_value = "15s", help_heading = "Connections")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_DRAIN_TIMEOUT",
+        value_name = "DURATION",
+        default_value = "15s",
+        help_heading = "Connections"
+    )]
     pub drain_timeout: HumanDuration,
 
     /// Maximum number of client connections, capped at half the open file limit; beyond it, only
@@ -297,29 +387,54 @@ impl Settings {
     /// Validates the constraints that involve more than one setting.
     pub(super) fn validate(&self) -> Result<(), String> {
         let pairs = [
-            ("tls_cert", self.tls_cert.0.is_some(), "tls_key", self.tls_key.0.is_some()),
-            ("rpc_tls_cert", self.rpc_tls_cert.0.is_some(), "rpc_tls_key", self.rpc_tls_key.0.is_some()),
-            ("rpc_tls_cert", self.rpc_tls_cert.0.is_some(), "rpc_ca", self.rpc_ca.0.is_some()),
+            (
+                "tls_cert",
+                self.tls_cert.0.is_some(),
+                "tls_key",
+                self.tls_key.0.is_some(),
+            ),
+            (
+                "rpc_tls_cert",
+                self.rpc_tls_cert.0.is_some(),
+                "rpc_tls_key",
+                self.rpc_tls_key.0.is_some(),
+            ),
+            (
+                "rpc_tls_cert",
+                self.rpc_tls_cert.0.is_some(),
+                "rpc_ca",
+                self.rpc_ca.0.is_some(),
+            ),
         ];
         for (one, has_one, other, has_other) in pairs {
             if has_one != has_other {
                 let (present, missing) = if has_one { (one, other) } else { (other, one) };
-                return Err(format!("{present} is set but {missing} is not; set both or neither"));
+                return Err(format!(
+                    "{present} is set but {missing} is not; set both or neither"
+                ));
             }
         }
         if let Some(expected) = self.bootstrap_expect.0 {
             if !self.roles.storage {
                 return Err(format!(
-                    "a node with roles {} cannot bootstrap a cluster; bootstrap_expect requires the storage role",
+                    "a node with roles {} cannot bootstrap a cluster; bootstrap_expect requires \
+                     the storage role",
                     self.roles
                 ));
             }
             if expected.get() > 1 && self.join.0.is_empty() {
-                return Err(format!("bootstrap_expect = {expected} requires join, so that the {expected} nodes can discover each other"));
+                return Err(format!(
+                    "bootstrap_expect = {expected} requires join, so that the {expected} nodes \
+                     can discover each other"
+                ));
             }
         }
         if !self.roles.storage && self.join.0.is_empty() {
-            return Err(format!("a node with roles {} stores no data; it requires join to discover the storage nodes", self.roles));
+            return Err(format!(
+                "a node with roles {} stores no data; it requires join to discover the storage \
+                 nodes",
+                self.roles
+            ));
         }
         Ok(())
     }
@@ -338,7 +453,10 @@ fn default_memtable_bytes() -> ByteCount {
 
 fn parse_node_name(text: &str) -> Result<String, String> {
     match text.is_empty() || text.contains(|c: char| c.is_control() || c.is_whitespace()) {
-        true => Err("node name must be non-empty and contain no whitespace or control characters".to_owned()),
+        true => Err(
+            "node name must be non-empty and contain no whitespace or control characters"
+                .to_owned(),
+        ),
         false => Ok(text.to_owned()),
     }
 }

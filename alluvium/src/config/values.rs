@@ -16,14 +16,19 @@ impl<T: FromStr<Err: fmt::Display>> FromStr for OptionalValue<T> {
     fn from_str(text: &str) -> Result<OptionalValue<T>, String> {
         match text.trim() {
             "" => Ok(OptionalValue(None)),
-            text => text.parse().map(|value| OptionalValue(Some(value))).map_err(|e: T::Err| e.to_string()),
+            text => text
+                .parse()
+                .map(|value| OptionalValue(Some(value)))
+                .map_err(|e: T::Err| e.to_string()),
         }
     }
 }
 
 /// Returns whether `text` has the form `host:port`. The host is not resolved until it is used.
 fn is_address(text: &str) -> bool {
-    text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok())
+    text.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok()
+    })
 }
 
 pub(super) fn parse_optional_address(text: &str) -> Result<OptionalValue<String>, String> {
@@ -47,15 +52,19 @@ pub(super) fn parse_optional_count(text: &str) -> Result<OptionalValue<NonZeroU3
 pub(super) fn parse_shard_count(text: &str) -> Result<u32, String> {
     match parse_count(text)? {
         count if count <= MAX_SHARDS => Ok(count),
-        _ => Err(format!("must be at most {MAX_SHARDS}; shards can be split later")),
+        _ => Err(format!(
+            "must be at most {MAX_SHARDS}; shards can be split later"
+        )),
     }
 }
 
 fn parse_positive(text: &str) -> Result<NonZeroU32, String> {
-    text.trim().parse().map_err(|e: ParseIntError| match e.kind() {
-        IntErrorKind::PosOverflow => format!("must be at most {}", u32::MAX),
-        _ => "expected a positive integer, such as 3".to_owned(),
-    })
+    text.trim()
+        .parse()
+        .map_err(|e: ParseIntError| match e.kind() {
+            IntErrorKind::PosOverflow => format!("must be at most {}", u32::MAX),
+            _ => "expected a positive integer, such as 3".to_owned(),
+        })
 }
 
 pub(super) fn parse_address(text: &str) -> Result<String, String> {
@@ -86,7 +95,10 @@ fn parse_bytes_up_to(max: u64, label: &str, text: &str) -> Result<ByteCount, Str
     let bytes: ByteCount = text.parse()?;
     match (1..=max).contains(&bytes.0) {
         true => Ok(bytes),
-        false => Err(format!("{label} must be between 1 byte and {}", ByteCount(max))),
+        false => Err(format!(
+            "{label} must be between 1 byte and {}",
+            ByteCount(max)
+        )),
     }
 }
 
@@ -102,9 +114,16 @@ impl FromStr for AddressList {
     type Err = String;
 
     fn from_str(text: &str) -> Result<AddressList, String> {
-        let addresses: Vec<String> = text.split(',').map(str::trim).filter(|a| !a.is_empty()).map(str::to_owned).collect();
+        let addresses: Vec<String> = text
+            .split(',')
+            .map(str::trim)
+            .filter(|a| !a.is_empty())
+            .map(str::to_owned)
+            .collect();
         match addresses.iter().find(|a| !is_address(a)) {
-            Some(invalid) => Err(format!("invalid address '{invalid}'; expected HOST:PORT, such as storage-0:2559")),
+            Some(invalid) => Err(format!(
+                "invalid address '{invalid}'; expected HOST:PORT, such as storage-0:2559"
+            )),
             None => Ok(AddressList(addresses)),
         }
     }
@@ -136,16 +155,26 @@ impl FromStr for ByteCount {
         let factor = if unit.is_empty() {
             Some(1)
         } else {
-            BYTE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit)).map(|(_, factor)| *factor)
+            BYTE_UNITS
+                .iter()
+                .find(|(name, _)| name.eq_ignore_ascii_case(unit))
+                .map(|(_, factor)| *factor)
         };
-        let count = factor.zip(number.parse::<u64>().ok()).and_then(|(factor, number)| number.checked_mul(factor));
-        count.map(ByteCount).ok_or_else(|| "expected a size such as 67108864, 64MiB or 64MB".to_owned())
+        let count = factor
+            .zip(number.parse::<u64>().ok())
+            .and_then(|(factor, number)| number.checked_mul(factor));
+        count
+            .map(ByteCount)
+            .ok_or_else(|| "expected a size such as 67108864, 64MiB or 64MB".to_owned())
     }
 }
 
 impl fmt::Display for ByteCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match BYTE_UNITS.iter().find(|(name, factor)| name.len() == 3 && self.0 > 0 && self.0.is_multiple_of(*factor)) {
+        match BYTE_UNITS
+            .iter()
+            .find(|(name, factor)| name.len() == 3 && self.0 > 0 && self.0.is_multiple_of(*factor))
+        {
             Some((name, factor)) => write!(f, "{}{name}", self.0 / factor),
             None => write!(f, "{}", self.0),
         }
@@ -165,7 +194,9 @@ impl FromStr for HumanDuration {
         match humantime::parse_duration(text.trim()) {
             Ok(duration) if duration <= MAX_DURATION => Ok(HumanDuration(duration)),
             Ok(_) => Err("must be at most 1000years".to_owned()),
-            Err(e) => Err(format!("{e}; expected a duration such as 500ms, 5s or 1m 30s")),
+            Err(e) => Err(format!(
+                "{e}; expected a duration such as 500ms, 5s or 1m 30s"
+            )),
         }
     }
 }
@@ -182,7 +213,13 @@ mod tests {
 
     #[test]
     fn byte_counts_parse_with_units() {
-        for (text, bytes) in [("0", 0), ("1048576", 1 << 20), ("64MiB", 64 << 20), ("1 GiB", 1 << 30), ("500kb", 500_000)] {
+        for (text, bytes) in [
+            ("0", 0),
+            ("1048576", 1 << 20),
+            ("64MiB", 64 << 20),
+            ("1 GiB", 1 << 30),
+            ("500kb", 500_000),
+        ] {
             assert_eq!(text.parse::<ByteCount>().unwrap().0, bytes, "{text}");
         }
         for bad in ["", "MiB", "-1", "1.5GiB", "64 MiBs", "99999999999TiB"] {

@@ -149,7 +149,14 @@ impl ConnectionState {
     /// Completes once the connection is closing. Registers no waker, so only the connection's own
     /// task may await it.
     pub(super) async fn wait_closing(&self) {
-        poll_fn(|_| if self.is_closing() { Poll::Ready(()) } else { Poll::Pending }).await;
+        poll_fn(|_| {
+            if self.is_closing() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
     }
 
     /// Notifies all pending requests that the shutdown deadline has passed.
@@ -161,7 +168,8 @@ impl ConnectionState {
     pub(super) fn record_write(&self, made_progress: bool) {
         let stalled = self.stalled_since.load(Relaxed) != 0;
         if made_progress == stalled {
-            self.stalled_since.store(if made_progress { 0 } else { self.now_millis() }, Relaxed);
+            self.stalled_since
+                .store(if made_progress { 0 } else { self.now_millis() }, Relaxed);
         }
     }
 
@@ -172,7 +180,9 @@ impl ConnectionState {
 
     /// Returns whether an in-flight HTTP/1 request is waiting to be notified of a half-close.
     pub(super) fn is_watching_half_close(&self) -> bool {
-        self.watch_half_close.load(Relaxed) && !self.http2.load(Relaxed) && !self.is_between_requests()
+        self.watch_half_close.load(Relaxed)
+            && !self.http2.load(Relaxed)
+            && !self.is_between_requests()
     }
 
     /// Records that the client has half-closed the connection. Returns `false` if this was already
@@ -192,14 +202,28 @@ impl ConnectionState {
 
     /// Returns the earliest time at which any timeout can expire.
     pub(super) fn first_check_at(&self, limits: &ConnectionLimits) -> Instant {
-        self.opened_at + limits.header_timeout.min(limits.idle_timeout).min(limits.write_timeout)
+        self.opened_at
+            + limits
+                .header_timeout
+                .min(limits.idle_timeout)
+                .min(limits.write_timeout)
     }
 
     /// Applies the write, header and idle timeouts at time `now`.
-    pub(super) fn check_timeouts(&self, now: Instant, limits: &ConnectionLimits) -> ConnectionAction {
+    pub(super) fn check_timeouts(
+        &self,
+        now: Instant,
+        limits: &ConnectionLimits,
+    ) -> ConnectionAction {
         let has_pending_chunks = self.pending_chunks.load(Acquire) > 0;
-        let chunk_pending_since = || self.to_instant(&self.last_chunk_consumed_at).filter(|_| has_pending_chunks);
-        if let Some(since) = self.to_instant(&self.stalled_since).or_else(chunk_pending_since) {
+        let chunk_pending_since = || {
+            self.to_instant(&self.last_chunk_consumed_at)
+                .filter(|_| has_pending_chunks)
+        };
+        if let Some(since) = self
+            .to_instant(&self.stalled_since)
+            .or_else(chunk_pending_since)
+        {
             return match since + limits.write_timeout {
                 deadline if deadline <= now => ConnectionAction::Abort("client stopped reading"),
                 deadline => ConnectionAction::CheckAt(deadline),
@@ -211,13 +235,20 @@ impl ConnectionState {
         }
         // Control frames on an established HTTP/2 connection (SETTINGS, PING) do not start the
         // header timeout.
-        if let Some(since) = self.to_instant(&self.headers_since).filter(|_| !self.http2.load(Relaxed)) {
+        if let Some(since) = self
+            .to_instant(&self.headers_since)
+            .filter(|_| !self.http2.load(Relaxed))
+        {
             return match since + limits.header_timeout {
                 deadline if deadline <= now => ConnectionAction::Abort("request header timeout"),
                 deadline => ConnectionAction::CheckAt(deadline),
             };
         }
-        match self.to_instant(&self.idle_since).expect("`idle_since` is always set") + limits.idle_timeout {
+        match self
+            .to_instant(&self.idle_since)
+            .expect("`idle_since` is always set")
+            + limits.idle_timeout
+        {
             deadline if deadline <= now => ConnectionAction::CloseIdle,
             deadline => ConnectionAction::CheckAt(deadline.min(next_check)),
         }
@@ -228,7 +259,9 @@ impl ConnectionState {
     pub(super) fn check_shutdown(&self, now: Instant, deadline: Instant) -> ConnectionAction {
         match self.deadline_expired.initialized() {
             _ if self.is_idle() => ConnectionAction::Abort("idle during shutdown"),
-            _ if now < deadline => ConnectionAction::CheckAt(deadline.min(now + SHUTDOWN_HEADER_GRACE)),
+            _ if now < deadline => {
+                ConnectionAction::CheckAt(deadline.min(now + SHUTDOWN_HEADER_GRACE))
+            }
             false => ConnectionAction::FailPending,
             true => ConnectionAction::Abort("shutdown deadline exceeded"),
         }
@@ -257,7 +290,10 @@ impl RequestGuard {
     /// Returns a tracker for this request's response if it uses HTTP/2, where flow control hides a
     /// stalled client from the socket.
     pub(super) fn chunk_tracker(&self) -> Option<ChunkTracker> {
-        self.0.http2.load(Relaxed).then(|| ChunkTracker { state: self.0.clone(), is_pending: false })
+        self.0.http2.load(Relaxed).then(|| ChunkTracker {
+            state: self.0.clone(),
+            is_pending: false,
+        })
     }
 
     /// Returns whether the request is an HTTP/2 stream.
@@ -288,7 +324,14 @@ impl RequestGuard {
         }
         // Over HTTP/1 this runs on the connection's own task, which polls again after setting the
         // flag. Registering a waker would add locking to every small write.
-        poll_fn(|_| if self.0.deadline_expired.initialized() { Poll::Ready(()) } else { Poll::Pending }).await;
+        poll_fn(|_| {
+            if self.0.deadline_expired.initialized() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
     }
 
     /// Returns whether the HTTP/1 client has half-closed the connection, and arranges for the task
@@ -321,7 +364,9 @@ impl ChunkTracker {
     /// Records that a chunk is waiting for the client.
     pub(super) fn mark_pending(&mut self) {
         if self.state.pending_chunks.load(Relaxed) == 0 {
-            self.state.last_chunk_consumed_at.store(self.state.now_millis(), Relaxed);
+            self.state
+                .last_chunk_consumed_at
+                .store(self.state.now_millis(), Relaxed);
         }
         // `Release` makes the timestamp visible to any reader that sees the new count.
         self.state.pending_chunks.fetch_add(1, Release);
@@ -332,7 +377,9 @@ impl ChunkTracker {
     /// chunk is produced does not count against the client.
     pub(super) fn mark_consumed(&mut self) {
         if std::mem::take(&mut self.is_pending) {
-            self.state.last_chunk_consumed_at.store(self.state.now_millis(), Relaxed);
+            self.state
+                .last_chunk_consumed_at
+                .store(self.state.now_millis(), Relaxed);
             self.state.pending_chunks.fetch_sub(1, Relaxed);
         }
     }
@@ -350,7 +397,12 @@ mod tests {
 
     fn limits() -> ConnectionLimits {
         let s = Duration::from_secs;
-        ConnectionLimits { header_timeout: s(10), idle_timeout: s(120), write_timeout: s(60), ..ConnectionLimits::default() }
+        ConnectionLimits {
+            header_timeout: s(10),
+            idle_timeout: s(120),
+            write_timeout: s(60),
+            ..ConnectionLimits::default()
+        }
     }
 
     /// Returns the action `seconds` after the connection was opened.
@@ -361,7 +413,10 @@ mod tests {
     #[test]
     fn slow_headers_time_out_before_an_idle_connection() {
         let state = Arc::new(ConnectionState::new(Instant::now()));
-        assert!(matches!(action_at(&state, 119), ConnectionAction::CheckAt(_)));
+        assert!(matches!(
+            action_at(&state, 119),
+            ConnectionAction::CheckAt(_)
+        ));
         assert_eq!(action_at(&state, 121), ConnectionAction::CloseIdle);
         state.record_read();
         assert!(matches!(action_at(&state, 9), ConnectionAction::CheckAt(_)));
@@ -370,9 +425,15 @@ mod tests {
         let body = response.clone();
         drop(response);
         state.record_read();
-        assert!(matches!(action_at(&state, 1_000), ConnectionAction::CheckAt(_)));
+        assert!(matches!(
+            action_at(&state, 1_000),
+            ConnectionAction::CheckAt(_)
+        ));
         drop(body);
-        assert!(matches!(action_at(&state, 100), ConnectionAction::CheckAt(_)));
+        assert!(matches!(
+            action_at(&state, 100),
+            ConnectionAction::CheckAt(_)
+        ));
         assert_eq!(action_at(&state, 121), ConnectionAction::CloseIdle);
     }
 
@@ -381,7 +442,10 @@ mod tests {
         let state = Arc::new(ConnectionState::new(Instant::now()));
         drop(state.begin_request(true));
         state.record_read();
-        assert!(matches!(action_at(&state, 60), ConnectionAction::CheckAt(_)));
+        assert!(matches!(
+            action_at(&state, 60),
+            ConnectionAction::CheckAt(_)
+        ));
         assert_eq!(action_at(&state, 121), ConnectionAction::CloseIdle);
     }
 
@@ -390,38 +454,66 @@ mod tests {
         let state = Arc::new(ConnectionState::new(Instant::now()));
         let _request = state.begin_request(false);
         state.record_write(false);
-        assert!(matches!(action_at(&state, 59), ConnectionAction::CheckAt(_)));
+        assert!(matches!(
+            action_at(&state, 59),
+            ConnectionAction::CheckAt(_)
+        ));
         assert!(matches!(action_at(&state, 61), ConnectionAction::Abort(_)));
         state.record_write(true);
-        assert!(matches!(action_at(&state, 61), ConnectionAction::CheckAt(_)));
+        assert!(matches!(
+            action_at(&state, 61),
+            ConnectionAction::CheckAt(_)
+        ));
     }
 
     #[test]
     fn http2_client_is_aborted_only_while_a_chunk_is_pending() {
         let state = Arc::new(ConnectionState::new(Instant::now()));
         let request = state.begin_request(true);
-        let (mut first, mut second) = (request.chunk_tracker().unwrap(), request.chunk_tracker().unwrap());
-        assert!(matches!(action_at(&state, 1_000), ConnectionAction::CheckAt(_)));
+        let (mut first, mut second) = (
+            request.chunk_tracker().unwrap(),
+            request.chunk_tracker().unwrap(),
+        );
+        assert!(matches!(
+            action_at(&state, 1_000),
+            ConnectionAction::CheckAt(_)
+        ));
         first.mark_pending();
         second.mark_pending();
-        assert!(matches!(action_at(&state, 59), ConnectionAction::CheckAt(_)));
+        assert!(matches!(
+            action_at(&state, 59),
+            ConnectionAction::CheckAt(_)
+        ));
         assert!(matches!(action_at(&state, 61), ConnectionAction::Abort(_)));
         first.mark_consumed();
         assert!(matches!(action_at(&state, 61), ConnectionAction::Abort(_)));
         drop(second);
-        assert!(matches!(action_at(&state, 1_000), ConnectionAction::CheckAt(_)));
+        assert!(matches!(
+            action_at(&state, 1_000),
+            ConnectionAction::CheckAt(_)
+        ));
         assert!(state.begin_request(false).chunk_tracker().is_none());
     }
 
     #[test]
     fn shutdown_waits_only_for_in_flight_requests() {
         let state = Arc::new(ConnectionState::new(Instant::now()));
-        let action =
-            |seconds| state.check_shutdown(state.opened_at + Duration::from_secs(seconds), state.opened_at + Duration::from_secs(15));
+        let action = |seconds| {
+            state.check_shutdown(
+                state.opened_at + Duration::from_secs(seconds),
+                state.opened_at + Duration::from_secs(15),
+            )
+        };
         state.record_read();
-        assert!(matches!(action(1), ConnectionAction::Abort(_)), "incomplete headers");
+        assert!(
+            matches!(action(1), ConnectionAction::Abort(_)),
+            "incomplete headers"
+        );
         let request = state.begin_request(false);
-        assert_eq!(action(1), ConnectionAction::CheckAt(state.opened_at + Duration::from_secs(2)));
+        assert_eq!(
+            action(1),
+            ConnectionAction::CheckAt(state.opened_at + Duration::from_secs(2))
+        );
         assert_eq!(action(15), ConnectionAction::FailPending);
         state.expire_deadline();
         assert!(matches!(action(15), ConnectionAction::Abort(_)));

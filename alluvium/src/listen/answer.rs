@@ -20,7 +20,10 @@ use tracing::{Instrument, Span};
 use super::activity::RequestGuard;
 use super::body::{BodyTimeouts, DrainOnDropBody, RateCheckedBody, TrackedResponseBody};
 use super::gate::Credential;
-use super::refuse::{X_REQUEST_ID, add_common_headers, dialect_for_uri, error_response_in_dialect, rejection_response, request_id_header};
+use super::refuse::{
+    X_REQUEST_ID, add_common_headers, dialect_for_uri, error_response_in_dialect,
+    rejection_response, request_id_header,
+};
 use super::{HttpServices, RequestRejection, request_is_http2, routes};
 
 impl HttpServices {
@@ -39,14 +42,19 @@ impl HttpServices {
         let is_http10 = request.version() == Version::HTTP_10;
         let is_write = ingest::http::is_write(request.method(), uri.path());
         let route = routes::find(uri.path());
-        let mut tracker = self.metrics.track_request(route, guard.clone(), Instant::now());
+        let mut tracker = self
+            .metrics
+            .track_request(route, guard.clone(), Instant::now());
         let id = self.ingest.next_request_id();
         let (span, traceparent) = request_span(&request, is_write, id);
         let is_sampled = is_sampled(&request);
         // Pin the future first: `select!` moves its arguments, and this one is several kilobytes.
         let mut dispatching = pin!(
-            trace::with_trace(traceparent, self.dispatch(request, route, body_timeouts, exceeded_limit, guard, id))
-                .instrument(span.clone())
+            trace::with_trace(
+                traceparent,
+                self.dispatch(request, route, body_timeouts, exceeded_limit, guard, id)
+            )
+            .instrument(span.clone())
         );
         let result = tokio::select! {
             biased;
@@ -56,14 +64,18 @@ impl HttpServices {
             // read the result.
             () = tracker.guard().wait_half_close_timeout(), if !is_write => Err((StatusCode::REQUEST_TIMEOUT, HALF_CLOSED_MESSAGE.to_owned())),
         };
-        let mut response =
-            result.unwrap_or_else(|(status, message)| error_response_in_dialect(status, dialect_for_uri(&uri), &message, id));
+        let mut response = result.unwrap_or_else(|(status, message)| {
+            error_response_in_dialect(status, dialect_for_uri(&uri), &message, id)
+        });
         add_common_headers(&mut response, id);
         // If an `Expect` request fails, `100 Continue` may never have been sent. The next bytes
         // could then be either its body or a new request, so close the connection.
-        let should_close = exceeded_limit.is_some() || (expects_continue && !response.status().is_success());
+        let should_close =
+            exceeded_limit.is_some() || (expects_continue && !response.status().is_success());
         if should_close && !is_http2 {
-            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            response
+                .headers_mut()
+                .insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if is_head && is_http2 {
             // hyper strips the body of a HEAD response only over HTTP/1.
@@ -99,27 +111,43 @@ impl HttpServices {
                 let response = rejection_response(request.uri(), &rejection, id);
                 let (parts, body) = request.into_parts();
                 if !body.is_end_stream() {
-                    ingest::http::discard(RateCheckedBody::new(body, body_timeouts, guard), &parts.headers, false);
+                    ingest::http::discard(
+                        RateCheckedBody::new(body, body_timeouts, guard),
+                        &parts.headers,
+                        false,
+                    );
                 }
                 response
             }
             Ok(access) => {
                 let (credential, uri) = (Credential::from_access(&access), request.uri().clone());
                 let request = request.map(|body| {
-                    RateCheckedBody::new(body, body_timeouts, guard).with_revalidation(&self.authenticator, credential.clone())
+                    RateCheckedBody::new(body, body_timeouts, guard)
+                        .with_revalidation(&self.authenticator, credential.clone())
                 });
                 let response = if is_write {
                     ingest::http::write(&self.ingest, request, access, id).await
                 } else {
                     let (parts, body) = request.into_parts();
-                    let body = Body::new(DrainOnDropBody::new(body, &parts.headers, self.admission.empty_permit()));
+                    let body = Body::new(DrainOnDropBody::new(
+                        body,
+                        &parts.headers,
+                        self.admission.empty_permit(),
+                    ));
                     let mut request = Request::from_parts(parts, body);
                     request.extensions_mut().insert::<Access>(access);
                     request.extensions_mut().insert(id);
                     // The `query` crate cannot use `ingest`'s request ID type, so pass the ID in
                     // the standard header.
-                    request.headers_mut().insert(X_REQUEST_ID, request_id_header(id));
-                    let mut response = self.router.clone().oneshot(request).await.unwrap_or_else(|never| match never {});
+                    request
+                        .headers_mut()
+                        .insert(X_REQUEST_ID, request_id_header(id));
+                    let mut response = self
+                        .router
+                        .clone()
+                        .oneshot(request)
+                        .await
+                        .unwrap_or_else(|never| match never {});
                     if response.status() == StatusCode::NO_CONTENT {
                         // The router adds `Content-Length` to every HEAD response, but a 204 must
                         // not have it (RFC 9110, section 8.6).
@@ -129,7 +157,10 @@ impl HttpServices {
                 };
                 // If the credential is revoked mid-body, the handler sees only a failed read.
                 // Report the authentication error instead.
-                let may_be_revoked = matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE);
+                let may_be_revoked = matches!(
+                    response.status(),
+                    StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE
+                );
                 if may_be_revoked
                     && !routes::is_probe(uri.path())
                     && let Err(rejection) = self.authenticator.revalidate(&credential)
@@ -143,24 +174,32 @@ impl HttpServices {
 }
 
 /// Error message for a request that was cancelled because its client half-closed the connection.
-const HALF_CLOSED_MESSAGE: &str = "request cancelled: the client half-closed the connection and is assumed to have disconnected; keep the connection open until the response arrives";
+const HALF_CLOSED_MESSAGE: &str = "request cancelled: the client half-closed the connection and is assumed to have \
+     disconnected; keep the connection open until the response arrives";
 
 /// Creates the request's span and returns it with the `traceparent` to propagate. The trace
 /// continues the client's, or starts here.
 ///
 /// Writes are too frequent for an info-level span each, and are coalesced. Unless the client sent a
 /// `traceparent`, they get a debug span and propagate nothing.
-pub(super) fn request_span<B>(request: &Request<B>, is_write: bool, id: RequestId) -> (Span, Option<HeaderValue>) {
+pub(super) fn request_span<B>(
+    request: &Request<B>,
+    is_write: bool,
+    id: RequestId,
+) -> (Span, Option<HeaderValue>) {
     let (method, path) = (request.method(), request.uri().path());
-    let client_traceparent =
-        request.headers().get(trace::TRACEPARENT).filter(|client_traceparent| trace::trace_id(client_traceparent).is_some());
+    let client_traceparent = request
+        .headers()
+        .get(trace::TRACEPARENT)
+        .filter(|client_traceparent| trace::trace_id(client_traceparent).is_some());
     let is_untraced_write = is_write && client_traceparent.is_none();
     let span = if is_untraced_write {
         tracing::debug_span!("request", %method, path, request_id = %id, trace_id = Empty)
     } else {
         tracing::info_span!("request", %method, path, request_id = %id, trace_id = Empty)
     };
-    let traceparent = trace::continue_trace(&span, client_traceparent.cloned()).or_else(|| trace::start_trace(&span, id.as_str()));
+    let traceparent = trace::continue_trace(&span, client_traceparent.cloned())
+        .or_else(|| trace::start_trace(&span, id.as_str()));
     if let Some(traceparent) = &traceparent {
         span.record("trace_id", trace::trace_id(traceparent));
     }
@@ -169,7 +208,10 @@ pub(super) fn request_span<B>(request: &Request<B>, is_write: bool, id: RequestI
 
 /// Returns whether the client's `traceparent` has the sampled flag set.
 pub(super) fn is_sampled<B>(request: &Request<B>) -> bool {
-    request.headers().get(trace::TRACEPARENT).is_some_and(trace::is_sampled)
+    request
+        .headers()
+        .get(trace::TRACEPARENT)
+        .is_some_and(trace::is_sampled)
 }
 
 /// Logs the completion of a request. A span appears in the log only if it contains an event.

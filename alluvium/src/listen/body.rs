@@ -53,7 +53,11 @@ pub(super) struct RateCheckedBody {
 }
 
 impl RateCheckedBody {
-    pub(super) fn new(body: Incoming, timeouts: BodyTimeouts, guard: RequestGuard) -> RateCheckedBody {
+    pub(super) fn new(
+        body: Incoming,
+        timeouts: BodyTimeouts,
+        guard: RequestGuard,
+    ) -> RateCheckedBody {
         RateCheckedBody {
             body,
             timeouts,
@@ -68,21 +72,35 @@ impl RateCheckedBody {
     }
 
     /// Makes the body fail as soon as `credential` is no longer valid.
-    pub(super) fn with_revalidation(self, authenticator: &Arc<Authenticator>, credential: Credential) -> RateCheckedBody {
-        RateCheckedBody { credential: Some((authenticator.clone(), credential)), ..self }
+    pub(super) fn with_revalidation(
+        self,
+        authenticator: &Arc<Authenticator>,
+        credential: Credential,
+    ) -> RateCheckedBody {
+        RateCheckedBody {
+            credential: Some((authenticator.clone(), credential)),
+            ..self
+        }
     }
 
     /// Returns whether the current window or the total timeout has expired.
     fn poll_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
         let now = Instant::now();
-        let window_end = (now + self.timeouts.window).min(*self.deadline.get_or_insert(now + self.timeouts.total));
-        let timer = self.window_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(window_end)));
+        let window_end = (now + self.timeouts.window)
+            .min(*self.deadline.get_or_insert(now + self.timeouts.total));
+        let timer = self
+            .window_timer
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep_until(window_end)));
         if !self.waiting {
             self.waiting = true;
             // A body holds admission capacity until it ends, so larger bodies must arrive faster. A
             // constant rate that meets the total timeout always passes.
-            let windows = (self.timeouts.total.as_secs_f64() / self.timeouts.window.as_secs_f64()).max(1.0);
-            self.window_remaining = self.timeouts.min_bytes.max((self.received as f64 / windows) as usize);
+            let windows =
+                (self.timeouts.total.as_secs_f64() / self.timeouts.window.as_secs_f64()).max(1.0);
+            self.window_remaining = self
+                .timeouts
+                .min_bytes
+                .max((self.received as f64 / windows) as usize);
             timer.as_mut().reset(window_end);
         }
         timer.as_mut().poll(cx).is_ready()
@@ -93,16 +111,24 @@ impl HttpBody for RateCheckedBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match Pin::new(&mut self.body).poll_frame(cx) {
             // hyper treats `RST_STREAM(NO_ERROR)` as the end of the body. That is valid for
             // responses (RFC 9113, section 8.1), but a truncated line or SQL statement could have a
             // different meaning.
             Poll::Ready(None) if self.guard.is_http2() && !self.body.is_end_stream() => {
-                Poll::Ready(Some(Err(io::Error::new(io::ErrorKind::ConnectionReset, "HTTP/2 stream was reset").into())))
+                Poll::Ready(Some(Err(io::Error::new(
+                    io::ErrorKind::ConnectionReset,
+                    "HTTP/2 stream was reset",
+                )
+                .into())))
             }
             Poll::Ready(frame) => {
-                if let (Some(_), Some((authenticator, credential))) = (self.deadline, &self.credential)
+                if let (Some(_), Some((authenticator, credential))) =
+                    (self.deadline, &self.credential)
                     && let Err(rejection) = authenticator.revalidate(credential)
                 {
                     // The rest of the body is read only to be discarded.
@@ -117,7 +143,9 @@ impl HttpBody for RateCheckedBody {
                 }
                 Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
             }
-            Poll::Pending if self.poll_timed_out(cx) => Poll::Ready(Some(Err(io::Error::from(io::ErrorKind::TimedOut).into()))),
+            Poll::Pending if self.poll_timed_out(cx) => {
+                Poll::Ready(Some(Err(io::Error::from(io::ErrorKind::TimedOut).into())))
+            }
             Poll::Pending => Poll::Pending,
         }
     }
@@ -144,8 +172,16 @@ pub(super) struct DrainOnDropBody {
 
 impl DrainOnDropBody {
     /// Wraps the `body` of a request that has the given `headers`.
-    pub(super) fn new(body: RateCheckedBody, headers: &HeaderMap, reservation: AdmissionPermit) -> DrainOnDropBody {
-        DrainOnDropBody { body: Some(body), reservation, is_sending: !headers.contains_key(header::EXPECT) }
+    pub(super) fn new(
+        body: RateCheckedBody,
+        headers: &HeaderMap,
+        reservation: AdmissionPermit,
+    ) -> DrainOnDropBody {
+        DrainOnDropBody {
+            body: Some(body),
+            reservation,
+            is_sending: !headers.contains_key(header::EXPECT),
+        }
     }
 }
 
@@ -153,9 +189,14 @@ impl HttpBody for DrainOnDropBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         self.is_sending = true;
-        let DrainOnDropBody { body, reservation, .. } = &mut *self;
+        let DrainOnDropBody {
+            body, reservation, ..
+        } = &mut *self;
         let body = body.as_mut().expect("the body is only taken on drop");
         let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
         match reservation.reserve(body.received as u64) {
@@ -169,7 +210,9 @@ impl HttpBody for DrainOnDropBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map_or_else(SizeHint::default, HttpBody::size_hint)
+        self.body
+            .as_ref()
+            .map_or_else(SizeHint::default, HttpBody::size_hint)
     }
 }
 
@@ -229,14 +272,31 @@ impl HttpBody for TrackedResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let TrackedResponseBody { body, chunk_tracker, remainder, tracker, has_failed, half_close_timer } = &mut *self;
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let TrackedResponseBody {
+            body,
+            chunk_tracker,
+            remainder,
+            tracker,
+            has_failed,
+            half_close_timer,
+        } = &mut *self;
         let Some(chunk_tracker) = chunk_tracker else {
             let frame = match Pin::new(body).poll_frame(cx) {
                 Poll::Ready(frame) => frame,
                 Poll::Pending if tracker.guard().is_half_closed() => {
-                    ready!(half_close_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(HALF_CLOSE_GRACE))).as_mut().poll(cx));
-                    Some(Err(axum::Error::new(io::Error::from(io::ErrorKind::ConnectionAborted))))
+                    ready!(
+                        half_close_timer
+                            .get_or_insert_with(|| Box::pin(tokio::time::sleep(HALF_CLOSE_GRACE)))
+                            .as_mut()
+                            .poll(cx)
+                    );
+                    Some(Err(axum::Error::new(io::Error::from(
+                        io::ErrorKind::ConnectionAborted,
+                    ))))
                 }
                 Poll::Pending => return Poll::Pending,
             };

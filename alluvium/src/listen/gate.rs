@@ -35,7 +35,8 @@ pub enum RequestRejection {
     ForeignOrigin(#[from] ForeignOriginError),
     /// The request has no token.
     #[error(
-        "authentication required: send an access token as 'Authorization: Bearer TOKEN' (or 'Token TOKEN', or as the Basic auth password)"
+        "authentication required: send an access token as 'Authorization: Bearer TOKEN' (or \
+         'Token TOKEN', or as the Basic auth password)"
     )]
     MissingToken,
     /// The token does not exist or has been revoked.
@@ -71,15 +72,30 @@ pub struct Authenticator {
 impl Authenticator {
     /// Creates an authenticator for the cluster's tokens and `local_tokens`. `hosts` lists this
     /// node's hostnames.
-    pub fn new(cluster: Arc<Cluster>, local_tokens: Vec<LocalToken>, hosts: HostAllowlist, is_loopback: bool) -> Authenticator {
-        Authenticator { cluster, local_tokens, hosts, is_loopback }
+    pub fn new(
+        cluster: Arc<Cluster>,
+        local_tokens: Vec<LocalToken>,
+        hosts: HostAllowlist,
+        is_loopback: bool,
+    ) -> Authenticator {
+        Authenticator {
+            cluster,
+            local_tokens,
+            hosts,
+            is_loopback,
+        }
     }
 
     /// Authenticates a request and returns its access rights. `route` is its index in [`ROUTES`].
-    pub(super) fn authenticate<B>(&self, request: &Request<B>, route: Option<usize>) -> Result<Access, RequestRejection> {
+    pub(super) fn authenticate<B>(
+        &self,
+        request: &Request<B>,
+        route: Option<usize>,
+    ) -> Result<Access, RequestRejection> {
         let path = request.uri().path();
         let count = request.headers().get_all(header::HOST).iter().count();
-        let has_host = count == 1 || request.version() != Version::HTTP_11 || request.uri().host().is_some();
+        let has_host =
+            count == 1 || request.version() != Version::HTTP_11 || request.uri().host().is_some();
         if count > 1 || !has_host {
             return Err(RequestRejection::InvalidHostCount { count });
         }
@@ -88,14 +104,23 @@ impl Authenticator {
             self.hosts.check(request)?;
         }
         let Some((_, requirement)) = route.map(|route| ROUTES[route]) else {
-            return Err(RequestRejection::NotFound { path: path.to_owned() });
+            return Err(RequestRejection::NotFound {
+                path: path.to_owned(),
+            });
         };
         if auth_disabled || requirement == AuthRequirement::Public {
             return Ok(Access::Everything);
         }
-        let secret =
-            extract_token(request.headers(), path, request.uri().query().unwrap_or_default()).ok_or(RequestRejection::MissingToken)?;
-        let access = Access::Token(self.find_token(&TokenHash::from_secret(&secret)).ok_or(RequestRejection::UnknownToken)?);
+        let secret = extract_token(
+            request.headers(),
+            path,
+            request.uri().query().unwrap_or_default(),
+        )
+        .ok_or(RequestRejection::MissingToken)?;
+        let access = Access::Token(
+            self.find_token(&TokenHash::from_secret(&secret))
+                .ok_or(RequestRejection::UnknownToken)?,
+        );
         if requirement == AuthRequirement::GlobalAdmin {
             access.check(Permission::Admin, None)?;
         }
@@ -106,8 +131,14 @@ impl Authenticator {
     /// rights.
     pub(super) fn revalidate(&self, credential: &Credential) -> Result<Access, RequestRejection> {
         match credential {
-            Credential::Anonymous => self.is_auth_disabled().then_some(Access::Everything).ok_or(RequestRejection::MissingToken),
-            Credential::Token(hash) => self.find_token(hash).map(Access::Token).ok_or(RequestRejection::UnknownToken),
+            Credential::Anonymous => self
+                .is_auth_disabled()
+                .then_some(Access::Everything)
+                .ok_or(RequestRejection::MissingToken),
+            Credential::Token(hash) => self
+                .find_token(hash)
+                .map(Access::Token)
+                .ok_or(RequestRejection::UnknownToken),
         }
     }
 
@@ -116,9 +147,14 @@ impl Authenticator {
     }
 
     fn find_token(&self, hash: &TokenHash) -> Option<Arc<Token>> {
-        tokens::find(self.local_tokens.iter().filter_map(LocalToken::if_uncommitted), hash)
-            .cloned()
-            .or_else(|| self.cluster.authorize(hash))
+        tokens::find(
+            self.local_tokens
+                .iter()
+                .filter_map(LocalToken::if_uncommitted),
+            hash,
+        )
+        .cloned()
+        .or_else(|| self.cluster.authorize(hash))
     }
 }
 
@@ -153,12 +189,18 @@ fn extract_token<'a>(headers: &'a HeaderMap, path: &str, query: &'a str) -> Opti
         let rest = rest.trim();
         if scheme.eq_ignore_ascii_case("bearer") || scheme.eq_ignore_ascii_case("token") {
             // InfluxDB 1.x clients send `Token user:password`.
-            return Some(rest.rsplit_once(':').map_or(rest, |(_, password)| password).into());
+            return Some(
+                rest.rsplit_once(':')
+                    .map_or(rest, |(_, password)| password)
+                    .into(),
+            );
         }
         if scheme.eq_ignore_ascii_case("basic") {
             // The username is ignored. Decode lossily, because many clients encode it as Latin-1.
             let pair = String::from_utf8_lossy(&STANDARD.decode(rest).ok()?).into_owned();
-            return pair.rsplit_once(':').map(|(_, password)| password.to_owned().into());
+            return pair
+                .rsplit_once(':')
+                .map(|(_, password)| password.to_owned().into());
         }
     }
     None
@@ -178,26 +220,51 @@ mod tests {
 
     #[test]
     fn token_is_extracted_from_every_supported_location() {
-        for value in ["Bearer T1", "bearer  T1", "Token T1", "token T1", "Token user:T1", "Basic YW55OlQx", "BASIC OlQx", "Basic YTpiOlQx"]
-        {
+        for value in [
+            "Bearer T1",
+            "bearer  T1",
+            "Token T1",
+            "token T1",
+            "Token user:T1",
+            "Basic YW55OlQx",
+            "BASIC OlQx",
+            "Basic YTpiOlQx",
+        ] {
             assert_eq!(token_from_header(value).as_deref(), Some("T1"), "{value}");
         }
-        assert_eq!(token_from_header("Basic avxyZ2VuOlQx").as_deref(), Some("T1"), "Latin-1 username");
+        assert_eq!(
+            token_from_header("Basic avxyZ2VuOlQx").as_deref(),
+            Some("T1"),
+            "Latin-1 username"
+        );
         for value in ["T1", "Digest T1", "Basic T1", "Basic YW55", ""] {
             assert_eq!(token_from_header(value), None, "{value}");
         }
         let none = HeaderMap::new();
         for path in ["/write", "/query"] {
-            assert_eq!(extract_token(&none, path, "db=d&u=any&p=T%2B1").as_deref(), Some("T+1"));
+            assert_eq!(
+                extract_token(&none, path, "db=d&u=any&p=T%2B1").as_deref(),
+                Some("T+1")
+            );
             assert_eq!(extract_token(&none, path, "db=d&u=any&p="), None);
         }
         assert_eq!(extract_token(&none, "/sql", "p=T1"), None);
         let mut headers = HeaderMap::new();
-        headers.insert(header::AUTHORIZATION, HeaderValue::from_static("Bearer other"));
-        for (path, query, token) in
-            [("/write", "u=any&p=T1", "T1"), ("/query", "p=T1", "T1"), ("/write", "p=", "other"), ("/api/v2/write", "p=T1", "other")]
-        {
-            assert_eq!(extract_token(&headers, path, query).as_deref(), Some(token), "{path}?{query}");
+        headers.insert(
+            header::AUTHORIZATION,
+            HeaderValue::from_static("Bearer other"),
+        );
+        for (path, query, token) in [
+            ("/write", "u=any&p=T1", "T1"),
+            ("/query", "p=T1", "T1"),
+            ("/write", "p=", "other"),
+            ("/api/v2/write", "p=T1", "other"),
+        ] {
+            assert_eq!(
+                extract_token(&headers, path, query).as_deref(),
+                Some(token),
+                "{path}?{query}"
+            );
         }
     }
 }

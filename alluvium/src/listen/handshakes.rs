@@ -18,14 +18,24 @@ pub(super) struct HandshakeLimiter(Semaphore);
 
 impl HandshakeLimiter {
     pub(super) fn new() -> HandshakeLimiter {
-        HandshakeLimiter(Semaphore::new(tokio::runtime::Handle::current().metrics().num_workers()))
+        HandshakeLimiter(Semaphore::new(
+            tokio::runtime::Handle::current().metrics().num_workers(),
+        ))
     }
 
     /// Performs the server side of a TLS handshake. The permit is held only while processing the
     /// `ClientHello`, never while waiting for the client.
-    pub(super) async fn accept(&self, tls: &ReloadableTls, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    pub(super) async fn accept(
+        &self,
+        tls: &ReloadableTls,
+        stream: TcpStream,
+    ) -> io::Result<TlsStream<TcpStream>> {
         stream.readable().await?;
-        let permit = self.0.acquire().await.expect("the semaphore is never closed");
+        let permit = self
+            .0
+            .acquire()
+            .await
+            .expect("the semaphore is never closed");
         let mut accept = TlsAcceptor::from(tls.server()).accept(stream);
         if let Poll::Ready(result) = futures::poll!(&mut accept) {
             return result;

@@ -58,7 +58,9 @@ impl Default for HttpMetricsInner {
             requests: Family::default(),
             seconds: Family::new_with_constructor(seconds),
             connections: Gauge::default(),
-            route_cache: (0..=ROUTES.len()).map(|_| RouteMetrics::default()).collect(),
+            route_cache: (0..=ROUTES.len())
+                .map(|_| RouteMetrics::default())
+                .collect(),
         }
     }
 }
@@ -69,26 +71,40 @@ impl HttpMetricsInner {
     fn record(&self, route: usize, code: u16, seconds: f64) {
         let cached = &self.route_cache[route];
         let route = ROUTES.get(route).map_or(OTHER_ROUTE, |route| route.0);
-        let requests = || self.requests.get_or_create_owned(&ResponseLabels { route, code });
+        let requests = || {
+            self.requests
+                .get_or_create_owned(&ResponseLabels { route, code })
+        };
         match code {
             204 => cached.no_content.get_or_init(requests).inc(),
             _ => requests().inc(),
         };
-        cached.seconds.get_or_init(|| self.seconds.get_or_create_owned(&RouteLabel { route })).observe(seconds);
+        cached
+            .seconds
+            .get_or_init(|| self.seconds.get_or_create_owned(&RouteLabel { route }))
+            .observe(seconds);
     }
 }
 
 impl HttpMetrics {
     /// Registers the metrics in `registry`.
     pub fn register(&self, registry: &mut Registry) {
-        registry.register("alluvium_http_requests", "HTTP requests by route and status code", self.0.requests.clone());
+        registry.register(
+            "alluvium_http_requests",
+            "HTTP requests by route and status code",
+            self.0.requests.clone(),
+        );
         registry.register_with_unit(
             "alluvium_http_request_duration",
             "Time from receiving the request headers to the end of the response",
             Unit::Seconds,
             self.0.seconds.clone(),
         );
-        registry.register("alluvium_http_connections", "Number of open client connections", self.0.connections.clone());
+        registry.register(
+            "alluvium_http_connections",
+            "Number of open client connections",
+            self.0.connections.clone(),
+        );
     }
 
     /// Counts a connection as open until the returned guard is dropped.
@@ -99,9 +115,20 @@ impl HttpMetrics {
 
     /// Tracks a request from `started` until the returned tracker is dropped. `route` is its index
     /// in [`ROUTES`].
-    pub(super) fn track_request(&self, route: Option<usize>, guard: RequestGuard, started: Instant) -> RequestTracker {
+    pub(super) fn track_request(
+        &self,
+        route: Option<usize>,
+        guard: RequestGuard,
+        started: Instant,
+    ) -> RequestTracker {
         let route = route.unwrap_or(ROUTES.len());
-        RequestTracker { metrics: self.clone(), guard, route, code: 0, started }
+        RequestTracker {
+            metrics: self.clone(),
+            guard,
+            route,
+            code: 0,
+            started,
+        }
     }
 }
 
@@ -139,7 +166,9 @@ impl RequestTracker {
 
 impl Drop for RequestTracker {
     fn drop(&mut self) {
-        self.metrics.0.record(self.route, self.code, self.started.elapsed().as_secs_f64());
+        self.metrics
+            .0
+            .record(self.route, self.code, self.started.elapsed().as_secs_f64());
     }
 }
 
@@ -152,7 +181,13 @@ mod tests {
     fn requests_are_counted_by_route_and_status() {
         let metrics = HttpMetrics::default();
         let write = find("/write").unwrap();
-        for (route, code) in [(write, 204), (write, 204), (write, 503), (find("/ping").unwrap(), 204), (ROUTES.len(), 404)] {
+        for (route, code) in [
+            (write, 204),
+            (write, 204),
+            (write, 503),
+            (find("/ping").unwrap(), 204),
+            (ROUTES.len(), 404),
+        ] {
             metrics.0.record(route, code, 0.1);
         }
         let mut registry = Registry::default();
@@ -166,7 +201,10 @@ mod tests {
             "requests_total{route=\"other\",code=\"404\"} 1",
             "request_duration_seconds_count{route=\"/write\"} 3",
         ] {
-            assert!(text.contains(&format!("\nalluvium_http_{line}\n")), "{line}: {text}");
+            assert!(
+                text.contains(&format!("\nalluvium_http_{line}\n")),
+                "{line}: {text}"
+            );
         }
     }
 }

@@ -57,7 +57,9 @@ pub use self::gate::{Authenticator, RequestRejection};
 use self::handshakes::HandshakeLimiter;
 pub use self::hosts::HostAllowlist;
 pub use self::metrics::HttpMetrics;
-pub(crate) use self::refuse::{error_response, method_not_allowed_response, starting_response, status_for_kind};
+pub(crate) use self::refuse::{
+    error_response, method_not_allowed_response, starting_response, status_for_kind,
+};
 use self::socket::TrackedSocket;
 use self::spares::OverflowSlots;
 use crate::tls::ReloadableTls;
@@ -146,7 +148,11 @@ pub async fn serve(
     let mut builder = auto::Builder::new(TokioExecutor::new());
     // Disable hyper's header timeout, which also runs while a connection is idle. `ConnectionState`
     // distinguishes the two cases.
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(None).half_close(true);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(None)
+        .half_close(true);
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -159,8 +165,12 @@ pub async fn serve(
     let (builder, handshakes) = (Arc::new(builder), Arc::new(HandshakeLimiter::new()));
     let slots = Arc::new(Semaphore::new(limits.connections as usize));
     // At the connection limit, shorten the idle timeout to free up slots.
-    let limits_when_full = ConnectionLimits { idle_timeout: limits.idle_timeout.min(limits.header_timeout), ..limits.clone() };
-    let mut overflow = OverflowSlots::new(MAX_OVERFLOW_CONNECTIONS.min(limits.connections / 10 + 1));
+    let limits_when_full = ConnectionLimits {
+        idle_timeout: limits.idle_timeout.min(limits.header_timeout),
+        ..limits.clone()
+    };
+    let mut overflow =
+        OverflowSlots::new(MAX_OVERFLOW_CONNECTIONS.min(limits.connections / 10 + 1));
     let deadline = loop {
         let accepted = tokio::select! {
             biased;
@@ -192,7 +202,13 @@ pub async fn serve(
                     match exceeded_limit {
                         None => connection.serve(stream, peer).await,
                         // Box this cold path to keep the future of every other connection small.
-                        Some(_) => drop(tokio::time::timeout(OVERFLOW_CONNECTION_LIFETIME, Box::pin(connection.serve(stream, peer))).await),
+                        Some(_) => drop(
+                            tokio::time::timeout(
+                                OVERFLOW_CONNECTION_LIFETIME,
+                                Box::pin(connection.serve(stream, peer)),
+                            )
+                            .await,
+                        ),
                     }
                     drop(permit);
                 });
@@ -209,7 +225,10 @@ pub async fn serve(
     drop(listener);
     services.ingest.drain();
     let mut all_closed = pin!(slots.acquire_many(limits.connections));
-    if tokio::time::timeout_at(deadline, all_closed.as_mut()).await.is_err() {
+    if tokio::time::timeout_at(deadline, all_closed.as_mut())
+        .await
+        .is_err()
+    {
         tracing::warn!("drain timeout exceeded; failing in-flight requests with 503");
         // Each connection closes itself. Any that is late is closed by the process exit.
         let _ = tokio::time::timeout_at(deadline + 2 * FINAL_RESPONSE_GRACE, all_closed).await;
@@ -218,7 +237,10 @@ pub async fn serve(
 
 /// Waits for shutdown to start and returns the drain deadline.
 async fn wait_for_shutdown(shutdown: &mut watch::Receiver<Option<Instant>>) -> Instant {
-    let shutdown_signal = shutdown.wait_for(Option::is_some).await.map(|deadline| *deadline);
+    let shutdown_signal = shutdown
+        .wait_for(Option::is_some)
+        .await
+        .map(|deadline| *deadline);
     // If the sender was dropped, shut down immediately.
     shutdown_signal.ok().flatten().unwrap_or_else(Instant::now)
 }
@@ -243,7 +265,9 @@ impl Connection {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, %peer, "failed to set TCP_NODELAY");
         }
-        let Some(tls) = self.services.tls.clone() else { return self.serve_stream(stream, |stream| stream, peer).await };
+        let Some(tls) = self.services.tls.clone() else {
+            return self.serve_stream(stream, |stream| stream, peer).await;
+        };
         let mut shutdown = self.shutdown.clone();
         let handshake = tokio::select! {
             handshake = tokio::time::timeout(self.limits.header_timeout, self.handshakes.accept(&tls, stream)) => handshake,
@@ -251,7 +275,10 @@ impl Connection {
             _ = wait_for_shutdown(&mut shutdown) => return,
         };
         match handshake {
-            Ok(Ok(stream)) => self.serve_stream(stream, |stream| stream.get_ref().0, peer).await,
+            Ok(Ok(stream)) => {
+                self.serve_stream(stream, |stream| stream.get_ref().0, peer)
+                    .await
+            }
             Ok(Err(error)) => tracing::debug!(%peer, %error, "TLS handshake failed"),
             Err(_) => tracing::debug!(%peer, "TLS handshake timed out"),
         }
@@ -265,7 +292,12 @@ impl Connection {
     {
         let _connection_guard = self.services.metrics.track_connection();
         let state = &self.state;
-        let mut served = pin!(self.serve_requests(TrackedSocket::new(stream, tcp, state.clone(), self.services.clone())));
+        let mut served = pin!(self.serve_requests(TrackedSocket::new(
+            stream,
+            tcp,
+            state.clone(),
+            self.services.clone()
+        )));
         let mut check = pin!(tokio::time::sleep_until(state.first_check_at(&self.limits)));
         // Create this future once, since the loop is polled twice per request.
         let mut shutdown = self.shutdown.clone();
@@ -323,7 +355,10 @@ impl Connection {
     {
         let (mut builder, drain_permit) = (Cow::Borrowed(&*self.builder), Mutex::new(None));
         if self.exceeded_limit.is_none() {
-            let Some(unprocessed) = plain::serve_fast_path(&mut TokioIo::new(&mut socket), &self.services, &self.state).await? else {
+            let Some(unprocessed) =
+                plain::serve_fast_path(&mut TokioIo::new(&mut socket), &self.services, &self.state)
+                    .await?
+            else {
                 return Ok(());
             };
             socket.push_back(unprocessed.bytes);
@@ -339,10 +374,31 @@ impl Connection {
             if let Some(drain_permit) = drain_permit.lock().take() {
                 request.extensions_mut().insert(drain_permit);
             }
-            let (services, guard) = (self.services.clone(), self.state.begin_request(request_is_http2(&request)));
-            let ConnectionLimits { min_body_bytes: bytes, body_window: window, body_timeout: total, .. } = self.limits;
-            let (body_timeouts, exceeded_limit) = (BodyTimeouts { min_bytes: bytes, window, total }, self.exceeded_limit);
-            async move { Ok::<_, Infallible>(services.handle_request(request, body_timeouts, exceeded_limit, guard).await) }
+            let (services, guard) = (
+                self.services.clone(),
+                self.state.begin_request(request_is_http2(&request)),
+            );
+            let ConnectionLimits {
+                min_body_bytes: bytes,
+                body_window: window,
+                body_timeout: total,
+                ..
+            } = self.limits;
+            let (body_timeouts, exceeded_limit) = (
+                BodyTimeouts {
+                    min_bytes: bytes,
+                    window,
+                    total,
+                },
+                self.exceeded_limit,
+            );
+            async move {
+                Ok::<_, Infallible>(
+                    services
+                        .handle_request(request, body_timeouts, exceeded_limit, guard)
+                        .await,
+                )
+            }
         });
         // Boxed, because device connections stay on the fast path and never need this large future.
         let mut served = Box::pin(builder.serve_connection(socket, service));

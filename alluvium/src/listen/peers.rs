@@ -60,8 +60,16 @@ impl PeerQueries {
         let service = self.service().await?;
         let guard = self.in_flight.lock().subscribe();
         let response = service.handle(request).await;
-        let track_chunk = move |bytes| Bytes::from_owner(TrackedChunk { bytes, _guard: guard.clone() });
-        Some(response.map(|body| body.map_frame(move |frame| frame.map_data(&track_chunk)).boxed_unsync()))
+        let track_chunk = move |bytes| {
+            Bytes::from_owner(TrackedChunk {
+                bytes,
+                _guard: guard.clone(),
+            })
+        };
+        Some(response.map(|body| {
+            body.map_frame(move |frame| frame.map_data(&track_chunk))
+                .boxed_unsync()
+        }))
     }
 
     /// Waits for the requests that are in flight now. Later ones are ignored, since they may keep
@@ -103,10 +111,16 @@ impl PeerListener {
     ) -> io::Result<PeerListener> {
         let address = listener.local_addr()?;
         listener.set_nonblocking(true)?;
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(WORKER_THREADS).thread_name("peers").enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(WORKER_THREADS)
+            .thread_name("peers")
+            .enable_all()
+            .build()?;
         let queries = Arc::<PeerQueries>::default();
-        let router = Arc::new(PeerRouter { peer_server: peer_server.clone(), queries: queries.clone() });
+        let router = Arc::new(PeerRouter {
+            peer_server: peer_server.clone(),
+            queries: queries.clone(),
+        });
         let tls = tls.map(|tls| Arc::new(move || tls.server()) as ServerTls);
         // The channel is closed only when the runtime shuts down.
         let (closing, closed) = watch::channel(false);
@@ -120,9 +134,21 @@ impl PeerListener {
         };
         runtime.spawn(async move {
             let _open = closing;
-            serve(listener, tls, peer_server, max_unauthenticated, handler, closed).await;
+            serve(
+                listener,
+                tls,
+                peer_server,
+                max_unauthenticated,
+                handler,
+                closed,
+            )
+            .await;
         });
-        Ok(PeerListener { address, queries, runtime: Some(runtime) })
+        Ok(PeerListener {
+            address,
+            queries,
+            runtime: Some(runtime),
+        })
     }
 
     /// Returns the bound address.
@@ -132,7 +158,10 @@ impl PeerListener {
 
     /// Registers the service for distributed query requests. Panics if called twice.
     pub fn register_query_service(&self, queries: PeerService) {
-        assert!(self.queries.service.set(queries).is_ok(), "the query service is registered only once");
+        assert!(
+            self.queries.service.set(queries).is_ok(),
+            "the query service is registered only once"
+        );
         self.queries.registered.notify_waiters();
     }
 
@@ -158,12 +187,17 @@ impl PeerRouter {
         if let Err(rejection) = self.peer_server.authenticate(request.headers()) {
             return rejection;
         }
-        let (trace, path) = (request.headers().get(trace::TRACEPARENT).cloned(), request.uri().path().to_owned());
-        trace::trace_peer_request(trace, &path, self.queries.handle(request)).await.unwrap_or_else(|| {
-            let mut response = Response::new(full_body("this node is still starting"));
-            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-            response
-        })
+        let (trace, path) = (
+            request.headers().get(trace::TRACEPARENT).cloned(),
+            request.uri().path().to_owned(),
+        );
+        trace::trace_peer_request(trace, &path, self.queries.handle(request))
+            .await
+            .unwrap_or_else(|| {
+                let mut response = Response::new(full_body("this node is still starting"));
+                *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+                response
+            })
     }
 }
 

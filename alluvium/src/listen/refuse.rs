@@ -11,17 +11,27 @@ use model::ErrorKind;
 use super::{HttpServices, RequestRejection};
 
 /// Builds the response for a request that was rejected before reaching a handler.
-pub(super) fn rejection_response(uri: &Uri, rejection: &RequestRejection, id: RequestId) -> Response<Body> {
+pub(super) fn rejection_response(
+    uri: &Uri,
+    rejection: &RequestRejection,
+    id: RequestId,
+) -> Response<Body> {
     let status = match rejection {
         RequestRejection::MissingToken | RequestRejection::UnknownToken => StatusCode::UNAUTHORIZED,
         RequestRejection::InvalidHostCount { .. } => StatusCode::BAD_REQUEST,
-        RequestRejection::ForeignOrigin(_) | RequestRejection::Forbidden(_) => StatusCode::FORBIDDEN,
+        RequestRejection::ForeignOrigin(_) | RequestRejection::Forbidden(_) => {
+            StatusCode::FORBIDDEN
+        }
         RequestRejection::NotFound { .. } => StatusCode::NOT_FOUND,
         RequestRejection::TooManyConnections { .. } => StatusCode::SERVICE_UNAVAILABLE,
     };
-    let mut response = error_response_in_dialect(status, dialect_for_uri(uri), &rejection.to_string(), id);
+    let mut response =
+        error_response_in_dialect(status, dialect_for_uri(uri), &rejection.to_string(), id);
     if status == StatusCode::UNAUTHORIZED {
-        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"alluvium\""));
+        response.headers_mut().insert(
+            header::WWW_AUTHENTICATE,
+            HeaderValue::from_static("Bearer realm=\"alluvium\""),
+        );
     }
     response
 }
@@ -34,15 +44,32 @@ pub(crate) fn error_response(status: StatusCode, message: &str, id: RequestId) -
 
 /// Builds the 503 response that is returned while the node is starting.
 pub(crate) fn starting_response(uri: &Uri, message: &str, id: RequestId) -> Response<Body> {
-    let mut response = error_response_in_dialect(StatusCode::SERVICE_UNAVAILABLE, dialect_for_uri(uri), message, id);
+    let mut response = error_response_in_dialect(
+        StatusCode::SERVICE_UNAVAILABLE,
+        dialect_for_uri(uri),
+        message,
+        id,
+    );
     add_common_headers(&mut response, id);
     response
 }
 
 /// Builds the 405 response for a method that the path does not support.
-pub(crate) fn method_not_allowed_response<B>(request: &Request<B>, id: RequestId) -> Response<Body> {
-    let message = format!("{} does not support method {}", request.uri().path(), request.method());
-    error_response_in_dialect(StatusCode::METHOD_NOT_ALLOWED, dialect_for_uri(request.uri()), &message, id)
+pub(crate) fn method_not_allowed_response<B>(
+    request: &Request<B>,
+    id: RequestId,
+) -> Response<Body> {
+    let message = format!(
+        "{} does not support method {}",
+        request.uri().path(),
+        request.method()
+    );
+    error_response_in_dialect(
+        StatusCode::METHOD_NOT_ALLOWED,
+        dialect_for_uri(request.uri()),
+        &message,
+        id,
+    )
 }
 
 /// Returns the error format for `uri`. The write endpoints and `/query` use that of their InfluxDB
@@ -54,7 +81,12 @@ pub(super) fn dialect_for_uri(uri: &Uri) -> Dialect {
     }
 }
 
-pub(super) fn error_response_in_dialect(status: StatusCode, dialect: Dialect, message: &str, id: RequestId) -> Response<Body> {
+pub(super) fn error_response_in_dialect(
+    status: StatusCode,
+    dialect: Dialect,
+    message: &str,
+    id: RequestId,
+) -> Response<Body> {
     let code = match status {
         StatusCode::UNAUTHORIZED => "unauthorized",
         StatusCode::FORBIDDEN => "forbidden",
@@ -71,7 +103,9 @@ pub(super) fn error_response_in_dialect(status: StatusCode, dialect: Dialect, me
     let mut response = (status, [(header::CONTENT_TYPE, "application/json")], text).into_response();
     ingest::answer::set_error_header(response.headers_mut(), dialect, message);
     if status == StatusCode::SERVICE_UNAVAILABLE {
-        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        response
+            .headers_mut()
+            .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
     }
     response
 }
@@ -99,7 +133,10 @@ pub(super) fn request_id_header(id: RequestId) -> HeaderValue {
 pub(super) fn add_common_headers<B>(response: &mut Response<B>, id: RequestId) {
     let headers = response.headers_mut();
     let id = request_id_header(id);
-    headers.insert(INFLUXDB_VERSION, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
+    headers.insert(
+        INFLUXDB_VERSION,
+        HeaderValue::from_static(env!("CARGO_PKG_VERSION")),
+    );
     headers.insert(INFLUXDB_BUILD, HeaderValue::from_static("alluvium"));
     headers.insert(X_REQUEST_ID, id.clone());
     headers.insert(REQUEST_ID, id);
@@ -107,9 +144,20 @@ pub(super) fn add_common_headers<B>(response: &mut Response<B>, id: RequestId) {
 
 /// Writes the headers of [`add_common_headers`] as raw HTTP/1.1 lines.
 pub(super) fn write_common_headers(id: RequestId, raw_headers: &mut Vec<u8>) {
-    const SERVER_HEADERS: &str = concat!("x-influxdb-version: ", env!("CARGO_PKG_VERSION"), "\r\nx-influxdb-build: alluvium\r\n");
+    const SERVER_HEADERS: &str = concat!(
+        "x-influxdb-version: ",
+        env!("CARGO_PKG_VERSION"),
+        "\r\nx-influxdb-build: alluvium\r\n"
+    );
     let id = id.as_str();
-    for part in [SERVER_HEADERS, "x-request-id: ", id, "\r\nrequest-id: ", id, "\r\n"] {
+    for part in [
+        SERVER_HEADERS,
+        "x-request-id: ",
+        id,
+        "\r\nrequest-id: ",
+        id,
+        "\r\n",
+    ] {
         raw_headers.extend_from_slice(part.as_bytes());
     }
 }
@@ -121,19 +169,34 @@ impl HttpServices {
         let id = self.ingest.next_request_id();
         let (line, rest) = raw_headers.split_once("\r\n").unwrap_or((raw_headers, ""));
         let (code, message) = match line.get(9..12) {
-            Some("414") => ("uri too long", "URI too long: send long statements in the body of a POST request"),
-            Some("431") => ("headers too large", "request headers too large: send fewer or shorter headers"),
-            _ => ("invalid", "malformed request: the request line or a header is not valid HTTP/1.1 or HTTP/2"),
+            Some("414") => (
+                "uri too long",
+                "URI too long: send long statements in the body of a POST request",
+            ),
+            Some("431") => (
+                "headers too large",
+                "request headers too large: send fewer or shorter headers",
+            ),
+            _ => (
+                "invalid",
+                "malformed request: the request line or a header is not valid HTTP/1.1 or HTTP/2",
+            ),
         };
         let body = ingest::answer::request_error_body(Dialect::InfluxV3, code, message, id);
         let body = String::from_utf8_lossy(&body);
-        let retained_headers =
-            rest.split("\r\n").filter(|line| !line.is_empty() && !line.to_ascii_lowercase().starts_with("content-length:"));
+        let retained_headers = rest.split("\r\n").filter(|line| {
+            !line.is_empty() && !line.to_ascii_lowercase().starts_with("content-length:")
+        });
         let retained_headers: String = retained_headers.flat_map(|line| [line, "\r\n"]).collect();
         let mut output = format!("{line}\r\n").into_bytes();
         write_common_headers(id, &mut output);
         output.extend(
-            format!("{retained_headers}content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into_bytes(),
+            format!(
+                "{retained_headers}content-type: application/json\r\ncontent-length: \
+                 {}\r\n\r\n{body}",
+                body.len()
+            )
+            .into_bytes(),
         );
         output
     }

@@ -46,7 +46,9 @@ pub static ROUTES: [(&str, AuthRequirement); 21] = [
 
 /// Returns the index in [`ROUTES`] of the route that serves `path`.
 pub fn find(path: &str) -> Option<usize> {
-    ROUTES.iter().position(|(listed, _)| *listed == path || *listed == FLIGHT_PATH_PREFIX && path.starts_with(FLIGHT_PATH_PREFIX))
+    ROUTES.iter().position(|(listed, _)| {
+        *listed == path || *listed == FLIGHT_PATH_PREFIX && path.starts_with(FLIGHT_PATH_PREFIX)
+    })
 }
 
 /// Returns whether `path` is a health or metrics probe. Probes are served even beyond the

@@ -62,7 +62,12 @@ impl<S> TrackedSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TrackedSocket<S> {
-    pub(super) fn new(stream: S, tcp: fn(&S) -> &TcpStream, state: Arc<ConnectionState>, services: Arc<HttpServices>) -> TrackedSocket<S> {
+    pub(super) fn new(
+        stream: S,
+        tcp: fn(&S) -> &TcpStream,
+        state: Arc<ConnectionState>,
+        services: Arc<HttpServices>,
+    ) -> TrackedSocket<S> {
         TrackedSocket {
             socket: TokioIo::new(stream),
             tcp,
@@ -89,7 +94,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TrackedSocket<S> {
             Poll::Ready(Err(error)) => Err(error),
             // Data may precede the EOF: a pipelined request or a TLS `close_notify`.
             Poll::Ready(Ok(_)) => {
-                if matches!(stream.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed()) {
+                if matches!(stream.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed())
+                {
                     // Wake only on the first detection, so that a pending response is polled again.
                     if self.state.record_half_close() {
                         cx.waker().wake_by_ref();
@@ -108,13 +114,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TrackedSocket<S> {
         let mut discarded = [0; 16 << 10];
         loop {
             if let Some(timer) = &mut self.linger_timer
-                && (timer.as_mut().poll(cx).is_ready() || ready!(stream.poll_read_ready(cx)).is_err())
+                && (timer.as_mut().poll(cx).is_ready()
+                    || ready!(stream.poll_read_ready(cx)).is_err())
             {
                 return Poll::Ready(());
             }
             match stream.try_read(&mut discarded) {
-                Ok(1..) => _ = self.linger_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT))),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.linger_timer.is_some() => {}
+                Ok(1..) => {
+                    _ = self
+                        .linger_timer
+                        .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT)))
+                }
+                Err(error)
+                    if error.kind() == io::ErrorKind::WouldBlock && self.linger_timer.is_some() => {
+                }
                 _ => return Poll::Ready(()),
             }
         }
@@ -139,7 +152,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TrackedSocket<S> {
             && is_hyper_error_response(bytes)
             && let Ok(raw_headers) = std::str::from_utf8(bytes)
         {
-            self.replacement = Some((self.services.rewrite_hyper_error(raw_headers), 0, bytes.len()));
+            self.replacement = Some((
+                self.services.rewrite_hyper_error(raw_headers),
+                0,
+                bytes.len(),
+            ));
         }
     }
 
@@ -177,11 +194,18 @@ impl<S> Drop for TrackedSocket<S> {
 /// malformed request.
 fn is_hyper_error_response(bytes: &[u8]) -> bool {
     let contains = |text: &[u8]| bytes.windows(text.len()).any(|window| window == text);
-    bytes.starts_with(b"HTTP/1.") && bytes.get(9) == Some(&b'4') && bytes.ends_with(b"\r\n\r\n") && !contains(b"\r\nx-request-id: ")
+    bytes.starts_with(b"HTTP/1.")
+        && bytes.get(9) == Some(&b'4')
+        && bytes.ends_with(b"\r\n\r\n")
+        && !contains(b"\r\nx-request-id: ")
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Read for TrackedSocket<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, mut buffer: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        mut buffer: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
         let read = if self.pushed_back.is_empty() {
             Pin::new(&mut self.socket).poll_read(cx, buffer)
         } else {
@@ -200,7 +224,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Read for TrackedSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Write for TrackedSocket<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.enable_reset_on_close();
         self.replace_hyper_error(bytes);
         let written = match self.replacement {
@@ -233,7 +261,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Write for TrackedSocket<S> {
         self.socket.is_write_vectored()
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, slices: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         if let [slice] = slices {
             // Small responses have a single slice, for which `write` is faster than `writev`.
             return self.poll_write(cx, slice);

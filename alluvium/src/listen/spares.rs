@@ -20,20 +20,31 @@ pub(super) struct OverflowSlots {
 
 impl OverflowSlots {
     pub(super) fn new(capacity: u32) -> OverflowSlots {
-        OverflowSlots { slots: Arc::new(Semaphore::new(capacity as usize)), connections: VecDeque::new() }
+        OverflowSlots {
+            slots: Arc::new(Semaphore::new(capacity as usize)),
+            connections: VecDeque::new(),
+        }
     }
 
     /// Acquires a slot, evicting an idle connection if necessary. Call
     /// [`register`](OverflowSlots::register) with the connection that receives it.
     pub(super) async fn acquire(&mut self) -> OwnedSemaphorePermit {
-        self.connections.retain(|(_, connection)| !connection.is_finished());
+        self.connections
+            .retain(|(_, connection)| !connection.is_finished());
         if self.slots.available_permits() == 0
-            && let Some(idle_index) = self.connections.iter().position(|(state, _)| state.is_idle())
+            && let Some(idle_index) = self
+                .connections
+                .iter()
+                .position(|(state, _)| state.is_idle())
             && let Some((_, connection)) = self.connections.remove(idle_index)
         {
             connection.abort();
         }
-        self.slots.clone().acquire_owned().await.expect("the semaphore is never closed")
+        self.slots
+            .clone()
+            .acquire_owned()
+            .await
+            .expect("the semaphore is never closed")
     }
 
     pub(super) fn register(&mut self, state: Arc<ConnectionState>, connection: AbortHandle) {

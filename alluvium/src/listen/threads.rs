@@ -36,8 +36,14 @@ thread_local! {
 /// Builds the runtime that serves clients. Fails if threads or file descriptors are exhausted.
 pub(crate) fn build_runtime() -> io::Result<Runtime> {
     let mut builder = Builder::new_multi_thread();
-    builder.thread_name("alluvium").on_thread_start(|| ThreadPriority::Normal.apply()).enable_all();
-    builder.on_thread_park(on_park).on_thread_unpark(on_unpark).build()
+    builder
+        .thread_name("alluvium")
+        .on_thread_start(|| ThreadPriority::Normal.apply())
+        .enable_all();
+    builder
+        .on_thread_park(on_park)
+        .on_thread_unpark(on_unpark)
+        .build()
 }
 
 /// Records that the calling thread has received a request.
@@ -46,7 +52,11 @@ pub(super) fn record_request() {
 }
 
 fn on_park() {
-    let parks_left = if REQUESTS.take() >= HIGH_LOAD_REQUESTS { PINNED_PARKS } else { PINNED_PARKS_LEFT.get() };
+    let parks_left = if REQUESTS.take() >= HIGH_LOAD_REQUESTS {
+        PINNED_PARKS
+    } else {
+        PINNED_PARKS_LEFT.get()
+    };
     PINNED_PARKS_LEFT.set(parks_left.saturating_sub(1));
     // If pinning fails, the thread wakes on any core, which affects only performance.
     IS_PINNED.set(parks_left > 0 && pin_to_home_core().unwrap_or(false));
@@ -67,7 +77,10 @@ fn pin_to_home_core() -> io::Result<bool> {
     if !(2..=MAX_CORES_FOR_PINNING).contains(&threads) {
         return Ok(false);
     }
-    let (allowed, home) = (CpuSet::for_process()?, HOME_CORES.lock().core_for(thread::current().id(), threads));
+    let (allowed, home) = (
+        CpuSet::for_process()?,
+        HOME_CORES.lock().core_for(thread::current().id(), threads),
+    );
     // A container with a CPU quota spread over many cores has no dedicated cores.
     if let Some(home) = allowed.nth(home).filter(|_| allowed.count() == threads) {
         return home.apply_to_current_thread().map(|()| true);
@@ -104,8 +117,12 @@ mod tests {
         let [first, second, new] = [(); 3].map(|()| thread::spawn(|| ()).thread().id());
         for survivor in [first, second] {
             let mut homes = HomeCores(Vec::new());
-            assert_eq!([first, second, second, first].map(|thread| homes.core_for(thread, 2)), [0, 1, 1, 0]);
-            let [a, b, c, d] = [new, survivor, new, survivor].map(|thread| homes.core_for(thread, 2));
+            assert_eq!(
+                [first, second, second, first].map(|thread| homes.core_for(thread, 2)),
+                [0, 1, 1, 0]
+            );
+            let [a, b, c, d] =
+                [new, survivor, new, survivor].map(|thread| homes.core_for(thread, 2));
             assert_eq!((a + b, c, d), (1, a, b));
         }
     }
@@ -124,10 +141,17 @@ mod tests {
                 parked
             };
             HOME_CORES.lock().0.clear();
-            let runtime = Builder::new_multi_thread().worker_threads(threads).build().unwrap();
+            let runtime = Builder::new_multi_thread()
+                .worker_threads(threads)
+                .build()
+                .unwrap();
             let on_a_worker = runtime.spawn(async move {
                 let has_home_core = threads == all.count() && threads <= MAX_CORES_FOR_PINNING;
-                let expected = if has_home_core { all.nth(0).unwrap() } else { all };
+                let expected = if has_home_core {
+                    all.nth(0).unwrap()
+                } else {
+                    all
+                };
                 assert_eq!(
                     [
                         affinity_when_parked(HIGH_LOAD_REQUESTS - 1),

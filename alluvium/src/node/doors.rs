@@ -75,7 +75,12 @@ pub(super) fn start_services(
         max_sql_bytes: settings.query_max_sql_bytes.0 as usize,
         ..QueryOptions::new(settings.data_dir.join("spill"), clock.clone())
     };
-    let sources = system_sources(config, &endpoint, cluster.this_node().started, ingest.clone());
+    let sources = system_sources(
+        config,
+        &endpoint,
+        cluster.this_node().started,
+        ingest.clone(),
+    );
     let engine = Engine::new(cluster.clone(), options, sources)?;
     ingest.set_sql_runner(sql_callback(engine.clone()));
     if let Some(peers) = peers {
@@ -90,22 +95,61 @@ pub(super) fn start_services(
     listen_metrics.register(&mut registry);
     registry.register_collector(Box::new(ShardMetrics::new(cluster.clone())));
 
-    let router =
-        router(ingest.clone(), engine, cluster.clone(), clock, endpoint.local_tokens.clone(), registry, endpoint.advertised_http.clone());
-    let hosts = HostAllowlist::new([&settings.listen, &settings.node_id].into_iter().chain(&settings.advertise.0).map(String::as_str));
-    let limits = ConnectionLimits { connections: endpoint.max_connections, ..ConnectionLimits::default() };
-    let authenticator = Arc::new(Authenticator::new(cluster, endpoint.local_tokens, hosts, endpoint.http.ip().is_loopback()));
+    let router = router(
+        ingest.clone(),
+        engine,
+        cluster.clone(),
+        clock,
+        endpoint.local_tokens.clone(),
+        registry,
+        endpoint.advertised_http.clone(),
+    );
+    let hosts = HostAllowlist::new(
+        [&settings.listen, &settings.node_id]
+            .into_iter()
+            .chain(&settings.advertise.0)
+            .map(String::as_str),
+    );
+    let limits = ConnectionLimits {
+        connections: endpoint.max_connections,
+        ..ConnectionLimits::default()
+    };
+    let authenticator = Arc::new(Authenticator::new(
+        cluster,
+        endpoint.local_tokens,
+        hosts,
+        endpoint.http.ip().is_loopback(),
+    ));
     let admission = AdmissionController::new(settings.max_in_flight_bytes.0);
-    let services = HttpServices { ingest: ingest.clone(), router, admission, authenticator, tls: endpoint.tls, metrics: listen_metrics };
-    Ok((ingest, tokio::spawn(listen::serve(endpoint.listener, services, limits, shutdown))))
+    let services = HttpServices {
+        ingest: ingest.clone(),
+        router,
+        admission,
+        authenticator,
+        tls: endpoint.tls,
+        metrics: listen_metrics,
+    };
+    Ok((
+        ingest,
+        tokio::spawn(listen::serve(endpoint.listener, services, limits, shutdown)),
+    ))
 }
 
 /// Builds the data sources for the system tables that describe this process.
-fn system_sources(config: &LoadedConfig, endpoint: &ClientEndpoint, started: Option<Timestamp>, ingest: Arc<Ingest>) -> SystemSources {
+fn system_sources(
+    config: &LoadedConfig,
+    endpoint: &ClientEndpoint,
+    started: Option<Timestamp>,
+    ingest: Arc<Ingest>,
+) -> SystemSources {
     let settings: Vec<query::SettingRow> = config
         .effective
         .iter()
-        .map(|s| query::SettingRow { name: s.key.clone(), value: s.value.clone(), origin: s.source.to_string() })
+        .map(|s| query::SettingRow {
+            name: s.key.clone(),
+            value: s.value.clone(),
+            origin: s.source.to_string(),
+        })
         .collect();
     let this_node = query::NodeRow {
         node_id: config.settings.node_id.clone(),
@@ -118,14 +162,17 @@ fn system_sources(config: &LoadedConfig, endpoint: &ClientEndpoint, started: Opt
         started,
     };
     let rejected_lines = move || {
-        let lines = ingest.rejected_lines().into_iter().map(|line| query::RejectedLineRow {
-            time: line.time,
-            database: line.database.to_string(),
-            line_number: line.line_number,
-            original_line: line.line.into(),
-            error_message: line.reason.into(),
-            request_id: line.request_id.into(),
-        });
+        let lines = ingest
+            .rejected_lines()
+            .into_iter()
+            .map(|line| query::RejectedLineRow {
+                time: line.time,
+                database: line.database.to_string(),
+                line_number: line.line_number,
+                original_line: line.line.into(),
+                error_message: line.reason.into(),
+                request_id: line.request_id.into(),
+            });
         lines.collect()
     };
     SystemSources {
@@ -141,13 +188,25 @@ fn sql_callback(engine: Arc<Engine>) -> ingest::SqlRunner {
     Arc::new(move |access, database, sql| {
         let engine = engine.clone();
         Box::pin(async move {
-            let options = RunOptions { access, ..RunOptions::default() };
-            let result = engine.run(&database, &sql, options).await.map_err(|e| e.to_string())?;
+            let options = RunOptions {
+                access,
+                ..RunOptions::default()
+            };
+            let result = engine
+                .run(&database, &sql, options)
+                .await
+                .map_err(|e| e.to_string())?;
             let batches = result.collect().await.map_err(|e| e.to_string())?;
             let mut values = Vec::new();
             for batch in batches {
                 let column = cast(batch.column(0), &DataType::Utf8).map_err(|e| e.to_string())?;
-                values.extend(column.as_string::<i32>().iter().flatten().map(str::to_owned));
+                values.extend(
+                    column
+                        .as_string::<i32>()
+                        .iter()
+                        .flatten()
+                        .map(str::to_owned),
+                );
             }
             Ok(values)
         })
@@ -170,13 +229,20 @@ pub fn router(
         .merge(tokens::http::router(cluster.clone(), clock, local_tokens))
         .merge(operate::http::router(cluster, http))
         .route("/", any(not_implemented))
-        .route(&format!("{FLIGHT_PATH_PREFIX}{{call}}"), any(not_implemented))
+        .route(
+            &format!("{FLIGHT_PATH_PREFIX}{{call}}"),
+            any(not_implemented),
+        )
         .method_not_allowed_fallback(method_not_allowed)
         .fallback(not_found)
 }
 
 async fn not_implemented(Extension(id): Extension<RequestId>, request: Request) -> Response {
-    listen::error_response(StatusCode::NOT_IMPLEMENTED, &format!("{} is not implemented yet", request.uri().path()), id)
+    listen::error_response(
+        StatusCode::NOT_IMPLEMENTED,
+        &format!("{} is not implemented yet", request.uri().path()),
+        id,
+    )
 }
 
 async fn method_not_allowed(Extension(id): Extension<RequestId>, request: Request) -> Response {
@@ -188,5 +254,9 @@ async fn not_found(Extension(id): Extension<RequestId>, request: Request) -> Res
         "/api/v2/query" => "; Flux is not supported, use SQL at /api/v3/query_sql or /sql",
         _ => "",
     };
-    listen::error_response(StatusCode::NOT_FOUND, &format!("not found: {}{hint}", request.uri().path()), id)
+    listen::error_response(
+        StatusCode::NOT_FOUND,
+        &format!("not found: {}{hint}", request.uri().path()),
+        id,
+    )
 }

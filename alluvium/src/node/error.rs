@@ -23,7 +23,10 @@ pub enum Error {
     },
     /// The HTTP address is reachable from other hosts, but no access token exists.
     #[error(
-        "cannot listen on {listen} without an access token: anyone who can reach this address could read, write and drop all data\n  hint: set ALLUVIUM_ADMIN_TOKEN or --admin-token-file FILE; or start with --listen 127.0.0.1:{port} first and run 'alluvium token create admin --can admin'; or keep the default loopback address"
+        "cannot listen on {listen} without an access token: anyone who can reach this address \
+         could read, write and drop all data\n  hint: set ALLUVIUM_ADMIN_TOKEN or \
+         --admin-token-file FILE; or start with --listen 127.0.0.1:{port} first and run 'alluvium \
+         token create admin --can admin'; or keep the default loopback address"
     )]
     UnauthenticatedListener {
         /// Listen address.
@@ -33,7 +36,10 @@ pub enum Error {
     },
     /// The RPC address is reachable from other hosts, but peers are not authenticated.
     #[error(
-        "cannot listen for peers on {listen} without authentication: anyone who can reach this address could join the cluster\n  hint: use --cluster-secret-file FILE with the same secret on all nodes; or mutual TLS (--rpc-tls-cert, --rpc-tls-key, --rpc-ca); or keep the default --rpc-listen 127.0.0.1:2559"
+        "cannot listen for peers on {listen} without authentication: anyone who can reach this \
+         address could join the cluster\n  hint: use --cluster-secret-file FILE with the same \
+         secret on all nodes; or mutual TLS (--rpc-tls-cert, --rpc-tls-key, --rpc-ca); or keep \
+         the default --rpc-listen 127.0.0.1:2559"
     )]
     UnauthenticatedPeerListener {
         /// RPC listen address.
@@ -41,7 +47,9 @@ pub enum Error {
     },
     /// A seed node is on another host, but the RPC address is loopback.
     #[error(
-        "seed node {seed} (--join) is on another host and cannot reach this node at {rpc}\n  hint: listen on a reachable address with --rpc-listen HOST:PORT, or advertise one with --rpc-advertise HOST:PORT"
+        "seed node {seed} (--join) is on another host and cannot reach this node at {rpc}\n  \
+         hint: listen on a reachable address with --rpc-listen HOST:PORT, or advertise one with \
+         --rpc-advertise HOST:PORT"
     )]
     UnreachableFromSeed {
         /// Address of the seed node.
@@ -59,7 +67,8 @@ pub enum Error {
     },
     /// A listen address could not be bound.
     #[error(
-        "could not listen on {listen}: {reason}\n  hint: check whether another alluvium process is running, or choose another address with --{flag} HOST:PORT (port 0 picks a free port)"
+        "could not listen on {listen}: {reason}\n  hint: check whether another alluvium process \
+         is running, or choose another address with --{flag} HOST:PORT (port 0 picks a free port)"
     )]
     Listen {
         /// Name of the flag.

@@ -103,14 +103,22 @@ impl Node {
         let started = Instant::now();
         let settings = &config.settings;
         let has_peers = directory::has_peers(settings);
-        let max_unauthenticated = if has_peers { MAX_UNAUTHENTICATED_PEERS } else { 0 };
+        let max_unauthenticated = if has_peers {
+            MAX_UNAUTHENTICATED_PEERS
+        } else {
+            0
+        };
         let connections = open_files::allocate_connection_budget(ConnectionBudget {
             clients: settings.max_connections,
             unauthenticated_peers: max_unauthenticated,
         });
         let address = ports::resolve_listen_address("listen", &settings.listen).await?;
         let admin_token = tokens::load_admin_token(config, now())?;
-        exposure::check_client_address(settings, address, admin_token.is_some() || exposure::may_have_tokens(settings))?;
+        exposure::check_client_address(
+            settings,
+            address,
+            admin_token.is_some() || exposure::may_have_tokens(settings),
+        )?;
         let tls = ports::load_client_tls(settings)?;
         let is_new = directory::create_data_dir(&settings.data_dir)?;
         let is_in_use = |error: &storage::Error| matches!(error, storage::Error::InUse { .. });
@@ -121,14 +129,25 @@ impl Node {
         let (peers, peer_options) = match has_peers {
             false => (None, None),
             true => {
-                let (port, peer_server) = ports::start_peer_listener(settings, connections.unauthenticated_peers).await?;
+                let (port, peer_server) =
+                    ports::start_peer_listener(settings, connections.unauthenticated_peers).await?;
                 let peer_options = ports::peer_options(settings, http, port.address(), peer_server);
                 (Some(port), Some(peer_options))
             }
         };
-        let rpc = peer_options.as_ref().map(|peer_options| peer_options.rpc.clone());
-        let standalone_address = || settings.advertise.0.clone().unwrap_or_else(|| http.to_string());
-        let advertised_http = peer_options.as_ref().map_or_else(standalone_address, |peer_options| peer_options.http.clone());
+        let rpc = peer_options
+            .as_ref()
+            .map(|peer_options| peer_options.rpc.clone());
+        let standalone_address = || {
+            settings
+                .advertise
+                .0
+                .clone()
+                .unwrap_or_else(|| http.to_string())
+        };
+        let advertised_http = peer_options
+            .as_ref()
+            .map_or_else(standalone_address, |peer_options| peer_options.http.clone());
 
         let clock: Clock = Arc::new(now);
         let disk: Arc<dyn FileSystem> = Arc::new(LocalFileSystem);
@@ -140,18 +159,28 @@ impl Node {
             directory::write_peers_marker(&settings.data_dir)?;
         }
         let reset = tokens::read_reset_token(&settings.data_dir)?;
-        if let Err(error) =
-            exposure::check_client_address(settings, address, admin_token.is_some() || reset.is_some() || cluster.has_tokens())
-        {
+        if let Err(error) = exposure::check_client_address(
+            settings,
+            address,
+            admin_token.is_some() || reset.is_some() || cluster.has_tokens(),
+        ) {
             cluster.shutdown().await;
             return Err(error);
         }
-        let mut local_tokens: Vec<LocalToken> = admin_token.into_iter().map(LocalToken::new).collect();
+        let mut local_tokens: Vec<LocalToken> =
+            admin_token.into_iter().map(LocalToken::new).collect();
         if let Some(token) = reset {
             let token = LocalToken::new(token);
-            let commit_task = tokio::spawn(tokens::commit_reset_token(cluster.clone(), token.clone(), settings.data_dir.clone()));
+            let commit_task = tokio::spawn(tokens::commit_reset_token(
+                cluster.clone(),
+                token.clone(),
+                settings.data_dir.clone(),
+            ));
             // If the cluster cannot commit the token yet, accept it locally in the meantime.
-            if !matches!(tokio::time::timeout(TRANSFER_TIMEOUT, commit_task).await, Ok(Ok(true))) {
+            if !matches!(
+                tokio::time::timeout(TRANSFER_TIMEOUT, commit_task).await,
+                Ok(Ok(true))
+            ) {
                 local_tokens.push(token);
             }
         }
@@ -159,12 +188,40 @@ impl Node {
         let shards = cluster.shards().len();
         let url = format!("{}://{http}", if tls.is_some() { "https" } else { "http" });
         let (shutdown_tx, shutdown_rx) = watch::channel(None);
-        let endpoint = ClientEndpoint { listener, max_connections: connections.clients, http, advertised_http, rpc, tls, local_tokens };
-        let (ingest, accept_loop) = doors::start_services(config, cluster.clone(), clock, endpoint, peers.as_ref(), shutdown_rx)?;
+        let endpoint = ClientEndpoint {
+            listener,
+            max_connections: connections.clients,
+            http,
+            advertised_http,
+            rpc,
+            tls,
+            local_tokens,
+        };
+        let (ingest, accept_loop) = doors::start_services(
+            config,
+            cluster.clone(),
+            clock,
+            endpoint,
+            peers.as_ref(),
+            shutdown_rx,
+        )?;
 
-        directory::write_node_file(&node_file, &settings.node_id, http, peers.as_ref().map(PeerListener::address))?;
+        directory::write_node_file(
+            &node_file,
+            &settings.node_id,
+            http,
+            peers.as_ref().map(PeerListener::address),
+        )?;
         let free_bytes = disk.free_bytes(&settings.data_dir).ok();
-        let startup_info = StartupInfo { http, url, needs_token, shards, is_new, free_bytes, startup_time: started.elapsed() };
+        let startup_info = StartupInfo {
+            http,
+            url,
+            needs_token,
+            shards,
+            is_new,
+            free_bytes,
+            startup_time: started.elapsed(),
+        };
         Ok(Node {
             startup_info,
             cluster,
@@ -196,7 +253,13 @@ impl Node {
         let deadline = tokio::time::Instant::now() + drain_timeout;
         // Transfer leadership while still serving, so that requests can be forwarded to the new
         // leaders.
-        if tokio::time::timeout(TRANSFER_TIMEOUT.min(drain_timeout / 2), self.cluster.transfer_leadership()).await.is_err() {
+        if tokio::time::timeout(
+            TRANSFER_TIMEOUT.min(drain_timeout / 2),
+            self.cluster.transfer_leadership(),
+        )
+        .await
+        .is_err()
+        {
             tracing::warn!("leadership transfer timed out; remaining shards will hold an election");
         }
         self.ingest.drain();
@@ -206,13 +269,18 @@ impl Node {
         }
         let query_deadline = deadline - CLOSE_RESERVE.min(drain_timeout / 3);
         if let Some(peers) = &self.peers
-            && tokio::time::timeout_at(query_deadline, peers.wait_for_queries()).await.is_err()
+            && tokio::time::timeout_at(query_deadline, peers.wait_for_queries())
+                .await
+                .is_err()
         {
             tracing::warn!("timed out waiting for peer queries; they will be retried or fail");
         }
         // Close the WALs cleanly even if some requests are still running.
         let deadline = deadline.max(tokio::time::Instant::now() + MIN_CLOSE_TIME);
-        if tokio::time::timeout_at(deadline, self.cluster.shutdown()).await.is_err() {
+        if tokio::time::timeout_at(deadline, self.cluster.shutdown())
+            .await
+            .is_err()
+        {
             tracing::warn!("shutdown timed out; the WAL will be replayed on the next start");
             // Dropping the cluster would wait for threads that may keep writing files for a long
             // time. Leak it and the lock, so that both end with the process.
@@ -237,11 +305,16 @@ impl Node {
 
 /// Retries `acquire` briefly while another process holds the resource, so that a node can be
 /// restarted while its predecessor is still exiting.
-async fn retry_while_in_use<T, E>(is_in_use: impl Fn(&E) -> bool, acquire: impl Fn() -> Result<T, E>) -> Result<T, E> {
+async fn retry_while_in_use<T, E>(
+    is_in_use: impl Fn(&E) -> bool,
+    acquire: impl Fn() -> Result<T, E>,
+) -> Result<T, E> {
     let started = Instant::now();
     loop {
         match acquire() {
-            Err(error) if is_in_use(&error) && started.elapsed() < RESOURCE_RELEASE_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(error) if is_in_use(&error) && started.elapsed() < RESOURCE_RELEASE_TIMEOUT => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
             result => return result,
         }
     }
@@ -264,14 +337,22 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
 }
 
 /// Returns the wall-clock time. This is the only place where a node reads it.
-#[expect(clippy::disallowed_methods, reason = "the node's only source of wall-clock time")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the node's only source of wall-clock time"
+)]
 fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     Timestamp(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
 /// Returns a random seed for the node's random number generators.
-#[expect(clippy::disallowed_methods, reason = "the node's only source of random seeds")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the node's only source of random seeds"
+)]
 fn seed() -> u64 {
     rand::random()
 }

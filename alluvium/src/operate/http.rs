@@ -40,7 +40,10 @@ const MAX_TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 /// node does not contain.
 pub fn router(cluster: Arc<Cluster>, http: String) -> Router {
     Router::new()
-        .route("/cluster/v1/status", get(move |cluster| status(cluster, http)))
+        .route(
+            "/cluster/v1/status",
+            get(move |cluster| status(cluster, http)),
+        )
         .route("/cluster/v1/move", post(move_shard))
         .route("/cluster/v1/drain", post(drain))
         .route("/cluster/v1/hand_over", post(transfer_leadership))
@@ -83,13 +86,27 @@ async fn status(State(cluster): State<Arc<Cluster>>, http: String) -> Response {
 
 async fn collect_status(cluster: &Cluster) -> ClusterStatus {
     let infos = cluster.nodes();
-    let names: BTreeMap<NodeId, &str> = infos.iter().map(|info| (info.id, info.name.as_str())).collect();
-    let responsive = join_all(infos.iter().map(|info| async { info.state != NodeState::Gone && cluster.is_alive(info.id).await }));
+    let names: BTreeMap<NodeId, &str> = infos
+        .iter()
+        .map(|info| (info.id, info.name.as_str()))
+        .collect();
+    let responsive =
+        join_all(infos.iter().map(|info| async {
+            info.state != NodeState::Gone && cluster.is_alive(info.id).await
+        }));
     let refreshed = tokio::time::timeout(METADATA_TIMEOUT, cluster.refresh());
     let voters = tokio::time::timeout(METADATA_TIMEOUT, cluster.metadata_voters());
-    let (responsive, (shards, _), refreshed, voters) = tokio::join!(responsive, cluster.cluster_shard_stats(), refreshed, voters);
-    let node_name = |node: &NodeId| names.get(node).map_or_else(|| node.to_string(), |name| (*name).to_owned());
-    let metadata_voters = voters.ok().and_then(Result::ok).map(|voters| voters.iter().map(node_name).collect());
+    let (responsive, (shards, _), refreshed, voters) =
+        tokio::join!(responsive, cluster.cluster_shard_stats(), refreshed, voters);
+    let node_name = |node: &NodeId| {
+        names
+            .get(node)
+            .map_or_else(|| node.to_string(), |name| (*name).to_owned())
+    };
+    let metadata_voters = voters
+        .ok()
+        .and_then(Result::ok)
+        .map(|voters| voters.iter().map(node_name).collect());
     let metadata_error = match refreshed {
         Ok(Ok(())) => None,
         Ok(Err(error)) => Some(error.to_string()),
@@ -127,14 +144,23 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
             stalled: s.stalled,
         })
         .collect();
-    let mut status = ClusterStatus { cluster: format!("{:032x}", cluster.cluster_id()), nodes, shards, metadata_voters, metadata_error };
+    let mut status = ClusterStatus {
+        cluster: format!("{:032x}", cluster.cluster_id()),
+        nodes,
+        shards,
+        metadata_voters,
+        metadata_error,
+    };
     status.clear_unresponsive_leaders();
     status
 }
 
 async fn read_json<T: DeserializeOwned>(request: Request) -> Result<T, AdminError> {
-    let body = axum::body::to_bytes(request.into_body(), MAX_BODY_BYTES).await.map_err(|e| AdminError::bad_request(e.to_string()))?;
-    serde_json::from_slice(&body).map_err(|e| AdminError::bad_request(format!("invalid request body: {e}")))
+    let body = axum::body::to_bytes(request.into_body(), MAX_BODY_BYTES)
+        .await
+        .map_err(|e| AdminError::bad_request(e.to_string()))?;
+    serde_json::from_slice(&body)
+        .map_err(|e| AdminError::bad_request(format!("invalid request body: {e}")))
 }
 
 #[derive(Deserialize)]
@@ -146,15 +172,28 @@ struct MoveRequest {
     from: Option<String>,
 }
 
-async fn move_shard(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
+async fn move_shard(
+    State(cluster): State<Arc<Cluster>>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
     let operation = async {
         let params: MoveRequest = read_json(request).await?;
         let status = collect_status(&cluster).await;
-        let placement = status.plan_move(params.shard, &params.to, params.from.as_deref()).map_err(AdminError::bad_request)?;
+        let placement = status
+            .plan_move(params.shard, &params.to, params.from.as_deref())
+            .map_err(AdminError::bad_request)?;
         let shard = ShardId(params.shard);
-        let ids = placement.iter().map(|name| find_node_id(&cluster, name)).collect::<Result<Vec<_>, _>>()?;
-        cluster.set_placement(shard, cluster.replicas(shard), ids).await?;
-        Ok::<_, AdminError>(serde_json::json!({"placed": placement, "leads_already": status.is_stable_leader(&params.to, params.shard)}))
+        let ids = placement
+            .iter()
+            .map(|name| find_node_id(&cluster, name))
+            .collect::<Result<Vec<_>, _>>()?;
+        cluster
+            .set_placement(shard, cluster.replicas(shard), ids)
+            .await?;
+        Ok::<_, AdminError>(
+            serde_json::json!({"placed": placement, "leads_already": status.is_stable_leader(&params.to, params.shard)}),
+        )
     };
     match operation.await {
         Ok(body) => (StatusCode::ACCEPTED, Json(body)).into_response(),
@@ -163,8 +202,12 @@ async fn move_shard(State(cluster): State<Arc<Cluster>>, Extension(id): Extensio
 }
 
 fn find_node_id(cluster: &Cluster, name: &str) -> Result<NodeId, AdminError> {
-    let node = cluster.nodes().into_iter().find(|info| info.name == name && info.state != NodeState::Gone);
-    node.map(|info| info.id).ok_or_else(|| AdminError::bad_request(format!("node '{name}' not found")))
+    let node = cluster
+        .nodes()
+        .into_iter()
+        .find(|info| info.name == name && info.state != NodeState::Gone);
+    node.map(|info| info.id)
+        .ok_or_else(|| AdminError::bad_request(format!("node '{name}' not found")))
 }
 
 #[derive(Deserialize)]
@@ -175,22 +218,39 @@ struct DrainRequest {
     stop: bool,
 }
 
-async fn drain(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
+async fn drain(
+    State(cluster): State<Arc<Cluster>>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
     let operation = async {
         let params: DrainRequest = read_json(request).await?;
         if params.stop {
-            return Ok(cluster.set_node_state(find_node_id(&cluster, &params.node)?, NodeState::Active).await?);
+            return Ok(cluster
+                .set_node_state(find_node_id(&cluster, &params.node)?, NodeState::Active)
+                .await?);
         }
         loop {
             let already_draining = cluster.draining_nodes();
-            collect_status(&cluster).await.check_can_drain(&params.node).map_err(AdminError::bad_request)?;
-            let result = cluster.drain_node(find_node_id(&cluster, &params.node)?, already_draining.clone()).await;
+            collect_status(&cluster)
+                .await
+                .check_can_drain(&params.node)
+                .map_err(AdminError::bad_request)?;
+            let result = cluster
+                .drain_node(
+                    find_node_id(&cluster, &params.node)?,
+                    already_draining.clone(),
+                )
+                .await;
             // If a concurrent drain was committed first, repeat the capacity check without that
             // node.
             let is_outdated = matches!(result, Err(cluster::Error::PreconditionFailed { .. }));
             if !is_outdated
                 || cluster.refresh().await.is_err()
-                || cluster.draining_nodes().iter().all(|node| already_draining.contains(node))
+                || cluster
+                    .draining_nodes()
+                    .iter()
+                    .all(|node| already_draining.contains(node))
             {
                 return result.map_err(AdminError::from);
             }
@@ -219,21 +279,30 @@ enum RoutingHashParam {
     Text(String),
 }
 
-async fn split(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
+async fn split(
+    State(cluster): State<Arc<Cluster>>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
     let split = async {
         let params: SplitRequest = read_json(request).await?;
         let at = match params.at {
             None => None,
             Some(RoutingHashParam::Number(at)) => Some(at),
-            Some(RoutingHashParam::Text(at)) => Some(
-                at.parse()
-                    .map_err(|_| AdminError::bad_request(format!("invalid routing hash \"{at}\"; expected an unsigned 64-bit integer")))?,
-            ),
+            Some(RoutingHashParam::Text(at)) => Some(at.parse().map_err(|_| {
+                AdminError::bad_request(format!(
+                    "invalid routing hash \"{at}\"; expected an unsigned 64-bit integer"
+                ))
+            })?),
         };
         Ok::<_, AdminError>(cluster.split_shard(ShardId(params.shard), at).await?)
     };
     match split.await {
-        Ok(child) => (StatusCode::ACCEPTED, Json(serde_json::json!({"new_shard": child.0}))).into_response(),
+        Ok(child) => (
+            StatusCode::ACCEPTED,
+            Json(serde_json::json!({"new_shard": child.0})),
+        )
+            .into_response(),
         Err(error) => error.into_response_with_id(id),
     }
 }
@@ -244,20 +313,31 @@ struct TransferLeadershipRequest {
     timeout_ms: u64,
 }
 
-async fn transfer_leadership(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
+async fn transfer_leadership(
+    State(cluster): State<Arc<Cluster>>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
     let params: TransferLeadershipRequest = match read_json(request).await {
         Ok(params) => params,
         Err(error) => return error.into_response_with_id(id),
     };
     let timeout = Duration::from_millis(params.timeout_ms).min(MAX_TRANSFER_TIMEOUT);
-    let in_time = tokio::time::timeout(timeout, cluster.transfer_leadership()).await.is_ok();
+    let in_time = tokio::time::timeout(timeout, cluster.transfer_leadership())
+        .await
+        .is_ok();
     let still_leading = cluster.led_groups();
     if still_leading.is_empty() {
         return StatusCode::NO_CONTENT.into_response();
     }
-    let reason = if in_time { "no other node could take over" } else { "no other node took over in time" };
+    let reason = if in_time {
+        "no other node could take over"
+    } else {
+        "no other node took over in time"
+    };
     let message = format!(
-        "leadership transfer incomplete: this node still leads {}: {reason}. Retry if other replicas are responsive; otherwise the data is unavailable while this node is stopped",
+        "leadership transfer incomplete: this node still leads {}: {reason}. Retry if other \
+         replicas are responsive; otherwise the data is unavailable while this node is stopped",
         still_leading.join(", ")
     );
     error_response(StatusCode::SERVICE_UNAVAILABLE, &message, id)
@@ -273,16 +353,26 @@ struct RecoverRequest {
     accept_loss: bool,
 }
 
-async fn recover(State(cluster): State<Arc<Cluster>>, Extension(id): Extension<RequestId>, request: Request) -> Response {
+async fn recover(
+    State(cluster): State<Arc<Cluster>>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
     let recovered = async {
         let params: RecoverRequest = read_json(request).await?;
         if !params.accept_loss {
-            return Err(AdminError::bad_request("recovery may lose data; confirm with \"accept_loss\": true".to_owned()));
+            return Err(AdminError::bad_request(
+                "recovery may lose data; confirm with \"accept_loss\": true".to_owned(),
+            ));
         }
         match (params.shard, params.metadata) {
-            (Some(shard), false) => Ok(Json(cluster.recover_shard(ShardId(shard)).await?).into_response()),
+            (Some(shard), false) => {
+                Ok(Json(cluster.recover_shard(ShardId(shard)).await?).into_response())
+            }
             (None, true) => Ok(Json(cluster.recover_metadata().await?).into_response()),
-            _ => Err(AdminError::bad_request("specify exactly one of \"shard\" and \"metadata\"".to_owned())),
+            _ => Err(AdminError::bad_request(
+                "specify exactly one of \"shard\" and \"metadata\"".to_owned(),
+            )),
         }
     };
     match recovered.await {

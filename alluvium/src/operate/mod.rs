@@ -88,7 +88,11 @@ pub struct ShardStatus {
 impl ShardStatus {
     /// Describes the stalled replicas and their reasons. Returns `None` if there are none.
     pub fn describe_stalls(&self) -> Option<String> {
-        let descriptions: Vec<String> = self.stalled.iter().map(|(node, reason)| format!("{node}: {reason}")).collect();
+        let descriptions: Vec<String> = self
+            .stalled
+            .iter()
+            .map(|(node, reason)| format!("{node}: {reason}"))
+            .collect();
         (!descriptions.is_empty()).then(|| descriptions.join("; "))
     }
 }
@@ -107,7 +111,9 @@ impl ClusterStatus {
     pub fn clear_unresponsive_leaders(&mut self) {
         for shard in &mut self.shards {
             let nodes = &self.nodes;
-            shard.unresponsive_leader = shard.leader.take_if(|leader| !nodes.iter().any(|n| n.name == *leader && n.is_responsive));
+            shard.unresponsive_leader = shard
+                .leader
+                .take_if(|leader| !nodes.iter().any(|n| n.name == *leader && n.is_responsive));
         }
     }
 
@@ -124,15 +130,36 @@ impl ClusterStatus {
     /// Checks that a shard has a responsive quorum, a writable quorum and a leader. Describes the
     /// first one that is missing.
     fn check_quorum_and_leader(&self, shard: &ShardStatus) -> Option<String> {
-        let is_responsive = |name: &&String| self.nodes.iter().any(|n| n.name == **name && n.is_responsive);
-        let mut unresponsive: Vec<&str> = shard.replicas.iter().filter(|name| !is_responsive(name)).map(String::as_str).collect();
+        let is_responsive = |name: &&String| {
+            self.nodes
+                .iter()
+                .any(|n| n.name == **name && n.is_responsive)
+        };
+        let mut unresponsive: Vec<&str> = shard
+            .replicas
+            .iter()
+            .filter(|name| !is_responsive(name))
+            .map(String::as_str)
+            .collect();
         unresponsive.sort_unstable();
         let replicas = shard.replicas.len();
         if replicas > 0 && (replicas - unresponsive.len()) * 2 <= replicas {
-            let verb_phrase = if unresponsive.len() == 1 { "is unresponsive" } else { "are unresponsive" };
-            return Some(format!("no quorum: of {replicas} replicas, {} {verb_phrase}", unresponsive.join(" ")));
+            let verb_phrase = if unresponsive.len() == 1 {
+                "is unresponsive"
+            } else {
+                "are unresponsive"
+            };
+            return Some(format!(
+                "no quorum: of {replicas} replicas, {} {verb_phrase}",
+                unresponsive.join(" ")
+            ));
         }
-        let writable = shard.replicas.iter().filter(is_responsive).filter(|name| !shard.stalled.contains_key(*name)).count();
+        let writable = shard
+            .replicas
+            .iter()
+            .filter(is_responsive)
+            .filter(|name| !shard.stalled.contains_key(*name))
+            .count();
         if let Some(stalls) = shard.describe_stalls().filter(|_| writable * 2 <= replicas) {
             return Some(format!("no writable quorum: {stalls}"));
         }
@@ -144,14 +171,20 @@ impl ClusterStatus {
     }
 
     fn node(&self, name: &str) -> Result<&NodeStatus, String> {
-        self.nodes.iter().find(|n| n.name == name && n.state != "gone").ok_or_else(|| format!("node '{name}' not found"))
+        self.nodes
+            .iter()
+            .find(|n| n.name == name && n.state != "gone")
+            .ok_or_else(|| format!("node '{name}' not found"))
     }
 
     fn storage_node(&self, name: &str) -> Result<&NodeStatus, String> {
         let node = self.node(name)?;
         match node.is_storage() {
             true => Ok(node),
-            false => Err(format!("node '{name}' is not a storage node: its roles are {}", node.roles)),
+            false => Err(format!(
+                "node '{name}' is not a storage node: its roles are {}",
+                node.roles
+            )),
         }
     }
 
@@ -159,7 +192,11 @@ impl ClusterStatus {
     /// has no visible effect.
     pub fn is_stable_leader(&self, node: &str, shard: u32) -> bool {
         let is_node = |name: &String| name == node;
-        self.shards.iter().any(|s| s.shard == shard && s.leader.as_ref().is_some_and(is_node) && s.placement.iter().any(is_node))
+        self.shards.iter().any(|s| {
+            s.shard == shard
+                && s.leader.as_ref().is_some_and(is_node)
+                && s.placement.iter().any(is_node)
+        })
     }
 
     /// Returns the placement of `shard` after a move to node `to`.
@@ -171,30 +208,62 @@ impl ClusterStatus {
     ///
     /// Fails if the shard or node is unknown, if `to` is not an active, responsive storage node, or
     /// if `from` is not a valid source.
-    pub fn plan_move(&self, shard: u32, to: &str, from: Option<&str>) -> Result<Vec<String>, String> {
-        let shard = self.shards.iter().find(|s| s.shard == shard).ok_or_else(|| format!("shard {shard} not found"))?;
+    pub fn plan_move(
+        &self,
+        shard: u32,
+        to: &str,
+        from: Option<&str>,
+    ) -> Result<Vec<String>, String> {
+        let shard = self
+            .shards
+            .iter()
+            .find(|s| s.shard == shard)
+            .ok_or_else(|| format!("shard {shard} not found"))?;
         let target = self.storage_node(to)?;
         if target.state != "active" {
-            return Err(format!("cannot move a shard to node '{to}': it is {}", target.state));
+            return Err(format!(
+                "cannot move a shard to node '{to}': it is {}",
+                target.state
+            ));
         }
         if !target.is_responsive {
-            return Err(format!("cannot move a shard to node '{to}': it is unresponsive"));
+            return Err(format!(
+                "cannot move a shard to node '{to}': it is unresponsive"
+            ));
         }
         let mut placement = shard.placement.clone();
         if let Some(index) = placement.iter().position(|name| name == to) {
             if let Some(from) = from.filter(|from| *from != to) {
-                return Err(format!("cannot move shard {} from '{from}': it already has a replica on '{to}'", shard.shard));
+                return Err(format!(
+                    "cannot move shard {} from '{from}': it already has a replica on '{to}'",
+                    shard.shard
+                ));
             }
             placement[..=index].rotate_right(1);
             return Ok(placement);
         }
         // During a move, the current leader may no longer be in the placement.
-        let leader = shard.leader.as_ref().filter(|leader| placement.contains(leader));
-        let source = from.or(leader.or(placement.first()).map(String::as_str)).unwrap_or_default();
-        let index =
-            placement.iter().position(|name| name == source).ok_or_else(|| match shard.replicas.iter().any(|name| name == source) {
-                true => format!("shard {} is already leaving '{source}': it is moving to {}", shard.shard, placement.join(" ")),
-                false => format!("shard {} is not on '{source}': its replicas are on {}", shard.shard, placement.join(" ")),
+        let leader = shard
+            .leader
+            .as_ref()
+            .filter(|leader| placement.contains(leader));
+        let source = from
+            .or(leader.or(placement.first()).map(String::as_str))
+            .unwrap_or_default();
+        let index = placement
+            .iter()
+            .position(|name| name == source)
+            .ok_or_else(|| match shard.replicas.iter().any(|name| name == source) {
+                true => format!(
+                    "shard {} is already leaving '{source}': it is moving to {}",
+                    shard.shard,
+                    placement.join(" ")
+                ),
+                false => format!(
+                    "shard {} is not on '{source}': its replicas are on {}",
+                    shard.shard,
+                    placement.join(" ")
+                ),
             })?;
         placement[index] = to.to_owned();
         Ok(placement)
@@ -206,14 +275,35 @@ impl ClusterStatus {
     /// One other node is enough if the node has lost the storage role, because its replicas are
     /// already moving away, to fewer nodes if necessary.
     pub fn check_can_drain(&self, name: &str) -> Result<(), String> {
-        let node = if self.shards_on(name).next().is_some() { self.node(name)? } else { self.storage_node(name)? };
-        let others = self.nodes.iter().filter(|n| n.name != node.name && n.state == "active" && n.is_responsive && n.is_storage()).count();
-        let max_replicas = self.shards.iter().filter(|s| s.placement.contains(&node.name)).map(|s| s.placement.len()).max().unwrap_or(0);
-        let required = if node.is_storage() { max_replicas } else { max_replicas.min(1) };
+        let node = if self.shards_on(name).next().is_some() {
+            self.node(name)?
+        } else {
+            self.storage_node(name)?
+        };
+        let others = self
+            .nodes
+            .iter()
+            .filter(|n| {
+                n.name != node.name && n.state == "active" && n.is_responsive && n.is_storage()
+            })
+            .count();
+        let max_replicas = self
+            .shards
+            .iter()
+            .filter(|s| s.placement.contains(&node.name))
+            .map(|s| s.placement.len())
+            .max()
+            .unwrap_or(0);
+        let required = if node.is_storage() {
+            max_replicas
+        } else {
+            max_replicas.min(1)
+        };
         match others >= required {
             true => Ok(()),
             false => Err(format!(
-                "draining '{name}' would leave {others} storage nodes for shards with {max_replicas} replicas; start another node first"
+                "draining '{name}' would leave {others} storage nodes for shards with \
+                 {max_replicas} replicas; start another node first"
             )),
         }
     }
@@ -222,13 +312,22 @@ impl ClusterStatus {
     /// metadata voter.
     pub fn is_removable(&self, name: &str) -> bool {
         self.shards_on(name).next().is_none()
-            && self.metadata_voters.as_ref().is_some_and(|voters| voters.iter().all(|voter| voter != name))
+            && self
+                .metadata_voters
+                .as_ref()
+                .is_some_and(|voters| voters.iter().all(|voter| voter != name))
     }
 
     /// Returns the shards for which a node is a replica, the leader or part of the target
     /// placement.
     pub fn shards_on<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a ShardStatus> {
-        self.shards.iter().filter(move |s| s.replicas.iter().chain(&s.placement).chain(&s.leader).any(|n| n == name))
+        self.shards.iter().filter(move |s| {
+            s.replicas
+                .iter()
+                .chain(&s.placement)
+                .chain(&s.leader)
+                .any(|n| n == name)
+        })
     }
 }
 
@@ -267,7 +366,9 @@ mod tests {
             stopped: None,
             stalled: BTreeMap::new(),
         };
-        let nodes = ["a", "b", "c", "d"].map(|n| node(n, "storage", "active")).to_vec();
+        let nodes = ["a", "b", "c", "d"]
+            .map(|n| node(n, "storage", "active"))
+            .to_vec();
         ClusterStatus {
             cluster: String::new(),
             nodes,
@@ -281,49 +382,105 @@ mod tests {
     fn unresponsive_leader_is_cleared_and_half_of_the_replicas_is_no_quorum() {
         let mut status = status(&["a", "b", "c"]);
         let evaluate = |status: &mut ClusterStatus, unresponsive: &[&str]| {
-            status.nodes.iter_mut().for_each(|n| n.is_responsive = !unresponsive.contains(&n.name.as_str()));
+            status
+                .nodes
+                .iter_mut()
+                .for_each(|n| n.is_responsive = !unresponsive.contains(&n.name.as_str()));
             status.shards[0].leader = Some("a".to_owned());
             status.clear_unresponsive_leaders();
-            (status.shards[0].leader.clone(), status.unavailable_reason(&status.shards[0]).unwrap_or_default())
+            (
+                status.shards[0].leader.clone(),
+                status
+                    .unavailable_reason(&status.shards[0])
+                    .unwrap_or_default(),
+            )
         };
         let a = || Some("a".to_owned());
         assert_eq!(evaluate(&mut status, &[]), (a(), String::new()));
         assert_eq!(evaluate(&mut status, &["c", "d"]), (a(), String::new()));
-        assert_eq!(evaluate(&mut status, &["a"]), (None, "has no leader: a does not answer".to_owned()));
-        assert_eq!(evaluate(&mut status, &["b", "c"]), (a(), "has no majority: of 3 replicas b c do not answer".to_owned()));
+        assert_eq!(
+            evaluate(&mut status, &["a"]),
+            (None, "has no leader: a does not answer".to_owned())
+        );
+        assert_eq!(
+            evaluate(&mut status, &["b", "c"]),
+            (
+                a(),
+                "has no majority: of 3 replicas b c do not answer".to_owned()
+            )
+        );
         assert_eq!(evaluate(&mut status, &["a", "b", "c"]).0, None);
         status.shards[0].replicas = vec!["a".to_owned(), "b".to_owned()];
-        assert_eq!(evaluate(&mut status, &["b"]), (a(), "has no majority: of 2 replicas b does not answer".to_owned()));
+        assert_eq!(
+            evaluate(&mut status, &["b"]),
+            (
+                a(),
+                "has no majority: of 2 replicas b does not answer".to_owned()
+            )
+        );
         status.shards[0].leader = None;
         status.shards[0].replicas.clear();
         status.shards[0].unresponsive_leader = None;
-        assert_eq!(status.unavailable_reason(&status.shards[0]).as_deref(), Some("has no leader"));
+        assert_eq!(
+            status.unavailable_reason(&status.shards[0]).as_deref(),
+            Some("has no leader")
+        );
         status.shards[0].stopped = Some("b: damaged".to_owned());
-        assert_eq!(status.unavailable_reason(&status.shards[0]).as_deref(), Some("has no leader; stopped: b: damaged"));
+        assert_eq!(
+            status.unavailable_reason(&status.shards[0]).as_deref(),
+            Some("has no leader; stopped: b: damaged")
+        );
         status.shards[0].leader = a();
-        assert_eq!(status.unavailable_reason(&status.shards[0]), None, "the remaining replicas form a quorum");
+        assert_eq!(
+            status.unavailable_reason(&status.shards[0]),
+            None,
+            "the remaining replicas form a quorum"
+        );
     }
 
     #[test]
     fn stalled_replica_does_not_count_towards_write_quorum() {
         let mut status = status(&["a", "b", "c"]);
-        status.shards[0].stalled.insert("c".to_owned(), "full".to_owned());
-        assert_eq!(status.unavailable_reason(&status.shards[0]), None, "the remaining replicas form a quorum");
+        status.shards[0]
+            .stalled
+            .insert("c".to_owned(), "full".to_owned());
+        assert_eq!(
+            status.unavailable_reason(&status.shards[0]),
+            None,
+            "the remaining replicas form a quorum"
+        );
         status.nodes[1].is_responsive = false;
-        assert_eq!(status.unavailable_reason(&status.shards[0]).as_deref(), Some("has no majority with room for writes: c: full"));
+        assert_eq!(
+            status.unavailable_reason(&status.shards[0]).as_deref(),
+            Some("has no majority with room for writes: c: full")
+        );
     }
 
     #[test]
     fn move_replaces_leader_or_given_source_or_transfers_leadership() {
         let status = status(&["a", "b", "c"]);
         assert_eq!(status.plan_move(7, "d", None).unwrap(), ["d", "b", "c"]);
-        assert_eq!(status.plan_move(7, "d", Some("c")).unwrap(), ["a", "b", "d"]);
+        assert_eq!(
+            status.plan_move(7, "d", Some("c")).unwrap(),
+            ["a", "b", "d"]
+        );
         assert_eq!(status.plan_move(7, "c", None).unwrap(), ["c", "a", "b"]);
-        assert_eq!(["a", "b", "d"].map(|node| status.is_stable_leader(node, 7)), [true, false, false]);
-        for (shard, to, from, expected) in
-            [(8, "d", None, "no shard 8"), (7, "x", None, "no node 'x'"), (7, "d", Some("x"), "not on 'x'"), (7, "b", Some("a"), "already")]
-        {
-            assert!(status.plan_move(shard, to, from).unwrap_err().contains(expected));
+        assert_eq!(
+            ["a", "b", "d"].map(|node| status.is_stable_leader(node, 7)),
+            [true, false, false]
+        );
+        for (shard, to, from, expected) in [
+            (8, "d", None, "no shard 8"),
+            (7, "x", None, "no node 'x'"),
+            (7, "d", Some("x"), "not on 'x'"),
+            (7, "b", Some("a"), "already"),
+        ] {
+            assert!(
+                status
+                    .plan_move(shard, to, from)
+                    .unwrap_err()
+                    .contains(expected)
+            );
         }
     }
 
@@ -331,12 +488,27 @@ mod tests {
     fn move_to_non_storage_draining_or_unresponsive_node_is_rejected() {
         let mut status = status(&["a", "b", "c"]);
         status.nodes[3] = node("d", "ingest,query", "active");
-        assert!(status.plan_move(7, "d", None).unwrap_err().contains("keeps no shards"));
+        assert!(
+            status
+                .plan_move(7, "d", None)
+                .unwrap_err()
+                .contains("keeps no shards")
+        );
         status.nodes[3] = node("d", "storage", "draining");
-        assert!(status.plan_move(7, "d", None).unwrap_err().contains("draining"));
+        assert!(
+            status
+                .plan_move(7, "d", None)
+                .unwrap_err()
+                .contains("draining")
+        );
         status.nodes[3].state = "active".to_owned();
         status.nodes[3].is_responsive = false;
-        assert!(status.plan_move(7, "d", None).unwrap_err().contains("does not answer"));
+        assert!(
+            status
+                .plan_move(7, "d", None)
+                .unwrap_err()
+                .contains("does not answer")
+        );
     }
 
     #[test]
@@ -352,7 +524,10 @@ mod tests {
     #[test]
     fn possible_metadata_voter_is_not_removable() {
         let mut status = status(&["b", "c"]);
-        assert_eq!(["a", "b", "d"].map(|node| status.is_removable(node)), [false, false, true]);
+        assert_eq!(
+            ["a", "b", "d"].map(|node| status.is_removable(node)),
+            [false, false, true]
+        );
         status.metadata_voters = None;
         assert!(!status.is_removable("d"));
     }
@@ -362,7 +537,12 @@ mod tests {
         let mut status = status(&["a", "b", "c"]);
         assert!(status.check_can_drain("a").is_ok());
         status.nodes[3].is_responsive = false;
-        assert!(status.check_can_drain("a").unwrap_err().contains("start another node first"));
+        assert!(
+            status
+                .check_can_drain("a")
+                .unwrap_err()
+                .contains("start another node first")
+        );
         // Node `d` has no replicas.
         assert!(status.check_can_drain("d").is_ok());
     }
@@ -372,14 +552,32 @@ mod tests {
         let mut status = status(&["a", "b", "c"]);
         status.nodes[0] = node("a", "ingest,query", "active");
         status.nodes[3].is_responsive = false;
-        assert!(status.check_can_drain("a").is_ok(), "two nodes remain for its shards");
+        assert!(
+            status.check_can_drain("a").is_ok(),
+            "two nodes remain for its shards"
+        );
         status.shards[0].placement = vec!["b".to_owned(), "c".to_owned()];
-        assert!(status.check_can_drain("a").is_ok(), "its replicas have not moved yet");
+        assert!(
+            status.check_can_drain("a").is_ok(),
+            "its replicas have not moved yet"
+        );
         status.shards[0].replicas = status.shards[0].placement.clone();
         status.shards[0].leader = Some("b".to_owned());
-        assert!(status.check_can_drain("a").unwrap_err().contains("keeps no shards"));
+        assert!(
+            status
+                .check_can_drain("a")
+                .unwrap_err()
+                .contains("keeps no shards")
+        );
         status.shards[0].placement = vec!["a".to_owned()];
-        status.nodes[1..].iter_mut().for_each(|n| n.is_responsive = false);
-        assert!(status.check_can_drain("a").unwrap_err().contains("start another node first"));
+        status.nodes[1..]
+            .iter_mut()
+            .for_each(|n| n.is_responsive = false);
+        assert!(
+            status
+                .check_can_drain("a")
+                .unwrap_err()
+                .contains("start another node first")
+        );
     }
 }

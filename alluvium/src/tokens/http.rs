@@ -41,25 +41,49 @@ impl TokenApi {
     /// The listener authenticated the request with possibly stale metadata, before the body
     /// arrived. A token that has been revoked since must not be able to create another one.
     async fn reauthorize(&self, access: &Access, id: RequestId) -> Result<(), Response> {
-        self.cluster.refresh().await.map_err(|error| token_error_response(&error, id))?;
+        self.cluster
+            .refresh()
+            .await
+            .map_err(|error| token_error_response(&error, id))?;
         let rejection = match access {
             Access::Everything if self.cluster.has_tokens() => RequestRejection::MissingToken,
             Access::Token(token) if !self.is_admin(&token.hash) => RequestRejection::UnknownToken,
             _ => return Ok(()),
         };
-        Err(error_response(StatusCode::UNAUTHORIZED, &rejection.to_string(), id))
+        Err(error_response(
+            StatusCode::UNAUTHORIZED,
+            &rejection.to_string(),
+            id,
+        ))
     }
 
     fn is_admin(&self, hash: &TokenHash) -> bool {
-        let local_token = tokens::find(self.local_tokens.iter().filter_map(LocalToken::if_uncommitted), hash).cloned();
-        local_token.or_else(|| self.cluster.authorize(hash)).is_some_and(|token| token.is_admin_of_all())
+        let local_token = tokens::find(
+            self.local_tokens
+                .iter()
+                .filter_map(LocalToken::if_uncommitted),
+            hash,
+        )
+        .cloned();
+        local_token
+            .or_else(|| self.cluster.authorize(hash))
+            .is_some_and(|token| token.is_admin_of_all())
     }
 }
 
 /// Builds the router. `local_tokens` are the admin tokens that are valid only on this node.
 pub fn router(cluster: Arc<Cluster>, clock: Clock, local_tokens: Vec<LocalToken>) -> Router {
-    let api = Arc::new(TokenApi { cluster, clock, local_tokens });
-    Router::new().route("/api/v3/configure/token", get(list).post(create).delete(revoke)).with_state(api)
+    let api = Arc::new(TokenApi {
+        cluster,
+        clock,
+        local_tokens,
+    });
+    Router::new()
+        .route(
+            "/api/v3/configure/token",
+            get(list).post(create).delete(revoke),
+        )
+        .with_state(api)
 }
 
 #[derive(Deserialize)]
@@ -77,7 +101,12 @@ struct RevokeTokenParams {
 }
 
 async fn list(State(api): State<Arc<TokenApi>>) -> Response {
-    let tokens: Vec<Value> = api.cluster.tokens().iter().map(|token| token_to_json(token)).collect();
+    let tokens: Vec<Value> = api
+        .cluster
+        .tokens()
+        .iter()
+        .map(|token| token_to_json(token))
+        .collect();
     Json(tokens).into_response()
 }
 
@@ -96,7 +125,8 @@ async fn create(
         Ok(params) => params,
         Err(error) => {
             return bad_request(format!(
-                "invalid request body: expected {{\"name\", \"permissions\": [\"read\"|\"write\"|\"admin\"], \"database\"}}: {error}"
+                "invalid request body: expected {{\"name\", \"permissions\": \
+                 [\"read\"|\"write\"|\"admin\"], \"database\"}}: {error}"
             ));
         }
     };
@@ -104,7 +134,9 @@ async fn create(
     permissions.sort();
     permissions.dedup();
     if permissions.is_empty() {
-        return bad_request("a token needs at least one permission: read, write or admin".to_owned());
+        return bad_request(
+            "a token needs at least one permission: read, write or admin".to_owned(),
+        );
     }
     if let Some(Err(error)) = params.database.as_deref().map(validate_database_name) {
         return bad_request(error.to_string());
@@ -121,7 +153,10 @@ async fn create(
         created: (api.clock)(),
     };
     // The first token enables authentication, so an admin token must exist to create further ones.
-    if !token.is_admin_of_all() && api.local_tokens.is_empty() && !api.cluster.tokens().iter().any(|t| t.is_admin_of_all()) {
+    if !token.is_admin_of_all()
+        && api.local_tokens.is_empty()
+        && !api.cluster.tokens().iter().any(|t| t.is_admin_of_all())
+    {
         return token_error_response(&cluster::Error::LastAdminToken, id);
     }
     let mut response_body = token_to_json(&token);
@@ -139,7 +174,11 @@ async fn revoke(
     Extension(id): Extension<RequestId>,
 ) -> Response {
     let Ok(Query(params)) = params else {
-        return error_response(StatusCode::BAD_REQUEST, "specify the token to revoke exactly once: ?name=…", id);
+        return error_response(
+            StatusCode::BAD_REQUEST,
+            "specify the token to revoke exactly once: ?name=…",
+            id,
+        );
     };
     if let Err(rejection) = api.reauthorize(&access, id).await {
         return rejection;

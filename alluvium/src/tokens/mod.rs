@@ -52,32 +52,46 @@ pub enum Error {
         from: String,
     },
     /// The token contains `:`. In a request, the part before it would be parsed as a username.
-    #[error("invalid admin token in {from}: it contains ':', which requests use as the username separator; use only letters and digits")]
+    #[error(
+        "invalid admin token in {from}: it contains ':', which requests use as the username \
+         separator; use only letters and digits"
+    )]
     ContainsColon {
         /// Source of the token.
         from: String,
     },
     /// The token contains characters that are invalid in an HTTP header.
-    #[error("invalid admin token in {from}: it contains characters that cannot be sent in an HTTP header; use only letters and digits")]
+    #[error(
+        "invalid admin token in {from}: it contains characters that cannot be sent in an HTTP \
+         header; use only letters and digits"
+    )]
     InvalidCharacters {
         /// Source of the token.
         from: String,
     },
     /// The token is the placeholder that is displayed for redacted secrets.
-    #[error("invalid admin token in {from}: it consists only of asterisks, the placeholder for a redacted secret; use the actual token")]
+    #[error(
+        "invalid admin token in {from}: it consists only of asterisks, the placeholder for a \
+         redacted secret; use the actual token"
+    )]
     RedactedPlaceholder {
         /// Source of the token.
         from: String,
     },
     /// `admin_token` and `admin_token_file` have the same precedence but specify different tokens.
-    #[error("conflicting admin tokens: admin_token and admin_token_file specify different tokens; set only one of them")]
+    #[error(
+        "conflicting admin tokens: admin_token and admin_token_file specify different tokens; \
+         set only one of them"
+    )]
     Conflicting,
 }
 
 /// Generates a secret with 256 random bits and a recognizable `alluvium_` prefix.
 pub fn generate_secret() -> String {
     let mut bytes = [0; 32];
-    OsRng.try_fill_bytes(&mut bytes).expect("the OS random number generator is available");
+    OsRng
+        .try_fill_bytes(&mut bytes)
+        .expect("the OS random number generator is available");
     let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("alluvium_{digits}")
 }
@@ -90,15 +104,29 @@ pub fn generate_secret() -> String {
 /// Fails if the file is unreadable, the token is invalid, or both settings have the same precedence
 /// and differ.
 pub fn load_admin_token(config: &LoadedConfig, now: Timestamp) -> Result<Option<Token>, Error> {
-    let (token_source, file_source) = (config.source("admin_token"), config.source("admin_token_file"));
-    let inline_secret = Some(config.settings.admin_token.trim()).filter(|secret| !secret.is_empty());
-    let file = config.settings.admin_token_file.0.as_ref().filter(|_| inline_secret.is_none() || !token_source.overrides(file_source));
-    let inline_secret = inline_secret.filter(|_| file.is_none() || !file_source.overrides(token_source));
+    let (token_source, file_source) = (
+        config.source("admin_token"),
+        config.source("admin_token_file"),
+    );
+    let inline_secret =
+        Some(config.settings.admin_token.trim()).filter(|secret| !secret.is_empty());
+    let file = config
+        .settings
+        .admin_token_file
+        .0
+        .as_ref()
+        .filter(|_| inline_secret.is_none() || !token_source.overrides(file_source));
+    let inline_secret =
+        inline_secret.filter(|_| file.is_none() || !file_source.overrides(token_source));
     let (secret, from) = match (inline_secret, file) {
         (None, None) => return Ok(None),
         (Some(secret), None) => (secret.to_owned(), describe_source(token_source)),
         (inline_secret, Some(path)) => {
-            let text = std::fs::read_to_string(path).map_err(|source| Error::File { operation: "read", path: path.clone(), source })?;
+            let text = std::fs::read_to_string(path).map_err(|source| Error::File {
+                operation: "read",
+                path: path.clone(),
+                source,
+            })?;
             if inline_secret.is_some_and(|secret| secret != text.trim()) {
                 return Err(Error::Conflicting);
             }
@@ -107,7 +135,11 @@ pub fn load_admin_token(config: &LoadedConfig, now: Timestamp) -> Result<Option<
     };
     validate_secret(&secret, &from)?;
     warn_if_weak(&secret, &format!("the admin token in {from}"));
-    Ok(Some(Token::admin(CONFIGURED_TOKEN_NAME, TokenHash::from_secret(&secret), now)))
+    Ok(Some(Token::admin(
+        CONFIGURED_TOKEN_NAME,
+        TokenHash::from_secret(&secret),
+        now,
+    )))
 }
 
 /// Validates the `admin_token` setting without reading any file.
@@ -124,7 +156,9 @@ fn validate_secret(secret: &str, from: &str) -> Result<(), Error> {
         "" => Err(Error::Empty { from: from() }),
         _ if secret.contains(':') => Err(Error::ContainsColon { from: from() }),
         _ if !is_header_safe(secret) => Err(Error::InvalidCharacters { from: from() }),
-        _ if secret.bytes().all(|byte| byte == b'*') => Err(Error::RedactedPlaceholder { from: from() }),
+        _ if secret.bytes().all(|byte| byte == b'*') => {
+            Err(Error::RedactedPlaceholder { from: from() })
+        }
         _ => Ok(()),
     }
 }
@@ -139,7 +173,8 @@ pub(crate) fn is_header_safe(secret: &str) -> bool {
 pub(crate) fn warn_if_weak(secret: &str, description: &str) {
     if secret.len() < RECOMMENDED_SECRET_LEN {
         tracing::warn!(
-            "{description} is shorter than {RECOMMENDED_SECRET_LEN} characters and may be guessed; generate one with 'openssl rand -hex 32'"
+            "{description} is shorter than {RECOMMENDED_SECRET_LEN} characters and may be \
+             guessed; generate one with 'openssl rand -hex 32'"
         );
     }
 }
@@ -163,14 +198,23 @@ pub fn write_reset_token(data_dir: &Path, name: &str, now: Timestamp) -> Result<
     let temp_path = path.with_extension("new");
     let text = serde_json::to_vec(&token).expect("a token serializes to JSON");
     let write_atomically = || {
-        let mut file = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
+        let mut file = std::fs::OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&temp_path)?;
         file.write_all(&text)?;
         file.sync_all()?;
         std::fs::rename(&temp_path, &path)?;
         // Sync before the secret is printed. A crash must not bring back the replaced token either.
         sync_dir(data_dir)
     };
-    write_atomically().map_err(|source| Error::File { operation: "write", path: path.clone(), source })?;
+    write_atomically().map_err(|source| Error::File {
+        operation: "write",
+        path: path.clone(),
+        source,
+    })?;
     Ok(secret)
 }
 
@@ -181,11 +225,16 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 /// Reads the pending token written by `alluvium token reset`, if there is one.
 pub fn read_reset_token(data_dir: &Path) -> Result<Option<Token>, Error> {
     let path = data_dir.join(RESET_FILE);
-    let read = std::fs::read(&path).and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
+    let read = std::fs::read(&path)
+        .and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
     match read {
         Ok(token) => Ok(Some(token)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(Error::File { operation: "read", path, source }),
+        Err(source) => Err(Error::File {
+            operation: "read",
+            path,
+            source,
+        }),
     }
 }
 
@@ -207,7 +256,10 @@ pub struct LocalToken {
 impl LocalToken {
     /// Wraps a token that is not in the cluster metadata.
     pub fn new(token: Token) -> LocalToken {
-        LocalToken { token: Arc::new(token), is_committed: Arc::default() }
+        LocalToken {
+            token: Arc::new(token),
+            is_committed: Arc::default(),
+        }
     }
 
     /// Returns the token until it has been committed. After that, the cluster metadata is
@@ -219,7 +271,11 @@ impl LocalToken {
 
 /// Commits a reset token to the cluster, retrying transient errors indefinitely, and then deletes
 /// the reset file. Returns whether the token was committed.
-pub async fn commit_reset_token(cluster: Arc<Cluster>, local_token: LocalToken, data_dir: PathBuf) -> bool {
+pub async fn commit_reset_token(
+    cluster: Arc<Cluster>,
+    local_token: LocalToken,
+    data_dir: PathBuf,
+) -> bool {
     let name = local_token.token.name.clone();
     loop {
         match cluster.reset_token(Token::clone(&local_token.token)).await {
@@ -236,8 +292,13 @@ pub async fn commit_reset_token(cluster: Arc<Cluster>, local_token: LocalToken, 
     }
     local_token.is_committed.store(true, Ordering::Release);
     match std::fs::remove_file(data_dir.join(RESET_FILE)).and_then(|()| sync_dir(&data_dir)) {
-        Ok(()) => tracing::info!(token = &*name, "committed the token from 'alluvium token reset'"),
-        Err(error) => tracing::error!(%error, "failed to remove {RESET_FILE}; the next start will reset the token again"),
+        Ok(()) => tracing::info!(
+            token = &*name,
+            "committed the token from 'alluvium token reset'"
+        ),
+        Err(error) => {
+            tracing::error!(%error, "failed to remove {RESET_FILE}; the next start will reset the token again")
+        }
     }
     true
 }
@@ -255,10 +316,21 @@ mod tests {
 
     #[test]
     fn admin_token_may_be_short_but_must_be_header_safe() {
-        for (secret, is_valid) in
-            [("x", true), ("two words", true), ("a*", true), ("", false), ("a:b", false), ("a\nb", false), ("é", false), ("***", false)]
-        {
-            assert_eq!(validate_secret(secret, "here").is_ok(), is_valid, "{secret:?}");
+        for (secret, is_valid) in [
+            ("x", true),
+            ("two words", true),
+            ("a*", true),
+            ("", false),
+            ("a:b", false),
+            ("a\nb", false),
+            ("é", false),
+            ("***", false),
+        ] {
+            assert_eq!(
+                validate_secret(secret, "here").is_ok(),
+                is_valid,
+                "{secret:?}"
+            );
         }
     }
 
@@ -272,10 +344,17 @@ mod tests {
         for (token_source, file_source, expected) in [
             (file(), SettingSource::Flag, Some(from_file)),
             (SettingSource::Flag, file(), Some(inline)),
-            (SettingSource::Environment("ALLUVIUM_ADMIN_TOKEN".to_owned()), file(), Some(inline)),
+            (
+                SettingSource::Environment("ALLUVIUM_ADMIN_TOKEN".to_owned()),
+                file(),
+                Some(inline),
+            ),
             (file(), file(), None),
         ] {
-            let overrides = [("admin_token", inline), ("admin_token_file", path.to_str().unwrap())];
+            let overrides = [
+                ("admin_token", inline),
+                ("admin_token_file", path.to_str().unwrap()),
+            ];
             let mut config = crate::config::load_isolated(&overrides).unwrap();
             for setting in &mut config.effective {
                 match setting.key.as_str() {
@@ -286,8 +365,17 @@ mod tests {
             }
             let token = load_admin_token(&config, Timestamp(1)).ok().flatten();
             let hash = expected.map(TokenHash::from_secret);
-            assert_eq!(token.is_some(), hash.is_some(), "{token_source} {file_source}");
-            assert!(token.zip(hash).is_none_or(|(token, hash)| token.hash.matches(&hash)), "{token_source} {file_source}");
+            assert_eq!(
+                token.is_some(),
+                hash.is_some(),
+                "{token_source} {file_source}"
+            );
+            assert!(
+                token
+                    .zip(hash)
+                    .is_none_or(|(token, hash)| token.hash.matches(&hash)),
+                "{token_source} {file_source}"
+            );
         }
     }
 
@@ -299,7 +387,11 @@ mod tests {
         let token = read_reset_token(dir.path()).unwrap().unwrap();
         assert!(token.hash.matches(&TokenHash::from_secret(&secret)));
         assert!(token.is_admin_of_all());
-        assert!(!std::fs::read_to_string(dir.path().join(RESET_FILE)).unwrap().contains(&secret[9..]));
+        assert!(
+            !std::fs::read_to_string(dir.path().join(RESET_FILE))
+                .unwrap()
+                .contains(&secret[9..])
+        );
         std::fs::write(dir.path().join(RESET_FILE), "{").unwrap();
         assert!(read_reset_token(dir.path()).is_err());
     }

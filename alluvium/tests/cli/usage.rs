@@ -2,8 +2,19 @@
 
 use super::*;
 
-const COMMANDS: [&str; 11] =
-    ["serve", "demo", "sql", "write", "simulate", "cluster", "inspect", "doctor", "token", "config", "completions"];
+const COMMANDS: [&str; 11] = [
+    "serve",
+    "demo",
+    "sql",
+    "write",
+    "simulate",
+    "cluster",
+    "inspect",
+    "doctor",
+    "token",
+    "config",
+    "completions",
+];
 
 #[test]
 fn help_lists_exactly_the_implemented_commands() {
@@ -36,18 +47,33 @@ fn help_of_every_command_has_examples() {
 fn only_hand_over_documents_url_as_a_specific_node() {
     for (command, targets_one_node) in [("hand-over", true), ("status", false), ("drain", false)] {
         let help = run(&["cluster", command, "-h"]).expect_success();
-        assert_eq!(help.contains("node that hands over"), targets_one_node, "{help}");
-        assert_eq!(help.contains("Any node of the cluster"), !targets_one_node, "{help}");
+        assert_eq!(
+            help.contains("node that hands over"),
+            targets_one_node,
+            "{help}"
+        );
+        assert_eq!(
+            help.contains("Any node of the cluster"),
+            !targets_one_node,
+            "{help}"
+        );
     }
 }
 
 #[test]
 fn usage_errors_exit_2_and_print_to_stderr() {
-    for arguments in
-        [&["sql", "--format", "xml", "SELECT 1"][..], &["nonsense"], &["serve", "--shards", "0"], &["sql", "--url", "ftp://x", "x"]]
-    {
+    for arguments in [
+        &["sql", "--format", "xml", "SELECT 1"][..],
+        &["nonsense"],
+        &["serve", "--shards", "0"],
+        &["sql", "--url", "ftp://x", "x"],
+    ] {
         let result = run(arguments);
-        assert_eq!((result.code, result.stdout.as_str()), (2, ""), "{result:#?}");
+        assert_eq!(
+            (result.code, result.stdout.as_str()),
+            (2, ""),
+            "{result:#?}"
+        );
         assert!(result.stderr.starts_with("error:"), "{result:#?}");
     }
 }
@@ -65,7 +91,11 @@ fn unreachable_server_exits_3_with_a_hint() {
         assert_eq!(result.code, 3, "{result:#?}");
         // A server that was never reached is not retried.
         assert!(!result.stderr.contains("tried for"), "{result:#?}");
-        assert!(result.stderr.contains("could not reach http://127.0.0.1:1") && result.stderr.contains("alluvium serve"), "{result:#?}");
+        assert!(
+            result.stderr.contains("could not reach http://127.0.0.1:1")
+                && result.stderr.contains("alluvium serve"),
+            "{result:#?}"
+        );
     }
 }
 
@@ -75,10 +105,19 @@ fn unknown_setting_suggests_closest_match() {
     let file = dir.path().join("alluvium.toml");
     std::fs::write(&file, "lisen = \"127.0.0.1:0\"\n").unwrap();
     let file = file.to_str().unwrap();
-    for arguments in [&["serve", "--config", file][..], &["config", "check", file], &["config", "show", "--config", file]] {
+    for arguments in [
+        &["serve", "--config", file][..],
+        &["config", "check", file],
+        &["config", "show", "--config", file],
+    ] {
         let result = run(arguments);
         assert_eq!(result.code, 2, "{result:#?}");
-        assert!(result.stderr.contains("unknown setting 'lisen': did you mean 'listen'?"), "{result:#?}");
+        assert!(
+            result
+                .stderr
+                .contains("unknown setting 'lisen': did you mean 'listen'?"),
+            "{result:#?}"
+        );
     }
 }
 
@@ -86,17 +125,42 @@ fn unknown_setting_suggests_closest_match() {
 fn config_show_reports_origin_of_each_value() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("alluvium.toml");
-    std::fs::write(&file, "shards = 3\nlog = \"debug\"\nquery_timeout = \"5s\"\n").unwrap();
-    let mut show = alluvium(&["config", "show", "--format", "json", "--listen", "127.0.0.1:7", "--config", file.to_str().unwrap()]);
+    std::fs::write(
+        &file,
+        "shards = 3\nlog = \"debug\"\nquery_timeout = \"5s\"\n",
+    )
+    .unwrap();
+    let mut show = alluvium(&[
+        "config",
+        "show",
+        "--format",
+        "json",
+        "--listen",
+        "127.0.0.1:7",
+        "--config",
+        file.to_str().unwrap(),
+    ]);
     let output = show.env("ALLUVIUM_SHARDS", "5").output().unwrap();
     let printed: Vec<serde_json::Value> = serde_json::from_slice(&output.stdout).unwrap();
     let value_and_origin = |key: &str| {
         let setting = printed.iter().find(|s| s["key"] == key).unwrap();
-        (setting["value"].as_str().unwrap().to_owned(), setting["origin"].as_str().unwrap().to_owned())
+        (
+            setting["value"].as_str().unwrap().to_owned(),
+            setting["origin"].as_str().unwrap().to_owned(),
+        )
     };
-    assert_eq!(value_and_origin("listen"), ("127.0.0.1:7".to_owned(), "flag".to_owned()));
-    assert_eq!(value_and_origin("shards"), ("5".to_owned(), "environment ALLUVIUM_SHARDS".to_owned()));
-    assert_eq!(value_and_origin("query_timeout"), ("5s".to_owned(), format!("file {}", file.display())));
+    assert_eq!(
+        value_and_origin("listen"),
+        ("127.0.0.1:7".to_owned(), "flag".to_owned())
+    );
+    assert_eq!(
+        value_and_origin("shards"),
+        ("5".to_owned(), "environment ALLUVIUM_SHARDS".to_owned())
+    );
+    assert_eq!(
+        value_and_origin("query_timeout"),
+        ("5s".to_owned(), format!("file {}", file.display()))
+    );
     assert_eq!(value_and_origin("data_dir").1, "default");
 }
 
@@ -112,15 +176,29 @@ fn default_config_passes_config_check() {
 fn config_check_rejects_two_files() {
     for config in [&["--config", "b.toml"][..], &["--config=b.toml"]] {
         let result = run(&[&["config", "check", "a.toml"], config].concat());
-        assert!(result.code == 2 && result.stderr.contains("one file is checked at a time"), "{result:#?}");
+        assert!(
+            result.code == 2 && result.stderr.contains("one file is checked at a time"),
+            "{result:#?}"
+        );
     }
 }
 
 #[test]
 fn config_show_prints_valid_config_without_secrets() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let printed = run(&["config", "show", "--admin-token", "not-for-everybody", "--shards", "3"]).expect_success();
-    assert!(printed.contains("\n# admin_token is set ") && printed.contains("\nshards = 3 "), "{printed}");
+    let printed = run(&[
+        "config",
+        "show",
+        "--admin-token",
+        "not-for-everybody",
+        "--shards",
+        "3",
+    ])
+    .expect_success();
+    assert!(
+        printed.contains("\n# admin_token is set ") && printed.contains("\nshards = 3 "),
+        "{printed}"
+    );
     assert!(!printed.contains("not-for-everybody"), "{printed}");
     let file = dir.path().join("alluvium.toml");
     std::fs::write(&file, printed).expect("a file");
@@ -131,7 +209,10 @@ fn config_show_prints_valid_config_without_secrets() {
 fn completions_include_all_commands() {
     for shell in ["bash", "zsh", "fish"] {
         let script = run(&["completions", shell]).expect_success();
-        assert!(COMMANDS.iter().all(|command| script.contains(command)), "{shell}");
+        assert!(
+            COMMANDS.iter().all(|command| script.contains(command)),
+            "{shell}"
+        );
     }
 }
 
@@ -140,22 +221,37 @@ fn invalid_settings_fail_config_check_and_serve() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("alluvium.toml");
     let path = file.to_str().expect("a UTF-8 path");
-    for (contents, expected_error) in [("listen = \"nonsense\"", "--listen"), ("listen = 1", "--listen"), ("log = \"[\"", "--log")] {
+    for (contents, expected_error) in [
+        ("listen = \"nonsense\"", "--listen"),
+        ("listen = 1", "--listen"),
+        ("log = \"[\"", "--log"),
+    ] {
         std::fs::write(&file, contents).expect("a file");
         for arguments in [&["config", "check", path][..], &["serve", "--config", path]] {
             let result = run(arguments);
             assert!(
-                result.code == 2 && result.stderr.contains(expected_error) && result.stderr.contains(path),
+                result.code == 2
+                    && result.stderr.contains(expected_error)
+                    && result.stderr.contains(path),
                 "{arguments:?}: {result:#?}"
             );
         }
     }
     std::fs::write(&file, "shards = 0").expect("a file");
-    let overridden = alluvium(&["config", "check", path]).env("ALLUVIUM_SHARDS", "4").output().expect("failed to run the binary");
+    let overridden = alluvium(&["config", "check", path])
+        .env("ALLUVIUM_SHARDS", "4")
+        .output()
+        .expect("failed to run the binary");
     let stderr = String::from_utf8_lossy(&overridden.stderr);
-    assert!(overridden.status.code() == Some(2) && stderr.contains("--shards") && stderr.contains(path), "{stderr}");
+    assert!(
+        overridden.status.code() == Some(2) && stderr.contains("--shards") && stderr.contains(path),
+        "{stderr}"
+    );
     let result = run(&["serve", "--listen", "nonsense"]);
-    assert!(result.code == 2 && result.stderr.contains("write it like 127.0.0.1:2558"), "{result:#?}");
+    assert!(
+        result.code == 2 && result.stderr.contains("write it like 127.0.0.1:2558"),
+        "{result:#?}"
+    );
 }
 
 #[test]
@@ -168,25 +264,52 @@ fn config_check_validates_like_serve_and_ignores_environment() {
         ("admin_token = \"root:0123456789abcdef\"", "':'"),
         ("listen = \"0.0.0.0:0\"", "refusing to listen"),
         ("roles = \"storage\"", "belongs into a cluster"),
-        ("listen = \"127.0.0.1:0\"\nrpc_listen = \"0.0.0.0:0\"\nbootstrap_expect = 1", "for other nodes"),
+        (
+            "listen = \"127.0.0.1:0\"\nrpc_listen = \"0.0.0.0:0\"\nbootstrap_expect = 1",
+            "for other nodes",
+        ),
     ] {
         std::fs::write(&file, format!("{contents}\ndata_dir = {data_dir:?}\n")).expect("a file");
         for arguments in [&["config", "check", path][..], &["serve", "--config", path]] {
             let result = run(arguments);
             assert!(
-                result.code == 2 && result.stderr.contains(expected_error) && !result.stderr.contains("token of ALLUVIUM"),
+                result.code == 2
+                    && result.stderr.contains(expected_error)
+                    && !result.stderr.contains("token of ALLUVIUM"),
                 "{arguments:?} {contents}: {result:#?}"
             );
         }
     }
-    std::fs::write(&file, "listen = \"0.0.0.0:0\"\nadmin_token_file = \"/on/another/machine\"").expect("a file");
-    let output = alluvium(&["config", "check", path]).env("ALLUVIUM_SHARDS", "abc").output().expect("failed to run the binary");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    std::fs::write(&file, format!("roles = \"storage\"\nrpc_listen = \"0.0.0.0:0\"\ndata_dir = {data_dir:?}\n")).expect("a file");
+    std::fs::write(
+        &file,
+        "listen = \"0.0.0.0:0\"\nadmin_token_file = \"/on/another/machine\"",
+    )
+    .expect("a file");
+    let output = alluvium(&["config", "check", path])
+        .env("ALLUVIUM_SHARDS", "abc")
+        .output()
+        .expect("failed to run the binary");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    std::fs::write(
+        &file,
+        format!("roles = \"storage\"\nrpc_listen = \"0.0.0.0:0\"\ndata_dir = {data_dir:?}\n"),
+    )
+    .expect("a file");
     let mut systemd_check = alluvium(&["config", "check", path]);
-    let output =
-        systemd_check.env("ALLUVIUM_CLUSTER_SECRET_FILE", "/run/secret").env("ALLUVIUM_JOIN", "a:2559").output().expect("failed to start");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = systemd_check
+        .env("ALLUVIUM_CLUSTER_SECRET_FILE", "/run/secret")
+        .env("ALLUVIUM_JOIN", "a:2559")
+        .output()
+        .expect("failed to start");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[test]
@@ -195,27 +318,75 @@ fn errors_print_their_cause_once_in_readable_form() {
     let data_dir = dir.path().join("data");
     let data_dir = data_dir.to_str().expect("a UTF-8 path");
     for (code, arguments) in [
-        (2, &["serve", "--listen", "127.0.0.1:0", "--data-dir", data_dir, "--admin-token-file", "/nope"][..]),
-        (1, &["serve", "--listen", "127.0.0.1:0", "--data-dir", "/proc/x"]),
+        (
+            2,
+            &[
+                "serve",
+                "--listen",
+                "127.0.0.1:0",
+                "--data-dir",
+                data_dir,
+                "--admin-token-file",
+                "/nope",
+            ][..],
+        ),
+        (
+            1,
+            &["serve", "--listen", "127.0.0.1:0", "--data-dir", "/proc/x"],
+        ),
     ] {
         let result = run(arguments);
-        assert_eq!((result.code, result.stderr.matches("No such file or directory").count()), (code, 1), "{result:#?}");
+        assert_eq!(
+            (
+                result.code,
+                result.stderr.matches("No such file or directory").count()
+            ),
+            (code, 1),
+            "{result:#?}"
+        );
     }
-    let result = run(&["simulate", "--url", "127.0.0.1:1", "--points", "10", "--patience", "1ms"]);
-    assert!(result.code == 3 && result.stderr.contains("could not reach http://127.0.0.1:1: Connection refused"), "{result:#?}");
-    assert!(result.stderr.contains("is a server running there?"), "{result:#?}");
+    let result = run(&[
+        "simulate",
+        "--url",
+        "127.0.0.1:1",
+        "--points",
+        "10",
+        "--patience",
+        "1ms",
+    ]);
+    assert!(
+        result.code == 3
+            && result
+                .stderr
+                .contains("could not reach http://127.0.0.1:1: Connection refused"),
+        "{result:#?}"
+    );
+    assert!(
+        result.stderr.contains("is a server running there?"),
+        "{result:#?}"
+    );
 }
 
 #[test]
 fn invalid_environment_value_names_the_variable() {
     for (value, arguments, expected_source) in [
-        ("x", &["serve"][..], "the environment variable ALLUVIUM_SHARDS"),
+        (
+            "x",
+            &["serve"][..],
+            "the environment variable ALLUVIUM_SHARDS",
+        ),
         ("-1", &[], "the environment variable ALLUVIUM_SHARDS"),
         ("3", &["serve", "--shards", "x"], "'--shards <N>'"),
     ] {
-        let output = alluvium(arguments).env("ALLUVIUM_SHARDS", value).output().expect("failed to run the binary");
+        let output = alluvium(arguments)
+            .env("ALLUVIUM_SHARDS", value)
+            .output()
+            .expect("failed to run the binary");
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(2) && stderr.contains(expected_source), "{value:?} {arguments:?}: {stderr}");
+        assert!(
+            output.status.code() == Some(2) && stderr.contains(expected_source),
+            "{value:?} {arguments:?}: {stderr}"
+        );
     }
 }
 
@@ -224,9 +395,23 @@ fn empty_environment_variable_counts_as_unset() {
     let dir = tempfile::tempdir().unwrap();
     let node = RunningNode::start(dir.path(), &[]);
     let sql_args = ["sql", "SELECT 1 AS one", "--url", &node.url];
-    let output = alluvium(&sql_args).env("ALLUVIUM_TOKEN", "").env("ALLUVIUM_DB", "").env("ALLUVIUM_CA_FILE", "").output();
-    assert_eq!(String::from_utf8_lossy(&output.expect("failed to run the binary").stdout), "one\n1\n");
-    let printed = alluvium(&["config", "show"]).env("ALLUVIUM_SHARDS", "").env("ALLUVIUM_LISTEN", "").output();
+    let output = alluvium(&sql_args)
+        .env("ALLUVIUM_TOKEN", "")
+        .env("ALLUVIUM_DB", "")
+        .env("ALLUVIUM_CA_FILE", "")
+        .output();
+    assert_eq!(
+        String::from_utf8_lossy(&output.expect("failed to run the binary").stdout),
+        "one\n1\n"
+    );
+    let printed = alluvium(&["config", "show"])
+        .env("ALLUVIUM_SHARDS", "")
+        .env("ALLUVIUM_LISTEN", "")
+        .output();
     let printed = printed.expect("failed to run the binary");
-    assert!(printed.status.success(), "{}", String::from_utf8_lossy(&printed.stderr));
+    assert!(
+        printed.status.success(),
+        "{}",
+        String::from_utf8_lossy(&printed.stderr)
+    );
 }

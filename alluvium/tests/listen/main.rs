@@ -62,14 +62,29 @@ impl Drop for DropEvent {
 
 impl TestServer {
     async fn start(limits: ConnectionLimits) -> TestServer {
-        TestServer::with_listener(TcpListener::bind("127.0.0.1:0").await.expect("a free port"), None, limits).await
+        TestServer::with_listener(
+            TcpListener::bind("127.0.0.1:0").await.expect("a free port"),
+            None,
+            limits,
+        )
+        .await
     }
 
-    async fn with_listener(listener: TcpListener, tls: Option<Arc<ReloadableTls>>, limits: ConnectionLimits) -> TestServer {
+    async fn with_listener(
+        listener: TcpListener,
+        tls: Option<Arc<ReloadableTls>>,
+        limits: ConnectionLimits,
+    ) -> TestServer {
         let dir = TempDir::new().expect("a temporary directory");
         let clock: Clock = Arc::new(|| Timestamp(1_700_000_000_000_000_000));
-        let cluster =
-            Cluster::start(ClusterOptions::standalone("test", dir.path().to_owned(), clock.clone(), 7)).await.expect("the node starts");
+        let cluster = Cluster::start(ClusterOptions::standalone(
+            "test",
+            dir.path().to_owned(),
+            clock.clone(),
+            7,
+        ))
+        .await
+        .expect("the node starts");
         let ingest = Ingest::new(
             cluster.clone(),
             IngestOptions {
@@ -83,10 +98,16 @@ impl TestServer {
         );
         let (event_tx, events) = mpsc::channel(16);
         let resume = Arc::new(Notify::new());
-        let router = ingest::http::router(ingest.clone()).merge(test_routes(resume.clone(), event_tx));
+        let router =
+            ingest::http::router(ingest.clone()).merge(test_routes(resume.clone(), event_tx));
         let address = listener.local_addr().expect("an address").to_string();
         let (close, closed) = watch::channel(None);
-        let authenticator = Authenticator::new(cluster, Vec::new(), HostAllowlist::new(["node.example"]), true);
+        let authenticator = Authenticator::new(
+            cluster,
+            Vec::new(),
+            HostAllowlist::new(["node.example"]),
+            true,
+        );
         let admission = AdmissionController::new(1 << 20);
         let services = HttpServices {
             ingest: ingest.clone(),
@@ -97,41 +118,67 @@ impl TestServer {
             metrics: listen::HttpMetrics::default(),
         };
         let task = tokio::spawn(listen::serve(listener, services, limits, closed));
-        TestServer { address, ingest, close, task, resume, events, _dir: dir }
+        TestServer {
+            address,
+            ingest,
+            close,
+            task,
+            resume,
+            events,
+            _dir: dir,
+        }
     }
 
     async fn connect(&self) -> TcpStream {
-        TcpStream::connect(&self.address).await.expect("a connection")
+        TcpStream::connect(&self.address)
+            .await
+            .expect("a connection")
     }
 
     /// Opens an HTTP/2 connection with an initial stream window of `window` bytes. Returns the
     /// client and the connection task.
-    async fn connect_http2(&self, window: u32) -> (SendRequest<Full<Bytes>>, JoinHandle<hyper::Result<()>>) {
+    async fn connect_http2(
+        &self,
+        window: u32,
+    ) -> (SendRequest<Full<Bytes>>, JoinHandle<hyper::Result<()>>) {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.initial_stream_window_size(window);
-        let (client, connection) = builder.handshake(TokioIo::new(self.connect().await)).await.expect("a handshake");
+        let (client, connection) = builder
+            .handshake(TokioIo::new(self.connect().await))
+            .await
+            .expect("a handshake");
         (client, tokio::spawn(connection))
     }
 
     fn get_http2(&self, path: &str) -> Request<Full<Bytes>> {
         let uri = format!("http://{}{path}", self.address);
-        Request::get(uri).version(Version::HTTP_2).body(Full::new(Bytes::new())).expect("a request")
+        Request::get(uri)
+            .version(Version::HTTP_2)
+            .body(Full::new(Bytes::new()))
+            .expect("a request")
     }
 
     /// Sends a request and reads the response until the connection closes.
     async fn send_request(&self, request: &str) -> String {
         let mut stream = self.connect().await;
-        stream.write_all(request.as_bytes()).await.expect("failed to send the request");
+        stream
+            .write_all(request.as_bytes())
+            .await
+            .expect("failed to send the request");
         read_until_close(&mut stream).await
     }
 
     async fn next_event(&mut self) -> &'static str {
-        with_timeout(self.events.recv()).await.expect("the event channel is open")
+        with_timeout(self.events.recv())
+            .await
+            .expect("the event channel is open")
     }
 
     /// Starts a graceful shutdown that allows in-flight requests `timeout` to finish.
     fn stop(&self, timeout: Duration) {
-        self.close.send(Some(Instant::now() + timeout)).expect("the server is running");
+        self.close
+            .send(Some(Instant::now() + timeout))
+            .expect("the server is running");
     }
 }
 
@@ -162,7 +209,11 @@ fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Rou
         }
     };
     let slow = move || {
-        let (resume, slow_tx, drop_event) = (resume.clone(), slow_tx.clone(), DropEvent(slow_tx.clone(), "slow handler dropped"));
+        let (resume, slow_tx, drop_event) = (
+            resume.clone(),
+            slow_tx.clone(),
+            DropEvent(slow_tx.clone(), "slow handler dropped"),
+        );
         async move {
             let _drop_event = drop_event;
             let _ = slow_tx.try_send("slow handler started");
@@ -184,11 +235,17 @@ fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Rou
             let _drop_event = drop_event;
             std::future::pending().await
         };
-        let chunks = stream::once(async { Ok::<_, Infallible>(Bytes::from_static(b"1\n")) }).chain(stream::once(rest));
+        let chunks = stream::once(async { Ok::<_, Infallible>(Bytes::from_static(b"1\n")) })
+            .chain(stream::once(rest));
         async move { Body::from_stream(chunks) }
     };
     let large = async || vec![b'x'; LARGE_BYTES];
-    let broken = async || Body::from_stream(stream::iter([Ok(Bytes::from_static(b"1,2\n")), Err(io::Error::other("no more"))]));
+    let broken = async || {
+        Body::from_stream(stream::iter([
+            Ok(Bytes::from_static(b"1,2\n")),
+            Err(io::Error::other("no more")),
+        ]))
+    };
     Router::new()
         .route("/sql", get(slow))
         .route("/api/v3/query_sql", get(endless))
@@ -200,12 +257,16 @@ fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Rou
 }
 
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
+    tokio::time::timeout(TIMEOUT, future)
+        .await
+        .expect("timed out")
 }
 
 async fn read_until_close(stream: &mut TcpStream) -> String {
     let mut bytes = Vec::new();
-    with_timeout(stream.read_to_end(&mut bytes)).await.expect("failed to read the response");
+    with_timeout(stream.read_to_end(&mut bytes))
+        .await
+        .expect("failed to read the response");
     String::from_utf8(bytes).expect("the response is UTF-8")
 }
 
@@ -213,7 +274,11 @@ async fn read_until_close(stream: &mut TcpStream) -> String {
 async fn read_headers(stream: &mut TcpStream) -> String {
     let mut headers = Vec::new();
     while !headers.ends_with(b"\r\n\r\n") {
-        headers.push(with_timeout(stream.read_u8()).await.expect("more header bytes"));
+        headers.push(
+            with_timeout(stream.read_u8())
+                .await
+                .expect("more header bytes"),
+        );
     }
     String::from_utf8(headers).expect("headers are UTF-8")
 }
@@ -221,9 +286,14 @@ async fn read_headers(stream: &mut TcpStream) -> String {
 /// Reads one complete response and returns its status line and headers.
 async fn read_response(stream: &mut TcpStream) -> String {
     let headers = read_headers(stream).await;
-    let length = headers.lines().find_map(|line| line.strip_prefix("content-length: ")).expect("a length");
+    let length = headers
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length: "))
+        .expect("a length");
     let mut body = vec![0; length.parse().expect("a number")];
-    with_timeout(stream.read_exact(&mut body)).await.expect("a body");
+    with_timeout(stream.read_exact(&mut body))
+        .await
+        .expect("a body");
     headers
 }
 
@@ -233,4 +303,5 @@ fn limits_with(configure: impl FnOnce(&mut ConnectionLimits)) -> ConnectionLimit
     limits
 }
 
-const WRITE: &str = "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\ncpu v=1 1";
+const WRITE: &str =
+    "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\ncpu v=1 1";

@@ -4,40 +4,74 @@ use super::*;
 
 #[tokio::test]
 async fn slow_headers_time_out() {
-    let server = TestServer::start(limits_with(|limits| limits.header_timeout = Duration::from_millis(100))).await;
+    let server = TestServer::start(limits_with(|limits| {
+        limits.header_timeout = Duration::from_millis(100)
+    }))
+    .await;
     let mut stream = server.connect().await;
-    stream.write_all(b"POST /write?db=d HTTP/1.1\r\nHost: lo").await.expect("failed to send the partial request");
+    stream
+        .write_all(b"POST /write?db=d HTTP/1.1\r\nHost: lo")
+        .await
+        .expect("failed to send the partial request");
     assert_eq!(read_until_close(&mut stream).await, "");
 }
 
 #[tokio::test]
 async fn idle_connection_is_closed() {
-    let server = TestServer::start(limits_with(|limits| limits.idle_timeout = Duration::from_millis(100))).await;
+    let server = TestServer::start(limits_with(|limits| {
+        limits.idle_timeout = Duration::from_millis(100)
+    }))
+    .await;
     let mut silent = server.connect().await;
     assert_eq!(read_until_close(&mut silent).await, "");
     let mut used = server.connect().await;
-    used.write_all(WRITE.as_bytes()).await.expect("failed to send the request");
-    assert!(read_until_close(&mut used).await.starts_with("HTTP/1.1 204 "));
+    used.write_all(WRITE.as_bytes())
+        .await
+        .expect("failed to send the request");
+    assert!(
+        read_until_close(&mut used)
+            .await
+            .starts_with("HTTP/1.1 204 ")
+    );
 }
 
 #[tokio::test]
 async fn slow_body_gets_retryable_503() {
-    let server = TestServer::start(limits_with(|limits| limits.body_window = Duration::from_millis(100))).await;
+    let server = TestServer::start(limits_with(|limits| {
+        limits.body_window = Duration::from_millis(100)
+    }))
+    .await;
     let mut stream = server.connect().await;
-    let start = b"POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000\r\n\r\ncpu v=";
-    stream.write_all(start).await.expect("failed to send the partial request");
+    let start =
+        b"POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000\r\n\r\ncpu v=";
+    stream
+        .write_all(start)
+        .await
+        .expect("failed to send the partial request");
     let response = read_until_close(&mut stream).await;
-    assert!(response.starts_with("HTTP/1.1 503 ") && response.contains("the body arrived too slowly"), "{response}");
-    assert!(response.to_ascii_lowercase().contains("\r\nretry-after: 1\r\n"), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 503 ") && response.contains("the body arrived too slowly"),
+        "{response}"
+    );
+    assert!(
+        response
+            .to_ascii_lowercase()
+            .contains("\r\nretry-after: 1\r\n"),
+        "{response}"
+    );
 }
 
 #[tokio::test]
 async fn endless_body_times_out_despite_steady_progress() {
-    let server =
-        TestServer::start(limits_with(|limits| (limits.body_timeout, limits.min_body_bytes) = (Duration::from_millis(200), 1))).await;
+    let server = TestServer::start(limits_with(|limits| {
+        (limits.body_timeout, limits.min_body_bytes) = (Duration::from_millis(200), 1)
+    }))
+    .await;
     let mut stream = server.connect().await;
     stream
-        .write_all(b"POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n")
+        .write_all(
+            b"POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n",
+        )
         .await
         .expect("failed to send the headers");
     let (mut responses, mut stream) = stream.into_split();
@@ -47,25 +81,41 @@ async fn endless_body_times_out_despite_steady_progress() {
         }
     });
     let mut response = [0; 12];
-    with_timeout(responses.read_exact(&mut response)).await.expect("a response");
+    with_timeout(responses.read_exact(&mut response))
+        .await
+        .expect("a response");
     assert_eq!(&response, b"HTTP/1.1 503");
 }
 
 #[tokio::test]
 async fn stalled_reader_is_disconnected_and_response_cancelled() {
-    let mut server = TestServer::start(limits_with(|limits| limits.write_timeout = Duration::from_millis(100))).await;
+    let mut server = TestServer::start(limits_with(|limits| {
+        limits.write_timeout = Duration::from_millis(100)
+    }))
+    .await;
     let mut stream = server.connect().await;
-    stream.write_all(b"GET /api/v3/query_sql HTTP/1.1\r\nHost: localhost\r\n\r\n").await.expect("failed to send the request");
+    stream
+        .write_all(b"GET /api/v3/query_sql HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .await
+        .expect("failed to send the request");
     assert_eq!(server.next_event().await, "endless stream dropped");
 }
 
 #[tokio::test]
 async fn stalled_http2_reader_is_disconnected() {
-    let server = TestServer::start(limits_with(|limits| limits.write_timeout = Duration::from_millis(100))).await;
+    let server = TestServer::start(limits_with(|limits| {
+        limits.write_timeout = Duration::from_millis(100)
+    }))
+    .await;
     let (mut client, connection_task) = server.connect_http2(0).await;
-    let response = client.send_request(server.get_http2("/health")).await.expect("response headers");
+    let response = client
+        .send_request(server.get_http2("/health"))
+        .await
+        .expect("response headers");
     assert_eq!(response.status(), 200);
-    let _ = with_timeout(connection_task).await.expect("it does not panic");
+    let _ = with_timeout(connection_task)
+        .await
+        .expect("it does not panic");
     assert!(response.into_body().collect().await.is_err());
 }
 
@@ -75,23 +125,43 @@ async fn over_connection_limit_probes_succeed_and_writes_get_503() {
     let mut idle = Vec::new();
     for _ in 0..4 {
         let mut stream = server.connect().await;
-        stream.write_all(WRITE.as_bytes()).await.expect("failed to send the request");
+        stream
+            .write_all(WRITE.as_bytes())
+            .await
+            .expect("failed to send the request");
         assert!(read_headers(&mut stream).await.starts_with("HTTP/1.1 204 "));
         idle.push(stream);
     }
-    let response = server.send_request("GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
-    assert!(response.starts_with("HTTP/1.1 200 ") && response.contains("\r\nconnection: close\r\n"), "{response}");
-    let response = server.send_request(WRITE).await;
+    let response = server
+        .send_request("GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .await;
     assert!(
-        response.starts_with("HTTP/1.1 503 ") && response.contains("4 connections are open already (setting max_connections)"),
+        response.starts_with("HTTP/1.1 200 ") && response.contains("\r\nconnection: close\r\n"),
         "{response}"
     );
-    assert!(response.contains("\r\nretry-after: 1\r\n") && response.contains("\r\nconnection: close\r\n"), "{response}");
+    let response = server.send_request(WRITE).await;
+    assert!(
+        response.starts_with("HTTP/1.1 503 ")
+            && response.contains("4 connections are open already (setting max_connections)"),
+        "{response}"
+    );
+    assert!(
+        response.contains("\r\nretry-after: 1\r\n")
+            && response.contains("\r\nconnection: close\r\n"),
+        "{response}"
+    );
     // An idle connection does not keep its overflow slot.
     assert_eq!(read_until_close(&mut server.connect().await).await, "");
     drop(idle);
     let write = WRITE.replacen("\r\n\r\n", "\r\nConnection: close\r\n\r\n", 1);
-    with_timeout(async { while !server.send_request(&write).await.starts_with("HTTP/1.1 204 ") {} }).await;
+    with_timeout(async {
+        while !server
+            .send_request(&write)
+            .await
+            .starts_with("HTTP/1.1 204 ")
+        {}
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -101,7 +171,9 @@ async fn over_connection_limit_idle_connections_do_not_block_probes() {
     for _ in 0..100 {
         silent.push(server.connect().await);
     }
-    let response = server.send_request("GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
+    let response = server
+        .send_request("GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .await;
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
 }
 
@@ -109,13 +181,29 @@ async fn over_connection_limit_idle_connections_do_not_block_probes() {
 async fn half_closed_client_still_receives_the_response() {
     let mut server = TestServer::start(ConnectionLimits::default()).await;
     let mut stream = server.connect().await;
-    stream.write_all(WRITE.as_bytes()).await.expect("failed to send the request");
-    stream.shutdown().await.expect("failed to half-close the connection");
-    assert!(read_until_close(&mut stream).await.starts_with("HTTP/1.1 204 "));
+    stream
+        .write_all(WRITE.as_bytes())
+        .await
+        .expect("failed to send the request");
+    stream
+        .shutdown()
+        .await
+        .expect("failed to half-close the connection");
+    assert!(
+        read_until_close(&mut stream)
+            .await
+            .starts_with("HTTP/1.1 204 ")
+    );
     let mut stream = server.connect().await;
-    stream.write_all(b"GET /sql HTTP/1.1\r\nHost: localhost\r\n\r\n").await.expect("failed to send the request");
+    stream
+        .write_all(b"GET /sql HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .await
+        .expect("failed to send the request");
     assert_eq!(server.next_event().await, "slow handler started");
-    stream.shutdown().await.expect("failed to half-close the connection");
+    stream
+        .shutdown()
+        .await
+        .expect("failed to half-close the connection");
     server.resume.notify_one();
     assert!(read_until_close(&mut stream).await.ends_with("done"));
 }
@@ -124,20 +212,32 @@ async fn half_closed_client_still_receives_the_response() {
 async fn handler_is_cancelled_when_client_disconnects() {
     let mut server = TestServer::start(ConnectionLimits::default()).await;
     let mut stream = server.connect().await;
-    stream.write_all(b"GET /sql HTTP/1.1\r\nHost: localhost\r\n\r\n").await.expect("failed to send the request");
+    stream
+        .write_all(b"GET /sql HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .await
+        .expect("failed to send the request");
     assert_eq!(server.next_event().await, "slow handler started");
     // The server cannot distinguish a half-close from a disconnect.
-    stream.shutdown().await.expect("failed to half-close the connection");
+    stream
+        .shutdown()
+        .await
+        .expect("failed to half-close the connection");
     assert_eq!(server.next_event().await, "slow handler dropped");
     let response = read_until_close(&mut stream).await;
-    assert!(response.starts_with("HTTP/1.1 408 ") && response.contains("keep the connection open"), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 408 ") && response.contains("keep the connection open"),
+        "{response}"
+    );
 }
 
 #[tokio::test]
 async fn streaming_response_is_cancelled_when_client_disconnects() {
     let mut server = TestServer::start(ConnectionLimits::default()).await;
     let mut stream = server.connect().await;
-    stream.write_all(b"GET /cluster/v1/split HTTP/1.1\r\nHost: localhost\r\n\r\n").await.expect("failed to send the request");
+    stream
+        .write_all(b"GET /cluster/v1/split HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .await
+        .expect("failed to send the request");
     read_headers(&mut stream).await;
     drop(stream);
     assert_eq!(server.next_event().await, "stalled stream dropped");

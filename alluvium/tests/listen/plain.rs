@@ -15,21 +15,38 @@ const FAST_PATH_DATE: &str = "\r\ndate: Tue, 14 Nov 2023 22:13:20 GMT\r\n";
 const PING: &str = "GET /ping HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
 fn write_request(target: &str, headers: &str, body: &[u8]) -> Vec<u8> {
-    [format!("POST {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {}\r\n\r\n", body.len()).as_bytes(), body].concat()
+    [
+        format!(
+            "POST {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {}\r\n\r\n",
+            body.len()
+        )
+        .as_bytes(),
+        body,
+    ]
+    .concat()
 }
 
 /// Sends `requests`, half-closes the connection and returns all responses.
 async fn send_pipelined(server: &TestServer, requests: &[u8]) -> Vec<String> {
     let mut stream = server.connect().await;
-    stream.write_all(requests).await.expect("failed to send the requests");
-    stream.shutdown().await.expect("failed to half-close the connection");
+    stream
+        .write_all(requests)
+        .await
+        .expect("failed to send the requests");
+    stream
+        .shutdown()
+        .await
+        .expect("failed to half-close the connection");
     let mut all = Vec::new();
     // After a malformed request the connection may be either closed or reset.
     let _ = with_timeout(stream.read_to_end(&mut all)).await;
     let all = String::from_utf8_lossy(&all);
     let (mut rest, mut responses) = (&*all, Vec::new());
     while let Some(header_end) = rest.find("\r\n\r\n") {
-        let length = rest[..header_end].lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap_or(0);
+        let length = rest[..header_end]
+            .lines()
+            .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok())
+            .unwrap_or(0);
         let response;
         (response, rest) = rest.split_at(header_end + 4 + length);
         responses.push(response.to_owned());
@@ -39,8 +56,16 @@ async fn send_pipelined(server: &TestServer, requests: &[u8]) -> Vec<String> {
 
 /// Returns the sorted lines of a response, without the date and the request id.
 fn normalize(response: &str) -> Vec<String> {
-    let id = response.lines().find_map(|line| line.strip_prefix("x-request-id: ")).unwrap_or("none");
-    let mut lines: Vec<String> = response.replace(id, "").lines().filter(|line| !line.starts_with("date: ")).map(str::to_owned).collect();
+    let id = response
+        .lines()
+        .find_map(|line| line.strip_prefix("x-request-id: "))
+        .unwrap_or("none");
+    let mut lines: Vec<String> = response
+        .replace(id, "")
+        .lines()
+        .filter(|line| !line.starts_with("date: "))
+        .map(str::to_owned)
+        .collect();
     lines.sort();
     lines
 }
@@ -49,9 +74,24 @@ fn normalize(response: &str) -> Vec<String> {
 async fn assert_matches_hyper(server: &TestServer, requests: &[u8]) -> Vec<String> {
     let responses = send_pipelined(server, requests).await;
     let hyper_responses = send_pipelined(server, &[PING.as_bytes(), requests].concat()).await;
-    assert!(hyper_responses.iter().all(|response| !response.contains(FAST_PATH_DATE)), "{hyper_responses:?}");
-    let normalize_all = |responses: &[String]| responses.iter().map(|response| normalize(response)).collect::<Vec<_>>();
-    assert_eq!(normalize_all(&responses), normalize_all(&hyper_responses[1..]), "{}", requests.escape_ascii());
+    assert!(
+        hyper_responses
+            .iter()
+            .all(|response| !response.contains(FAST_PATH_DATE)),
+        "{hyper_responses:?}"
+    );
+    let normalize_all = |responses: &[String]| {
+        responses
+            .iter()
+            .map(|response| normalize(response))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        normalize_all(&responses),
+        normalize_all(&hyper_responses[1..]),
+        "{}",
+        requests.escape_ascii()
+    );
     responses
 }
 
@@ -69,15 +109,49 @@ async fn fast_path_response_matches_hyper() {
         ("/write", "", b"nonsense", "400"),
         ("/api/v2/write?bucket=d", "", b"", "400"),
         ("/api/v2/write?bucket=d", "", b"{}", "415"),
-        ("/api/v2/write?bucket=d", "Content-Encoding: gzip\r\n", &gzip, "204"),
-        ("/api/v2/write?bucket=d", "Content-Encoding: gzip\r\n", b"cpu v=1 1", "400"),
-        ("/api/v3/write_lp?db=d&accept_partial=false", "Idempotency-Key: k\r\nConnection: keep-alive\r\n", b"cpu v=1 1", "204"),
-        ("/api/v3/write_lp?db=d&precision=h", "", b"cpu v=1 1700000000000", "400"),
+        (
+            "/api/v2/write?bucket=d",
+            "Content-Encoding: gzip\r\n",
+            &gzip,
+            "204",
+        ),
+        (
+            "/api/v2/write?bucket=d",
+            "Content-Encoding: gzip\r\n",
+            b"cpu v=1 1",
+            "400",
+        ),
+        (
+            "/api/v3/write_lp?db=d&accept_partial=false",
+            "Idempotency-Key: k\r\nConnection: keep-alive\r\n",
+            b"cpu v=1 1",
+            "204",
+        ),
+        (
+            "/api/v3/write_lp?db=d&precision=h",
+            "",
+            b"cpu v=1 1700000000000",
+            "400",
+        ),
     ];
-    let requests: Vec<u8> = cases.iter().flat_map(|(target, headers, body, _)| write_request(target, headers, body)).collect();
+    let requests: Vec<u8> = cases
+        .iter()
+        .flat_map(|(target, headers, body, _)| write_request(target, headers, body))
+        .collect();
     let responses = assert_matches_hyper(&server, &requests).await;
-    assert_eq!(responses.iter().map(|response| &response[9..12]).collect::<Vec<_>>(), cases.map(|case| case.3));
-    assert!(responses.iter().all(|response| response.contains(FAST_PATH_DATE)), "{responses:?}");
+    assert_eq!(
+        responses
+            .iter()
+            .map(|response| &response[9..12])
+            .collect::<Vec<_>>(),
+        cases.map(|case| case.3)
+    );
+    assert!(
+        responses
+            .iter()
+            .all(|response| response.contains(FAST_PATH_DATE)),
+        "{responses:?}"
+    );
 }
 
 #[tokio::test]
@@ -108,11 +182,28 @@ async fn randomly_mutated_requests_are_framed_as_by_hyper() {
     for _ in 0..500 {
         let mut mutated = WRITE.as_bytes().to_vec();
         let at = rng.random_range(0..WRITE.find("cpu").expect("its body"));
-        mutated.splice(at..at + rng.random_range(0..2), FRAGMENTS.choose(&mut rng).expect("the list is not empty").bytes());
-        let responses = assert_matches_hyper(&server, &[WRITE.as_bytes(), &mutated, WRITE.as_bytes()].concat()).await;
-        fast_path_count += usize::from(responses.get(1).is_some_and(|response| response.contains(FAST_PATH_DATE)));
+        mutated.splice(
+            at..at + rng.random_range(0..2),
+            FRAGMENTS
+                .choose(&mut rng)
+                .expect("the list is not empty")
+                .bytes(),
+        );
+        let responses = assert_matches_hyper(
+            &server,
+            &[WRITE.as_bytes(), &mutated, WRITE.as_bytes()].concat(),
+        )
+        .await;
+        fast_path_count += usize::from(
+            responses
+                .get(1)
+                .is_some_and(|response| response.contains(FAST_PATH_DATE)),
+        );
     }
-    assert!((20..480).contains(&fast_path_count), "{fast_path_count} requests took the fast path");
+    assert!(
+        (20..480).contains(&fast_path_count),
+        "{fast_path_count} requests took the fast path"
+    );
 }
 
 #[tokio::test]
@@ -122,11 +213,28 @@ async fn unsupported_request_switches_connection_to_hyper() {
     for (other, status) in [
         (PING.as_bytes(), "204"),
         (&large, "204"),
-        (&write_request("/write?db=d&precision=x", "", b"cpu v=1 1"), "400"),
-        (&write_request("/write?db=d", "Origin: http://evil.example\r\n", b"cpu v=1 1"), "403"),
+        (
+            &write_request("/write?db=d&precision=x", "", b"cpu v=1 1"),
+            "400",
+        ),
+        (
+            &write_request(
+                "/write?db=d",
+                "Origin: http://evil.example\r\n",
+                b"cpu v=1 1",
+            ),
+            "403",
+        ),
     ] {
-        let responses = assert_matches_hyper(&server, &[WRITE.as_bytes(), other, WRITE.as_bytes()].concat()).await;
-        let actual: Vec<_> = responses.iter().map(|response| (&response[9..12], response.contains(FAST_PATH_DATE))).collect();
+        let responses = assert_matches_hyper(
+            &server,
+            &[WRITE.as_bytes(), other, WRITE.as_bytes()].concat(),
+        )
+        .await;
+        let actual: Vec<_> = responses
+            .iter()
+            .map(|response| (&response[9..12], response.contains(FAST_PATH_DATE)))
+            .collect();
         assert_eq!(actual, [("204", true), (status, false), ("204", false)]);
     }
 }
@@ -135,7 +243,10 @@ async fn unsupported_request_switches_connection_to_hyper() {
 async fn http2_preface_after_a_write_closes_the_connection() {
     let server = TestServer::start(ConnectionLimits::default()).await;
     let mut stream = server.connect().await;
-    stream.write_all(format!("{WRITE}PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").as_bytes()).await.expect("failed to send");
+    stream
+        .write_all(format!("{WRITE}PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").as_bytes())
+        .await
+        .expect("failed to send");
     assert!(read_headers(&mut stream).await.starts_with("HTTP/1.1 204 "));
     assert_eq!(read_until_close(&mut stream).await, "");
 }
@@ -148,12 +259,21 @@ async fn write_may_be_split_anywhere_but_is_rejected_if_truncated() {
         let (mut stream, (first, second)) = (server.connect().await, WRITE.split_at(cut));
         // The response to the preceding write proves that the first chunk was read separately.
         for chunk in [&format!("{WRITE}{first}"), second] {
-            stream.write_all(chunk.as_bytes()).await.expect("failed to send");
-            assert!(read_headers(&mut stream).await.starts_with("HTTP/1.1 204 "), "{cut}");
+            stream
+                .write_all(chunk.as_bytes())
+                .await
+                .expect("failed to send");
+            assert!(
+                read_headers(&mut stream).await.starts_with("HTTP/1.1 204 "),
+                "{cut}"
+            );
         }
         let responses = assert_matches_hyper(&server, first.as_bytes()).await;
         assert_eq!(
-            responses.iter().map(|response| &response[9..12]).collect::<String>(),
+            responses
+                .iter()
+                .map(|response| &response[9..12])
+                .collect::<String>(),
             if cut < header_bytes { "" } else { "503" },
             "{cut}"
         );
@@ -163,8 +283,15 @@ async fn write_may_be_split_anywhere_but_is_rejected_if_truncated() {
 #[tokio::test]
 async fn blank_line_after_body_stays_on_fast_path() {
     let server = TestServer::start(ConnectionLimits::default()).await;
-    let responses = assert_matches_hyper(&server, format!("{WRITE}\r\n{WRITE}\r\n").as_bytes()).await;
-    assert_eq!(responses.iter().map(|response| response.contains(FAST_PATH_DATE)).collect::<Vec<_>>(), [true, true]);
+    let responses =
+        assert_matches_hyper(&server, format!("{WRITE}\r\n{WRITE}\r\n").as_bytes()).await;
+    assert_eq!(
+        responses
+            .iter()
+            .map(|response| response.contains(FAST_PATH_DATE))
+            .collect::<Vec<_>>(),
+        [true, true]
+    );
 }
 
 #[tokio::test]
@@ -172,18 +299,30 @@ async fn write_started_before_drain_completes_and_next_is_rejected() {
     for is_late in [false, true] {
         let server = TestServer::start(ConnectionLimits::default()).await;
         let (mut stream, (first, end)) = (server.connect().await, WRITE.split_at(WRITE.len() - 1));
-        stream.write_all(format!("{WRITE}{first}").as_bytes()).await.expect("failed to send");
+        stream
+            .write_all(format!("{WRITE}{first}").as_bytes())
+            .await
+            .expect("failed to send");
         assert!(read_headers(&mut stream).await.starts_with("HTTP/1.1 204 "));
         server.ingest.drain();
         if is_late {
             assert!(
-                tokio::time::timeout(Duration::from_millis(200), stream.read_u8()).await.is_err(),
+                tokio::time::timeout(Duration::from_millis(200), stream.read_u8())
+                    .await
+                    .is_err(),
                 "the server must wait for the rest of the body"
             );
         }
-        stream.write_all(format!("{end}{WRITE}").as_bytes()).await.expect("failed to send");
+        stream
+            .write_all(format!("{end}{WRITE}").as_bytes())
+            .await
+            .expect("failed to send");
         let response = read_headers(&mut stream).await;
-        assert!(response.starts_with("HTTP/1.1 204 ") && !(is_late && response.contains(FAST_PATH_DATE)), "{response}");
+        assert!(
+            response.starts_with("HTTP/1.1 204 ")
+                && !(is_late && response.contains(FAST_PATH_DATE)),
+            "{response}"
+        );
         assert!(read_headers(&mut stream).await.starts_with("HTTP/1.1 503 "));
     }
 }
@@ -197,19 +336,39 @@ async fn pipelining_client_gets_connection_close_on_shutdown() {
     // the headers.
     let write = write_request("/api/v2/write?bucket=d", &format!("X: {:47}\r\n", 0), b"");
     assert_eq!(write.len(), 128);
-    stream.write_all(&write.repeat(SENT)).await.expect("failed to send the requests");
-    with_timeout(stream.read_u8()).await.expect("the first response byte");
+    stream
+        .write_all(&write.repeat(SENT))
+        .await
+        .expect("failed to send the requests");
+    with_timeout(stream.read_u8())
+        .await
+        .expect("the first response byte");
     server.stop(TIMEOUT);
-    stream.shutdown().await.expect("failed to half-close the connection");
+    stream
+        .shutdown()
+        .await
+        .expect("failed to half-close the connection");
     let rest = read_until_close(&mut stream).await;
-    let last = rest.rsplit("HTTP/1.1 ").next().expect("at least one response");
-    assert!(last.contains(FAST_PATH_DATE) && last.contains("\r\nconnection: close\r\n"), "{last}");
+    let last = rest
+        .rsplit("HTTP/1.1 ")
+        .next()
+        .expect("at least one response");
+    assert!(
+        last.contains(FAST_PATH_DATE) && last.contains("\r\nconnection: close\r\n"),
+        "{last}"
+    );
     assert!(rest.matches("HTTP/1.1 ").count() < SENT - 1);
 }
 
 #[tokio::test]
 async fn client_that_writes_without_reading_is_disconnected() {
-    let server = TestServer::start(limits_with(|limits| limits.write_timeout = Duration::from_millis(100))).await;
-    let (mut stream, rejected) = (server.connect().await, write_request("/write?db=d", "", &b"nonsense\n".repeat(500)));
+    let server = TestServer::start(limits_with(|limits| {
+        limits.write_timeout = Duration::from_millis(100)
+    }))
+    .await;
+    let (mut stream, rejected) = (
+        server.connect().await,
+        write_request("/write?db=d", "", &b"nonsense\n".repeat(500)),
+    );
     with_timeout(async { while stream.write_all(&rejected).await.is_ok() {} }).await;
 }

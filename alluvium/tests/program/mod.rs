@@ -15,24 +15,46 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(180);
 /// Returns a command for the binary with all inherited `ALLUVIUM_*` variables removed.
 pub(crate) fn alluvium(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_alluvium"));
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ALLUVIUM_")) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ALLUVIUM_"))
+    {
         command.env_remove(name);
     }
-    command.args(arguments).stdin(Stdio::null()).env("NO_COLOR", "1");
+    command
+        .args(arguments)
+        .stdin(Stdio::null())
+        .env("NO_COLOR", "1");
     command
 }
 
 /// Runs a command to completion.
 pub(crate) fn run(arguments: &[&str]) -> CommandOutput {
-    CommandOutput::from_output(&alluvium(arguments).output().expect("failed to run the binary"))
+    CommandOutput::from_output(
+        &alluvium(arguments)
+            .output()
+            .expect("failed to run the binary"),
+    )
 }
 
 /// Runs a command to completion with `input` on stdin.
 pub(crate) fn run_with_input(arguments: &[&str], input: &str) -> CommandOutput {
-    let mut child =
-        alluvium(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("failed to run the binary");
-    child.stdin.take().expect("piped").write_all(input.as_bytes()).expect("failed to write to stdin");
-    CommandOutput::from_output(&child.wait_with_output().expect("failed to wait for the process"))
+    let mut child = alluvium(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("failed to run the binary");
+    child
+        .stdin
+        .take()
+        .expect("piped")
+        .write_all(input.as_bytes())
+        .expect("failed to write to stdin");
+    CommandOutput::from_output(
+        &child
+            .wait_with_output()
+            .expect("failed to wait for the process"),
+    )
 }
 
 /// Exit code and output of a finished command.
@@ -46,7 +68,10 @@ pub(crate) struct CommandOutput {
 impl CommandOutput {
     pub(crate) fn from_output(output: &Output) -> CommandOutput {
         CommandOutput {
-            code: output.status.code().expect("the process was killed by a signal"),
+            code: output
+                .status
+                .code()
+                .expect("the process was killed by a signal"),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         }
@@ -75,7 +100,15 @@ impl RunningNode {
     /// Starts a node and waits until it logs `ready`.
     pub(crate) fn start(data_dir: &Path, extra_args: &[&str]) -> RunningNode {
         let dir = data_dir.to_str().expect("a UTF-8 path");
-        let mut arguments = vec!["serve", "--data-dir", dir, "--listen", "127.0.0.1:0", "--shards", "2"];
+        let mut arguments = vec![
+            "serve",
+            "--data-dir",
+            dir,
+            "--listen",
+            "127.0.0.1:0",
+            "--shards",
+            "2",
+        ];
         arguments.extend(extra_args);
         RunningNode::from_command(alluvium(&arguments), data_dir)
     }
@@ -85,16 +118,32 @@ impl RunningNode {
         let mut node = RunningNode::spawn(command, data_dir);
         node.wait_for_log("ready");
         let line = node.log.lines().last().expect("the log is not empty");
-        let at = line.find("http://").or_else(|| line.find("https://")).unwrap_or_else(|| panic!("no address in {line:?}"));
-        node.url = line[at..].split([' ', '"']).next().expect("split yields at least one item").to_owned();
+        let at = line
+            .find("http://")
+            .or_else(|| line.find("https://"))
+            .unwrap_or_else(|| panic!("no address in {line:?}"));
+        node.url = line[at..]
+            .split([' ', '"'])
+            .next()
+            .expect("split yields at least one item")
+            .to_owned();
         node
     }
 
     /// Starts a node without waiting for it to be ready. `url` is left empty.
     pub(crate) fn spawn(mut command: Command, data_dir: &Path) -> RunningNode {
-        let mut child = command.stderr(Stdio::piped()).spawn().expect("failed to run the binary");
+        let mut child = command
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("failed to run the binary");
         let stderr = BufReader::new(child.stderr.take().expect("piped"));
-        RunningNode { child, stderr, data_dir: data_dir.to_owned(), url: String::new(), log: String::new() }
+        RunningNode {
+            child,
+            stderr,
+            data_dir: data_dir.to_owned(),
+            url: String::new(),
+            log: String::new(),
+        }
     }
 
     /// Waits until the log contains `expected`.
@@ -107,8 +156,15 @@ impl RunningNode {
             }
         });
         while !self.log.contains(expected) {
-            let bytes_read = self.stderr.read_line(&mut self.log).expect("the log is UTF-8");
-            assert_ne!(bytes_read, 0, "the node never logged {expected:?}:\n{}", self.log);
+            let bytes_read = self
+                .stderr
+                .read_line(&mut self.log)
+                .expect("the log is UTF-8");
+            assert_ne!(
+                bytes_read, 0,
+                "the node never logged {expected:?}:\n{}",
+                self.log
+            );
         }
     }
 
@@ -119,10 +175,16 @@ impl RunningNode {
     /// Sends SIGTERM and returns the exit status and the remaining log output.
     pub(crate) fn terminate(mut self) -> (ExitStatus, String) {
         let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("failed to signal the process");
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM)
+            .expect("failed to signal the process");
         let mut rest = String::new();
-        self.stderr.read_to_string(&mut rest).expect("the log is UTF-8");
-        (self.child.wait().expect("failed to wait for completion"), rest)
+        self.stderr
+            .read_to_string(&mut rest)
+            .expect("the log is UTF-8");
+        (
+            self.child.wait().expect("failed to wait for completion"),
+            rest,
+        )
     }
 
     /// Sends SIGKILL and waits for the process to exit.

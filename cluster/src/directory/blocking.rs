@@ -5,11 +5,15 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use crate::{Error, Result};
 
 /// Runs `work` on the blocking thread pool instead of a Raft runtime thread.
-pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|join_error| match join_error.try_into_panic() {
-        Ok(panic) => std::panic::resume_unwind(panic),
-        Err(_) => Err(Error::ShuttingDown),
-    })
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or_else(|join_error| match join_error.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            Err(_) => Err(Error::ShuttingDown),
+        })
 }
 
 /// Runs `work` on the current thread. On a multi-threaded runtime, the thread's other tasks are

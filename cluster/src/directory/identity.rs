@@ -86,8 +86,16 @@ impl Identity {
         let mut identity = match stored {
             Some(identity) => identity,
             None if has_existing_data(disk, dir)? => {
-                let message = "file is missing, so the node and cluster that own this directory are unknown; restore the file".to_owned();
-                return Err(storage::Error::Corrupt { path: dir.join("identity"), offset: 0, reason: message }.into());
+                let message =
+                    "file is missing, so the node and cluster that own this directory are \
+                     unknown; restore the file"
+                        .to_owned();
+                return Err(storage::Error::Corrupt {
+                    path: dir.join("identity"),
+                    offset: 0,
+                    reason: message,
+                }
+                .into());
             }
             None => Identity {
                 cluster: (!has_peers).then(|| id_generator.next_id()),
@@ -104,7 +112,8 @@ impl Identity {
         if !(has_peers || identity.bootstrap_committed && identity.cluster.is_some()) {
             return Err(Error::ClusterMismatch {
                 reason: format!(
-                    "{} belongs to a node that has not finished joining a cluster; restart it with --join HOST:PORT, or use an empty --data-dir for a standalone node",
+                    "{} belongs to a node that has not finished joining a cluster; restart it \
+                     with --join HOST:PORT, or use an empty --data-dir for a standalone node",
                     dir.display()
                 ),
             });
@@ -118,7 +127,9 @@ impl Identity {
         match identity.save(disk, dir) {
             // Only peers use the incarnation, so a standalone node can start on a full disk and
             // serve reads.
-            Err(error @ Error::Storage(storage::Error::DiskFull { .. })) if existed && !has_peers => {
+            Err(error @ Error::Storage(storage::Error::DiskFull { .. }))
+                if existed && !has_peers =>
+            {
                 tracing::warn!(%error, "failed to save node identity; starting anyway");
             }
             saved => saved?,
@@ -129,41 +140,77 @@ impl Identity {
     /// Reads the identity file. Returns `None` if it does not exist.
     pub(crate) fn read(disk: &dyn FileSystem, dir: &Path) -> Result<Option<Identity>> {
         let path = dir.join("identity");
-        let Some(payload) = load(disk, &path, StateFileKind::Identity)? else { return Ok(None) };
-        let identity = serde_json::from_slice(&payload).map_err(|e| storage::Error::Corrupt { path, offset: 0, reason: e.to_string() })?;
+        let Some(payload) = load(disk, &path, StateFileKind::Identity)? else {
+            return Ok(None);
+        };
+        let identity = serde_json::from_slice(&payload).map_err(|e| storage::Error::Corrupt {
+            path,
+            offset: 0,
+            reason: e.to_string(),
+        })?;
         Ok(Some(identity))
     }
 
     /// Writes the identity file durably.
     pub(crate) fn save(&self, disk: &dyn FileSystem, dir: &Path) -> Result<()> {
         let payload = serde_json::to_vec(self).expect("in-memory serialization cannot fail");
-        save(disk, &dir.join("identity"), StateFileKind::Identity, &payload)
+        save(
+            disk,
+            &dir.join("identity"),
+            StateFileKind::Identity,
+            &payload,
+        )
     }
 }
 
 /// Returns `true` if the data directory contains a metadata log or a shard.
 fn has_existing_data(disk: &dyn FileSystem, dir: &Path) -> Result<bool> {
-    let list_dir = |path: PathBuf| disk.list(&path).map_err(|e| storage::Error::io("list", path, e));
+    let list_dir = |path: PathBuf| {
+        disk.list(&path)
+            .map_err(|e| storage::Error::io("list", path, e))
+    };
     // `shards` may be a mount point with unrelated entries such as `lost+found`.
     Ok(!list_dir(dir.join("meta").join("wal"))?.is_empty()
-        || list_dir(dir.join("shards"))?.iter().any(|path| parse_shard_dir(path).is_some()))
+        || list_dir(dir.join("shards"))?
+            .iter()
+            .any(|path| parse_shard_dir(path).is_some()))
 }
 
 /// Loads the replica id from `dir`, or stores `new_id` if there is none. Fails if `dir` belongs to
 /// a different shard, because it then holds the rows of other devices.
-pub(crate) fn load_or_create_replica_id(disk: &dyn FileSystem, dir: &Path, shard: ShardId, new_id: ReplicaId) -> Result<ReplicaId> {
+pub(crate) fn load_or_create_replica_id(
+    disk: &dyn FileSystem,
+    dir: &Path,
+    shard: ShardId,
+    new_id: ReplicaId,
+) -> Result<ReplicaId> {
     let path = dir.join("replica");
     let Some(payload) = load_and_sync(disk, &path, StateFileKind::Replica)? else {
-        save(disk, &path, StateFileKind::Replica, &[new_id.0.to_le_bytes().as_slice(), &shard.0.to_le_bytes()].concat())?;
+        save(
+            disk,
+            &path,
+            StateFileKind::Replica,
+            &[new_id.0.to_le_bytes().as_slice(), &shard.0.to_le_bytes()].concat(),
+        )?;
         return Ok(new_id);
     };
-    let corrupt = |message: String| storage::Error::Corrupt { path: path.clone(), offset: 0, reason: message };
-    let (id_bytes, rest) = payload.split_first_chunk().ok_or_else(|| corrupt("invalid replica id".to_owned()))?;
-    match rest.first_chunk().map(|stored_shard| ShardId(u32::from_le_bytes(*stored_shard))) {
-        Some(stored_shard) if stored_shard != shard => {
-            Err(corrupt(format!("directory belongs to shard {stored_shard}; move it back and restore the directory of shard {shard} here"))
-                .into())
-        }
+    let corrupt = |message: String| storage::Error::Corrupt {
+        path: path.clone(),
+        offset: 0,
+        reason: message,
+    };
+    let (id_bytes, rest) = payload
+        .split_first_chunk()
+        .ok_or_else(|| corrupt("invalid replica id".to_owned()))?;
+    match rest
+        .first_chunk()
+        .map(|stored_shard| ShardId(u32::from_le_bytes(*stored_shard)))
+    {
+        Some(stored_shard) if stored_shard != shard => Err(corrupt(format!(
+            "directory belongs to shard {stored_shard}; move it back and restore the \
+                     directory of shard {shard} here"
+        ))
+        .into()),
         _ => Ok(ReplicaId(u128::from_le_bytes(*id_bytes))),
     }
 }
@@ -184,14 +231,20 @@ impl KnownReplicas {
     pub(crate) fn open(disk: Arc<dyn FileSystem>, dir: &Path) -> Result<KnownReplicas> {
         let path = dir.join("replicas");
         let replica_ids = match load(&*disk, &path, StateFileKind::Replicas)? {
-            Some(payload) => serde_json::from_slice(&payload).map_err(|e| storage::Error::Corrupt {
-                path: path.clone(),
-                offset: 0,
-                reason: e.to_string(),
-            })?,
+            Some(payload) => {
+                serde_json::from_slice(&payload).map_err(|e| storage::Error::Corrupt {
+                    path: path.clone(),
+                    offset: 0,
+                    reason: e.to_string(),
+                })?
+            }
             None => BTreeMap::new(),
         };
-        Ok(KnownReplicas { disk, path, replica_ids: Mutex::new(replica_ids) })
+        Ok(KnownReplicas {
+            disk,
+            path,
+            replica_ids: Mutex::new(replica_ids),
+        })
     }
 
     /// Returns `true` if the list contains at least one replica.
@@ -211,7 +264,8 @@ impl KnownReplicas {
 
     /// Returns `true` if `replica` is the most recent local replica of `shard`.
     pub(crate) fn contains(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        self.get(shard).is_some_and(|known| known == replica || known == ANY_REPLICA)
+        self.get(shard)
+            .is_some_and(|known| known == replica || known == ANY_REPLICA)
     }
 
     /// Marks `shards` as previously present, with unknown replica ids. Used when the list itself is
@@ -237,7 +291,8 @@ impl KnownReplicas {
         let mut replica_ids = self.replica_ids.lock();
         let mut updated = replica_ids.clone();
         if update(&mut updated) {
-            let payload = serde_json::to_vec(&updated).expect("in-memory serialization cannot fail");
+            let payload =
+                serde_json::to_vec(&updated).expect("in-memory serialization cannot fail");
             save(&*self.disk, &self.path, StateFileKind::Replicas, &payload)?;
             *replica_ids = updated;
         }
@@ -256,6 +311,8 @@ impl IdGenerator {
 
     /// Returns an id in the format of a random UUID.
     pub(crate) fn next_id(&mut self) -> u128 {
-        uuid::Builder::from_random_bytes(self.0.random()).into_uuid().as_u128()
+        uuid::Builder::from_random_bytes(self.0.random())
+            .into_uuid()
+            .as_u128()
     }
 }

@@ -40,7 +40,11 @@ pub(crate) struct DiskSpaceMonitor {
 }
 
 impl DiskSpaceMonitor {
-    pub(crate) fn new(disk: Arc<dyn FileSystem>, dir: PathBuf, reserve_bytes: u64) -> DiskSpaceMonitor {
+    pub(crate) fn new(
+        disk: Arc<dyn FileSystem>,
+        dir: PathBuf,
+        reserve_bytes: u64,
+    ) -> DiskSpaceMonitor {
         DiskSpaceMonitor {
             disk,
             dir,
@@ -69,7 +73,11 @@ impl DiskSpaceMonitor {
     /// Records a disk-full error. The disk is marked unreliable if it reports ample free space,
     /// since free bytes do not reflect inodes or quotas.
     pub(crate) fn record_disk_full(&self) {
-        if self.disk.free_bytes(&self.dir).is_ok_and(|free| free >= 2 * self.reserve_bytes) {
+        if self
+            .disk
+            .free_bytes(&self.dir)
+            .is_ok_and(|free| free >= 2 * self.reserve_bytes)
+        {
             self.mark_unreliable();
         }
     }
@@ -82,23 +90,33 @@ impl DiskSpaceMonitor {
 
     /// Returns `true` if the disk recently rejected a write that its free space does not explain.
     pub(crate) fn is_unreliable(&self) -> bool {
-        self.last_write_failure.lock().is_some_and(|at| at.elapsed() < UNRELIABLE_PERIOD)
+        self.last_write_failure
+            .lock()
+            .is_some_and(|at| at.elapsed() < UNRELIABLE_PERIOD)
     }
 
     /// Returns the free bytes, cached for up to `POLL_INTERVAL`.
     fn free_bytes(&self) -> u64 {
         let now = self.started.elapsed().as_millis() as u64;
         let last_poll = self.last_poll_ms.load(Ordering::Relaxed);
-        if last_poll == u64::MAX || now.saturating_sub(last_poll) >= POLL_INTERVAL.as_millis() as u64 {
+        if last_poll == u64::MAX
+            || now.saturating_sub(last_poll) >= POLL_INTERVAL.as_millis() as u64
+        {
             self.last_poll_ms.store(now, Ordering::Relaxed);
             // If the file system cannot report free space, assume there is enough. The WAL detects
             // a full disk itself.
             let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
             let has_reserve = free >= self.reserve_bytes;
-            if (self.cached_free_bytes.swap(free, Ordering::Relaxed) >= self.reserve_bytes) != has_reserve {
+            if (self.cached_free_bytes.swap(free, Ordering::Relaxed) >= self.reserve_bytes)
+                != has_reserve
+            {
                 match has_reserve {
                     true => tracing::info!(free, "disk space recovered; accepting writes again"),
-                    false => tracing::warn!(free, reserve = self.reserve_bytes, "disk is full; rejecting writes, reads are unaffected"),
+                    false => tracing::warn!(
+                        free,
+                        reserve = self.reserve_bytes,
+                        "disk is full; rejecting writes, reads are unaffected"
+                    ),
                 }
             }
         }
@@ -107,7 +125,11 @@ impl DiskSpaceMonitor {
 
     /// Returns an error if `bytes` plus some slack do not fit on the disk. The reserve is ignored.
     pub(crate) fn ensure_space_for(&self, bytes: u64) -> Result<()> {
-        match self.disk.free_bytes(&self.dir).is_ok_and(|free| free < bytes + SLACK_BYTES) {
+        match self
+            .disk
+            .free_bytes(&self.dir)
+            .is_ok_and(|free| free < bytes + SLACK_BYTES)
+        {
             true => Err(self.disk_full_error()),
             false => Ok(()),
         }
@@ -115,7 +137,12 @@ impl DiskSpaceMonitor {
 
     /// Returns the disk-full error for this directory.
     pub(crate) fn disk_full_error(&self) -> Error {
-        Error::DiskFull(storage::Error::DiskFull { path: self.dir.clone() }.to_string())
+        Error::DiskFull(
+            storage::Error::DiskFull {
+                path: self.dir.clone(),
+            }
+            .to_string(),
+        )
     }
 }
 
@@ -133,7 +160,10 @@ mod tests {
             let monitor = DiskSpaceMonitor::new(Arc::new(disk.clone()), PathBuf::new(), 100);
             (monitor.ensure_reserve().is_ok(), monitor.has_ample_space())
         };
-        assert_eq!([99, 100, 199, 200].map(check_with_free), [(false, false), (true, false), (true, false), (true, true)]);
+        assert_eq!(
+            [99, 100, 199, 200].map(check_with_free),
+            [(false, false), (true, false), (true, false), (true, true)]
+        );
     }
 
     #[test]
@@ -155,7 +185,10 @@ mod tests {
         disk.set_capacity(SLACK_BYTES + 100);
         let monitor = DiskSpaceMonitor::new(Arc::new(disk.clone()), PathBuf::new(), 0);
         assert!(monitor.ensure_space_for(100).is_ok());
-        assert!(matches!(monitor.ensure_space_for(101), Err(Error::DiskFull(_))));
+        assert!(matches!(
+            monitor.ensure_space_for(101),
+            Err(Error::DiskFull(_))
+        ));
         disk.set_capacity(u64::MAX);
         assert!(monitor.ensure_space_for(u64::MAX / 4).is_ok());
     }

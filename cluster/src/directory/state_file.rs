@@ -36,7 +36,12 @@ pub(crate) enum StateFileKind {
 const FORMAT_VERSION: u32 = 1;
 
 /// Replaces the file atomically and durably.
-pub(crate) fn save(disk: &dyn FileSystem, path: &Path, kind: StateFileKind, payload: &[u8]) -> Result<()> {
+pub(crate) fn save(
+    disk: &dyn FileSystem,
+    path: &Path,
+    kind: StateFileKind,
+    payload: &[u8],
+) -> Result<()> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + payload.len() + CHECKSUM_BYTES);
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&(kind as u32).to_le_bytes());
@@ -45,7 +50,9 @@ pub(crate) fn save(disk: &dyn FileSystem, path: &Path, kind: StateFileKind, payl
     bytes.extend_from_slice(payload);
     bytes.extend_from_slice(&xxh3_64(&bytes).to_le_bytes());
     let temp_path = path.with_extension("new");
-    let io = |operation: &'static str| move |source: io::Error| StorageError::io(operation, path, source);
+    let io = |operation: &'static str| {
+        move |source: io::Error| StorageError::io(operation, path, source)
+    };
     // Remove the temporary file that a crash in this function may have left. Nothing refers to it.
     if path_exists(disk, &temp_path)? {
         disk.remove(&temp_path).map_err(io("remove"))?;
@@ -71,7 +78,11 @@ fn sync_parent_dir(disk: &dyn FileSystem, path: &Path) -> Result<()> {
 
 /// Like [`load`], but also syncs the parent directory. Use it when later actions depend on the
 /// contents: a killed process may have renamed the file without syncing the directory.
-pub(crate) fn load_and_sync(disk: &dyn FileSystem, path: &Path, kind: StateFileKind) -> Result<Option<Vec<u8>>> {
+pub(crate) fn load_and_sync(
+    disk: &dyn FileSystem,
+    path: &Path,
+    kind: StateFileKind,
+) -> Result<Option<Vec<u8>>> {
     let payload = load(disk, path, kind)?;
     if payload.is_some() {
         sync_parent_dir(disk, path)?;
@@ -80,28 +91,46 @@ pub(crate) fn load_and_sync(disk: &dyn FileSystem, path: &Path, kind: StateFileK
 }
 
 /// Returns the file's payload, or `None` if the file does not exist.
-pub(crate) fn load(disk: &dyn FileSystem, path: &Path, kind: StateFileKind) -> Result<Option<Vec<u8>>> {
+pub(crate) fn load(
+    disk: &dyn FileSystem,
+    path: &Path,
+    kind: StateFileKind,
+) -> Result<Option<Vec<u8>>> {
     if !path_exists(disk, path)? {
         return Ok(None);
     }
-    let bytes = disk.read(path).map_err(|e| StorageError::io("read", path, e))?;
-    let corrupt =
-        |offset: usize, message: &str| StorageError::Corrupt { path: path.to_owned(), offset: offset as u64, reason: message.to_owned() };
+    let bytes = disk
+        .read(path)
+        .map_err(|e| StorageError::io("read", path, e))?;
+    let corrupt = |offset: usize, message: &str| StorageError::Corrupt {
+        path: path.to_owned(),
+        offset: offset as u64,
+        reason: message.to_owned(),
+    };
     if bytes.len() < HEADER_BYTES + CHECKSUM_BYTES || &bytes[..8] != MAGIC {
         return Err(corrupt(0, "invalid magic bytes: not an alluvium state file").into());
     }
     // Verify length and checksum first, because the version of a corrupt file is meaningless. All
     // future formats must keep both at these offsets.
     let end = bytes.len() - CHECKSUM_BYTES;
-    if u64::from_le_bytes(bytes[16..24].try_into().expect("eight bytes")) != (end - HEADER_BYTES) as u64 {
+    if u64::from_le_bytes(bytes[16..24].try_into().expect("eight bytes"))
+        != (end - HEADER_BYTES) as u64
+    {
         return Err(corrupt(16, "length mismatch").into());
     }
     if u64::from_le_bytes(bytes[end..].try_into().expect("eight bytes")) != xxh3_64(&bytes[..end]) {
         return Err(corrupt(end, "checksum mismatch").into());
     }
-    let read_u32 = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"));
+    let read_u32 = |offset: usize| {
+        u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
+    };
     if read_u32(12) > FORMAT_VERSION {
-        return Err(StorageError::NewerFormat { path: path.to_owned(), found: read_u32(12), supported: FORMAT_VERSION }.into());
+        return Err(StorageError::NewerFormat {
+            path: path.to_owned(),
+            found: read_u32(12),
+            supported: FORMAT_VERSION,
+        }
+        .into());
     }
     if read_u32(8) != kind as u32 {
         return Err(corrupt(8, "unexpected state file kind").into());
@@ -110,21 +139,36 @@ pub(crate) fn load(disk: &dyn FileSystem, path: &Path, kind: StateFileKind) -> R
 }
 
 /// Reads every state file of a stopped node's data directory and returns those that are corrupt.
-pub(crate) fn check_state_files(disk: &dyn FileSystem, data_dir: &Path) -> Vec<(PathBuf, crate::Error)> {
+pub(crate) fn check_state_files(
+    disk: &dyn FileSystem,
+    data_dir: &Path,
+) -> Vec<(PathBuf, crate::Error)> {
     let mut corrupt_files = Vec::new();
     let mut files = vec![
         (data_dir.join("identity"), StateFileKind::Identity),
         (data_dir.join("replicas"), StateFileKind::Replicas),
-        (data_dir.join("meta").join("snapshot"), StateFileKind::Metadata),
+        (
+            data_dir.join("meta").join("snapshot"),
+            StateFileKind::Metadata,
+        ),
     ];
     match disk.list(&data_dir.join("shards")) {
         Ok(shards) => {
-            let shards = shards.into_iter().filter(|dir| parse_shard_dir(dir).is_some());
+            let shards = shards
+                .into_iter()
+                .filter(|dir| parse_shard_dir(dir).is_some());
             files.extend(shards.map(|shard| (shard.join("replica"), StateFileKind::Replica)));
         }
-        Err(e) => corrupt_files.push((data_dir.join("shards"), StorageError::io("list", data_dir.join("shards"), e).into())),
+        Err(e) => corrupt_files.push((
+            data_dir.join("shards"),
+            StorageError::io("list", data_dir.join("shards"), e).into(),
+        )),
     }
-    corrupt_files.extend(files.into_iter().filter_map(|(path, kind)| load(disk, &path, kind).err().map(|error| (path, error))));
+    corrupt_files.extend(
+        files
+            .into_iter()
+            .filter_map(|(path, kind)| load(disk, &path, kind).err().map(|error| (path, error))),
+    );
     corrupt_files
 }
 
@@ -137,8 +181,12 @@ pub(crate) fn parse_shard_dir(dir: &Path) -> Option<ShardId> {
 /// Returns `true` if a file or directory exists at `path`.
 pub(crate) fn path_exists(disk: &dyn FileSystem, path: &Path) -> Result<bool> {
     let dir = path.parent().expect("state file has a parent directory");
-    let names = disk.list(dir).map_err(|e| StorageError::io("list", dir, e))?;
-    Ok(names.iter().any(|name| name.file_name() == path.file_name()))
+    let names = disk
+        .list(dir)
+        .map_err(|e| StorageError::io("list", dir, e))?;
+    Ok(names
+        .iter()
+        .any(|name| name.file_name() == path.file_name()))
 }
 
 #[cfg(test)]
@@ -151,7 +199,10 @@ mod tests {
     /// binary is needed.
     #[test]
     fn every_bit_flip_is_reported_as_corruption() {
-        let (disk, path) = (FaultInjectionFileSystem::new(1), Path::new("/data/identity"));
+        let (disk, path) = (
+            FaultInjectionFileSystem::new(1),
+            Path::new("/data/identity"),
+        );
         save(&disk, path, StateFileKind::Identity, b"who I am").unwrap();
         let intact = disk.read(path).unwrap();
         for bit in 0..intact.len() * 8 {
@@ -160,7 +211,13 @@ mod tests {
             disk.remove(path).unwrap();
             disk.create(path).unwrap().write_all(&corrupted).unwrap();
             let result = load(&disk, path, StateFileKind::Identity);
-            assert!(matches!(result, Err(crate::Error::Storage(StorageError::Corrupt { .. }))), "bit {bit}: {result:?}");
+            assert!(
+                matches!(
+                    result,
+                    Err(crate::Error::Storage(StorageError::Corrupt { .. }))
+                ),
+                "bit {bit}: {result:?}"
+            );
         }
     }
 }

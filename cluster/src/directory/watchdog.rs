@@ -32,8 +32,17 @@ pub(crate) struct DiskWatchdog {
 }
 
 impl DiskWatchdog {
-    pub(crate) fn new(dir: PathBuf, health: Arc<Health>, stall_seconds: Gauge) -> Arc<DiskWatchdog> {
-        Arc::new(DiskWatchdog { dir, health, stall_seconds, is_dispensable: AtomicBool::new(false) })
+    pub(crate) fn new(
+        dir: PathBuf,
+        health: Arc<Health>,
+        stall_seconds: Gauge,
+    ) -> Arc<DiskWatchdog> {
+        Arc::new(DiskWatchdog {
+            dir,
+            health,
+            stall_seconds,
+            is_dispensable: AtomicBool::new(false),
+        })
     }
 
     /// Records whether all Raft groups have a quorum without this node.
@@ -43,14 +52,23 @@ impl DiskWatchdog {
 
     /// Starts monitoring `disk` until the watchdog is dropped. Uses a dedicated thread, because any
     /// other thread may be blocked on the disk.
-    pub(crate) fn spawn(self: &Arc<DiskWatchdog>, disk: Arc<MonitoredFileSystem>) -> std::io::Result<()> {
+    pub(crate) fn spawn(
+        self: &Arc<DiskWatchdog>,
+        disk: Arc<MonitoredFileSystem>,
+    ) -> std::io::Result<()> {
         let watchdog = Arc::downgrade(self);
         let poll_loop = move || {
-            while Weak::upgrade(&watchdog).map(|watchdog| watchdog.record_stall(disk.tick())).is_some() {
+            while Weak::upgrade(&watchdog)
+                .map(|watchdog| watchdog.record_stall(disk.tick()))
+                .is_some()
+            {
                 std::thread::sleep(TICK);
             }
         };
-        std::thread::Builder::new().name("watchdog".to_owned()).spawn(poll_loop).map(drop)
+        std::thread::Builder::new()
+            .name("watchdog".to_owned())
+            .spawn(poll_loop)
+            .map(drop)
     }
 
     /// Returns `true` if the disk is currently stalled.
@@ -62,12 +80,17 @@ impl DiskWatchdog {
         let (dir, was_stalled) = (self.dir.display(), self.is_stalled());
         self.stall_seconds.set(stall_seconds as i64);
         match (was_stalled, self.is_stalled()) {
-            (false, true) => tracing::warn!(%dir, seconds = stall_seconds, "disk is stalled; transferring leadership away"),
+            (false, true) => {
+                tracing::warn!(%dir, seconds = stall_seconds, "disk is stalled; transferring leadership away")
+            }
             (true, false) => tracing::info!(%dir, "disk recovered from stall"),
             _ => {}
         }
         if stall_seconds >= STOP_THRESHOLD_TICKS && self.is_dispensable.load(Ordering::Relaxed) {
-            self.health.stop(format!("disk of {dir} has been stalled for {stall_seconds} s; check the disk, then restart the node"));
+            self.health.stop(format!(
+                "disk of {dir} has been stalled for {stall_seconds} s; check the disk, then \
+                     restart the node"
+            ));
         }
     }
 }
@@ -86,6 +109,15 @@ mod tests {
         };
         assert_eq!(after(60), (true, false), "the node is needed for a quorum");
         watchdog.set_dispensable(true);
-        assert_eq!([9, 10, 59, 0, 60].map(after), [(false, false), (true, false), (true, false), (false, false), (true, true)]);
+        assert_eq!(
+            [9, 10, 59, 0, 60].map(after),
+            [
+                (false, false),
+                (true, false),
+                (true, false),
+                (false, false),
+                (true, true)
+            ]
+        );
     }
 }

@@ -51,7 +51,10 @@ struct AttemptSeries {
 
 impl AttemptSeries {
     fn starting_at(now: Instant) -> AttemptSeries {
-        AttemptSeries { first: now, last: now }
+        AttemptSeries {
+            first: now,
+            last: now,
+        }
     }
 
     /// Records a failed attempt. After a long gap between attempts, for example during one slow
@@ -67,19 +70,29 @@ impl RetryQueues {
     /// Returns the shard's queue. The request holds it until it completes.
     pub(crate) fn join(&self, shard: ShardId) -> Arc<RetryQueue> {
         let mut queues = self.queues.lock();
-        queues.get(&shard).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let attempts = Mutex::new(AttemptSeries::starting_at(Instant::now()));
-            let queue = Arc::new(RetryQueue { attempts, retry_slot: tokio::sync::Mutex::new(()), leader_found: Notify::new() });
-            queues.insert(shard, Arc::downgrade(&queue));
-            queue
-        })
+        queues
+            .get(&shard)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| {
+                let attempts = Mutex::new(AttemptSeries::starting_at(Instant::now()));
+                let queue = Arc::new(RetryQueue {
+                    attempts,
+                    retry_slot: tokio::sync::Mutex::new(()),
+                    leader_found: Notify::new(),
+                });
+                queues.insert(shard, Arc::downgrade(&queue));
+                queue
+            })
     }
 
     /// Returns whether requests are still waiting for this shard's leader after more than an
     /// election's duration.
     pub(crate) fn is_stalled(&self, shard: ShardId, now: Instant) -> bool {
         let queue = self.queues.lock().get(&shard).and_then(Weak::upgrade);
-        queue.is_some_and(|queue| now > queue.attempts.lock().first + ELECTION_DURATION && queue.retry_slot.try_lock().is_err())
+        queue.is_some_and(|queue| {
+            now > queue.attempts.lock().first + ELECTION_DURATION
+                && queue.retry_slot.try_lock().is_err()
+        })
     }
 }
 
@@ -136,15 +149,25 @@ mod tests {
 
     #[tokio::test]
     async fn retry_rate_is_independent_of_queue_length_and_first_response_wakes_all() {
-        let (started, queue, waiting) = (Instant::now(), RetryQueues::default().join(ShardId(0)), Gauge::default());
-        let mut requests: FuturesUnordered<_> = (0..1_000).map(|_| queue.wait_for_retry(&waiting).boxed()).collect();
+        let (started, queue, waiting) = (
+            Instant::now(),
+            RetryQueues::default().join(ShardId(0)),
+            Gauge::default(),
+        );
+        let mut requests: FuturesUnordered<_> = (0..1_000)
+            .map(|_| queue.wait_for_retry(&waiting).boxed())
+            .collect();
         for attempts in 1..=5 {
             requests.next().await;
             assert!(started.elapsed() >= attempts * RETRY_INTERVAL);
         }
         assert_eq!(waiting.get(), 995);
         queue.notify_leader_found();
-        assert!(requests.into_iter().all(|request| request.now_or_never().is_some()));
+        assert!(
+            requests
+                .into_iter()
+                .all(|request| request.now_or_never().is_some())
+        );
         assert_eq!(waiting.get(), 0);
     }
 
@@ -152,7 +175,10 @@ mod tests {
     async fn retry_happens_even_if_every_waiter_times_out_early() {
         let (queue, waiting) = (RetryQueues::default().join(ShardId(0)), Gauge::default());
         for _ in 0..10 {
-            if tokio::time::timeout(RETRY_INTERVAL / 4, queue.wait_for_retry(&waiting)).await.is_ok() {
+            if tokio::time::timeout(RETRY_INTERVAL / 4, queue.wait_for_retry(&waiting))
+                .await
+                .is_ok()
+            {
                 return;
             }
         }
@@ -174,10 +200,16 @@ mod tests {
         let (queues, waiting, started) = (RetryQueues::default(), Gauge::default(), Instant::now());
         let stalled = |now| [0, 1].map(|shard| queues.is_stalled(ShardId(shard), now));
         let queue = queues.join(ShardId(0));
-        let (retry_slot, mut request) = (queue.retry_slot.lock().await, queue.wait_for_retry(&waiting).boxed());
+        let (retry_slot, mut request) = (
+            queue.retry_slot.lock().await,
+            queue.wait_for_retry(&waiting).boxed(),
+        );
         assert!(poll!(&mut request).is_pending());
         let later = Instant::now() + 2 * ELECTION_DURATION;
-        assert_eq!([started, later].map(stalled), [[false, false], [true, false]]);
+        assert_eq!(
+            [started, later].map(stalled),
+            [[false, false], [true, false]]
+        );
         // The request is now executing, which may take long even on a healthy leader.
         drop(retry_slot);
         request.await;

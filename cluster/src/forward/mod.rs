@@ -119,7 +119,13 @@ impl Cluster {
         match self.running_replica(shard) {
             Some(replica) => replica.leader(),
             // If the local replica is not running, a cached entry that names this node is stale.
-            None => self.routing.leaders.read().get(&shard).copied().filter(|leader| *leader != self.node_id()),
+            None => self
+                .routing
+                .leaders
+                .read()
+                .get(&shard)
+                .copied()
+                .filter(|leader| *leader != self.node_id()),
         }
     }
 
@@ -148,13 +154,22 @@ impl Cluster {
         let mut holders: BTreeSet<NodeId> = self.replicas(shard).into_iter().collect();
         holders.extend(self.metadata.state().operations.possible_holders(shard));
         let others = holders.into_iter().filter(|node| *node != peers.me());
-        let mut lookups: FuturesUnordered<_> =
-            others.map(|node| self.probe_replica_status_with_timeout(shard, node, LEADER_LOOKUP_TIMEOUT)).collect();
-        let (mut latest, mut deadline) = (None::<ReplicaStatus>, Instant::now() + LEADER_LOOKUP_TIMEOUT);
+        let mut lookups: FuturesUnordered<_> = others
+            .map(|node| self.probe_replica_status_with_timeout(shard, node, LEADER_LOOKUP_TIMEOUT))
+            .collect();
+        let (mut latest, mut deadline) = (
+            None::<ReplicaStatus>,
+            Instant::now() + LEADER_LOOKUP_TIMEOUT,
+        );
         // Once a leader has been named, do not wait long for unresponsive nodes.
         while let Ok(Some(response)) = tokio::time::timeout_at(deadline, lookups.next()).await {
-            let Some(status) = response.filter(|status| status.leader.is_some()) else { continue };
-            if latest.as_ref().is_none_or(|latest| latest.term < status.term) {
+            let Some(status) = response.filter(|status| status.leader.is_some()) else {
+                continue;
+            };
+            if latest
+                .as_ref()
+                .is_none_or(|latest| latest.term < status.term)
+            {
                 latest = Some(status);
             }
             deadline = deadline.min(Instant::now() + NEWER_LEADER_GRACE);
@@ -192,21 +207,36 @@ impl Cluster {
                 voter_sets: group::voter_sets(&group::membership(replica.raft())),
                 members: replica.members(),
                 is_in_membership: replica.is_in_membership(),
-                last_log_id: replica.log().last().map(|last| (last.leader_id.term, last.index)),
+                last_log_id: replica
+                    .log()
+                    .last()
+                    .map(|last| (last.leader_id.term, last.index)),
                 progress: Some(replica.catch_up_progress()),
                 stop_reason: None,
                 // Read in this order, so that a split applied between the two calls shows in the
                 // second.
-                range: Some((replica.store().range().version, replica.store().is_splitting())),
+                range: Some((
+                    replica.store().range().version,
+                    replica.store().is_splitting(),
+                )),
                 is_dir_missing: false,
             });
         }
-        let stop_reason = self.replica_manager.get(shard).and_then(|slot| slot.stop_reason());
+        let stop_reason = self
+            .replica_manager
+            .get(shard)
+            .and_then(|slot| slot.stop_reason());
         let context = self.context.clone();
         if stop_reason.is_none() && run_blocking(move || Ok(context.has_replica_of(shard))).await? {
-            return Err(Error::Unavailable(format!("the replica of shard {shard} is not open yet")));
+            return Err(Error::Unavailable(format!(
+                "the replica of shard {shard} is not open yet"
+            )));
         }
-        Ok(ReplicaStatus { stop_reason, is_dir_missing: self.context.known_replicas.get(shard).is_some(), ..ReplicaStatus::default() })
+        Ok(ReplicaStatus {
+            stop_reason,
+            is_dir_missing: self.context.known_replicas.get(shard).is_some(),
+            ..ReplicaStatus::default()
+        })
     }
 
     /// Writes `shard_write` through the shard's leader. Returns once it is durable on a quorum,
@@ -216,9 +246,18 @@ impl Cluster {
     ///
     /// [`Error::OutcomeUnknown`] means that the write may have been stored. A retry with the same
     /// producer id and sequence is deduplicated.
-    pub async fn write(self: &Arc<Self>, shard: ShardId, shard_write: ShardWrite) -> Result<ApplyResult> {
+    pub async fn write(
+        self: &Arc<Self>,
+        shard: ShardId,
+        shard_write: ShardWrite,
+    ) -> Result<ApplyResult> {
         if self.peers.is_none() {
-            return self.replica_manager.require(shard)?.replica()?.write(shard_write).await;
+            return self
+                .replica_manager
+                .require(shard)?
+                .replica()?
+                .write(shard_write)
+                .await;
         }
         // Box this path to keep the write future small on a standalone node, which never takes it.
         Box::pin(self.write_at_leader(shard, shard_write)).await
@@ -228,9 +267,17 @@ impl Cluster {
     /// their results in order.
     ///
     /// On a standalone node the caller is woken only once, by the last result.
-    pub async fn write_all(self: &Arc<Self>, shard_writes: Vec<(ShardId, ShardWrite)>) -> Vec<Result<ApplyResult>> {
+    pub async fn write_all(
+        self: &Arc<Self>,
+        shard_writes: Vec<(ShardId, ShardWrite)>,
+    ) -> Vec<Result<ApplyResult>> {
         if self.peers.is_some() {
-            return join_all(shard_writes.into_iter().map(|(shard, shard_write)| self.write(shard, shard_write))).await;
+            return join_all(
+                shard_writes
+                    .into_iter()
+                    .map(|(shard, shard_write)| self.write(shard, shard_write)),
+            )
+            .await;
         }
         let (completion_guard, all_completed) = oneshot::channel();
         let completion_guard = Arc::new(completion_guard);
@@ -252,7 +299,11 @@ impl Cluster {
         results.collect()
     }
 
-    async fn write_at_leader(self: &Arc<Self>, shard: ShardId, shard_write: ShardWrite) -> Result<ApplyResult> {
+    async fn write_at_leader(
+        self: &Arc<Self>,
+        shard: ShardId,
+        shard_write: ShardWrite,
+    ) -> Result<ApplyResult> {
         let mut entry: Option<Bytes> = None;
         // A partitioned leader may never complete the write.
         let deadline = Instant::now() + LEADER_TIMEOUT;
@@ -260,22 +311,40 @@ impl Cluster {
             .with_leader(shard, |location| {
                 let entry = match &location {
                     LeaderLocation::Local(_) => None,
-                    LeaderLocation::Remote(_) => Some(entry.get_or_insert_with(|| encode_shard_write(&shard_write)).clone()),
+                    LeaderLocation::Remote(_) => Some(
+                        entry
+                            .get_or_insert_with(|| encode_shard_write(&shard_write))
+                            .clone(),
+                    ),
                 };
-                let shard_write = matches!(location, LeaderLocation::Local(_)).then(|| shard_write.clone());
+                let shard_write =
+                    matches!(location, LeaderLocation::Local(_)).then(|| shard_write.clone());
                 async move {
                     let attempt = async {
                         match (location, entry, shard_write) {
                             (LeaderLocation::Local(replica), _, Some(shard_write)) => {
-                                self.apply_missed_drops(&replica, std::slice::from_ref(&shard_write)).await?;
+                                self.apply_missed_drops(
+                                    &replica,
+                                    std::slice::from_ref(&shard_write),
+                                )
+                                .await?;
                                 Ok(replica.write(shard_write).await?.outcome)
                             }
-                            (LeaderLocation::Remote(node), Some(entry), _) => self.forward_write(shard, node, entry).await,
+                            (LeaderLocation::Remote(node), Some(entry), _) => {
+                                self.forward_write(shard, node, entry).await
+                            }
                             _ => unreachable!("either the entry or the write is set"),
                         }
                     };
-                    let timed_out = || Err(Error::OutcomeUnknown { shard, reason: "timed out waiting for the leader".to_owned() });
-                    tokio::time::timeout_at(deadline, attempt).await.unwrap_or_else(|_| timed_out())
+                    let timed_out = || {
+                        Err(Error::OutcomeUnknown {
+                            shard,
+                            reason: "timed out waiting for the leader".to_owned(),
+                        })
+                    };
+                    tokio::time::timeout_at(deadline, attempt)
+                        .await
+                        .unwrap_or_else(|_| timed_out())
                 }
             })
             .await;
@@ -283,7 +352,10 @@ impl Cluster {
             Ok(outcome) => Ok(ApplyResult { outcome }),
             // An attempt may have stored the write, so the error must not claim otherwise.
             Err(error @ (Error::NotLeader { .. } | Error::PeerFailed { .. })) => {
-                Err(Error::OutcomeUnknown { shard, reason: error.to_string() })
+                Err(Error::OutcomeUnknown {
+                    shard,
+                    reason: error.to_string(),
+                })
             }
             Err(error) => Err(error),
         }
@@ -307,9 +379,15 @@ impl Cluster {
         };
         let result = loop {
             let error = match self.find_leader(shard).await {
-                Some(node) if node == me => match self.replica_manager.require(shard).and_then(|slot| slot.replica().cloned()) {
+                Some(node) if node == me => match self
+                    .replica_manager
+                    .require(shard)
+                    .and_then(|slot| slot.replica().cloned())
+                {
                     Ok(replica) => match request(LeaderLocation::Local(replica)).await {
-                        Err(error) if is_retryable(&error) && !matches!(error, Error::ShuttingDown) => {
+                        Err(error)
+                            if is_retryable(&error) && !matches!(error, Error::ShuttingDown) =>
+                        {
                             if matches!(error, Error::Stopped { .. }) {
                                 self.set_cached_leader(shard, None);
                             }
@@ -323,7 +401,9 @@ impl Cluster {
                 Some(node) => match request(LeaderLocation::Remote(node)).await {
                     Err(error) if is_retryable(&error) => {
                         let next = match &error {
-                            Error::NotLeader { leader, .. } => leader.filter(|leader| *leader != node),
+                            Error::NotLeader { leader, .. } => {
+                                leader.filter(|leader| *leader != node)
+                            }
                             _ => None,
                         };
                         self.set_cached_leader(shard, next);
@@ -340,15 +420,21 @@ impl Cluster {
                 }
                 None => Error::NoLeader { shard },
             };
-            if matches!(error, Error::NotLeader { .. } | Error::PeerFailed { .. } | Error::OutcomeUnknown { .. }) {
+            if matches!(
+                error,
+                Error::NotLeader { .. } | Error::PeerFailed { .. } | Error::OutcomeUnknown { .. }
+            ) {
                 maybe_stored = Some(error.duplicate());
             }
-            let next_attempt =
-                queue.get_or_insert_with(|| self.routing.retry_queues.join(shard)).wait_for_retry(&self.metrics.leaderless_requests);
+            let next_attempt = queue
+                .get_or_insert_with(|| self.routing.retry_queues.join(shard))
+                .wait_for_retry(&self.metrics.leaderless_requests);
             // Check the deadline explicitly: after a slow attempt the next one is due at once, and
             // a ready future wins over a timeout.
             if Instant::now() + RETRY_INTERVAL >= deadline
-                || tokio::time::timeout_at(deadline - RETRY_INTERVAL, next_attempt).await.is_err()
+                || tokio::time::timeout_at(deadline - RETRY_INTERVAL, next_attempt)
+                    .await
+                    .is_err()
             {
                 return Err(maybe_stored.unwrap_or(error));
             }
@@ -374,11 +460,20 @@ impl Cluster {
                             let entry = Entry::decode(&bytes).expect("just encoded");
                             replica.propose(entry).await.map(|_| ())
                         }
-                        LeaderLocation::Remote(node) => self.call_shard(node, shard, "propose", bytes).await,
+                        LeaderLocation::Remote(node) => {
+                            self.call_shard(node, shard, "propose", bytes).await
+                        }
                     }
                 };
-                let timed_out = || Err(Error::OutcomeUnknown { shard, reason: "timed out waiting for the leader".to_owned() });
-                tokio::time::timeout(LEADER_TIMEOUT, attempt).await.unwrap_or_else(|_| timed_out())
+                let timed_out = || {
+                    Err(Error::OutcomeUnknown {
+                        shard,
+                        reason: "timed out waiting for the leader".to_owned(),
+                    })
+                };
+                tokio::time::timeout(LEADER_TIMEOUT, attempt)
+                    .await
+                    .unwrap_or_else(|_| timed_out())
             }
         })
         .await
@@ -386,15 +481,35 @@ impl Cluster {
 
     /// Proposes an entry that another node has forwarded.
     pub(crate) async fn handle_propose(&self, shard: ShardId, body: Bytes) -> Result<Bytes> {
-        let entry = Entry::decode(&body).map_err(|e| Error::PeerFailed { node: "a peer".to_owned(), reason: e.to_string() })?;
+        let entry = Entry::decode(&body).map_err(|e| Error::PeerFailed {
+            node: "a peer".to_owned(),
+            reason: e.to_string(),
+        })?;
         let slot = self.replica_manager.require(shard)?;
         slot.replica()?.propose(entry).await.map(|_| Bytes::new())
     }
 
     /// Calls a shard RPC whose response has no body.
-    pub(crate) async fn call_shard(&self, node: NodeId, shard: ShardId, method: &str, body: Bytes) -> Result<()> {
-        let peers = self.peers.as_ref().ok_or(Error::NotLeader { shard, leader: None })?;
-        peers.call(node, ConnectionClass::Requests, &format!("/peer/v1/shards/{shard}/{method}"), body).await.map(|_| ())
+    pub(crate) async fn call_shard(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+        method: &str,
+        body: Bytes,
+    ) -> Result<()> {
+        let peers = self.peers.as_ref().ok_or(Error::NotLeader {
+            shard,
+            leader: None,
+        })?;
+        peers
+            .call(
+                node,
+                ConnectionClass::Requests,
+                &format!("/peer/v1/shards/{shard}/{method}"),
+                body,
+            )
+            .await
+            .map(|_| ())
     }
 }
 

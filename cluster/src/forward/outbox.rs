@@ -67,28 +67,55 @@ struct PendingForward {
 
 impl Cluster {
     /// Forwards an encoded shard write to the leader `node`, batched with other queued writes.
-    pub(crate) async fn forward_write(self: &Arc<Self>, shard: ShardId, node: NodeId, entry: Bytes) -> Result<ApplyOutcome> {
-        let batcher = self.routing.batchers.lock().entry((shard, node)).or_default().clone();
+    pub(crate) async fn forward_write(
+        self: &Arc<Self>,
+        shard: ShardId,
+        node: NodeId,
+        entry: Bytes,
+    ) -> Result<ApplyOutcome> {
+        let batcher = self
+            .routing
+            .batchers
+            .lock()
+            .entry((shard, node))
+            .or_default()
+            .clone();
         let (result_tx, outcome) = oneshot::channel();
         let message = {
             let mut queue = batcher.queue.lock();
             if queue.bytes > 0 && queue.bytes + entry.len() > self.max_waiting_bytes {
                 self.metrics.writes_rejected.inc();
                 let resource = format!("the write queue of shard {shard}");
-                return Err(Error::Overloaded { resource, limit: self.max_waiting_bytes as u64 });
+                return Err(Error::Overloaded {
+                    resource,
+                    limit: self.max_waiting_bytes as u64,
+                });
             }
             queue.bytes += entry.len();
-            queue.pending.push_back(PendingForward { entry, trace: trace::current(), result_tx });
+            queue.pending.push_back(PendingForward {
+                entry,
+                trace: trace::current(),
+                result_tx,
+            });
             queue.next_message()
         };
         if let Some(message) = message {
-            self.spawn(self.clone().send_write_batches(shard, node, batcher, message));
+            self.spawn(
+                self.clone()
+                    .send_write_batches(shard, node, batcher, message),
+            );
         }
         outcome.await.unwrap_or(Err(Error::ShuttingDown))
     }
 
     /// Sends a message, delivers each write's result, and repeats with the writes queued meanwhile.
-    async fn send_write_batches(self: Arc<Self>, shard: ShardId, node: NodeId, batcher: Arc<WriteBatcher>, first: Vec<PendingForward>) {
+    async fn send_write_batches(
+        self: Arc<Self>,
+        shard: ShardId,
+        node: NodeId,
+        batcher: Arc<WriteBatcher>,
+        first: Vec<PendingForward>,
+    ) {
         let mut next = Some(first);
         let path = format!("/peer/v1/shards/{shard}/write");
         while let Some(message) = next {
@@ -98,7 +125,10 @@ impl Cluster {
                 body.put_u32_le(pending.entry.len() as u32);
                 body.extend_from_slice(&pending.entry);
             }
-            let peers = self.peers.as_ref().expect("a standalone node never forwards writes");
+            let peers = self
+                .peers
+                .as_ref()
+                .expect("a standalone node never forwards writes");
             let traceparent = message.iter().find_map(|pending| pending.trace.clone());
             let mut new_leader = None;
             let response = tokio::select! {
@@ -110,21 +140,29 @@ impl Cluster {
                 }
             };
             let results = response.and_then(|body| {
-                let results: Vec<ForwardedWriteResult> = serde_json::from_slice(&body)
-                    .map_err(|e| Error::PeerFailed { node: node.to_string(), reason: format!("invalid response: {e}") })?;
+                let results: Vec<ForwardedWriteResult> =
+                    serde_json::from_slice(&body).map_err(|e| Error::PeerFailed {
+                        node: node.to_string(),
+                        reason: format!("invalid response: {e}"),
+                    })?;
                 match results.len() == message.len() {
                     true => Ok(results),
-                    false => {
-                        Err(Error::PeerFailed { node: node.to_string(), reason: "response has the wrong number of results".to_owned() })
-                    }
+                    false => Err(Error::PeerFailed {
+                        node: node.to_string(),
+                        reason: "response has the wrong number of results".to_owned(),
+                    }),
                 }
             });
             match results {
                 Ok(results) => {
                     for (pending, result) in message.into_iter().zip(results) {
                         let _ = pending.result_tx.send(match result {
-                            ForwardedWriteResult::Stored { rows } => Ok(ApplyOutcome::Stored { rows }),
-                            ForwardedWriteResult::WrongRange { current } => Ok(ApplyOutcome::WrongRange { current }),
+                            ForwardedWriteResult::Stored { rows } => {
+                                Ok(ApplyOutcome::Stored { rows })
+                            }
+                            ForwardedWriteResult::WrongRange { current } => {
+                                Ok(ApplyOutcome::WrongRange { current })
+                            }
                             ForwardedWriteResult::Dropped => Ok(ApplyOutcome::TableDropped),
                             ForwardedWriteResult::Rejected(error) => Err(error.into()),
                         });
@@ -152,7 +190,11 @@ impl Cluster {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         while Instant::now() + LEADER_POLL_INTERVAL < deadline {
             tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-            if let Some(leader) = self.discover_leader(shard).await.filter(|leader| *leader != node) {
+            if let Some(leader) = self
+                .discover_leader(shard)
+                .await
+                .filter(|leader| *leader != node)
+            {
                 return Some(leader);
             }
         }
@@ -163,7 +205,10 @@ impl Cluster {
     pub(crate) async fn handle_write(&self, shard: ShardId, mut body: Bytes) -> Result<Bytes> {
         let slot = self.replica_manager.require(shard)?;
         let replica = slot.replica()?;
-        let invalid = |detail: &str| Error::PeerFailed { node: "a peer".to_owned(), reason: format!("invalid forwarded write: {detail}") };
+        let invalid = |detail: &str| Error::PeerFailed {
+            node: "a peer".to_owned(),
+            reason: format!("invalid forwarded write: {detail}"),
+        };
         let catalog = self.catalog();
         let mut writes = Vec::new();
         while body.has_remaining() {
@@ -180,7 +225,9 @@ impl Cluster {
                     // replica, and again on every restart.
                     for batch in decoded.iter().flat_map(|write| &write.batches) {
                         let schema = catalog.table(batch.table);
-                        schema.map_or(Ok(()), |(_, table)| batch.validate(table)).map_err(|e| invalid(&e.to_string()))?;
+                        schema
+                            .map_or(Ok(()), |(_, table)| batch.validate(table))
+                            .map_err(|e| invalid(&e.to_string()))?;
                     }
                     writes.extend(decoded);
                 }
@@ -188,18 +235,23 @@ impl Cluster {
             }
         }
         self.apply_missed_drops(replica, &writes).await?;
-        let results = futures::future::join_all(writes.into_iter().map(|write| replica.write(write))).await;
+        let results =
+            futures::future::join_all(writes.into_iter().map(|write| replica.write(write))).await;
         let results: Vec<ForwardedWriteResult> = results
             .into_iter()
             .map(|result| match result.map(|applied| applied.outcome) {
                 Ok(ApplyOutcome::Stored { rows }) => ForwardedWriteResult::Stored { rows },
-                Ok(ApplyOutcome::WrongRange { current }) => ForwardedWriteResult::WrongRange { current },
+                Ok(ApplyOutcome::WrongRange { current }) => {
+                    ForwardedWriteResult::WrongRange { current }
+                }
                 Ok(ApplyOutcome::TableDropped) => ForwardedWriteResult::Dropped,
                 Ok(other) => unreachable!("unexpected outcome for a write: {other:?}"),
                 Err(error) => ForwardedWriteResult::Rejected(RpcError::from(&error)),
             })
             .collect();
-        Ok(serde_json::to_vec(&results).expect("serializing to memory cannot fail").into())
+        Ok(serde_json::to_vec(&results)
+            .expect("serializing to memory cannot fail")
+            .into())
     }
 }
 
@@ -232,7 +284,10 @@ impl ForwardQueue {
     fn redirect_pending(&mut self, shard: ShardId, leader: NodeId) {
         for pending in self.pending.drain(..) {
             self.bytes -= pending.entry.len();
-            let _ = pending.result_tx.send(Err(Error::NotLeader { shard, leader: Some(leader) }));
+            let _ = pending.result_tx.send(Err(Error::NotLeader {
+                shard,
+                leader: Some(leader),
+            }));
         }
     }
 }

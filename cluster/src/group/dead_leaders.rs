@@ -40,16 +40,22 @@ pub(crate) async fn run(cluster: Weak<Cluster>) {
     let mut history: BTreeMap<NodeId, ProbeHistory> = BTreeMap::new();
     loop {
         ticks.tick().await;
-        let Some(cluster) = cluster.upgrade() else { return };
+        let Some(cluster) = cluster.upgrade() else {
+            return;
+        };
         let Some(peers) = cluster.peers() else { return };
         let leaders = cluster.followed_leaders();
         history.retain(|node, _| leaders.contains(node));
-        let probes = leaders.into_iter().map(|node| async move { (node, probe(peers, node).await) });
+        let probes = leaders
+            .into_iter()
+            .map(|node| async move { (node, probe(peers, node).await) });
         for (node, result) in futures::future::join_all(probes).await {
             let history = history.entry(node).or_default();
             history.record(result, Instant::now());
             if let Some(suspected_since) = history.suspected_since {
-                cluster.campaign_against(node, suspected_since.elapsed()).await;
+                cluster
+                    .campaign_against(node, suspected_since.elapsed())
+                    .await;
             }
         }
     }
@@ -79,9 +85,16 @@ impl ProbeHistory {
         match result {
             ProbeResult::Failed => _ = self.suspected_since.get_or_insert(now),
             ProbeResult::Connected(generation) => {
-                if self.connection.replace(generation).is_some_and(|previous| previous != generation) {
+                if self
+                    .connection
+                    .replace(generation)
+                    .is_some_and(|previous| previous != generation)
+                {
                     self.suspected_since.get_or_insert(now);
-                } else if self.suspected_since.is_some_and(|since| now - since > SUSPICION_TIMEOUT) {
+                } else if self
+                    .suspected_since
+                    .is_some_and(|since| now - since > SUSPICION_TIMEOUT)
+                {
                     self.suspected_since = None;
                 }
             }
@@ -94,7 +107,12 @@ async fn probe(peers: &PeerClient, node: NodeId) -> ProbeResult {
     if peers.address(node).is_none() {
         return ProbeResult::Unknown;
     }
-    match tokio::time::timeout(PROBE_TIMEOUT, peers.ensure_connected(node, ConnectionClass::Votes)).await {
+    match tokio::time::timeout(
+        PROBE_TIMEOUT,
+        peers.ensure_connected(node, ConnectionClass::Votes),
+    )
+    .await
+    {
         Ok(Ok(connection)) => ProbeResult::Connected(connection),
         Ok(Err(_)) | Err(_) => ProbeResult::Failed,
     }
@@ -104,9 +122,16 @@ impl Cluster {
     /// Returns the leaders of the groups that this node follows.
     fn followed_leaders(&self) -> Vec<NodeId> {
         let shards = self.replica_manager.running();
-        let leaders = shards.iter().filter_map(|replica| followed_leader(replica.raft(), replica.log()));
-        let mut leaders: Vec<NodeId> =
-            leaders.chain(self.metadata.local_replica().and_then(|local| followed_leader(&local.raft, &local.log))).collect();
+        let leaders = shards
+            .iter()
+            .filter_map(|replica| followed_leader(replica.raft(), replica.log()));
+        let mut leaders: Vec<NodeId> = leaders
+            .chain(
+                self.metadata
+                    .local_replica()
+                    .and_then(|local| followed_leader(&local.raft, &local.log)),
+            )
+            .collect();
         leaders.sort_unstable();
         leaders.dedup();
         leaders
@@ -125,13 +150,19 @@ impl Cluster {
 }
 
 /// Returns the group's leader if it is another node and the local replica is a voter.
-fn followed_leader<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>, log: &RaftLog) -> Option<NodeId> {
+fn followed_leader<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    log: &RaftLog,
+) -> Option<NodeId> {
     let me = *raft.node_id();
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let leader = metrics.current_leader.filter(|leader| *leader != me)?;
-    let is_voter =
-        metrics.membership_config.voter_ids().any(|voter| voter == me) && log.is_in_membership(metrics.membership_config.membership());
+    let is_voter = metrics
+        .membership_config
+        .voter_ids()
+        .any(|voter| voter == me)
+        && log.is_in_membership(metrics.membership_config.membership());
     is_voter.then_some(NodeId(leader))
 }
 
@@ -145,7 +176,10 @@ async fn start_pre_vote<SM: RaftStateMachine<TypeConfig>>(
         return;
     }
     let me = *raft.node_id();
-    let rank = raft.voter_ids().filter(|voter| *voter < me && *voter != dead.0).count();
+    let rank = raft
+        .voter_ids()
+        .filter(|voter| *voter < me && *voter != dead.0)
+        .count();
     if suspected_for >= campaign_delay(rank as u32) {
         // A stopped group reports its failure elsewhere.
         let _ = raft.trigger().elect(true).await;
@@ -155,7 +189,11 @@ async fn start_pre_vote<SM: RaftStateMachine<TypeConfig>>(
 /// Returns the campaign delay of a follower with `rank` followers ahead of it. Voters reject
 /// candidates until the leader lease has expired.
 fn campaign_delay(rank: u32) -> Duration {
-    if rank == 0 { Duration::ZERO } else { LEADER_LEASE + rank * CAMPAIGN_STAGGER }
+    if rank == 0 {
+        Duration::ZERO
+    } else {
+        LEADER_LEASE + rank * CAMPAIGN_STAGGER
+    }
 }
 
 #[cfg(test)]
@@ -167,7 +205,10 @@ mod tests {
         assert_eq!(campaign_delay(0), Duration::ZERO);
         assert!(campaign_delay(1) >= LEADER_LEASE + 2 * POLL_INTERVAL);
         assert_eq!(campaign_delay(2) - campaign_delay(1), CAMPAIGN_STAGGER);
-        assert!(campaign_delay(4) < SUSPICION_TIMEOUT, "each of five voters must get a chance to campaign");
+        assert!(
+            campaign_delay(4) < SUSPICION_TIMEOUT,
+            "each of five voters must get a chance to campaign"
+        );
     }
 
     #[tokio::test]
@@ -180,7 +221,10 @@ mod tests {
         history.record(ProbeResult::Connected(2), start);
         history.record(ProbeResult::Connected(2), start + SUSPICION_TIMEOUT);
         assert_eq!(history.suspected_since, Some(start));
-        history.record(ProbeResult::Connected(2), start + SUSPICION_TIMEOUT + POLL_INTERVAL);
+        history.record(
+            ProbeResult::Connected(2),
+            start + SUSPICION_TIMEOUT + POLL_INTERVAL,
+        );
         assert_eq!(history.suspected_since, None);
         history.record(ProbeResult::Failed, start + 3 * SUSPICION_TIMEOUT);
         history.record(ProbeResult::Failed, start + 9 * SUSPICION_TIMEOUT);

@@ -46,43 +46,86 @@ pub(crate) struct LeadershipChecker {
 
 impl LeadershipChecker {
     pub(crate) fn new(group: GroupId, peers: Option<Arc<PeerClient>>) -> LeadershipChecker {
-        LeadershipChecker { group, peers, rounds: SharedRounds::default(), last_responder: AtomicU64::new(0) }
+        LeadershipChecker {
+            group,
+            peers,
+            rounds: SharedRounds::default(),
+            last_responder: AtomicU64::new(0),
+        }
     }
 
     /// Returns `true` if this member has applied every write acknowledged before the call, and
     /// `false` if that could not be confirmed.
-    pub(crate) async fn confirm<SM: RaftStateMachine<TypeConfig>>(&self, raft: &Raft<TypeConfig, SM>, log: &RaftLog) -> bool {
+    pub(crate) async fn confirm<SM: RaftStateMachine<TypeConfig>>(
+        &self,
+        raft: &Raft<TypeConfig, SM>,
+        log: &RaftLog,
+    ) -> bool {
         match &self.peers {
             // No other member can have acknowledged a write.
             _ if log.is_sole_voter() => leader_term(raft).is_some(),
-            Some(peers) => self.rounds.join_round(|| self.poll_voters(raft, log, peers)).await,
+            Some(peers) => {
+                self.rounds
+                    .join_round(|| self.poll_voters(raft, log, peers))
+                    .await
+            }
             None => false,
         }
     }
 
-    async fn poll_voters<SM: RaftStateMachine<TypeConfig>>(&self, raft: &Raft<TypeConfig, SM>, log: &RaftLog, peers: &PeerClient) -> bool {
-        let Some(term) = leader_term(raft) else { return false };
+    async fn poll_voters<SM: RaftStateMachine<TypeConfig>>(
+        &self,
+        raft: &Raft<TypeConfig, SM>,
+        log: &RaftLog,
+        peers: &PeerClient,
+    ) -> bool {
+        let Some(term) = leader_term(raft) else {
+            return false;
+        };
         let me = *raft.node_id();
-        let membership = raft.metrics().borrow_watched().membership_config.membership().clone();
+        let membership = raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .clone();
         let configs = membership.get_joint_config();
         let leader_vote = Vote::new_committed(term, me);
         let mut confirmed = BTreeSet::new();
-        if log.vote().is_some_and(|vote| vote.leader_id == leader_vote.leader_id) {
+        if log
+            .vote()
+            .is_some_and(|vote| vote.leader_id == leader_vote.leader_id)
+        {
             confirmed.insert(me);
         }
-        let others: BTreeSet<u64> = configs.iter().flatten().copied().filter(|id| *id != me).collect();
+        let others: BTreeSet<u64> = configs
+            .iter()
+            .flatten()
+            .copied()
+            .filter(|id| *id != me)
+            .collect();
         let query_vote = |id| {
-            let replica = membership.get_node(&id).and_then(|member| required_replica(self.group, &membership, NodeId(id), member.replica));
+            let replica = membership.get_node(&id).and_then(|member| {
+                required_replica(self.group, &membership, NodeId(id), member.replica)
+            });
             let path = rpc_path(self.group, "voted", replica);
             async move {
-                let response = peers.call(NodeId(id), ConnectionClass::Votes, &path, Bytes::new()).await;
-                let vote = response.ok().and_then(|mut bytes| wire::decode_vote(&mut bytes).ok());
+                let response = peers
+                    .call(NodeId(id), ConnectionClass::Votes, &path, Bytes::new())
+                    .await;
+                let vote = response
+                    .ok()
+                    .and_then(|mut bytes| wire::decode_vote(&mut bytes).ok());
                 (vote == Some(leader_vote)).then_some(id)
             }
         };
         // Only one voter is known to respond quickly, so query all of them in a larger group or
         // during a membership change.
-        let needed = if configs.len() == 1 && configs[0].len() <= 3 { configs[0].len() / 2 + 1 - confirmed.len() } else { others.len() };
+        let needed = if configs.len() == 1 && configs[0].len() <= 3 {
+            configs[0].len() / 2 + 1 - confirmed.len()
+        } else {
+            others.len()
+        };
         let last_responder = self.last_responder.load(Ordering::Relaxed);
         let mut others: Vec<u64> = others.into_iter().collect();
         others.sort_by_key(|id| *id != last_responder);
@@ -107,13 +150,17 @@ impl LeadershipChecker {
             }
             true
         };
-        tokio::time::timeout(CONFIRM_TIMEOUT, wait_for_quorum).await.unwrap_or(false)
+        tokio::time::timeout(CONFIRM_TIMEOUT, wait_for_quorum)
+            .await
+            .unwrap_or(false)
     }
 }
 
 /// Returns whether `members` form a quorum of every voter set in effect.
 fn is_quorum(configs: &[BTreeSet<u64>], members: &BTreeSet<u64>) -> bool {
-    configs.iter().all(|voters| voters.intersection(members).count() * 2 > voters.len())
+    configs
+        .iter()
+        .all(|voters| voters.intersection(members).count() * 2 > voters.len())
 }
 
 /// Shares one confirmation round among all callers that arrived before it started. Callers that
@@ -152,7 +199,10 @@ mod tests {
         assert!(!is_quorum(&joint[..1], &set(&[1])));
         assert!(!is_quorum(&joint, &set(&[1, 2, 3])));
         assert!(is_quorum(&joint, &set(&[1, 3, 4])));
-        assert!(!is_quorum(&[set(&[1, 2, 3, 4])], &set(&[1, 2])), "half is not a quorum");
+        assert!(
+            !is_quorum(&[set(&[1, 2, 3, 4])], &set(&[1, 2])),
+            "half is not a quorum"
+        );
     }
 
     /// A round that started before a caller arrived proves nothing about the time of its arrival.
@@ -161,14 +211,23 @@ mod tests {
         let rounds = Arc::new(SharedRounds::default());
         let (result_tx, result_rx) = oneshot::channel();
         let first = rounds.clone();
-        let first = tokio::spawn(async move { first.join_round(|| async { result_rx.await.unwrap() }).await });
+        let first = tokio::spawn(async move {
+            first
+                .join_round(|| async { result_rx.await.unwrap() })
+                .await
+        });
         while rounds.started.load(Ordering::Acquire) == 0 {
             tokio::task::yield_now().await;
         }
         let round_count = AtomicU64::new(0);
-        let later = || rounds.join_round(|| async { round_count.fetch_add(1, Ordering::Relaxed) > 9 });
+        let later =
+            || rounds.join_round(|| async { round_count.fetch_add(1, Ordering::Relaxed) > 9 });
         let (a, b, ..) = tokio::join!(later(), later(), async { result_tx.send(true).unwrap() });
         assert_eq!((a, b, first.await.unwrap()), (false, false, true));
-        assert_eq!(round_count.into_inner(), 1, "both waiters must share one round");
+        assert_eq!(
+            round_count.into_inner(),
+            1,
+            "both waiters must share one round"
+        );
     }
 }

@@ -27,7 +27,9 @@ use openraft::raft::responder::Responder;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
-use openraft::{Config, EntryPayload, OptionalSend, Raft, RaftMetrics, RaftTypeConfig, SnapshotPolicy};
+use openraft::{
+    Config, EntryPayload, OptionalSend, Raft, RaftMetrics, RaftTypeConfig, SnapshotPolicy,
+};
 use storage::entry::{ApplyOutcome, Entry};
 
 use self::network::{GroupNetwork, LocalMemberState};
@@ -67,9 +69,11 @@ impl RaftTypeConfig for TypeConfig {
 
 pub(crate) type LogId = openraft::LogId<CommittedLeaderId<u64>>;
 pub(crate) type Vote = openraft::Vote<LeaderId<u64, u64>>;
-pub(crate) type RaftEntry = openraft::Entry<CommittedLeaderId<u64>, EntryPayload<Proposal, u64, GroupMember>>;
+pub(crate) type RaftEntry =
+    openraft::Entry<CommittedLeaderId<u64>, EntryPayload<Proposal, u64, GroupMember>>;
 pub(crate) type Membership = openraft::Membership<u64, GroupMember>;
-pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId<u64>, u64, GroupMember>;
+pub(crate) type StoredMembership =
+    openraft::StoredMembership<CommittedLeaderId<u64>, u64, GroupMember>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId<u64>, u64, GroupMember>;
 pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId<u64>, u64, GroupMember, Bytes>;
 
@@ -112,12 +116,20 @@ pub(crate) enum ProposalContent {
 impl Proposal {
     /// Creates a shard proposal. `bytes` must be the output of [`Entry::encode`] for `entry`.
     pub(crate) fn shard(bytes: Bytes, entry: Entry) -> Proposal {
-        Proposal(Arc::new(ProposalInner { bytes, content: ProposalContent::Shard(entry), trace: None }))
+        Proposal(Arc::new(ProposalInner {
+            bytes,
+            content: ProposalContent::Shard(entry),
+            trace: None,
+        }))
     }
 
     /// Creates a proposal for the metadata group.
     pub(crate) fn metadata(commands: Vec<Command>) -> Proposal {
-        Proposal(Arc::new(ProposalInner { bytes: Command::encode(&commands), content: ProposalContent::Metadata(commands), trace: None }))
+        Proposal(Arc::new(ProposalInner {
+            bytes: Command::encode(&commands),
+            content: ProposalContent::Metadata(commands),
+            trace: None,
+        }))
     }
 
     /// Decodes a proposal that was read from the log.
@@ -126,9 +138,17 @@ impl Proposal {
             GroupKind::Shard => Entry::decode(&bytes).map(ProposalContent::Shard),
             GroupKind::Metadata => Command::decode(&bytes).map(ProposalContent::Metadata),
         };
-        let content =
-            content.map_err(|source| io::Error::new(io::ErrorKind::InvalidData, storage::Error::InvalidEntry { index, source }))?;
-        Ok(Proposal(Arc::new(ProposalInner { bytes, content, trace: None })))
+        let content = content.map_err(|source| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                storage::Error::InvalidEntry { index, source },
+            )
+        })?;
+        Ok(Proposal(Arc::new(ProposalInner {
+            bytes,
+            content,
+            trace: None,
+        })))
     }
 
     pub(crate) fn bytes(&self) -> &Bytes {
@@ -294,7 +314,10 @@ pub(crate) async fn start<SM>(
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = Bytes>,
 {
-    let stopped_error = |reason: String| Error::Stopped { group: name.to_owned(), reason };
+    let stopped_error = |reason: String| Error::Stopped {
+        group: name.to_owned(),
+        reason,
+    };
     let config = Config {
         cluster_name: name.to_owned(),
         heartbeat_interval: HEARTBEAT_MS,
@@ -322,21 +345,38 @@ where
     };
     let (raft_log, local_member) = (log.log(), network.local.clone());
     let config = Arc::new(config.validate().expect("the Raft configuration is valid"));
-    let (applied, _) = state_machine.applied_state().await.map_err(|e| stopped_error(e.to_string()))?;
+    let (applied, _) = state_machine
+        .applied_state()
+        .await
+        .map_err(|e| stopped_error(e.to_string()))?;
     // The process was killed between installing a snapshot and purging the log before it. openraft
     // repairs this itself, except when the log ends with entries of a higher term that no other
     // member retained.
     if let Some(applied) = applied
-        && raft_log.last().is_some_and(|last| last.index < applied.index)
+        && raft_log
+            .last()
+            .is_some_and(|last| last.index < applied.index)
     {
-        log.purge(applied).await.map_err(|e| stopped_error(e.to_string()))?;
+        log.purge(applied)
+            .await
+            .map_err(|e| stopped_error(e.to_string()))?;
     }
-    let raft = Raft::new(node, config, network, log, state_machine).await.map_err(|e| stopped_error(e.to_string()))?;
+    let raft = Raft::new(node, config, network, log, state_machine)
+        .await
+        .map_err(|e| stopped_error(e.to_string()))?;
     assert!(
-        local_member.set(LocalMemberState { metrics: raft.metrics(), purge_target: raft_log.purge_target().subscribe() }).is_ok(),
+        local_member
+            .set(LocalMemberState {
+                metrics: raft.metrics(),
+                purge_target: raft_log.purge_target().subscribe()
+            })
+            .is_ok(),
         "a network belongs to a single member"
     );
-    let initialized = raft.is_initialized().await.map_err(|e| stopped_error(e.to_string()))?;
+    let initialized = raft
+        .is_initialized()
+        .await
+        .map_err(|e| stopped_error(e.to_string()))?;
     // openraft's metrics lag slightly, so determine here whether this node is the sole voter.
     raft_log.record_membership(&membership(&raft));
     let is_in_membership = raft_log.is_in_membership(&membership(&raft));
@@ -345,25 +385,38 @@ where
         BootstrapMode::Initialize(members) if !initialized => {
             is_sole_voter = members.len() == 1;
             raft.runtime_config().elect(true);
-            raft.initialize(members).await.map_err(|e| stopped_error(e.to_string()))?;
+            raft.initialize(members)
+                .await
+                .map_err(|e| stopped_error(e.to_string()))?;
         }
         _ if is_sole_voter && !raft.is_leader() => {
             // The process was killed between its vote and its first entry. There are no other
             // voters, so do not wait for the election timeout.
-            raft.trigger().elect(false).await.map_err(|e| stopped_error(e.to_string()))?;
+            raft.trigger()
+                .elect(false)
+                .await
+                .map_err(|e| stopped_error(e.to_string()))?;
         }
         _ => {}
     }
     if is_sole_voter {
         raft.wait(None)
-            .metrics(|m| m.current_leader == Some(node), "the sole voter becomes leader")
+            .metrics(
+                |m| m.current_leader == Some(node),
+                "the sole voter becomes leader",
+            )
             .await
             .map_err(|e| stopped_error(e.to_string()))?;
-        raft.wait_for_recovery(None).await.map_err(|e| stopped_error(e.to_string()))?;
+        raft.wait_for_recovery(None)
+            .await
+            .map_err(|e| stopped_error(e.to_string()))?;
     }
     match is_in_membership {
         true => raft.runtime_config().elect(true),
-        false => drop(tokio::spawn(enable_elections_once_member(raft.clone(), raft_log))),
+        false => drop(tokio::spawn(enable_elections_once_member(
+            raft.clone(),
+            raft_log,
+        ))),
     }
     Ok(raft)
 }
@@ -374,7 +427,10 @@ where
 /// membership with an earlier replica of this node, possibly as the sole voter. Electing itself
 /// under that membership would create a separate group that acknowledges writes no other replica
 /// has.
-async fn enable_elections_once_member<SM: RaftStateMachine<TypeConfig>>(raft: Raft<TypeConfig, SM>, log: Arc<RaftLog>) {
+async fn enable_elections_once_member<SM: RaftStateMachine<TypeConfig>>(
+    raft: Raft<TypeConfig, SM>,
+    log: Arc<RaftLog>,
+) {
     let mut metrics = raft.metrics();
     loop {
         {
@@ -410,14 +466,28 @@ pub(crate) async fn bootstrap_after_timeout<SM>(
             return;
         }
         // A leader that is sending a large snapshot still sends heartbeats.
-        let Ok(last_contact) = raft.with_raft_state(|state| state.vote_last_modified()).await else { return };
+        let Ok(last_contact) = raft
+            .with_raft_state(|state| state.vote_last_modified())
+            .await
+        else {
+            return;
+        };
         if last_contact.is_none_or(|at| openraft::Instant::elapsed(&at) >= timeout) {
             break;
         }
     }
-    let vote = Vote::new_committed(raft.metrics().borrow_watched().current_term + 1, PLACEHOLDER_NODE_ID);
-    let membership = Membership::new(vec![initial_voters.keys().copied().collect()], initial_voters).expect("every voter is a member");
-    if let Err(reason) = inject_membership(&raft, vote, None, log_id(Term(0), LogIndex(0)), membership).await {
+    let vote = Vote::new_committed(
+        raft.metrics().borrow_watched().current_term + 1,
+        PLACEHOLDER_NODE_ID,
+    );
+    let membership = Membership::new(
+        vec![initial_voters.keys().copied().collect()],
+        initial_voters,
+    )
+    .expect("every voter is a member");
+    if let Err(reason) =
+        inject_membership(&raft, vote, None, log_id(Term(0), LogIndex(0)), membership).await
+    {
         return tracing::debug!(reason, "group was bootstrapped concurrently");
     }
     // The first initial voter may be leading that same term. Neither would step down, and its
@@ -438,9 +508,21 @@ pub(crate) async fn inject_membership<SM: RaftStateMachine<TypeConfig>>(
     id: LogId,
     membership: Membership,
 ) -> std::result::Result<(), String> {
-    let entries = vec![RaftEntry { log_id: id, payload: EntryPayload::Membership(membership) }];
-    let request = AppendEntriesRequest { vote, prev_log_id: last, leader_commit: None, entries };
-    match raft.append_entries(request).await.map_err(|e| e.to_string())? {
+    let entries = vec![RaftEntry {
+        log_id: id,
+        payload: EntryPayload::Membership(membership),
+    }];
+    let request = AppendEntriesRequest {
+        vote,
+        prev_log_id: last,
+        leader_commit: None,
+        entries,
+    };
+    match raft
+        .append_entries(request)
+        .await
+        .map_err(|e| e.to_string())?
+    {
         AppendEntriesResponse::Success => Ok(()),
         other => Err(format!("the group is still active: {other}")),
     }
@@ -456,40 +538,62 @@ pub(crate) async fn purge<SM: RaftStateMachine<TypeConfig>>(
     log: &RaftLog,
     upto: u64,
 ) -> std::result::Result<(), String> {
-    raft.trigger().purge_log(upto).await.map_err(|e| e.to_string())?;
+    raft.trigger()
+        .purge_log(upto)
+        .await
+        .map_err(|e| e.to_string())?;
     log.purge_target().send_replace(upto);
     Ok(())
 }
 
 /// Transfers leadership to the voter with the longest log, preferring those in `preferred`. Returns
 /// when the transfer completes or times out. Does nothing if this member is not the leader.
-pub(crate) async fn transfer_leadership<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>, preferred: &BTreeSet<u64>) {
+pub(crate) async fn transfer_leadership<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    preferred: &BTreeSet<u64>,
+) {
     if !raft.is_leader() {
         return;
     }
     let metrics = raft.metrics().borrow_watched().clone();
     let me = *raft.node_id();
-    let others = metrics.replication.into_iter().flatten().filter(|(id, _)| *id != me && raft.voter_ids().any(|voter| voter == *id));
-    let best = others.max_by_key(|(id, matched)| (preferred.contains(id), matched.as_ref().map(|id| id.index)));
+    let others = metrics
+        .replication
+        .into_iter()
+        .flatten()
+        .filter(|(id, _)| *id != me && raft.voter_ids().any(|voter| voter == *id));
+    let best = others
+        .max_by_key(|(id, matched)| (preferred.contains(id), matched.as_ref().map(|id| id.index)));
     let Some((to, _)) = best else { return };
     if raft.trigger().transfer_leader(to).await.is_ok() {
-        let has_new_leader = |m: &RaftMetrics<TypeConfig>| m.current_leader.is_some_and(|leader| leader != me);
-        let _ = raft.wait(Some(TRANSFER_TIMEOUT)).metrics(has_new_leader, "another member becomes leader").await;
+        let has_new_leader =
+            |m: &RaftMetrics<TypeConfig>| m.current_leader.is_some_and(|leader| leader != me);
+        let _ = raft
+            .wait(Some(TRANSFER_TIMEOUT))
+            .metrics(has_new_leader, "another member becomes leader")
+            .await;
     }
 }
 
 /// Returns the current term if this member considers itself the leader and has applied an entry of
 /// that term, which implies that it has applied everything committed earlier.
-pub(crate) fn leader_term<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>) -> Option<u64> {
+pub(crate) fn leader_term<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+) -> Option<u64> {
     let metrics = raft.metrics();
     let current = metrics.borrow_watched();
-    let is_up_to_date = current.last_applied.is_some_and(|id| id.leader_id.term == current.current_term);
+    let is_up_to_date = current
+        .last_applied
+        .is_some_and(|id| id.leader_id.term == current.current_term);
     (current.state.is_leader() && is_up_to_date).then_some(current.current_term)
 }
 
 /// Returns the time since a quorum last acknowledged this member, provided that [`leader_term`]
 /// returns a term. A partitioned leader still considers itself the leader.
-pub(crate) fn quorum_ack_age<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>, log: &RaftLog) -> Option<Duration> {
+pub(crate) fn quorum_ack_age<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    log: &RaftLog,
+) -> Option<Duration> {
     match (leader_term(raft), log.is_sole_voter()) {
         (None, _) => None,
         (Some(_), true) => Some(Duration::ZERO),
@@ -501,14 +605,24 @@ pub(crate) fn quorum_ack_age<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeC
 }
 
 /// Returns the latest membership in the group's log, whether or not it is committed.
-pub(crate) fn membership<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>) -> Membership {
-    raft.metrics().borrow_watched().membership_config.membership().clone()
+pub(crate) fn membership<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+) -> Membership {
+    raft.metrics()
+        .borrow_watched()
+        .membership_config
+        .membership()
+        .clone()
 }
 
 /// Returns the voter sets of a membership. During a change there are two, and a quorum of each is
 /// required.
 pub(crate) fn voter_sets(membership: &Membership) -> Vec<BTreeSet<NodeId>> {
-    membership.get_joint_config().iter().map(|voters| voters.iter().copied().map(NodeId).collect()).collect()
+    membership
+        .get_joint_config()
+        .iter()
+        .map(|voters| voters.iter().copied().map(NodeId).collect())
+        .collect()
 }
 
 #[cfg(test)]
@@ -538,18 +652,61 @@ mod tests {
             first_segment_bytes: 1 << 20,
             max_segment_bytes: 1 << 20,
         };
-        let health = HealthHandles { group: Arc::default(), node: Arc::new(Health::new()) };
-        let store = LogStore::open(GroupKind::Metadata, METADATA_GROUP_NAME, wal, (1, REPLICA), health).unwrap();
-        (store, MetadataStateMachine::open(fs, dir.join("snapshot")).unwrap().0)
+        let health = HealthHandles {
+            group: Arc::default(),
+            node: Arc::new(Health::new()),
+        };
+        let store = LogStore::open(
+            GroupKind::Metadata,
+            METADATA_GROUP_NAME,
+            wal,
+            (1, REPLICA),
+            health,
+        )
+        .unwrap();
+        (
+            store,
+            MetadataStateMachine::open(fs, dir.join("snapshot"))
+                .unwrap()
+                .0,
+        )
     }
 
-    async fn start_without_peers(store: LogStore, state_machine: MetadataStateMachine) -> Raft<TypeConfig, MetadataStateMachine> {
-        let network = GroupNetwork { group: GroupId::Metadata, peers: None, local: Arc::default() };
-        start(METADATA_GROUP_NAME, 1, BootstrapMode::Join, store, state_machine, network).await.unwrap()
+    async fn start_without_peers(
+        store: LogStore,
+        state_machine: MetadataStateMachine,
+    ) -> Raft<TypeConfig, MetadataStateMachine> {
+        let network = GroupNetwork {
+            group: GroupId::Metadata,
+            peers: None,
+            local: Arc::default(),
+        };
+        start(
+            METADATA_GROUP_NAME,
+            1,
+            BootstrapMode::Join,
+            store,
+            state_machine,
+            network,
+        )
+        .await
+        .unwrap()
     }
 
     fn members(nodes: impl IntoIterator<Item = u64>) -> BTreeMap<u64, GroupMember> {
-        nodes.into_iter().map(|id| (id, GroupMember { name: format!("n{id}"), replica: REPLICA, rpc: String::new() })).collect()
+        nodes
+            .into_iter()
+            .map(|id| {
+                (
+                    id,
+                    GroupMember {
+                        name: format!("n{id}"),
+                        replica: REPLICA,
+                        rpc: String::new(),
+                    },
+                )
+            })
+            .collect()
     }
 
     /// The first initial voter received this member's vote and died before it replicated any entry.
@@ -563,16 +720,26 @@ mod tests {
 
         bootstrap_after_timeout(raft.clone(), log, members([1]), Duration::from_millis(1)).await;
         raft.wait(Some(Duration::from_secs(60)))
-            .metrics(|current| current.current_leader == Some(1), "the member becomes leader")
+            .metrics(
+                |current| current.current_leader == Some(1),
+                "the member becomes leader",
+            )
             .await
             .unwrap();
     }
 
     /// Returns whether the member follows the leader of term 1 or forces it to step down. Otherwise
     /// neither would ever yield.
-    async fn resolves_conflict_with_first_leader(raft: &Raft<TypeConfig, MetadataStateMachine>) -> bool {
+    async fn resolves_conflict_with_first_leader(
+        raft: &Raft<TypeConfig, MetadataStateMachine>,
+    ) -> bool {
         let vote = Vote::new_committed(1, 2);
-        let heartbeat = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
+        let heartbeat = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            leader_commit: None,
+            entries: Vec::new(),
+        };
         match raft.append_entries(heartbeat).await.unwrap() {
             AppendEntriesResponse::HigherVote(higher) => higher > vote,
             response => response.is_success(),
@@ -585,15 +752,27 @@ mod tests {
         let (store, state_machine) = new_member();
         let log = store.log();
         let raft = start_without_peers(store, state_machine).await;
-        bootstrap_after_timeout(raft.clone(), log, members([1, 2, 3]), Duration::from_millis(1)).await;
+        bootstrap_after_timeout(
+            raft.clone(),
+            log,
+            members([1, 2, 3]),
+            Duration::from_millis(1),
+        )
+        .await;
         assert!(resolves_conflict_with_first_leader(&raft).await);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn concurrent_bootstraps_converge_after_a_crash() {
         let (mut store, state_machine) = new_member();
-        store.save_vote(&Vote::new_committed(1, PLACEHOLDER_NODE_ID)).await.unwrap();
-        assert!(resolves_conflict_with_first_leader(&start_without_peers(store, state_machine).await).await);
+        store
+            .save_vote(&Vote::new_committed(1, PLACEHOLDER_NODE_ID))
+            .await
+            .unwrap();
+        assert!(
+            resolves_conflict_with_first_leader(&start_without_peers(store, state_machine).await)
+                .await
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -601,18 +780,38 @@ mod tests {
         let (mut store, mut state_machine) = new_member();
         store.purge(log_id(Term(5), LogIndex(300))).await.unwrap();
         store.save_vote(&Vote::new(7, 1)).await.unwrap();
-        let orphan_entry = RaftEntry { log_id: log_id(Term(7), LogIndex(301)), payload: EntryPayload::Blank };
-        store.append([orphan_entry], IOFlushed::noop()).await.unwrap();
+        let orphan_entry = RaftEntry {
+            log_id: log_id(Term(7), LogIndex(301)),
+            payload: EntryPayload::Blank,
+        };
+        store
+            .append([orphan_entry], IOFlushed::noop())
+            .await
+            .unwrap();
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], members([1, 2])).unwrap();
         let last = log_id(Term(5), LogIndex(600));
-        let meta = SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::new(Some(last), membership.clone()) };
+        let meta = SnapshotMeta {
+            last_log_id: Some(last),
+            last_membership: StoredMembership::new(Some(last), membership.clone()),
+        };
         let snapshot = MetadataStateMachine::encode(ClusterState::default(), &meta);
-        state_machine.install_snapshot(&meta, snapshot.into()).await.unwrap();
+        state_machine
+            .install_snapshot(&meta, snapshot.into())
+            .await
+            .unwrap();
 
         let log = store.log();
         let raft = start_without_peers(store, state_machine).await;
         let next = log_id(Term(8), LogIndex(601));
-        inject_membership(&raft, Vote::new_committed(8, 2), Some(last), next, membership).await.unwrap();
+        inject_membership(
+            &raft,
+            Vote::new_committed(8, 2),
+            Some(last),
+            next,
+            membership,
+        )
+        .await
+        .unwrap();
         assert_eq!(log.last(), Some(next));
     }
 }

@@ -28,13 +28,15 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{Instant, OptionalSend, RaftMetrics};
 use tokio::sync::{oneshot, watch};
 
-use super::{GroupId, GroupMember, LEADER_LEASE, Membership, Snapshot, TypeConfig, Vote, voter_sets};
+use super::{
+    GroupId, GroupMember, LEADER_LEASE, Membership, Snapshot, TypeConfig, Vote, voter_sets,
+};
 use crate::peer::{ConnectionClass, PeerClient, wire};
 
 /// Delay before retrying a replication stream that could not be opened.
@@ -83,7 +85,12 @@ fn unreachable(reason: impl ToString) -> RPCError<TypeConfig> {
 /// A replica whose directory was wiped has lost its votes and acknowledged entries, so it must not
 /// count as the member that the group knows. The other members add it again as a new replica,
 /// without its participation.
-pub(crate) fn required_replica(group: GroupId, membership: &Membership, member: NodeId, replica: ReplicaId) -> Option<ReplicaId> {
+pub(crate) fn required_replica(
+    group: GroupId,
+    membership: &Membership,
+    member: NodeId,
+    replica: ReplicaId,
+) -> Option<ReplicaId> {
     let accepts_any_replica = may_vote_after_wipe(&voter_sets(membership), member);
     // A node that has lost its metadata replica does not start.
     (!accepts_any_replica && group != GroupId::Metadata).then_some(replica)
@@ -95,7 +102,9 @@ pub(crate) fn required_replica(group: GroupId, membership: &Membership, member: 
 /// because nothing commits without the other voter, which has every entry. This holds only while no
 /// larger voter set is in effect, and none that consists of this member alone.
 pub(crate) fn may_vote_after_wipe(voter_sets: &[BTreeSet<NodeId>], member: NodeId) -> bool {
-    let needs_another = |voters: &BTreeSet<NodeId>| voters.len() == 2 || (voters.len() == 1 && !voters.contains(&member));
+    let needs_another = |voters: &BTreeSet<NodeId>| {
+        voters.len() == 2 || (voters.len() == 1 && !voters.contains(&member))
+    };
     voter_sets.iter().any(|voters| voters.contains(&member)) && voter_sets.iter().all(needs_another)
 }
 
@@ -118,39 +127,79 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
             peers.set_address(target, &node.rpc);
         }
         let (peers, local) = (self.peers.clone(), self.local.clone());
-        MemberNetwork { group: self.group, target, replica: node.replica, peers, is_heartbeat_client: false, local }
+        MemberNetwork {
+            group: self.group,
+            target,
+            replica: node.replica,
+            peers,
+            is_heartbeat_client: false,
+            local,
+        }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &GroupMember) -> MemberNetwork {
-        MemberNetwork { is_heartbeat_client: true, ..self.new_client(target, node).await }
+        MemberNetwork {
+            is_heartbeat_client: true,
+            ..self.new_client(target, node).await
+        }
     }
 }
 
 impl MemberNetwork {
     fn peers(&self) -> RpcResult<&Arc<PeerClient>> {
-        self.peers.as_ref().ok_or_else(|| unreachable("this node has no peers"))
+        self.peers
+            .as_ref()
+            .ok_or_else(|| unreachable("this node has no peers"))
     }
 
     /// Returns whether a quorum has acknowledged this leader within the lease, so that no other
     /// leader can exist.
     fn has_valid_lease(&self) -> bool {
-        let acknowledged = self.local.get().and_then(|local| local.metrics.borrow_watched().last_quorum_acked);
+        let acknowledged = self
+            .local
+            .get()
+            .and_then(|local| local.metrics.borrow_watched().last_quorum_acked);
         acknowledged.is_some_and(|at| at.into_inner().elapsed() < LEADER_LEASE)
     }
 
     /// Returns the path of an RPC to the target, restricted to its required replica.
     fn path(&self, method: &str) -> String {
-        let membership = self.local.get().map(|local| local.metrics.borrow_watched().membership_config.membership().clone());
-        rpc_path(self.group, method, membership.and_then(|membership| required_replica(self.group, &membership, self.target, self.replica)))
+        let membership = self.local.get().map(|local| {
+            local
+                .metrics
+                .borrow_watched()
+                .membership_config
+                .membership()
+                .clone()
+        });
+        rpc_path(
+            self.group,
+            method,
+            membership.and_then(|membership| {
+                required_replica(self.group, &membership, self.target, self.replica)
+            }),
+        )
     }
 
     /// Returns a future that resolves when the next purge goes past the follower's matched index.
     fn wait_until_left_behind(&self) -> BoxFuture<'static, RPCError<TypeConfig>> {
-        let Some(local) = self.local.get() else { return std::future::pending().boxed() };
-        let (metrics, mut purge_target, target) = (local.metrics.clone(), local.purge_target.clone(), self.target.0);
+        let Some(local) = self.local.get() else {
+            return std::future::pending().boxed();
+        };
+        let (metrics, mut purge_target, target) = (
+            local.metrics.clone(),
+            local.purge_target.clone(),
+            self.target.0,
+        );
         purge_target.mark_unchanged();
-        let matched_index =
-            move || metrics.borrow_watched().replication.as_ref().and_then(|all| *all.get(&target)?).map_or(0, |id| id.index);
+        let matched_index = move || {
+            metrics
+                .borrow_watched()
+                .replication
+                .as_ref()
+                .and_then(|all| *all.get(&target)?)
+                .map_or(0, |id| id.index)
+        };
         async move {
             while purge_target.changed().await.is_ok() {
                 let upto = *purge_target.borrow_and_update();
@@ -165,10 +214,15 @@ impl MemberNetwork {
 
     async fn call(&self, method: &str, body: Bytes, option: &RPCOption) -> RpcResult<Bytes> {
         let path = self.path(method);
-        let call = self.peers()?.call(self.target, ConnectionClass::Votes, &path, body);
+        let call = self
+            .peers()?
+            .call(self.target, ConnectionClass::Votes, &path, body);
         match tokio::time::timeout(option.hard_ttl(), call).await {
             Ok(response) => response.map_err(unreachable),
-            Err(_) => Err(unreachable(format!("{method} timed out after {} ms", option.hard_ttl().as_millis()))),
+            Err(_) => Err(unreachable(format!(
+                "{method} timed out after {} ms",
+                option.hard_ttl().as_millis()
+            ))),
         }
     }
 }
@@ -185,13 +239,24 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         // (`replica::staleness`). A leader does not know the full commit index until it has
         // committed an entry of its own term, so omit it until then. The replication stream still
         // carries it.
-        let is_commit_index_current = rpc.leader_commit.is_none_or(|commit| commit.leader_id.term == rpc.vote.leader_id.term);
+        let is_commit_index_current = rpc
+            .leader_commit
+            .is_none_or(|commit| commit.leader_id.term == rpc.vote.leader_id.term);
         if !(is_commit_index_current && self.has_valid_lease()) {
             rpc.leader_commit = None;
         }
-        let response = self.call("append", wire::encode_append_request(&rpc).concat().into(), &option).await?;
-        let response = wire::take_append_response(&mut BytesMut::from(&response[..])).map_err(unreachable)?;
-        Ok(response.ok_or_else(|| unreachable("truncated response"))?.into())
+        let response = self
+            .call(
+                "append",
+                wire::encode_append_request(&rpc).concat().into(),
+                &option,
+            )
+            .await?;
+        let response =
+            wire::take_append_response(&mut BytesMut::from(&response[..])).map_err(unreachable)?;
+        Ok(response
+            .ok_or_else(|| unreachable("truncated response"))?
+            .into())
     }
 
     fn stream_append<'s, S>(
@@ -239,12 +304,28 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         .boxed()
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
-        wire::decode_vote_response(self.call("vote", wire::encode_vote_request(&rpc), &option).await?).map_err(unreachable)
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        wire::decode_vote_response(
+            self.call("vote", wire::encode_vote_request(&rpc), &option)
+                .await?,
+        )
+        .map_err(unreachable)
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
-        wire::decode_vote_response(self.call("pre-vote", wire::encode_vote_request(&rpc), &option).await?).map_err(unreachable)
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        wire::decode_vote_response(
+            self.call("pre-vote", wire::encode_vote_request(&rpc), &option)
+                .await?,
+        )
+        .map_err(unreachable)
     }
 
     async fn full_snapshot(
@@ -254,14 +335,21 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> std::result::Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let to_streaming_error = |reason: String| StreamingError::Unreachable(Unreachable::new(&AnyError::error(reason)));
-        let peers = self.peers.clone().ok_or_else(|| to_streaming_error("this node has no peers".to_owned()))?;
+        let to_streaming_error = |reason: String| {
+            StreamingError::Unreachable(Unreachable::new(&AnyError::error(reason)))
+        };
+        let peers = self
+            .peers
+            .clone()
+            .ok_or_else(|| to_streaming_error("this node has no peers".to_owned()))?;
         let body = wire::encode_snapshot(&vote, &snapshot);
         // No timeout: the receiver fetches the snapshot's files before it responds, which can take
         // arbitrarily long. Keep-alive pings detect a dead connection.
         let path = self.path("snapshot");
         let call = async {
-            let response = peers.call(self.target, ConnectionClass::Files, &path, body).await;
+            let response = peers
+                .call(self.target, ConnectionClass::Files, &path, body)
+                .await;
             if response.is_err() {
                 tokio::time::sleep(SNAPSHOT_RETRY_DELAY).await;
             }
@@ -283,7 +371,9 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         // A member that declines leadership logs the reason itself. The caller only needs to see
         // that it does not become leader.
-        self.call("transfer", wire::encode_transfer(&req), &option).await.map(|_| Ok(()))
+        self.call("transfer", wire::encode_transfer(&req), &option)
+            .await
+            .map(|_| Ok(()))
     }
 }
 
@@ -293,27 +383,32 @@ fn response_stream(
     body: Incoming,
     left_behind: BoxFuture<'static, RPCError<TypeConfig>>,
 ) -> impl Stream<Item = RpcResult<StreamAppendResult<TypeConfig>>> {
-    stream::try_unfold((body, BytesMut::new(), left_behind), |(mut body, mut received, mut left_behind)| async move {
-        loop {
-            if let Some(response) = wire::take_append_response(&mut received).map_err(unreachable)? {
-                return Ok(Some((response, (body, received, left_behind))));
-            }
-            let frame = tokio::select! {
-                biased;
-                error = &mut left_behind => return Err(error),
-                frame = body.frame() => frame,
-            };
-            match frame {
-                Some(frame) => {
-                    if let Ok(data) = frame.map_err(unreachable)?.into_data() {
-                        received.extend_from_slice(&data);
-                    }
+    stream::try_unfold(
+        (body, BytesMut::new(), left_behind),
+        |(mut body, mut received, mut left_behind)| async move {
+            loop {
+                if let Some(response) =
+                    wire::take_append_response(&mut received).map_err(unreachable)?
+                {
+                    return Ok(Some((response, (body, received, left_behind))));
                 }
-                None if received.is_empty() => return Ok(None),
-                None => return Err(unreachable("truncated response stream")),
+                let frame = tokio::select! {
+                    biased;
+                    error = &mut left_behind => return Err(error),
+                    frame = body.frame() => frame,
+                };
+                match frame {
+                    Some(frame) => {
+                        if let Ok(data) = frame.map_err(unreachable)?.into_data() {
+                            received.extend_from_slice(&data);
+                        }
+                    }
+                    None if received.is_empty() => return Ok(None),
+                    None => return Err(unreachable("truncated response stream")),
+                }
             }
-        }
-    })
+        },
+    )
 }
 
 #[cfg(test)]
@@ -328,63 +423,165 @@ mod tests {
     #[test]
     fn wiped_replica_votes_only_if_the_other_voter_has_every_commit() {
         let required = |sets: &[&[u64]]| {
-            let member = |id: u64| (id, GroupMember { name: id.to_string(), replica: ReplicaId(id.into()), rpc: String::new() });
-            let sets = sets.iter().map(|voters| voters.iter().copied().collect()).collect();
-            let membership = Membership::new(sets, (1..=4).map(member).collect::<BTreeMap<_, _>>()).unwrap();
-            required_replica(GroupId::Shard(model::ShardId(1)), &membership, NodeId(2), ReplicaId(2))
+            let member = |id: u64| {
+                (
+                    id,
+                    GroupMember {
+                        name: id.to_string(),
+                        replica: ReplicaId(id.into()),
+                        rpc: String::new(),
+                    },
+                )
+            };
+            let sets = sets
+                .iter()
+                .map(|voters| voters.iter().copied().collect())
+                .collect();
+            let membership =
+                Membership::new(sets, (1..=4).map(member).collect::<BTreeMap<_, _>>()).unwrap();
+            required_replica(
+                GroupId::Shard(model::ShardId(1)),
+                &membership,
+                NodeId(2),
+                ReplicaId(2),
+            )
         };
-        assert_eq!([required(&[&[1, 2]]), required(&[&[2, 3], &[2, 4]]), required(&[&[1, 2], &[1]])], [None; 3]);
+        assert_eq!(
+            [
+                required(&[&[1, 2]]),
+                required(&[&[2, 3], &[2, 4]]),
+                required(&[&[1, 2], &[1]])
+            ],
+            [None; 3]
+        );
         // Node 3 may be missing entries that 1 and 2 committed, and could win with the vote of a
         // wiped node 2.
-        for larger in [required(&[&[1, 2, 3]]), required(&[&[1, 2, 3], &[2, 4]]), required(&[&[2, 4], &[1, 2, 4]])] {
+        for larger in [
+            required(&[&[1, 2, 3]]),
+            required(&[&[1, 2, 3], &[2, 4]]),
+            required(&[&[2, 4], &[1, 2, 4]]),
+        ] {
             assert_eq!(larger, Some(ReplicaId(2)));
         }
         // Node 1 may be missing entries that 2 committed alone, because 1 does not know yet that it
         // was removed.
-        assert_eq!([required(&[&[2]]), required(&[&[1, 2], &[2]])], [Some(ReplicaId(2)); 2]);
-        assert_eq!(required(&[&[1, 3]]), Some(ReplicaId(2)), "node 2 is only a learner");
+        assert_eq!(
+            [required(&[&[2]]), required(&[&[1, 2], &[2]])],
+            [Some(ReplicaId(2)); 2]
+        );
+        assert_eq!(
+            required(&[&[1, 3]]),
+            Some(ReplicaId(2)),
+            "node 2 is only a learner"
+        );
     }
 
     #[tokio::test]
     async fn dropping_the_response_stream_stops_consuming_entries() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let follower = GroupMember { name: "follower".to_owned(), replica: ReplicaId(1), rpc: listener.local_addr().unwrap().to_string() };
+        let follower = GroupMember {
+            name: "follower".to_owned(),
+            replica: ReplicaId(1),
+            rpc: listener.local_addr().unwrap().to_string(),
+        };
         // The handler holds on to the request and never ends its response.
         let handler = |request: Request<Incoming>| async {
-            let nothing = stream::pending::<io::Result<Frame<Bytes>>>().inspect(move |_| _ = &request);
+            let nothing =
+                stream::pending::<io::Result<Frame<Bytes>>>().inspect(move |_| _ = &request);
             http::Response::new(StreamBody::new(nothing).boxed_unsync())
         };
         let (_open, closed) = watch::channel(false);
-        tokio::spawn(crate::peer::serve::serve(listener, None, crate::peer::PeerServer::new(PeerSecurity::default()), 2, handler, closed));
-        let peers = PeerClient::new(NodeId(1), PeerSecurity::default(), crate::peer::client::Runtimes::current());
-        let mut group = GroupNetwork { group: GroupId::Metadata, peers: Some(peers), local: Arc::default() };
+        tokio::spawn(crate::peer::serve::serve(
+            listener,
+            None,
+            crate::peer::PeerServer::new(PeerSecurity::default()),
+            2,
+            handler,
+            closed,
+        ));
+        let peers = PeerClient::new(
+            NodeId(1),
+            PeerSecurity::default(),
+            crate::peer::client::Runtimes::current(),
+        );
+        let mut group = GroupNetwork {
+            group: GroupId::Metadata,
+            peers: Some(peers),
+            local: Arc::default(),
+        };
 
         let (mut entries, entries_rx) = oneshot::channel::<AppendEntriesRequest<TypeConfig>>();
         let mut to_follower = group.new_client(2, &follower).await;
         let timeout = Duration::from_secs(60);
-        drop(to_follower.stream_append(entries_rx.map(|entry| entry.unwrap()).into_stream(), RPCOption::new(timeout)).await.unwrap());
-        tokio::time::timeout(timeout, entries.closed()).await.expect("the entry stream must be dropped");
+        drop(
+            to_follower
+                .stream_append(
+                    entries_rx.map(|entry| entry.unwrap()).into_stream(),
+                    RPCOption::new(timeout),
+                )
+                .await
+                .unwrap(),
+        );
+        tokio::time::timeout(timeout, entries.closed())
+            .await
+            .expect("the entry stream must be dropped");
     }
 
     /// A heartbeat that waits behind megabytes of log entries would arrive too late.
     #[tokio::test]
     async fn heartbeats_do_not_use_the_log_connection() {
-        let peers = PeerClient::new(NodeId(1), PeerSecurity { secret: None, tls: None }, crate::peer::client::Runtimes::current());
-        let mut group = GroupNetwork { group: GroupId::Metadata, peers: Some(peers.clone()), local: Arc::default() };
+        let peers = PeerClient::new(
+            NodeId(1),
+            PeerSecurity {
+                secret: None,
+                tls: None,
+            },
+            crate::peer::client::Runtimes::current(),
+        );
+        let mut group = GroupNetwork {
+            group: GroupId::Metadata,
+            peers: Some(peers.clone()),
+            local: Arc::default(),
+        };
         // Nothing listens on port 1, but the requested connection class is still recorded.
-        let follower = GroupMember { name: "follower".to_owned(), replica: model::ReplicaId(1), rpc: "127.0.0.1:1".to_owned() };
+        let follower = GroupMember {
+            name: "follower".to_owned(),
+            replica: model::ReplicaId(1),
+            rpc: "127.0.0.1:1".to_owned(),
+        };
         let option = RPCOption::new(Duration::from_secs(10));
-        let heartbeat =
-            || stream::iter([AppendEntriesRequest { vote: Vote::new(1, 1), prev_log_id: None, leader_commit: None, entries: vec![] }]);
+        let heartbeat = || {
+            stream::iter([AppendEntriesRequest {
+                vote: Vote::new(1, 1),
+                prev_log_id: None,
+                leader_commit: None,
+                entries: vec![],
+            }])
+        };
 
         let mut to_follower = group.new_heartbeat_client(2, &follower).await;
-        let responses =
-            to_follower.stream_append(heartbeat(), option.clone()).await.expect("the stream opens immediately").collect::<Vec<_>>().await;
-        assert!(matches!(responses[..], [Err(RPCError::Unreachable(_))]), "{responses:?}");
+        let responses = to_follower
+            .stream_append(heartbeat(), option.clone())
+            .await
+            .expect("the stream opens immediately")
+            .collect::<Vec<_>>()
+            .await;
+        assert!(
+            matches!(responses[..], [Err(RPCError::Unreachable(_))]),
+            "{responses:?}"
+        );
         assert_eq!(peers.connection_classes(), [ConnectionClass::Votes]);
 
         let mut to_follower = group.new_client(2, &follower).await;
-        assert!(to_follower.stream_append(heartbeat(), option).await.is_err());
-        assert_eq!(peers.connection_classes(), [ConnectionClass::Votes, ConnectionClass::Log]);
+        assert!(
+            to_follower
+                .stream_append(heartbeat(), option)
+                .await
+                .is_err()
+        );
+        assert_eq!(
+            peers.connection_classes(),
+            [ConnectionClass::Votes, ConnectionClass::Log]
+        );
     }
 }

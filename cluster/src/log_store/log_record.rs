@@ -20,7 +20,9 @@ use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 use storage::wal::Record;
 
-use crate::group::{GroupKind, GroupMember, LogId, Membership, Proposal, RaftEntry, StoredMembership, Vote, log_id};
+use crate::group::{
+    GroupKind, GroupMember, LogId, Membership, Proposal, RaftEntry, StoredMembership, Vote, log_id,
+};
 
 pub(crate) const NORMAL: u8 = 1;
 pub(crate) const BLANK: u8 = 2;
@@ -54,7 +56,16 @@ pub(crate) fn encode_membership(at: Option<&LogId>, membership: &Membership) -> 
         configs: membership.get_joint_config().clone(),
         nodes: membership
             .nodes()
-            .map(|(id, m)| (*id, MemberJson { name: m.name.clone(), replica: m.replica, rpc: m.rpc.clone() }))
+            .map(|(id, m)| {
+                (
+                    *id,
+                    MemberJson {
+                        name: m.name.clone(),
+                        replica: m.replica,
+                        rpc: m.rpc.clone(),
+                    },
+                )
+            })
             .collect(),
     };
     let mut bytes = vec![MEMBERSHIP_FORMAT];
@@ -65,14 +76,40 @@ pub(crate) fn encode_membership(at: Option<&LogId>, membership: &Membership) -> 
 /// Decodes a membership.
 pub(crate) fn decode_membership(bytes: &[u8]) -> io::Result<StoredMembership> {
     let parsed = match bytes {
-        [MEMBERSHIP_FORMAT, json @ ..] => serde_json::from_slice::<MembershipJson>(json).map_err(io::Error::other)?,
-        _ => return Err(unsupported_format("membership", bytes.first().copied(), MEMBERSHIP_FORMAT)),
+        [MEMBERSHIP_FORMAT, json @ ..] => {
+            serde_json::from_slice::<MembershipJson>(json).map_err(io::Error::other)?
+        }
+        _ => {
+            return Err(unsupported_format(
+                "membership",
+                bytes.first().copied(),
+                MEMBERSHIP_FORMAT,
+            ));
+        }
     };
-    let nodes: BTreeMap<u64, GroupMember> =
-        parsed.nodes.into_iter().map(|(id, m)| (id, GroupMember { name: m.name, replica: m.replica, rpc: m.rpc })).collect();
-    let membership =
-        if parsed.configs.is_empty() { Membership::default() } else { Membership::new(parsed.configs, nodes).map_err(io::Error::other)? };
-    Ok(StoredMembership::new(parsed.at.map(|(term, index)| log_id(term, index)), membership))
+    let nodes: BTreeMap<u64, GroupMember> = parsed
+        .nodes
+        .into_iter()
+        .map(|(id, m)| {
+            (
+                id,
+                GroupMember {
+                    name: m.name,
+                    replica: m.replica,
+                    rpc: m.rpc,
+                },
+            )
+        })
+        .collect();
+    let membership = if parsed.configs.is_empty() {
+        Membership::default()
+    } else {
+        Membership::new(parsed.configs, nodes).map_err(io::Error::other)?
+    };
+    Ok(StoredMembership::new(
+        parsed.at.map(|(term, index)| log_id(term, index)),
+        membership,
+    ))
 }
 
 /// Decodes a WAL record into a Raft entry.
@@ -80,13 +117,18 @@ pub(crate) fn decode_entry(kind: GroupKind, record: Record) -> io::Result<RaftEn
     let payload = match record.kind {
         NORMAL => EntryPayload::Normal(Proposal::decode(kind, record.payload, record.index.0)?),
         BLANK => EntryPayload::Blank,
-        MEMBERSHIP => EntryPayload::Membership(decode_membership(&record.payload)?.membership().clone()),
+        MEMBERSHIP => {
+            EntryPayload::Membership(decode_membership(&record.payload)?.membership().clone())
+        }
         other => {
             let message = format!("log entry {} has unknown kind {other}", record.index);
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
     };
-    Ok(RaftEntry { log_id: log_id(record.term, record.index), payload })
+    Ok(RaftEntry {
+        log_id: log_id(record.term, record.index),
+        payload,
+    })
 }
 
 /// Returns the record kind and bytes of an entry's payload.
@@ -94,7 +136,9 @@ pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, u64, GroupMember>)
     match payload {
         EntryPayload::Normal(proposal) => (NORMAL, proposal.bytes().clone()),
         EntryPayload::Blank => (BLANK, Bytes::new()),
-        EntryPayload::Membership(membership) => (MEMBERSHIP, encode_membership(None, membership).into()),
+        EntryPayload::Membership(membership) => {
+            (MEMBERSHIP, encode_membership(None, membership).into())
+        }
     }
 }
 
@@ -125,9 +169,14 @@ impl HardState {
 
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<HardState> {
         if bytes.first() != Some(&HARD_STATE_FORMAT) || bytes.len() != HARD_STATE_BYTES {
-            return Err(unsupported_format("hard state", bytes.first().copied(), HARD_STATE_FORMAT));
+            return Err(unsupported_format(
+                "hard state",
+                bytes.first().copied(),
+                HARD_STATE_FORMAT,
+            ));
         }
-        let read_u64 = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+        let read_u64 =
+            |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         let flags = bytes[1];
         let vote = (flags & 1 != 0).then(|| match flags & 2 != 0 {
             true => Vote::new_committed(read_u64(2), read_u64(10)),
@@ -140,7 +189,9 @@ impl HardState {
 
 fn unsupported_format(object: &str, actual: Option<u8>, supported: u8) -> io::Error {
     let actual = actual.map_or_else(|| "none".to_owned(), |f| f.to_string());
-    let message = format!("unsupported {object} format {actual} (this version supports {supported}): upgrade alluvium");
+    let message = format!(
+        "unsupported {object} format {actual} (this version supports {supported}): upgrade alluvium"
+    );
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
@@ -149,7 +200,11 @@ mod tests {
     use super::*;
 
     fn one_voter() -> Membership {
-        let member = GroupMember { name: "n1".to_owned(), replica: ReplicaId(u128::MAX - 7), rpc: "n1:2559".to_owned() };
+        let member = GroupMember {
+            name: "n1".to_owned(),
+            replica: ReplicaId(u128::MAX - 7),
+            rpc: "n1:2559".to_owned(),
+        };
         Membership::new(vec![BTreeSet::from([3])], BTreeMap::from([(3, member)])).unwrap()
     }
 
@@ -169,7 +224,10 @@ mod tests {
         for state in [
             HardState::default(),
             HardState { vote, purged: None },
-            HardState { vote: Some(Vote::new(7, 3)), purged },
+            HardState {
+                vote: Some(Vote::new(7, 3)),
+                purged,
+            },
             HardState { vote, purged },
         ] {
             assert_eq!(HardState::decode(&state.encode()).unwrap(), state);
@@ -180,14 +238,34 @@ mod tests {
     fn newer_format_is_rejected_with_its_version() {
         let mut bytes = HardState::default().encode();
         bytes[0] = 9;
-        assert!(HardState::decode(&bytes).unwrap_err().to_string().contains("format 9"));
-        assert!(decode_membership(b"\x09{}").unwrap_err().to_string().contains("format 9"));
+        assert!(
+            HardState::decode(&bytes)
+                .unwrap_err()
+                .to_string()
+                .contains("format 9")
+        );
+        assert!(
+            decode_membership(b"\x09{}")
+                .unwrap_err()
+                .to_string()
+                .contains("format 9")
+        );
         assert!(decode_membership(b"").is_err());
     }
 
     #[test]
     fn unknown_record_kind_is_rejected() {
-        let record = Record { kind: 77, term: Term(1), index: LogIndex(5), payload: Bytes::new() };
-        assert!(decode_entry(GroupKind::Shard, record).unwrap_err().to_string().contains("kind 77"));
+        let record = Record {
+            kind: 77,
+            term: Term(1),
+            index: LogIndex(5),
+            payload: Bytes::new(),
+        };
+        assert!(
+            decode_entry(GroupKind::Shard, record)
+                .unwrap_err()
+                .to_string()
+                .contains("kind 77")
+        );
     }
 }

@@ -32,7 +32,9 @@ use tracing::Span;
 
 use self::log_record::{HardState, decode_entry, encode_payload};
 use crate::directory::blocking::run_blocking_in_place;
-use crate::group::{GroupKind, LogId, PLACEHOLDER_NODE_ID, ProposalContent, RaftEntry, TypeConfig, Vote, log_id};
+use crate::group::{
+    GroupKind, LogId, PLACEHOLDER_NODE_ID, ProposalContent, RaftEntry, TypeConfig, Vote, log_id,
+};
 use crate::health::{GroupHealth, Health};
 use crate::{Error, Result, trace};
 
@@ -111,13 +113,18 @@ struct EntryCache {
 impl EntryCache {
     fn push(&mut self, entry: RaftEntry) {
         if let Some(last) = &self.last {
-            assert_eq!(entry.log_id.index, last.index + 1, "the log must have no gaps");
+            assert_eq!(
+                entry.log_id.index,
+                last.index + 1,
+                "the log must have no gaps"
+            );
         }
         self.last = Some(entry.log_id);
         self.bytes += payload_bytes(&entry);
         self.overhead += overhead_bytes(&entry);
         self.entries.push_back(entry);
-        while (self.bytes > CACHE_BYTES || (self.overhead > CACHE_OVERHEAD_BYTES && self.entries.len() > MIN_CACHED_ENTRIES))
+        while (self.bytes > CACHE_BYTES
+            || (self.overhead > CACHE_OVERHEAD_BYTES && self.entries.len() > MIN_CACHED_ENTRIES))
             && let Some(oldest) = self.entries.pop_front()
         {
             self.subtract_size(&oldest);
@@ -135,7 +142,12 @@ impl EntryCache {
         let skip = start.checked_sub(first)?;
         let mut bytes = 0;
         let mut entries = Vec::new();
-        for entry in self.entries.iter().skip(skip as usize).take_while(|e| e.log_id.index < end) {
+        for entry in self
+            .entries
+            .iter()
+            .skip(skip as usize)
+            .take_while(|e| e.log_id.index < end)
+        {
             bytes += payload_bytes(entry);
             if bytes > max_bytes && !entries.is_empty() {
                 break;
@@ -148,13 +160,19 @@ impl EntryCache {
     /// Evicts the entries before `index`. After a snapshot is installed, `index` may be past the
     /// end of the log, and the next entry is then not contiguous with the evicted ones.
     fn evict_before(&mut self, index: u64) {
-        while let Some(oldest) = self.entries.pop_front_if(|oldest| oldest.log_id.index < index) {
+        while let Some(oldest) = self
+            .entries
+            .pop_front_if(|oldest| oldest.log_id.index < index)
+        {
             self.subtract_size(&oldest);
         }
     }
 
     fn evict_from(&mut self, from: u64) {
-        while let Some(newest) = self.entries.pop_back_if(|newest| newest.log_id.index >= from) {
+        while let Some(newest) = self
+            .entries
+            .pop_back_if(|newest| newest.log_id.index >= from)
+        {
             self.subtract_size(&newest);
         }
     }
@@ -170,11 +188,21 @@ pub(crate) fn payload_bytes(entry: &RaftEntry) -> usize {
 /// Returns the memory used by the containers of an entry's rows, which is independent of the row
 /// count.
 fn overhead_bytes(entry: &RaftEntry) -> usize {
-    let EntryPayload::Normal(proposal) = &entry.payload else { return 0 };
-    let ProposalContent::Shard(Entry::Write(writes)) = proposal.content() else { return 0 };
+    let EntryPayload::Normal(proposal) = &entry.payload else {
+        return 0;
+    };
+    let ProposalContent::Shard(Entry::Write(writes)) = proposal.content() else {
+        return 0;
+    };
     let write_overhead = |write: &ShardWrite| {
-        let columns: usize = write.batches.iter().map(|batch| batch.columns.capacity()).sum();
-        size_of::<ShardWrite>() + write.batches.capacity() * size_of::<PointBatch>() + columns * size_of::<FieldColumn>()
+        let columns: usize = write
+            .batches
+            .iter()
+            .map(|batch| batch.columns.capacity())
+            .sum();
+        size_of::<ShardWrite>()
+            + write.batches.capacity() * size_of::<PointBatch>()
+            + columns * size_of::<FieldColumn>()
     };
     writes.iter().map(write_overhead).sum()
 }
@@ -195,9 +223,21 @@ pub(crate) fn entry_trace(entry: &RaftEntry) -> Option<&HeaderValue> {
 
 impl LogStore {
     /// Opens or creates the log. `me` is the id of this node and of its replica.
-    pub(crate) fn open(kind: GroupKind, name: &str, options: WalOptions, me: (u64, ReplicaId), health: HealthHandles) -> Result<LogStore> {
+    pub(crate) fn open(
+        kind: GroupKind,
+        name: &str,
+        options: WalOptions,
+        me: (u64, ReplicaId),
+        health: HealthHandles,
+    ) -> Result<LogStore> {
         let dir = options.dir.clone();
-        let corrupt = |message: String| Error::Storage(storage::Error::Corrupt { path: dir.clone(), offset: 0, reason: message });
+        let corrupt = |message: String| {
+            Error::Storage(storage::Error::Corrupt {
+                path: dir.clone(),
+                offset: 0,
+                reason: message,
+            })
+        };
         let (mut wal, opened) = Wal::open(options)?;
         let hard_state = match &opened.hard_state {
             None => HardState::default(),
@@ -208,7 +248,9 @@ impl LogStore {
         if let Some((_, first)) = opened.first {
             let next = hard_state.purged.as_ref().map_or(0, |id| id.index + 1);
             if first.0 > next {
-                return Err(corrupt(format!("the log starts at entry {first}, but only entries before {next} were purged")));
+                return Err(corrupt(format!(
+                    "the log starts at entry {first}, but only entries before {next} were purged"
+                )));
             }
         }
         if opened.torn_bytes > 0 {
@@ -219,9 +261,15 @@ impl LogStore {
         if let Some(purged) = &hard_state.purged {
             wal.purge(LogIndex(purged.index + 1))?;
         }
-        let last = max_by_index(opened.last.map(|(term, index)| log_id(term, index)), hard_state.purged);
+        let last = max_by_index(
+            opened.last.map(|(term, index)| log_id(term, index)),
+            hard_state.purged,
+        );
         let (reader, space) = (wal.reader(), wal.space());
-        let cache = Mutex::new(EntryCache { last, ..EntryCache::default() });
+        let cache = Mutex::new(EntryCache {
+            last,
+            ..EntryCache::default()
+        });
         let log = RaftLog {
             kind,
             wal: Mutex::new(wal),
@@ -233,7 +281,10 @@ impl LogStore {
             purge_target: watch::Sender::new(0),
             node: me.0,
             replica: me.1,
-            failure_reporter: Arc::new(FailureReporter { name: name.to_owned(), health }),
+            failure_reporter: Arc::new(FailureReporter {
+                name: name.to_owned(),
+                health,
+            }),
         };
         Ok(LogStore { log: Arc::new(log) })
     }
@@ -290,17 +341,26 @@ impl RaftLog {
     /// Returns the arrival time of the last write, if there is one among the trailing entries.
     pub(crate) fn last_write_arrival(&self) -> Option<Timestamp> {
         let last = self.last()?.index;
-        let first = self.hard_state.lock().purged.as_ref().map_or(0, |id| id.index + 1);
-        (first.max(last.saturating_sub(LAST_WRITE_SEARCH_ENTRIES))..=last).rev().find_map(|index| {
-            let entries = self.read(index, index + 1, MAX_READ_BYTES).ok()?;
-            match &entries.first()?.payload {
-                EntryPayload::Normal(proposal) => match proposal.content() {
-                    ProposalContent::Shard(Entry::Write(writes)) => writes.iter().map(|write| write.arrived_at).max(),
+        let first = self
+            .hard_state
+            .lock()
+            .purged
+            .as_ref()
+            .map_or(0, |id| id.index + 1);
+        (first.max(last.saturating_sub(LAST_WRITE_SEARCH_ENTRIES))..=last)
+            .rev()
+            .find_map(|index| {
+                let entries = self.read(index, index + 1, MAX_READ_BYTES).ok()?;
+                match &entries.first()?.payload {
+                    EntryPayload::Normal(proposal) => match proposal.content() {
+                        ProposalContent::Shard(Entry::Write(writes)) => {
+                            writes.iter().map(|write| write.arrived_at).max()
+                        }
+                        _ => None,
+                    },
                     _ => None,
-                },
-                _ => None,
-            }
-        })
+                }
+            })
     }
 
     /// Reserves space for `bytes` of entries. Failing here avoids a fatal append error later.
@@ -335,39 +395,57 @@ impl RaftLog {
 
     /// Records the membership in effect.
     pub(crate) fn record_membership(&self, membership: &crate::group::Membership) {
-        let is_only_voter = membership.get_joint_config().iter().all(|voters| voters.len() == 1 && voters.contains(&self.node));
-        self.is_sole_voter
-            .store(is_only_voter && !membership.get_joint_config().is_empty() && self.is_in_membership(membership), Ordering::Release);
+        let is_only_voter = membership
+            .get_joint_config()
+            .iter()
+            .all(|voters| voters.len() == 1 && voters.contains(&self.node));
+        self.is_sole_voter.store(
+            is_only_voter
+                && !membership.get_joint_config().is_empty()
+                && self.is_in_membership(membership),
+            Ordering::Release,
+        );
     }
 
     /// Returns whether `membership` contains this replica, as opposed to an earlier replica of this
     /// node. A replica that receives the log from the start encounters such old memberships.
     pub(crate) fn is_in_membership(&self, membership: &crate::group::Membership) -> bool {
-        membership.get_node(&self.node).is_some_and(|member| member.replica == self.replica)
+        membership
+            .get_node(&self.node)
+            .is_some_and(|member| member.replica == self.replica)
     }
 
     /// Durably saves a vote. Blocks.
     pub(crate) fn save_vote(&self, vote: &Vote) -> io::Result<()> {
         // Only openraft's task writes the hard state, so its lock need not be held during I/O and
         // readers never wait for the disk.
-        let new = HardState { vote: Some(*vote), purged: self.hard_state.lock().purged };
+        let new = HardState {
+            vote: Some(*vote),
+            purged: self.hard_state.lock().purged,
+        };
         let mut wal = self.wal.lock();
         // openraft treats a saved vote as proof that all earlier appends are durable, and reports
         // them to the leader.
         wal.sync().map_err(|e| self.report_failure(e))?;
-        wal.save_hard_state(&new.encode()).map_err(|e| self.report_failure(e))?;
+        wal.save_hard_state(&new.encode())
+            .map_err(|e| self.report_failure(e))?;
         *self.hard_state.lock() = new;
         Ok(())
     }
 
     fn purge(&self, upto: LogId) -> io::Result<()> {
-        let new = HardState { vote: self.vote(), purged: Some(upto) };
+        let new = HardState {
+            vote: self.vote(),
+            purged: Some(upto),
+        };
         let mut wal = self.wal.lock();
         // Save the purge point first. After a crash between the two steps, the log has extra
         // entries rather than missing ones.
-        wal.save_hard_state(&new.encode()).map_err(|e| self.report_failure(e))?;
+        wal.save_hard_state(&new.encode())
+            .map_err(|e| self.report_failure(e))?;
         *self.hard_state.lock() = new;
-        wal.purge(LogIndex(upto.index + 1)).map_err(|e| self.report_failure(e))?;
+        wal.purge(LogIndex(upto.index + 1))
+            .map_err(|e| self.report_failure(e))?;
         let mut cache = self.cache.lock();
         cache.evict_before(upto.index + 1);
         cache.last = max_by_index(cache.last, Some(upto));
@@ -393,8 +471,14 @@ impl RaftLog {
         // Reading and decoding megabytes must not block the thread's other tasks, such as other
         // groups' heartbeats.
         run_blocking_in_place(|| {
-            let records = self.reader.read(LogIndex(start), LogIndex(end), max_bytes).map_err(|e| self.report_failure(e))?;
-            records.into_iter().map(|r| decode_entry(self.kind, r)).collect()
+            let records = self
+                .reader
+                .read(LogIndex(start), LogIndex(end), max_bytes)
+                .map_err(|e| self.report_failure(e))?;
+            records
+                .into_iter()
+                .map(|r| decode_entry(self.kind, r))
+                .collect()
         })
     }
 
@@ -403,7 +487,9 @@ impl RaftLog {
         let mut entries = Vec::new();
         loop {
             let batch = self.read(start, end, MAX_READ_BYTES)?;
-            let Some(last) = batch.last() else { return Ok(entries) };
+            let Some(last) = batch.last() else {
+                return Ok(entries);
+            };
             start = last.log_id.index + 1;
             entries.extend(batch);
         }
@@ -426,13 +512,20 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.log.read_all(start, end)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> io::Result<Vec<RaftEntry>> {
         self.log.read(start, end, MAX_READ_BYTES)
     }
 
     /// Streams the entries, so that replaying a log of gigabytes holds only a few megabytes at a
     /// time.
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<RaftEntry>> + OptionalSend
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = io::Result<RaftEntry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
@@ -445,7 +538,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
                     match log.read(next, end, MAX_READ_BYTES) {
                         Ok(batch) if batch.is_empty() => {
                             let message = format!("log entry {next} is missing");
-                            return Some((Err(io::Error::new(io::ErrorKind::InvalidData, message)), None));
+                            return Some((
+                                Err(io::Error::new(io::ErrorKind::InvalidData, message)),
+                                None,
+                            ));
                         }
                         Ok(batch) => ready.extend(batch),
                         Err(error) => return Some((Err(error), None)),
@@ -466,9 +562,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
         // (`group::bootstrap_after_timeout`). Another node may be the real leader of that term and
         // must be followed.
         let is_injected = |vote: &Vote| {
-            vote.leader_id.voted_for == PLACEHOLDER_NODE_ID && self.log.last().is_none_or(|last| last.leader_id.term < vote.leader_id.term)
+            vote.leader_id.voted_for == PLACEHOLDER_NODE_ID
+                && self
+                    .log
+                    .last()
+                    .is_none_or(|last| last.leader_id.term < vote.leader_id.term)
         };
-        Ok(self.log.vote().map(|vote| Vote { committed: vote.committed && !is_injected(&vote), ..vote }))
+        Ok(self.log.vote().map(|vote| Vote {
+            committed: vote.committed && !is_injected(&vote),
+            ..vote
+        }))
     }
 }
 
@@ -476,7 +579,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = LogStore;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        Ok(LogState { last_purged_log_id: self.log.hard_state.lock().purged, last_log_id: self.log.cache.lock().last })
+        Ok(LogState {
+            last_purged_log_id: self.log.hard_state.lock().purged,
+            last_log_id: self.log.cache.lock().last,
+        })
     }
 
     async fn get_log_reader(&mut self) -> LogStore {
@@ -495,7 +601,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<RaftEntry> = entries.into_iter().collect();
-        let payloads: Vec<(u8, Bytes)> = entries.iter().map(|e| encode_payload(&e.payload)).collect();
+        let payloads: Vec<(u8, Bytes)> =
+            entries.iter().map(|e| encode_payload(&e.payload)).collect();
         let records: Vec<NewRecord<'_>> = entries
             .iter()
             .zip(&payloads)
@@ -506,11 +613,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 payload,
             })
             .collect();
-        let traced = entries.iter().find_map(|entry| Some((entry_trace(entry)?, entry.log_id.index)));
-        let span = traced.map_or_else(Span::none, |(trace, index)| trace::log_sync_span(trace, self.log.name(), index));
+        let traced = entries
+            .iter()
+            .find_map(|entry| Some((entry_trace(entry)?, entry.log_id.index)));
+        let span = traced.map_or_else(Span::none, |(trace, index)| {
+            trace::log_sync_span(trace, self.log.name(), index)
+        });
         let mut wal = self.log.wal.lock();
         // A follower that is catching up may receive entries faster than its disk can write them.
-        let appended = if wal.append_may_block(&records) { run_blocking_in_place(|| wal.append(&records)) } else { wal.append(&records) };
+        let appended = if wal.append_may_block(&records) {
+            run_blocking_in_place(|| wal.append(&records))
+        } else {
+            wal.append(&records)
+        };
         let appended = appended.map_err(|e| self.log.report_failure(e))?;
         {
             let mut cache = self.log.cache.lock();
@@ -542,7 +657,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let from = last.as_ref().map_or(0, |id| id.index + 1);
         // Truncation syncs several times and must not block the thread's other tasks, such as other
         // groups' heartbeats.
-        run_blocking_in_place(|| self.log.wal.lock().truncate(LogIndex(from))).map_err(|e| self.log.report_failure(e))?;
+        run_blocking_in_place(|| self.log.wal.lock().truncate(LogIndex(from)))
+            .map_err(|e| self.log.report_failure(e))?;
         // The truncated tail may have contained a membership. Until the next one, reads must be
         // confirmed by a quorum.
         self.log.is_sole_voter.store(false, Ordering::Release);
@@ -582,9 +698,25 @@ mod tests {
 
     fn open(fs: &FaultInjectionFileSystem, syncer: Syncer) -> LogStore {
         let (fs, dir) = (Arc::new(fs.clone()), "wal".into());
-        let options = WalOptions { fs, syncer, dir, first_segment_bytes: 8 << 10, max_segment_bytes: 8 << 10 };
-        let health = HealthHandles { group: Arc::default(), node: Arc::new(Health::new()) };
-        LogStore::open(GroupKind::Shard, "shard 0", options, (1, ReplicaId(1)), health).unwrap()
+        let options = WalOptions {
+            fs,
+            syncer,
+            dir,
+            first_segment_bytes: 8 << 10,
+            max_segment_bytes: 8 << 10,
+        };
+        let health = HealthHandles {
+            group: Arc::default(),
+            node: Arc::new(Health::new()),
+        };
+        LogStore::open(
+            GroupKind::Shard,
+            "shard 0",
+            options,
+            (1, ReplicaId(1)),
+            health,
+        )
+        .unwrap()
     }
 
     /// openraft reports entries to the leader as durable as soon as a later vote is saved.
@@ -597,10 +729,22 @@ mod tests {
         {
             let mut wal = store.log.wal.lock();
             let nothing = wal.append(&[]).unwrap();
-            wal.sync_async(nothing, Box::new(move |_| released.recv().unwrap_or_default()));
+            wal.sync_async(
+                nothing,
+                Box::new(move |_| released.recv().unwrap_or_default()),
+            );
         }
         let appended = log_id(Term(1), LogIndex(0));
-        store.append([RaftEntry { log_id: appended, payload: EntryPayload::Blank }], IOFlushed::noop()).await.unwrap();
+        store
+            .append(
+                [RaftEntry {
+                    log_id: appended,
+                    payload: EntryPayload::Blank,
+                }],
+                IOFlushed::noop(),
+            )
+            .await
+            .unwrap();
         store.log.save_vote(&Vote::new(2, 3)).unwrap();
         for seed in 0..20 {
             let reopened = open(&fs.power_loss(seed), Syncer::inline());
@@ -613,12 +757,27 @@ mod tests {
     fn cache_accounts_for_the_overhead_of_small_writes() {
         let cached_count = |writes: usize| {
             let batches = vec![PointBatch::new(model::TableId(1), 1)];
-            let (arrived, range_version, retry_window) = (Timestamp(0), model::Epoch(0), storage::entry::RetryWindow::Recent);
-            let write = ShardWrite { producer_id: 1, sequence: 1, arrived_at: arrived, range_version, retry_window, batches };
-            let proposal = crate::group::Proposal::shard(Bytes::new(), Entry::Write(vec![write; writes]));
+            let (arrived, range_version, retry_window) = (
+                Timestamp(0),
+                model::Epoch(0),
+                storage::entry::RetryWindow::Recent,
+            );
+            let write = ShardWrite {
+                producer_id: 1,
+                sequence: 1,
+                arrived_at: arrived,
+                range_version,
+                retry_window,
+                batches,
+            };
+            let proposal =
+                crate::group::Proposal::shard(Bytes::new(), Entry::Write(vec![write; writes]));
             let mut cache = EntryCache::default();
             for index in 0..100 {
-                cache.push(RaftEntry { log_id: log_id(Term(1), LogIndex(index)), payload: EntryPayload::Normal(proposal.clone()) });
+                cache.push(RaftEntry {
+                    log_id: log_id(Term(1), LogIndex(index)),
+                    payload: EntryPayload::Normal(proposal.clone()),
+                });
             }
             let cached_count = cache.entries.len();
             cache.evict_from(99);
@@ -627,19 +786,31 @@ mod tests {
             cached_count
         };
         let tenth = CACHE_OVERHEAD_BYTES / 10 / (size_of::<ShardWrite>() + size_of::<PointBatch>());
-        assert_eq!([1, tenth, 11 * tenth].map(cached_count), [100, 10, MIN_CACHED_ENTRIES]);
+        assert_eq!(
+            [1, tenth, 11 * tenth].map(cached_count),
+            [100, 10, MIN_CACHED_ENTRIES]
+        );
     }
 
     #[test]
     fn cache_has_no_gap_after_a_purge_past_the_end() {
         let mut cache = EntryCache::default();
-        let entry = |index| RaftEntry { log_id: log_id(Term(1), LogIndex(index)), payload: EntryPayload::Blank };
+        let entry = |index| RaftEntry {
+            log_id: log_id(Term(1), LogIndex(index)),
+            payload: EntryPayload::Blank,
+        };
         (0..2).for_each(|index| cache.push(entry(index)));
         cache.evict_before(13);
         cache.last = Some(log_id(Term(1), LogIndex(12)));
         (13..15).for_each(|index| cache.push(entry(index)));
         let entries = cache.get(13, 15, 1_000).expect("the entries are cached");
-        assert_eq!(entries.iter().map(|e| e.log_id.index).collect::<Vec<_>>(), [13, 14]);
-        assert!(cache.get(1, 15, 1_000).is_none(), "uncached entries must be read from disk");
+        assert_eq!(
+            entries.iter().map(|e| e.log_id.index).collect::<Vec<_>>(),
+            [13, 14]
+        );
+        assert!(
+            cache.get(1, 15, 1_000).is_none(),
+            "uncached entries must be read from disk"
+        );
     }
 }

@@ -61,14 +61,33 @@ pub(crate) enum Command {
         requested_at: Option<Timestamp>,
     },
     /// Marks a move as complete, provided that `replicas` is still the shard's placement.
-    CompleteMove { shard: ShardId, replicas: Vec<NodeId>, at: Timestamp },
+    CompleteMove {
+        shard: ShardId,
+        replicas: Vec<NodeId>,
+        at: Timestamp,
+    },
     /// Starts splitting a shard, provided that its range still has this version.
-    StartSplit { shard: ShardId, at: u64, version: Epoch, requested_at: Timestamp },
+    StartSplit {
+        shard: ShardId,
+        at: u64,
+        version: Epoch,
+        requested_at: Timestamp,
+    },
     /// Restores the record of a split that the shard has performed but that was lost in metadata
     /// recovery.
-    RestoreSplit { shard: ShardId, child: ShardId, at: u64, version: Epoch, requested_at: Timestamp },
+    RestoreSplit {
+        shard: ShardId,
+        child: ShardId,
+        at: u64,
+        version: Epoch,
+        requested_at: Timestamp,
+    },
     /// Adds the child shard to the shard map, once a quorum of its replicas holds it.
-    CompleteSplit { shard: ShardId, child: ShardId, at: Timestamp },
+    CompleteSplit {
+        shard: ShardId,
+        child: ShardId,
+        at: Timestamp,
+    },
     /// Creates a database. Succeeds if an identical one exists.
     CreateDatabase {
         name: Arc<str>,
@@ -102,10 +121,16 @@ pub(crate) enum Command {
         request_id: u128,
     },
     /// Sets a database's retention period.
-    SetRetention { database: Arc<str>, retention_ns: Option<i64> },
+    SetRetention {
+        database: Arc<str>,
+        retention_ns: Option<i64>,
+    },
     /// Advances the retention cutoff, before which rows are rejected and hidden. It never moves
     /// back.
-    AdvanceCutoff { database: DatabaseId, cutoff: Timestamp },
+    AdvanceCutoff {
+        database: DatabaseId,
+        cutoff: Timestamp,
+    },
     /// Persists the time of the retention clock, from which a restarted node resumes.
     RecordTime { now: Timestamp },
     /// Creates an access token. Succeeds if an identical one exists.
@@ -155,15 +180,24 @@ impl CommandResult {
             | CommandResult::Dropped { .. }
             | CommandResult::SplitStarted { .. } => Ok(()),
             CommandResult::Schema(error) => Err(Error::Schema(error)),
-            CommandResult::DatabaseNotFound => Err(Error::DatabaseNotFound { name: name.to_owned() }),
-            CommandResult::TokenExists => Err(Error::TokenExists { name: name.to_owned() }),
+            CommandResult::DatabaseNotFound => Err(Error::DatabaseNotFound {
+                name: name.to_owned(),
+            }),
+            CommandResult::TokenExists => Err(Error::TokenExists {
+                name: name.to_owned(),
+            }),
             CommandResult::TooManyTokens => Err(Error::TooManyTokens),
             CommandResult::LastAdminToken => Err(Error::LastAdminToken),
-            CommandResult::TableNotFound => Err(Error::TableNotFound { name: table.unwrap_or_default().to_owned() }),
-            CommandResult::DatabaseExists { routing_tag } => {
-                Err(Error::DatabaseExists { name: name.to_owned(), routing_tag: routing_tag.to_string() })
-            }
-            CommandResult::PreconditionFailed => Err(Error::PreconditionFailed { detail: name.to_owned() }),
+            CommandResult::TableNotFound => Err(Error::TableNotFound {
+                name: table.unwrap_or_default().to_owned(),
+            }),
+            CommandResult::DatabaseExists { routing_tag } => Err(Error::DatabaseExists {
+                name: name.to_owned(),
+                routing_tag: routing_tag.to_string(),
+            }),
+            CommandResult::PreconditionFailed => Err(Error::PreconditionFailed {
+                detail: name.to_owned(),
+            }),
         }
     }
 }
@@ -184,10 +218,14 @@ impl Command {
     /// Decodes the commands of an entry.
     pub(crate) fn decode(bytes: &[u8]) -> std::result::Result<Vec<Command>, DecodeError> {
         match bytes {
-            [FORMAT, json @ ..] => {
-                serde_json::from_slice(json).map_err(|e| DecodeError { element: "metadata command", offset: 1 + e.column() })
-            }
-            _ => Err(DecodeError { element: "metadata command format (upgrade alluvium)", offset: 0 }),
+            [FORMAT, json @ ..] => serde_json::from_slice(json).map_err(|e| DecodeError {
+                element: "metadata command",
+                offset: 1 + e.column(),
+            }),
+            _ => Err(DecodeError {
+                element: "metadata command format (upgrade alluvium)",
+                offset: 0,
+            }),
         }
     }
 }
@@ -198,14 +236,23 @@ pub(super) fn estimated_size(command: &Command) -> usize {
         + match command {
             Command::AddColumns { tables, .. } => tables
                 .iter()
-                .map(|(name, columns)| name.len() + OVERHEAD_BYTES + columns.iter().map(|c| c.name.len() + OVERHEAD_BYTES).sum::<usize>())
+                .map(|(name, columns)| {
+                    name.len()
+                        + OVERHEAD_BYTES
+                        + columns
+                            .iter()
+                            .map(|c| c.name.len() + OVERHEAD_BYTES)
+                            .sum::<usize>()
+                })
                 .sum(),
             _ => 0,
         }
 }
 
 /// Splits a long list of columns into lists that each fit in one entry.
-pub(super) fn split_columns(tables: Vec<(Arc<str>, Vec<NewColumn>)>) -> Vec<Vec<(Arc<str>, Vec<NewColumn>)>> {
+pub(super) fn split_columns(
+    tables: Vec<(Arc<str>, Vec<NewColumn>)>,
+) -> Vec<Vec<(Arc<str>, Vec<NewColumn>)>> {
     let mut lists: Vec<Vec<(Arc<str>, Vec<NewColumn>)>> = Vec::new();
     let mut remaining = 0;
     for (name, columns) in tables {
@@ -235,16 +282,28 @@ mod tests {
 
     #[test]
     fn long_column_lists_are_split_without_loss() {
-        let column = |i: usize| NewColumn { name: format!("{i:0200}").into(), field: None };
-        let tables: Vec<(Arc<str>, Vec<NewColumn>)> = (0..40).map(|t| (format!("t{t}").into(), (0..t * 3).map(column).collect())).collect();
+        let column = |i: usize| NewColumn {
+            name: format!("{i:0200}").into(),
+            field: None,
+        };
+        let tables: Vec<(Arc<str>, Vec<NewColumn>)> = (0..40)
+            .map(|t| (format!("t{t}").into(), (0..t * 3).map(column).collect()))
+            .collect();
         let lists = split_columns(tables.clone());
         assert!(lists.len() > 1);
         for list in &lists {
-            let command = Command::AddColumns { database: "d".into(), tables: list.clone(), all_or_none: true };
+            let command = Command::AddColumns {
+                database: "d".into(),
+                tables: list.clone(),
+                all_or_none: true,
+            };
             assert!(estimated_size(&command) <= MAX_ENTRY_NAME_BYTES);
         }
         let flat = |tables: &[(Arc<str>, Vec<NewColumn>)]| -> Vec<(Arc<str>, Arc<str>)> {
-            tables.iter().flat_map(|(t, cs)| cs.iter().map(|c| (t.clone(), c.name.clone()))).collect()
+            tables
+                .iter()
+                .flat_map(|(t, cs)| cs.iter().map(|c| (t.clone(), c.name.clone())))
+                .collect()
         };
         assert_eq!(flat(&lists.concat()), flat(&tables));
     }

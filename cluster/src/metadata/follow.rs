@@ -35,7 +35,10 @@ impl MetadataClient {
     /// Returns whether this node has recently received state confirmed by the leader, directly or
     /// indirectly.
     pub(crate) fn is_state_fresh(&self) -> bool {
-        self.published.confirmed_at.lock().is_some_and(|confirmed_at| confirmed_at.elapsed() < MAX_STATE_AGE)
+        self.published
+            .confirmed_at
+            .lock()
+            .is_some_and(|confirmed_at| confirmed_at.elapsed() < MAX_STATE_AGE)
     }
 
     /// Returns the nodes that may be members of the metadata group, most likely first.
@@ -45,7 +48,11 @@ impl MetadataClient {
     /// nodes may all have been replaced.
     pub(super) fn candidate_members(&self, peers: &PeerClient) -> Vec<NodeId> {
         let state = self.state();
-        let mut storage: Vec<&NodeInfo> = state.nodes.values().filter(|n| n.roles.storage && !n.is_removed && n.id != peers.me()).collect();
+        let mut storage: Vec<&NodeInfo> = state
+            .nodes
+            .values()
+            .filter(|n| n.roles.storage && !n.is_removed && n.id != peers.me())
+            .collect();
         storage.sort_by_key(|n| n.state == NodeState::Gone);
         let mut candidates: Vec<NodeId> = storage.iter().map(|n| n.id).collect();
         let has_update = self.is_leader() || self.published.confirmed_at.lock().is_some();
@@ -59,7 +66,11 @@ impl MetadataClient {
 }
 
 /// Watches the metadata state until the runtime shuts down. The leader only polls occasionally.
-pub(crate) async fn run_watch(metadata: Arc<MetadataClient>, published: Arc<PublishedState>, peers: Arc<PeerClient>) {
+pub(crate) async fn run_watch(
+    metadata: Arc<MetadataClient>,
+    published: Arc<PublishedState>,
+    peers: Arc<PeerClient>,
+) {
     // Start at a node-specific offset to spread the load.
     let mut round = peers.me().0 as usize;
     loop {
@@ -76,18 +87,32 @@ pub(crate) async fn run_watch(metadata: Arc<MetadataClient>, published: Arc<Publ
         if is_leader {
             // Rotate through the peers, since some of them may have been removed as well.
             round = round.wrapping_add(1);
-            if let Some(snapshot) = recover::fetch_snapshot(&peers, member, published.next_index()).await {
+            if let Some(snapshot) =
+                recover::fetch_snapshot(&peers, member, published.next_index()).await
+            {
                 published.publish(Arc::new(snapshot.state.after_load()), snapshot.next_index);
             }
             continue;
         }
-        let path = format!("/peer/v1/metadata/after/{}?commands", published.next_index());
-        let response = tokio::time::timeout(LONG_POLL_TIMEOUT * 2, peers.call(member, ConnectionClass::Requests, &path, "")).await;
+        let path = format!(
+            "/peer/v1/metadata/after/{}?commands",
+            published.next_index()
+        );
+        let response = tokio::time::timeout(
+            LONG_POLL_TIMEOUT * 2,
+            peers.call(member, ConnectionClass::Requests, &path, ""),
+        )
+        .await;
         let delta = match response {
             // The response may contain the entire state, so decode it on a blocking thread.
-            Ok(Ok(body)) => run_blocking(move || Ok(serde_json::from_slice::<MetadataDelta>(&body))).await,
+            Ok(Ok(body)) => {
+                run_blocking(move || Ok(serde_json::from_slice::<MetadataDelta>(&body))).await
+            }
             Ok(Err(error)) => Err(error),
-            Err(_) => Err(Error::PeerFailed { node: member.to_string(), reason: "request timed out".to_owned() }),
+            Err(_) => Err(Error::PeerFailed {
+                node: member.to_string(),
+                reason: "request timed out".to_owned(),
+            }),
         };
         match delta {
             Ok(Ok(delta)) => published.apply_delta(delta),
@@ -127,10 +152,17 @@ mod tests {
         let published = Arc::new(PublishedState::default());
         published.publish(Arc::default(), 1);
         *published.confirmed_at.lock() = Instant::now().checked_sub(age);
-        (published.clone(), MetadataClient::new(None, None, Handle::current(), published))
+        (
+            published.clone(),
+            MetadataClient::new(None, None, Handle::current(), published),
+        )
     }
 
-    async fn fetch_delta(source: &MetadataClient, after: u64, format: DeltaFormat) -> crate::Result<MetadataDelta> {
+    async fn fetch_delta(
+        source: &MetadataClient,
+        after: u64,
+        format: DeltaFormat,
+    ) -> crate::Result<MetadataDelta> {
         let text = source.handle_watch(after, format).await?.concat();
         Ok(serde_json::from_slice(&text).expect("the delta decodes"))
     }
@@ -141,11 +173,26 @@ mod tests {
         let ring = [age, age, age].map(new_watcher);
         for round in 0..9 {
             let ((watcher, _), (_, source)) = (&ring[round % 3], &ring[(round + 1) % 3]);
-            watcher.apply_delta(fetch_delta(source, 0, DeltaFormat::Commands).await.expect("the state is not too old yet"));
-            assert!(watcher.confirmed_at.lock().is_some_and(|confirmed_at| confirmed_at.elapsed() >= age), "round {round}");
+            watcher.apply_delta(
+                fetch_delta(source, 0, DeltaFormat::Commands)
+                    .await
+                    .expect("the state is not too old yet"),
+            );
+            assert!(
+                watcher
+                    .confirmed_at
+                    .lock()
+                    .is_some_and(|confirmed_at| confirmed_at.elapsed() >= age),
+                "round {round}"
+            );
         }
         let (_, source) = new_watcher(MAX_STATE_AGE);
-        assert!(fetch_delta(&source, 0, DeltaFormat::Commands).await.is_err(), "stale state must not circulate forever");
+        assert!(
+            fetch_delta(&source, 0, DeltaFormat::Commands)
+                .await
+                .is_err(),
+            "stale state must not circulate forever"
+        );
     }
 
     /// All storage nodes that the node knew before it stopped have been replaced.
@@ -153,7 +200,10 @@ mod tests {
     async fn node_without_updates_since_startup_tries_all_known_peers() {
         let (published, metadata) = new_watcher(Duration::ZERO);
         let peers = PeerClient::new(NodeId(1), PeerSecurity::default(), Runtimes::current());
-        let before = NodeInfo { rpc: "n7:2559".to_owned(), ..NodeInfo::for_test(7) };
+        let before = NodeInfo {
+            rpc: "n7:2559".to_owned(),
+            ..NodeInfo::for_test(7)
+        };
         peers.set_address(before.id, &before.rpc);
         peers.set_address(NodeId(3), "n3:2559");
         let mut state = ClusterState::default();
@@ -166,18 +216,48 @@ mod tests {
 
     /// Returns a random command, often on objects that already exist.
     fn random_command(rng: &mut StdRng) -> Command {
-        let name = |rng: &mut StdRng, prefix: &str| -> Arc<str> { format!("{prefix}{}", rng.random_range(0..4)).into() };
+        let name = |rng: &mut StdRng, prefix: &str| -> Arc<str> {
+            format!("{prefix}{}", rng.random_range(0..4)).into()
+        };
         let database = name(rng, "d");
         match rng.random_range(0..8) {
-            0 => Command::CreateDatabase { name: database, routing_tag: None, retention_ns: None },
-            1 => Command::DropDatabase { name: database, request_id: rng.random() },
-            2 => Command::DropTable { database, table: name(rng, "t"), request_id: rng.random() },
-            3 => Command::SetRetention { database, retention_ns: Some(rng.random_range(1..9)) },
-            4 => Command::Bootstrap { cluster: 7, shards: ShardMap::even(3), replication: 1, nodes: Vec::new() },
+            0 => Command::CreateDatabase {
+                name: database,
+                routing_tag: None,
+                retention_ns: None,
+            },
+            1 => Command::DropDatabase {
+                name: database,
+                request_id: rng.random(),
+            },
+            2 => Command::DropTable {
+                database,
+                table: name(rng, "t"),
+                request_id: rng.random(),
+            },
+            3 => Command::SetRetention {
+                database,
+                retention_ns: Some(rng.random_range(1..9)),
+            },
+            4 => Command::Bootstrap {
+                cluster: 7,
+                shards: ShardMap::even(3),
+                replication: 1,
+                nodes: Vec::new(),
+            },
             _ => {
                 let types = [None, Some(ColumnType::F64), Some(ColumnType::I64)];
-                let columns = (0..3).map(|_| NewColumn { name: name(rng, "c"), field: types[rng.random_range(0..3)] }).collect();
-                Command::AddColumns { database, tables: vec![(name(rng, "t"), columns)], all_or_none: rng.random() }
+                let columns = (0..3)
+                    .map(|_| NewColumn {
+                        name: name(rng, "c"),
+                        field: types[rng.random_range(0..3)],
+                    })
+                    .collect();
+                Command::AddColumns {
+                    database,
+                    tables: vec![(name(rng, "t"), columns)],
+                    all_or_none: rng.random(),
+                }
             }
         }
     }
@@ -188,26 +268,42 @@ mod tests {
     async fn deltas_and_snapshots_produce_the_same_state() {
         for seed in 0..20 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let [(member, source), (first, relay), (second, _), (older, _)] = [Duration::ZERO; 4].map(new_watcher);
+            let [(member, source), (first, relay), (second, _), (older, _)] =
+                [Duration::ZERO; 4].map(new_watcher);
             let mut state = ClusterState::default();
             for index in 1..200 {
                 // Some entries contain no commands.
-                let commands: Vec<Command> = (0..rng.random_range(0..3)).map(|_| random_command(&mut rng)).collect();
-                commands.iter().for_each(|command| drop(state.apply(command)));
+                let commands: Vec<Command> = (0..rng.random_range(0..3))
+                    .map(|_| random_command(&mut rng))
+                    .collect();
+                commands
+                    .iter()
+                    .for_each(|command| drop(state.apply(command)));
                 member.publish_entry(Arc::new(state.clone()), index, &commands);
                 for (watcher, source, format) in [
                     (&first, &source, DeltaFormat::Commands),
                     (&second, &relay, DeltaFormat::Commands),
                     (&older, &source, DeltaFormat::SnapshotOnly),
                 ] {
-                    if watcher.next_index() == source.published.next_index() || rng.random_bool(0.7) {
+                    if watcher.next_index() == source.published.next_index() || rng.random_bool(0.7)
+                    {
                         continue;
                     }
-                    let delta = fetch_delta(source, watcher.next_index(), format).await.unwrap();
-                    assert_eq!(delta.snapshot.is_some(), format == DeltaFormat::SnapshotOnly, "seed {seed}");
+                    let delta = fetch_delta(source, watcher.next_index(), format)
+                        .await
+                        .unwrap();
+                    assert_eq!(
+                        delta.snapshot.is_some(),
+                        format == DeltaFormat::SnapshotOnly,
+                        "seed {seed}"
+                    );
                     watcher.apply_delta(delta);
                     assert_eq!(watcher.next_index(), source.published.next_index());
-                    assert_eq!(**watcher.state.load(), **source.state(), "seed {seed}, entry {index}");
+                    assert_eq!(
+                        **watcher.state.load(),
+                        **source.state(),
+                        "seed {seed}, entry {index}"
+                    );
                 }
             }
         }
@@ -217,13 +313,26 @@ mod tests {
     async fn watcher_behind_the_command_cache_gets_a_snapshot() {
         let [(member, source), (watcher, _)] = [Duration::ZERO; 2].map(new_watcher);
         let mut state = ClusterState::default();
-        state.apply(&Command::CreateDatabase { name: "d".into(), routing_tag: None, retention_ns: None });
+        state.apply(&Command::CreateDatabase {
+            name: "d".into(),
+            routing_tag: None,
+            retention_ns: None,
+        });
         member.publish_entry(Arc::new(state.clone()), 1, &[]);
         let mut index = 2;
         while member.commands_since(2).is_some() {
-            let columns = (0..400).map(|i| NewColumn { name: format!("{i:0250}").into(), field: None }).collect();
+            let columns = (0..400)
+                .map(|i| NewColumn {
+                    name: format!("{i:0250}").into(),
+                    field: None,
+                })
+                .collect();
             let tables = vec![(format!("t{index}").into(), columns)];
-            let command = Command::AddColumns { database: "d".into(), tables, all_or_none: true };
+            let command = Command::AddColumns {
+                database: "d".into(),
+                tables,
+                all_or_none: true,
+            };
             state.apply(&command);
             member.publish_entry(Arc::new(state.clone()), index, &[command]);
             index += 1;
@@ -231,14 +340,27 @@ mod tests {
         // The loop above may have taken long enough for the state to become stale.
         let refresh = || *member.confirmed_at.lock() = Some(Instant::now());
         refresh();
-        let delta = fetch_delta(&source, watcher.next_index(), DeltaFormat::Commands).await.unwrap();
+        let delta = fetch_delta(&source, watcher.next_index(), DeltaFormat::Commands)
+            .await
+            .unwrap();
         assert!(delta.snapshot.is_some() && delta.committed.is_none());
         watcher.apply_delta(delta);
-        assert_eq!((watcher.next_index(), &**watcher.state.load()), (index, &state));
+        assert_eq!(
+            (watcher.next_index(), &**watcher.state.load()),
+            (index, &state)
+        );
         // Later changes are sent as deltas again, including by the watcher.
         member.publish_entry(Arc::new(state), index, &[]);
         refresh();
-        assert!(fetch_delta(&source, index, DeltaFormat::Commands).await.unwrap().snapshot.is_none());
-        assert!(watcher.commands_since(index).is_some() && watcher.commands_since(index - 1).is_none());
+        assert!(
+            fetch_delta(&source, index, DeltaFormat::Commands)
+                .await
+                .unwrap()
+                .snapshot
+                .is_none()
+        );
+        assert!(
+            watcher.commands_since(index).is_some() && watcher.commands_since(index - 1).is_none()
+        );
     }
 }

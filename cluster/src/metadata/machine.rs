@@ -31,7 +31,10 @@ use super::state::ClusterState;
 use crate::Result;
 use crate::directory::blocking::{run_blocking, run_blocking_in_place};
 use crate::directory::state_file::{self, StateFileKind};
-use crate::group::{ApplyResponse, LogId, ProposalContent, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id};
+use crate::group::{
+    ApplyResponse, LogId, ProposalContent, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+    log_id,
+};
 use crate::log_store::log_record::{MEMBERSHIP, NORMAL, decode_membership, encode_membership};
 
 /// The latest cluster state and its log position, as seen by readers.
@@ -99,8 +102,14 @@ impl PublishedState {
             if is_newer {
                 let mut state = ClusterState::clone(&self.state.load());
                 let mut command_cache = self.command_cache.lock();
-                for (index, commands) in committed.entries.into_iter().filter(|(index, _)| *index >= *current) {
-                    commands.iter().for_each(|command| drop(state.apply(command)));
+                for (index, commands) in committed
+                    .entries
+                    .into_iter()
+                    .filter(|(index, _)| *index >= *current)
+                {
+                    commands
+                        .iter()
+                        .for_each(|command| drop(state.apply(command)));
                     command_cache.push(index, commands);
                 }
                 self.state.store(Arc::new(state));
@@ -114,11 +123,14 @@ impl PublishedState {
     pub(crate) fn commands_since(&self, first: u64) -> Option<CommittedEntries> {
         // Hold the lock of `next_index`, so that the index and the entries are consistent.
         let next_index = self.next_index.borrow();
-        self.command_cache.lock().entries_since(first).map(|entries| CommittedEntries {
-            first_index: first,
-            next_index: *next_index,
-            entries,
-        })
+        self.command_cache
+            .lock()
+            .entries_since(first)
+            .map(|entries| CommittedEntries {
+                first_index: first,
+                next_index: *next_index,
+                entries,
+            })
     }
 
     /// Returns the index after the last published entry.
@@ -164,7 +176,10 @@ struct SnapshotJson {
 
 impl MetadataStateMachine {
     /// Loads the saved snapshot, if there is one. Raft then replays the log on top of it.
-    pub(crate) fn open(fs: Arc<dyn FileSystem>, path: PathBuf) -> Result<(MetadataStateMachine, Arc<PublishedState>)> {
+    pub(crate) fn open(
+        fs: Arc<dyn FileSystem>,
+        path: PathBuf,
+    ) -> Result<(MetadataStateMachine, Arc<PublishedState>)> {
         let published = Arc::new(PublishedState::default());
         let mut machine = MetadataStateMachine {
             fs,
@@ -175,12 +190,16 @@ impl MetadataStateMachine {
             snapshot_meta: None,
             published: published.clone(),
         };
-        if let Some(payload) = state_file::load_and_sync(&*machine.fs, &machine.path, StateFileKind::Metadata)? {
-            machine.restore(&payload).map_err(|e| storage::Error::Corrupt {
-                path: machine.path.clone(),
-                offset: 0,
-                reason: e.to_string(),
-            })?;
+        if let Some(payload) =
+            state_file::load_and_sync(&*machine.fs, &machine.path, StateFileKind::Metadata)?
+        {
+            machine
+                .restore(&payload)
+                .map_err(|e| storage::Error::Corrupt {
+                    path: machine.path.clone(),
+                    offset: 0,
+                    reason: e.to_string(),
+                })?;
         }
         Ok((machine, published))
     }
@@ -192,19 +211,38 @@ impl MetadataStateMachine {
         let log = wal::inspect(&**fs, &dir.join("wal"))?;
         let saved = machine.next_index();
         let mut next_index = saved;
-        for record in log.records(&**fs)?.iter().filter(|record| record.index.0 >= saved) {
-            let corrupt = |message: String| storage::Error::Corrupt { path: dir.join("wal"), offset: 0, reason: message };
-            let bad_entry = |source| storage::Error::InvalidEntry { index: record.index.0, source };
+        for record in log
+            .records(&**fs)?
+            .iter()
+            .filter(|record| record.index.0 >= saved)
+        {
+            let corrupt = |message: String| storage::Error::Corrupt {
+                path: dir.join("wal"),
+                offset: 0,
+                reason: message,
+            };
+            let bad_entry = |source| storage::Error::InvalidEntry {
+                index: record.index.0,
+                source,
+            };
             match record.kind {
-                NORMAL => {
-                    Command::decode(&record.payload).map_err(bad_entry)?.iter().for_each(|command| drop(machine.state.apply(command)))
+                NORMAL => Command::decode(&record.payload)
+                    .map_err(bad_entry)?
+                    .iter()
+                    .for_each(|command| drop(machine.state.apply(command))),
+                MEMBERSHIP => {
+                    machine.membership =
+                        decode_membership(&record.payload).map_err(|e| corrupt(e.to_string()))?
                 }
-                MEMBERSHIP => machine.membership = decode_membership(&record.payload).map_err(|e| corrupt(e.to_string()))?,
                 _ => {}
             }
             next_index = record.index.0 + 1;
         }
-        Ok(OfflineMetadata { state: machine.state, membership: machine.membership, next_index })
+        Ok(OfflineMetadata {
+            state: machine.state,
+            membership: machine.membership,
+            next_index,
+        })
     }
 
     fn restore(&mut self, payload: &[u8]) -> io::Result<()> {
@@ -214,17 +252,27 @@ impl MetadataStateMachine {
         self.state = json.state.after_load();
         self.snapshot_meta = Some(self.meta());
         self.publish();
-        self.published.saved_next_index.store(self.next_index(), Ordering::Release);
+        self.published
+            .saved_next_index
+            .store(self.next_index(), Ordering::Release);
         Ok(())
     }
 
     /// Fails if the snapshot does not cover the last purged log entry.
     pub(crate) fn ensure_no_gap(&self, purged: Option<u64>) -> Result<()> {
-        let Some(purged) = purged.filter(|purged| self.next_index() <= *purged) else { return Ok(()) };
+        let Some(purged) = purged.filter(|purged| self.next_index() <= *purged) else {
+            return Ok(());
+        };
         let message = format!(
-            "the metadata snapshot is missing or too old: the log starts after entry {purged}, and there is no other record of the earlier databases and tables"
+            "the metadata snapshot is missing or too old: the log starts after entry {purged}, \
+             and there is no other record of the earlier databases and tables"
         );
-        Err(storage::Error::Corrupt { path: self.path.clone(), offset: 0, reason: message }.into())
+        Err(storage::Error::Corrupt {
+            path: self.path.clone(),
+            offset: 0,
+            reason: message,
+        }
+        .into())
     }
 
     fn next_index(&self) -> u64 {
@@ -232,19 +280,30 @@ impl MetadataStateMachine {
     }
 
     fn publish(&self) {
-        self.published.publish(Arc::new(self.state.clone()), self.next_index());
+        self.published
+            .publish(Arc::new(self.state.clone()), self.next_index());
     }
 
     fn meta(&self) -> SnapshotMeta {
-        SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
+        SnapshotMeta {
+            last_log_id: self.applied,
+            last_membership: self.membership.clone(),
+        }
     }
 
     /// Encodes a snapshot for storage or transfer.
     pub(crate) fn encode(state: ClusterState, meta: &SnapshotMeta) -> Vec<u8> {
-        let membership = encode_membership(meta.last_membership.log_id().as_ref(), meta.last_membership.membership());
+        let membership = encode_membership(
+            meta.last_membership.log_id().as_ref(),
+            meta.last_membership.membership(),
+        );
         let json = SnapshotJson {
-            applied: meta.last_log_id.as_ref().map(|id| (Term(id.leader_id.term), LogIndex(id.index))),
-            membership: String::from_utf8(membership).expect("an ASCII format byte followed by JSON is valid UTF-8"),
+            applied: meta
+                .last_log_id
+                .as_ref()
+                .map(|id| (Term(id.leader_id.term), LogIndex(id.index))),
+            membership: String::from_utf8(membership)
+                .expect("an ASCII format byte followed by JSON is valid UTF-8"),
             state,
         };
         serde_json::to_vec(&json).expect("serializing to memory cannot fail")
@@ -252,9 +311,12 @@ impl MetadataStateMachine {
 
     async fn save(&mut self, payload: Vec<u8>) -> Result<()> {
         let (fs, path) = (self.fs.clone(), self.path.clone());
-        run_blocking(move || state_file::save(&*fs, &path, StateFileKind::Metadata, &payload)).await?;
+        run_blocking(move || state_file::save(&*fs, &path, StateFileKind::Metadata, &payload))
+            .await?;
         self.snapshot_meta = Some(self.meta());
-        self.published.saved_next_index.store(self.next_index(), Ordering::Release);
+        self.published
+            .saved_next_index
+            .store(self.next_index(), Ordering::Release);
         Ok(())
     }
 }
@@ -277,9 +339,15 @@ impl RaftStateMachine<TypeConfig> for MetadataStateMachine {
                 EntryPayload::Normal(proposal) => match proposal.content() {
                     ProposalContent::Metadata(commands) => {
                         committed = commands;
-                        ApplyResponse::Metadata(commands.iter().map(|c| self.state.apply(c)).collect())
+                        ApplyResponse::Metadata(
+                            commands.iter().map(|c| self.state.apply(c)).collect(),
+                        )
                     }
-                    ProposalContent::Shard(_) => return Err(io::Error::other("unexpected shard entry in the metadata log")),
+                    ProposalContent::Shard(_) => {
+                        return Err(io::Error::other(
+                            "unexpected shard entry in the metadata log",
+                        ));
+                    }
                 },
                 EntryPayload::Blank => ApplyResponse::Empty,
                 EntryPayload::Membership(membership) => {
@@ -289,7 +357,11 @@ impl RaftStateMachine<TypeConfig> for MetadataStateMachine {
             };
             self.applied = Some(entry.log_id);
             // Publish before responding, so that the proposer sees its own change.
-            self.published.publish_entry(Arc::new(self.state.clone()), entry.log_id.index, committed);
+            self.published.publish_entry(
+                Arc::new(self.state.clone()),
+                entry.log_id.index,
+                committed,
+            );
             if let Some(responder) = responder {
                 responder.send(response);
             }
@@ -299,20 +371,30 @@ impl RaftStateMachine<TypeConfig> for MetadataStateMachine {
 
     /// Saves a snapshot. If that fails, for example on a full disk, the log is retained and the
     /// save is retried later.
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<MetadataSnapshotBuilder> {
+    async fn try_create_snapshot_builder(
+        &mut self,
+        force: bool,
+    ) -> Option<MetadataSnapshotBuilder> {
         // Encoding a large state must not block the heartbeats of other groups on this thread.
-        let payload = run_blocking_in_place(|| MetadataStateMachine::encode(self.state.clone(), &self.meta()));
+        let payload = run_blocking_in_place(|| {
+            MetadataStateMachine::encode(self.state.clone(), &self.meta())
+        });
         if let Err(error) = self.save(payload.clone()).await {
             tracing::warn!(%error, path = %self.path.display(), "failed to save metadata snapshot; retaining the log");
             if !force {
                 return None;
             }
         }
-        Some(MetadataSnapshotBuilder { meta: self.meta(), payload: payload.into() })
+        Some(MetadataSnapshotBuilder {
+            meta: self.meta(),
+            payload: payload.into(),
+        })
     }
 
     async fn get_snapshot_builder(&mut self) -> MetadataSnapshotBuilder {
-        self.try_create_snapshot_builder(true).await.expect("a forced snapshot always has a builder")
+        self.try_create_snapshot_builder(true)
+            .await
+            .expect("a forced snapshot always has a builder")
     }
 
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
@@ -321,11 +403,20 @@ impl RaftStateMachine<TypeConfig> for MetadataStateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let Some(meta) = self.snapshot_meta.clone() else { return Ok(None) };
-        let payload =
-            run_blocking_in_place(|| state_file::load(&*self.fs, &self.path, StateFileKind::Metadata)).map_err(io::Error::other)?;
-        let payload = payload.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the metadata snapshot is missing"))?;
-        Ok(Some(Snapshot { meta, snapshot: payload.into() }))
+        let Some(meta) = self.snapshot_meta.clone() else {
+            return Ok(None);
+        };
+        let payload = run_blocking_in_place(|| {
+            state_file::load(&*self.fs, &self.path, StateFileKind::Metadata)
+        })
+        .map_err(io::Error::other)?;
+        let payload = payload.ok_or_else(|| {
+            io::Error::new(io::ErrorKind::NotFound, "the metadata snapshot is missing")
+        })?;
+        Ok(Some(Snapshot {
+            meta,
+            snapshot: payload.into(),
+        }))
     }
 }
 
@@ -339,6 +430,9 @@ impl RaftSnapshotBuilder<TypeConfig> for MetadataSnapshotBuilder {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        Ok(Snapshot { meta: self.meta.clone(), snapshot: self.payload.clone() })
+        Ok(Snapshot {
+            meta: self.meta.clone(),
+            snapshot: self.payload.clone(),
+        })
     }
 }

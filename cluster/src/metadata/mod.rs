@@ -150,12 +150,18 @@ impl MetadataClient {
     }
 
     /// Proposes a command and returns its result once the local state reflects it.
-    pub(crate) async fn propose(self: &Arc<MetadataClient>, command: Command) -> Result<CommandResult> {
+    pub(crate) async fn propose(
+        self: &Arc<MetadataClient>,
+        command: Command,
+    ) -> Result<CommandResult> {
         let (result_tx, result_rx) = oneshot::channel();
         {
             let mut pending = self.pending.lock();
             if pending.commands.len() >= MAX_PENDING_COMMANDS {
-                return Err(Error::Busy { resource: "the metadata command queue".to_owned(), limit: MAX_PENDING_COMMANDS });
+                return Err(Error::Busy {
+                    resource: "the metadata command queue".to_owned(),
+                    limit: MAX_PENDING_COMMANDS,
+                });
             }
             pending.commands.push_back((command, result_tx));
             if !pending.is_proposing {
@@ -170,20 +176,36 @@ impl MetadataClient {
 
     /// Registers a node or updates its addresses. Names are unique, so a previous node with the
     /// same name must be unreachable.
-    pub(crate) async fn register(self: &Arc<MetadataClient>, node: NodeInfo, peers: Option<&Arc<PeerClient>>) -> Result<()> {
-        let same_name = self.state().nodes.values().find(|n| n.name == node.name && n.id != node.id && n.state != NodeState::Gone).cloned();
+    pub(crate) async fn register(
+        self: &Arc<MetadataClient>,
+        node: NodeInfo,
+        peers: Option<&Arc<PeerClient>>,
+    ) -> Result<()> {
+        let same_name = self
+            .state()
+            .nodes
+            .values()
+            .find(|n| n.name == node.name && n.id != node.id && n.state != NodeState::Gone)
+            .cloned();
         if let (Some(other), Some(peers)) = (same_name, peers) {
             // The request is addressed by node id, so a new node at the same address does not
             // respond in its place.
             let call = peers.call(other.id, ConnectionClass::Votes, "/peer/v1/alive", "");
-            if other.id == peers.me() || matches!(tokio::time::timeout(ALIVE_TIMEOUT, call).await, Ok(Ok(_))) {
-                let reason = format!("node {} is already running at {}: start this node with a different --node-id", other.name, other.rpc);
+            if other.id == peers.me()
+                || matches!(tokio::time::timeout(ALIVE_TIMEOUT, call).await, Ok(Ok(_)))
+            {
+                let reason = format!(
+                    "node {} is already running at {}: start this node with a different --node-id",
+                    other.name, other.rpc
+                );
                 return Err(Error::ClusterMismatch { reason });
             }
         }
         let name = node.name.clone();
         match self.propose(Command::Register(node)).await? {
-            CommandResult::PreconditionFailed => Err(Error::ClusterMismatch { reason: removed_node_message(&name) }),
+            CommandResult::PreconditionFailed => Err(Error::ClusterMismatch {
+                reason: removed_node_message(&name),
+            }),
             _ => Ok(()),
         }
     }
@@ -197,7 +219,14 @@ impl MetadataClient {
     ) -> Result<Vec<CommandResult>> {
         let mut results = Vec::new();
         for tables in split_columns(missing) {
-            results.push(self.propose(Command::AddColumns { database: database.clone(), tables, all_or_none: true }).await?);
+            results.push(
+                self.propose(Command::AddColumns {
+                    database: database.clone(),
+                    tables,
+                    all_or_none: true,
+                })
+                .await?,
+            );
         }
         Ok(results)
     }
@@ -242,11 +271,22 @@ impl MetadataClient {
                 let (commands, bytes) = (commands.clone(), bytes.clone());
                 async move {
                     match location {
-                        MetadataLeaderLocation::Local(member) => self.propose_locally(member, commands).await,
+                        MetadataLeaderLocation::Local(member) => {
+                            self.propose_locally(member, commands).await
+                        }
                         MetadataLeaderLocation::Remote(peers, node) => {
-                            let response = peers.call(node, ConnectionClass::Requests, "/peer/v1/metadata/decide", bytes).await?;
-                            serde_json::from_slice(&response)
-                                .map_err(|e| Error::PeerFailed { node: node.to_string(), reason: format!("invalid response: {e}") })
+                            let response = peers
+                                .call(
+                                    node,
+                                    ConnectionClass::Requests,
+                                    "/peer/v1/metadata/decide",
+                                    bytes,
+                                )
+                                .await?;
+                            serde_json::from_slice(&response).map_err(|e| Error::PeerFailed {
+                                node: node.to_string(),
+                                reason: format!("invalid response: {e}"),
+                            })
                         }
                     }
                 }
@@ -258,16 +298,30 @@ impl MetadataClient {
 
     /// Proposes commands that another node has forwarded. Fails if this node is not the leader.
     pub(crate) async fn handle_propose(&self, bytes: &[u8]) -> Result<ProposeResponse> {
-        let commands = Command::decode(bytes).map_err(|e| Error::PeerFailed { node: "a peer".to_owned(), reason: e.to_string() })?;
+        let commands = Command::decode(bytes).map_err(|e| Error::PeerFailed {
+            node: "a peer".to_owned(),
+            reason: e.to_string(),
+        })?;
         let response = self.propose_locally(self.member()?, commands).await;
         self.maybe_snapshot().await;
         response
     }
 
-    async fn propose_locally(&self, member: &MetadataReplica, commands: Vec<Command>) -> Result<ProposeResponse> {
+    async fn propose_locally(
+        &self,
+        member: &MetadataReplica,
+        commands: Vec<Command>,
+    ) -> Result<ProposeResponse> {
         // Registration may use the reserved space, so that a node can start and serve reads even
         // when the disk is full.
-        let slack = if commands.iter().all(|command| matches!(command, Command::Register(_))) { 0 } else { LOG_SLACK_BYTES };
+        let slack = if commands
+            .iter()
+            .all(|command| matches!(command, Command::Register(_)))
+        {
+            0
+        } else {
+            LOG_SLACK_BYTES
+        };
         let proposal = Proposal::metadata(commands);
         if let Err(error) = member.log.reserve(proposal.bytes().len() + slack) {
             // On a follower, redirect the caller instead of reporting that the local disk is full.
@@ -278,11 +332,18 @@ impl MetadataClient {
         }
         match member.raft.client_write(proposal).await {
             Ok(response) => match response.data {
-                ApplyResponse::Metadata(results) => Ok(ProposeResponse { next_index: response.log_id.index + 1, results }),
+                ApplyResponse::Metadata(results) => Ok(ProposeResponse {
+                    next_index: response.log_id.index + 1,
+                    results,
+                }),
                 other => unreachable!("unexpected response to metadata commands: {other:?}"),
             },
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => Err(self.not_leader_error(to.leader_id)),
-            Err(RaftError::APIError(other)) => Err(Error::NoMetadataLeader { reason: other.to_string() }),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
+                Err(self.not_leader_error(to.leader_id))
+            }
+            Err(RaftError::APIError(other)) => Err(Error::NoMetadataLeader {
+                reason: other.to_string(),
+            }),
             Err(RaftError::Fatal(fatal)) => Err(fatal_error(fatal)),
         }
     }
@@ -302,20 +363,43 @@ impl MetadataClient {
     async fn wait_for_read_index(&self) -> Result<()> {
         let next_index = self
             .with_leader(|location| async move {
-                let failed = |node: String, reason: &str| Error::PeerFailed { node, reason: reason.to_owned() };
+                let failed = |node: String, reason: &str| Error::PeerFailed {
+                    node,
+                    reason: reason.to_owned(),
+                };
                 let reading = async {
                     match location {
-                        MetadataLeaderLocation::Local(member) => self.local_read_index(member).await,
+                        MetadataLeaderLocation::Local(member) => {
+                            self.local_read_index(member).await
+                        }
                         MetadataLeaderLocation::Remote(peers, node) => {
-                            let response = peers.call(node, ConnectionClass::Requests, "/peer/v1/metadata/read", Bytes::new()).await?;
-                            let index = std::str::from_utf8(&response).ok().and_then(|index| index.parse().ok());
-                            index.ok_or_else(|| failed(node.to_string(), "invalid read index in response"))
+                            let response = peers
+                                .call(
+                                    node,
+                                    ConnectionClass::Requests,
+                                    "/peer/v1/metadata/read",
+                                    Bytes::new(),
+                                )
+                                .await?;
+                            let index = std::str::from_utf8(&response)
+                                .ok()
+                                .and_then(|index| index.parse().ok());
+                            index.ok_or_else(|| {
+                                failed(node.to_string(), "invalid read index in response")
+                            })
                         }
                     }
                 };
                 // A hung or partitioned leader must not use up the entire deadline.
-                let timed_out = |_| Err(failed("the metadata leader".to_owned(), "request timed out"));
-                tokio::time::timeout(READ_TIMEOUT, reading).await.unwrap_or_else(timed_out)
+                let timed_out = |_| {
+                    Err(failed(
+                        "the metadata leader".to_owned(),
+                        "request timed out",
+                    ))
+                };
+                tokio::time::timeout(READ_TIMEOUT, reading)
+                    .await
+                    .unwrap_or_else(timed_out)
             })
             .await?;
         self.wait_for_index(next_index).await
@@ -333,8 +417,12 @@ impl MetadataClient {
         }
         match member.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(_) => Ok(self.published.next_index()),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => Err(self.not_leader_error(to.leader_id)),
-            Err(RaftError::APIError(other)) => Err(Error::NoMetadataLeader { reason: other.to_string() }),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
+                Err(self.not_leader_error(to.leader_id))
+            }
+            Err(RaftError::APIError(other)) => Err(Error::NoMetadataLeader {
+                reason: other.to_string(),
+            }),
             Err(RaftError::Fatal(fatal)) => Err(fatal_error(fatal)),
         }
     }
@@ -346,9 +434,18 @@ impl MetadataClient {
             match location {
                 MetadataLeaderLocation::Local(_) => self.handle_voters().await,
                 MetadataLeaderLocation::Remote(peers, node) => {
-                    let response = peers.call(node, ConnectionClass::Requests, "/peer/v1/metadata/voters", Bytes::new()).await?;
-                    serde_json::from_slice(&response)
-                        .map_err(|e| Error::PeerFailed { node: node.to_string(), reason: format!("invalid response: {e}") })
+                    let response = peers
+                        .call(
+                            node,
+                            ConnectionClass::Requests,
+                            "/peer/v1/metadata/voters",
+                            Bytes::new(),
+                        )
+                        .await?;
+                    serde_json::from_slice(&response).map_err(|e| Error::PeerFailed {
+                        node: node.to_string(),
+                        reason: format!("invalid response: {e}"),
+                    })
                 }
             }
         })
@@ -361,11 +458,18 @@ impl MetadataClient {
         self.local_read_index(member).await?;
         let metrics = member.raft.metrics();
         let current = metrics.borrow_watched();
-        Ok(current.membership_config.voter_ids().chain(current.committed_membership_config.voter_ids()).map(NodeId).collect())
+        Ok(current
+            .membership_config
+            .voter_ids()
+            .chain(current.committed_membership_config.voter_ids())
+            .map(NodeId)
+            .collect())
     }
 
     fn member(&self) -> Result<&MetadataReplica> {
-        self.member.as_ref().ok_or_else(|| Error::NoMetadataLeader { reason: "this node is not a member of the metadata group".to_owned() })
+        self.member.as_ref().ok_or_else(|| Error::NoMetadataLeader {
+            reason: "this node is not a member of the metadata group".to_owned(),
+        })
     }
 
     /// Returns the most likely leader.
@@ -382,17 +486,26 @@ impl MetadataClient {
     /// Returns the error for a request to a non-leader. A non-voter knows no `leader` from Raft,
     /// and suggests the node that it would try itself.
     fn not_leader_error(&self, leader: Option<u64>) -> Error {
-        not_leader_error(leader.or_else(|| self.leader().filter(|_| !self.is_leader()).map(|node| node.0)))
+        not_leader_error(leader.or_else(|| {
+            self.leader()
+                .filter(|_| !self.is_leader())
+                .map(|node| node.0)
+        }))
     }
 
     /// Records that `node` has responded as leader.
     fn set_cached_leader(&self, node: NodeId) {
-        *self.leader.lock() = Some(CachedLeader { node, local_view: self.local_view() });
+        *self.leader.lock() = Some(CachedLeader {
+            node,
+            local_view: self.local_view(),
+        });
     }
 
     /// Returns whether this node leads the metadata group.
     pub(crate) fn is_leader(&self) -> bool {
-        self.member.as_ref().is_some_and(|member| member.raft.is_leader())
+        self.member
+            .as_ref()
+            .is_some_and(|member| member.raft.is_leader())
     }
 
     /// Runs `request` against the leader, following leader changes, until it gets a response or the
@@ -407,19 +520,31 @@ impl MetadataClient {
         loop {
             // Try a different node on every other attempt, since the presumed leader may be out of
             // date.
-            let leader = if attempt % 2 == 0 { hinted.take().or_else(|| self.leader()) } else { None };
+            let leader = if attempt % 2 == 0 {
+                hinted.take().or_else(|| self.leader())
+            } else {
+                None
+            };
             let leader = leader.filter(|leader| !self.state().is_removed(*leader));
             let location = match (&self.member, &self.peers, leader) {
                 (Some(member), None, _) => MetadataLeaderLocation::Local(member),
-                (Some(member), _, _) if member.raft.is_leader() => MetadataLeaderLocation::Local(member),
-                (_, Some(peers), Some(node)) if node != peers.me() => MetadataLeaderLocation::Remote(peers, node),
+                (Some(member), _, _) if member.raft.is_leader() => {
+                    MetadataLeaderLocation::Local(member)
+                }
+                (_, Some(peers), Some(node)) if node != peers.me() => {
+                    MetadataLeaderLocation::Remote(peers, node)
+                }
                 (_, Some(peers), _) => {
                     let Some(node) = self.guess_leader(peers) else {
-                        return Err(Error::NoMetadataLeader { reason: "no storage node is known".to_owned() });
+                        return Err(Error::NoMetadataLeader {
+                            reason: "no storage node is known".to_owned(),
+                        });
                     };
                     MetadataLeaderLocation::Remote(peers, node)
                 }
-                (None, None, _) => unreachable!("a standalone node is always a member of the metadata group"),
+                (None, None, _) => {
+                    unreachable!("a standalone node is always a member of the metadata group")
+                }
             };
             attempt += 1;
             let target = match location {
@@ -429,23 +554,35 @@ impl MetadataClient {
             // Box the future. Inlining it into every caller would exceed the compiler's type
             // nesting limit.
             let error = match tokio::time::timeout_at(deadline, Box::pin(request(location))).await {
-                Ok(Err(error @ (Error::NoMetadataLeader { .. } | Error::Unreachable { .. } | Error::PeerFailed { .. }))) => error,
-                Ok(Err(Error::ShuttingDown)) if target.is_some() => {
-                    Error::NoMetadataLeader { reason: "the leader is shutting down".to_owned() }
-                }
+                Ok(Err(
+                    error @ (Error::NoMetadataLeader { .. }
+                    | Error::Unreachable { .. }
+                    | Error::PeerFailed { .. }),
+                )) => error,
+                Ok(Err(Error::ShuttingDown)) if target.is_some() => Error::NoMetadataLeader {
+                    reason: "the leader is shutting down".to_owned(),
+                },
                 // If a remote member has stopped, another one takes over.
-                Ok(Err(error @ Error::Stopped { .. })) if target.is_some() => Error::NoMetadataLeader { reason: error.to_string() },
+                Ok(Err(error @ Error::Stopped { .. })) if target.is_some() => {
+                    Error::NoMetadataLeader {
+                        reason: error.to_string(),
+                    }
+                }
                 Ok(response) => {
                     if let (Ok(_), Some(node)) = (&response, target) {
                         self.set_cached_leader(node);
                     }
                     return response;
                 }
-                Err(_) => Error::NoMetadataLeader { reason: "request timed out".to_owned() },
+                Err(_) => Error::NoMetadataLeader {
+                    reason: "request timed out".to_owned(),
+                },
             };
             {
                 let mut cached = self.leader.lock();
-                if cached.map(|cached| cached.node) == target || !matches!(error, Error::NoMetadataLeader { .. }) {
+                if cached.map(|cached| cached.node) == target
+                    || !matches!(error, Error::NoMetadataLeader { .. })
+                {
                     // The cached leader is unreachable or has stepped down.
                     *cached = None;
                 }
@@ -454,7 +591,9 @@ impl MetadataClient {
             if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(match error {
                     Error::NoMetadataLeader { reason } => Error::NoMetadataLeader { reason },
-                    other => Error::NoMetadataLeader { reason: other.to_string() },
+                    other => Error::NoMetadataLeader {
+                        reason: other.to_string(),
+                    },
                 });
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -473,9 +612,16 @@ impl MetadataClient {
     /// Waits until the local state covers all entries before `next_index`.
     async fn wait_for_index(&self, next_index: u64) -> Result<()> {
         let mut applied = self.published.next_index.subscribe();
-        match tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied.wait_for(|&applied| applied >= next_index)).await {
+        match tokio::time::timeout(
+            LOCAL_APPLY_TIMEOUT,
+            applied.wait_for(|&applied| applied >= next_index),
+        )
+        .await
+        {
             Ok(_) => Ok(()),
-            Err(_) => Err(Error::NoMetadataLeader { reason: "timed out waiting for the committed change to reach this node".to_owned() }),
+            Err(_) => Err(Error::NoMetadataLeader {
+                reason: "timed out waiting for the committed change to reach this node".to_owned(),
+            }),
         }
     }
 
@@ -486,7 +632,10 @@ impl MetadataClient {
     /// therefore the commands of all of them.
     pub(crate) async fn wait_for_propagation(&self) {
         // A round never fails.
-        let _ = self.propagation_barrier.wait(self.poll_all_nodes().map(Ok)).await;
+        let _ = self
+            .propagation_barrier
+            .wait(self.poll_all_nodes().map(Ok))
+            .await;
     }
 
     async fn poll_all_nodes(&self) {
@@ -494,12 +643,20 @@ impl MetadataClient {
         let state = self.state().clone();
         // A node responds once it has newer state than this, or after `follow::LONG_POLL_TIMEOUT`,
         // which exceeds the timeout here.
-        let path = &format!("/peer/v1/metadata/after/{}?commands", self.published.next_index().saturating_sub(1));
-        let others = state.nodes.values().filter(|node| node.id != peers.me() && node.state != NodeState::Gone && !node.is_removed);
+        let path = &format!(
+            "/peer/v1/metadata/after/{}?commands",
+            self.published.next_index().saturating_sub(1)
+        );
+        let others = state.nodes.values().filter(|node| {
+            node.id != peers.me() && node.state != NodeState::Gone && !node.is_removed
+        });
         let checks = others.map(|node| async move {
             let caught_up = async {
                 loop {
-                    match peers.call(node.id, ConnectionClass::Requests, path, "").await {
+                    match peers
+                        .call(node.id, ConnectionClass::Requests, path, "")
+                        .await
+                    {
                         Ok(_) => return true,
                         // The node is down. It serves no requests, and catches up first when it
                         // restarts.
@@ -508,12 +665,17 @@ impl MetadataClient {
                     }
                 }
             };
-            let is_caught_up = tokio::time::timeout(PROPAGATION_TIMEOUT, caught_up).await.unwrap_or(false);
+            let is_caught_up = tokio::time::timeout(PROPAGATION_TIMEOUT, caught_up)
+                .await
+                .unwrap_or(false);
             (!is_caught_up).then_some(node.name.as_str())
         });
         let behind: Vec<&str> = join_all(checks).await.into_iter().flatten().collect();
         if !behind.is_empty() {
-            tracing::warn!(nodes = behind.join(", "), "nodes have not received the latest metadata; they will catch up once reachable");
+            tracing::warn!(
+                nodes = behind.join(", "),
+                "nodes have not received the latest metadata; they will catch up once reachable"
+            );
         }
     }
 
@@ -532,7 +694,8 @@ impl MetadataClient {
         if next_index < saved.max(requested_at) + SNAPSHOT_INTERVAL_ENTRIES {
             return;
         }
-        self.snapshot_requested_at.store(next_index, Ordering::Relaxed);
+        self.snapshot_requested_at
+            .store(next_index, Ordering::Relaxed);
         // Purge what the previous snapshot covers; this one's entries are purged next time. A
         // stopped group reports its failure elsewhere.
         if saved > 0 {
@@ -557,7 +720,9 @@ impl MetadataClient {
 fn likely_leader(local_view: LeaderView, cached: Option<CachedLeader>) -> Option<NodeId> {
     let local_leader = local_view.and_then(|(_, leader)| leader).map(NodeId);
     match cached {
-        Some(cached) if cached.local_view == local_view || local_leader.is_none() => Some(cached.node),
+        Some(cached) if cached.local_view == local_view || local_leader.is_none() => {
+            Some(cached.node)
+        }
         _ => local_leader,
     }
 }
@@ -566,27 +731,40 @@ fn likely_leader(local_view: LeaderView, cached: Option<CachedLeader>) -> Option
 fn fatal_error(fatal: Fatal<TypeConfig>) -> Error {
     match fatal {
         Fatal::Stopped => Error::ShuttingDown,
-        error => Error::Stopped { group: METADATA_GROUP_NAME.to_owned(), reason: error.to_string() },
+        error => Error::Stopped {
+            group: METADATA_GROUP_NAME.to_owned(),
+            reason: error.to_string(),
+        },
     }
 }
 
 /// Returns the error for a request to a non-leader. Other nodes, including other versions, parse
 /// this text: see [`parse_leader_hint`].
 fn not_leader_error(leader: Option<u64>) -> Error {
-    let reason = leader.map_or("no leader is elected".to_owned(), |node| format!("node {node} leads it"));
+    let reason = leader.map_or("no leader is elected".to_owned(), |node| {
+        format!("node {node} leads it")
+    });
     Error::NoMetadataLeader { reason }
 }
 
 /// Extracts the leader from an error created by [`not_leader_error`].
 fn parse_leader_hint(error: &Error) -> Option<NodeId> {
-    let Error::NoMetadataLeader { reason } = error else { return None };
-    reason.strip_prefix("node ")?.strip_suffix(" leads it")?.parse().ok().map(NodeId)
+    let Error::NoMetadataLeader { reason } = error else {
+        return None;
+    };
+    reason
+        .strip_prefix("node ")?
+        .strip_suffix(" leads it")?
+        .parse()
+        .ok()
+        .map(NodeId)
 }
 
 /// Returns the error message for a removed node that tries to rejoin.
 pub(crate) fn removed_node_message(name: &str) -> String {
     format!(
-        "this data directory belongs to a node that was removed from the cluster: start {name} with an empty --data-dir to rejoin as a new node"
+        "this data directory belongs to a node that was removed from the cluster: start {name} \
+         with an empty --data-dir to rejoin as a new node"
     )
 }
 
@@ -602,13 +780,25 @@ mod tests {
 
     #[test]
     fn leader_hint_survives_rpc_encoding() {
-        let round_trip = |error: Error| parse_leader_hint(&crate::peer::refusal::decode(&crate::peer::refusal::encode(&error)).unwrap());
-        assert_eq!([Some(7), None].map(|leader| round_trip(not_leader_error(leader))), [Some(NodeId(7)), None]);
+        let round_trip = |error: Error| {
+            parse_leader_hint(
+                &crate::peer::refusal::decode(&crate::peer::refusal::encode(&error)).unwrap(),
+            )
+        };
+        assert_eq!(
+            [Some(7), None].map(|leader| round_trip(not_leader_error(leader))),
+            [Some(NodeId(7)), None]
+        );
     }
 
     #[test]
     fn cached_leader_is_preferred_until_the_local_view_changes() {
-        let cached = |node, local_view| Some(CachedLeader { node: NodeId(node), local_view });
+        let cached = |node, local_view| {
+            Some(CachedLeader {
+                node: NodeId(node),
+                local_view,
+            })
+        };
         for (local_view, cached, expected) in [
             (None, None, None),
             (None, cached(7, None), Some(7)),
@@ -620,7 +810,11 @@ mod tests {
             (Some((5, Some(1))), cached(7, Some((3, Some(1)))), Some(1)),
             (Some((4, None)), cached(7, Some((3, Some(1)))), Some(7)),
         ] {
-            assert_eq!(likely_leader(local_view, cached), expected.map(NodeId), "{local_view:?} {cached:?}");
+            assert_eq!(
+                likely_leader(local_view, cached),
+                expected.map(NodeId),
+                "{local_view:?} {cached:?}"
+            );
         }
     }
 }

@@ -66,7 +66,11 @@ pub(crate) enum DeltaFormat {
 impl DeltaFormat {
     /// Determines the format from the request's query string.
     pub(crate) fn from_query(query: Option<&str>) -> DeltaFormat {
-        if query == Some("commands") { DeltaFormat::Commands } else { DeltaFormat::SnapshotOnly }
+        if query == Some("commands") {
+            DeltaFormat::Commands
+        } else {
+            DeltaFormat::SnapshotOnly
+        }
     }
 }
 
@@ -80,7 +84,10 @@ impl MetadataClient {
     pub(super) fn snapshot(&self) -> MetadataSnapshot {
         // Hold the lock of `next_index`, so that the index and the state are consistent.
         let next_index = self.published.next_index.borrow();
-        MetadataSnapshot { next_index: *next_index, state: ClusterState::clone(&self.state()) }
+        MetadataSnapshot {
+            next_index: *next_index,
+            state: ClusterState::clone(&self.state()),
+        }
     }
 
     /// Returns the encoded snapshot if it is newer than `after`. It may be large, so it is encoded
@@ -92,10 +99,20 @@ impl MetadataClient {
         if next_index <= after {
             return Ok(None);
         }
-        let cached = encoded.as_ref().filter(|(index, _)| *index == next_index).and_then(|(_, json)| json.upgrade());
+        let cached = encoded
+            .as_ref()
+            .filter(|(index, _)| *index == next_index)
+            .and_then(|(_, json)| json.upgrade());
         let json = match cached {
             Some(json) => json,
-            None => run_blocking(move || Ok(Arc::from(serde_json::to_vec(&snapshot).expect("serializing to memory cannot fail")))).await?,
+            None => {
+                run_blocking(move || {
+                    Ok(Arc::from(
+                        serde_json::to_vec(&snapshot).expect("serializing to memory cannot fail"),
+                    ))
+                })
+                .await?
+            }
         };
         *encoded = Some((next_index, Arc::downgrade(&json)));
         Ok(Some(Bytes::from_owner(json)))
@@ -106,36 +123,73 @@ impl MetadataClient {
     /// Fails if the leader has not confirmed this node's state recently. Otherwise nodes that watch
     /// each other would stay stale forever.
     pub(crate) async fn handle_watch(&self, after: u64, format: DeltaFormat) -> Result<Vec<Bytes>> {
-        let too_old = || Error::NoMetadataLeader { reason: "this node has not received metadata updates for too long".to_owned() };
+        let too_old = || Error::NoMetadataLeader {
+            reason: "this node has not received metadata updates for too long".to_owned(),
+        };
         self.age().ok_or_else(too_old)?;
-        let _ = tokio::time::timeout(follow::LONG_POLL_TIMEOUT, self.subscribe().wait_for(|&next_index| next_index > after)).await;
+        let _ = tokio::time::timeout(
+            follow::LONG_POLL_TIMEOUT,
+            self.subscribe().wait_for(|&next_index| next_index > after),
+        )
+        .await;
         // Include the encoding time in the reported age.
         let (age, started) = (self.age().ok_or_else(too_old)?, Instant::now());
-        let committed = self.published.commands_since(after).filter(|_| format == DeltaFormat::Commands);
+        let committed = self
+            .published
+            .commands_since(after)
+            .filter(|_| format == DeltaFormat::Commands);
         let snapshot = match &committed {
             Some(_) => None,
             None => self.encoded_snapshot_after(after).await?,
         };
-        Ok(encode_delta((age + started.elapsed()).as_millis() as u64, snapshot, committed))
+        Ok(encode_delta(
+            (age + started.elapsed()).as_millis() as u64,
+            snapshot,
+            committed,
+        ))
     }
 
     /// Returns an upper bound on the age of the local state, or `None` if it is too old to serve.
     fn age(&self) -> Option<Duration> {
         // A removed or partitioned member still trusts its last leader. Only the leader itself
         // knows that its state is current, and only while a quorum acknowledges it.
-        let leader_age = |member: &MetadataReplica| group::quorum_ack_age(&member.raft, &member.log);
-        let watch_age = || self.published.confirmed_at.lock().map(|confirmed_at| confirmed_at.elapsed());
-        self.member.as_ref().and_then(leader_age).or_else(watch_age).filter(|age| *age <= follow::MAX_STATE_AGE)
+        let leader_age =
+            |member: &MetadataReplica| group::quorum_ack_age(&member.raft, &member.log);
+        let watch_age = || {
+            self.published
+                .confirmed_at
+                .lock()
+                .map(|confirmed_at| confirmed_at.elapsed())
+        };
+        self.member
+            .as_ref()
+            .and_then(leader_age)
+            .or_else(watch_age)
+            .filter(|age| *age <= follow::MAX_STATE_AGE)
     }
 }
 
 /// Returns the chunks of an encoded [`MetadataDelta`]. `snapshot` is an encoded
 /// [`MetadataSnapshot`].
-fn encode_delta(age_ms: u64, snapshot: Option<Bytes>, committed: Option<CommittedEntries>) -> Vec<Bytes> {
+fn encode_delta(
+    age_ms: u64,
+    snapshot: Option<Bytes>,
+    committed: Option<CommittedEntries>,
+) -> Vec<Bytes> {
     match snapshot {
-        Some(snapshot) => vec![format!("{{\"age_ms\":{age_ms},\"snapshot\":").into(), snapshot, Bytes::from_static(b"}")],
+        Some(snapshot) => vec![
+            format!("{{\"age_ms\":{age_ms},\"snapshot\":").into(),
+            snapshot,
+            Bytes::from_static(b"}"),
+        ],
         None => vec![
-            serde_json::to_vec(&MetadataDelta { age_ms, snapshot: None, committed }).expect("serializing to memory cannot fail").into(),
+            serde_json::to_vec(&MetadataDelta {
+                age_ms,
+                snapshot: None,
+                committed,
+            })
+            .expect("serializing to memory cannot fail")
+            .into(),
         ],
     }
 }
@@ -153,7 +207,10 @@ impl CommandCache {
     /// Clears the cache after the state has jumped to `next_index` without the intervening
     /// commands.
     pub(super) fn reset_to(&mut self, next_index: u64) {
-        *self = CommandCache { first_index: next_index, ..CommandCache::default() };
+        *self = CommandCache {
+            first_index: next_index,
+            ..CommandCache::default()
+        };
     }
 
     pub(super) fn push(&mut self, index: u64, commands: Arc<[Command]>) {
@@ -172,7 +229,13 @@ impl CommandCache {
 
     /// Returns the entries from `first` on, or `None` if some have been evicted.
     pub(super) fn entries_since(&self, first: u64) -> Option<Vec<CommandEntry>> {
-        (first >= self.first_index).then(|| self.entries.iter().filter(|(index, _)| *index >= first).cloned().collect())
+        (first >= self.first_index).then(|| {
+            self.entries
+                .iter()
+                .filter(|(index, _)| *index >= first)
+                .cloned()
+                .collect()
+        })
     }
 }
 

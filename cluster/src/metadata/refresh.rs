@@ -30,7 +30,10 @@ impl ReadBarrier {
         let called_at = Instant::now();
         let mut last = self.last.lock().await;
         if let Some(last) = last.as_ref().filter(|last| called_at < last.valid_before) {
-            return last.error.as_ref().map_or(Ok(()), |error| Err(error.duplicate()));
+            return last
+                .error
+                .as_ref()
+                .map_or(Ok(()), |error| Err(error.duplicate()));
         }
         let started = Instant::now();
         let result = request.await;
@@ -38,7 +41,10 @@ impl ReadBarrier {
             Ok(()) => (started, None),
             Err(error) => (Instant::now(), Some(error.duplicate())),
         };
-        *last = Some(CompletedRequest { valid_before, error });
+        *last = Some(CompletedRequest {
+            valid_before,
+            error,
+        });
         result
     }
 }
@@ -59,7 +65,9 @@ mod tests {
             barrier.wait(async {
                 tokio::task::yield_now().await;
                 match fails(request_count.fetch_add(1, Relaxed)) {
-                    true => Err(Error::NoMetadataLeader { reason: "no leader is elected".to_owned() }),
+                    true => Err(Error::NoMetadataLeader {
+                        reason: "no leader is elected".to_owned(),
+                    }),
                     false => Ok(()),
                 }
             })
@@ -67,8 +75,15 @@ mod tests {
         let results = join_all((0..1_000).map(|_| request())).await;
         let shared_count = request_count.load(Relaxed);
         let _ = request().await;
-        assert_eq!(request_count.load(Relaxed), shared_count + 1, "a stale result was reused");
-        (shared_count, results.iter().filter(|result| result.is_err()).count())
+        assert_eq!(
+            request_count.load(Relaxed),
+            shared_count + 1,
+            "a stale result was reused"
+        );
+        (
+            shared_count,
+            results.iter().filter(|result| result.is_err()).count(),
+        )
     }
 
     #[tokio::test]

@@ -25,7 +25,10 @@ use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 
-use crate::peer::{CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER, full_body, read_to_end};
+use crate::peer::{
+    CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER,
+    full_body, read_to_end,
+};
 use crate::{Error, Result, trace};
 
 /// Timeout for opening a connection.
@@ -69,10 +72,13 @@ impl ConnectionClass {
     /// Returns the receive windows per stream and per connection.
     fn windows(self) -> (u32, u32) {
         match self {
-            ConnectionClass::Statements | ConnectionClass::Plans => (ROWS_STREAM_WINDOW_BYTES, ROWS_CONNECTION_WINDOW_BYTES),
-            ConnectionClass::Votes | ConnectionClass::Log | ConnectionClass::Files | ConnectionClass::Requests => {
-                (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)
+            ConnectionClass::Statements | ConnectionClass::Plans => {
+                (ROWS_STREAM_WINDOW_BYTES, ROWS_CONNECTION_WINDOW_BYTES)
             }
+            ConnectionClass::Votes
+            | ConnectionClass::Log
+            | ConnectionClass::Files
+            | ConnectionClass::Requests => (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES),
         }
     }
 
@@ -84,9 +90,14 @@ impl ConnectionClass {
             // Clients are waiting, and a new leader has been elected by the time the connection
             // breaks.
             ConnectionClass::Requests | ConnectionClass::Statements => (250, 500),
-            ConnectionClass::Log | ConnectionClass::Files | ConnectionClass::Plans => return (PING_INTERVAL, PING_TIMEOUT),
+            ConnectionClass::Log | ConnectionClass::Files | ConnectionClass::Plans => {
+                return (PING_INTERVAL, PING_TIMEOUT);
+            }
         };
-        (Duration::from_millis(interval_ms), Duration::from_millis(timeout_ms))
+        (
+            Duration::from_millis(interval_ms),
+            Duration::from_millis(timeout_ms),
+        )
     }
 }
 
@@ -114,15 +125,20 @@ impl Runtimes {
     /// Uses the current runtime for all connections.
     #[cfg(test)]
     pub(crate) fn current() -> Runtimes {
-        Runtimes { raft: Handle::current(), clients: Handle::current() }
+        Runtimes {
+            raft: Handle::current(),
+            clients: Handle::current(),
+        }
     }
 
     fn for_class(&self, class: ConnectionClass) -> &Handle {
         match class {
             ConnectionClass::Statements => &self.clients,
-            ConnectionClass::Votes | ConnectionClass::Log | ConnectionClass::Files | ConnectionClass::Requests | ConnectionClass::Plans => {
-                &self.raft
-            }
+            ConnectionClass::Votes
+            | ConnectionClass::Log
+            | ConnectionClass::Files
+            | ConnectionClass::Requests
+            | ConnectionClass::Plans => &self.raft,
         }
     }
 }
@@ -138,7 +154,10 @@ struct Endpoint {
 
 impl Endpoint {
     fn from_name(name: &str) -> Endpoint {
-        Endpoint { name: name.to_owned(), address: None }
+        Endpoint {
+            name: name.to_owned(),
+            address: None,
+        }
     }
 }
 
@@ -162,7 +181,10 @@ struct ConnectionSlot {
 
 impl fmt::Debug for PeerClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Peers").field("me", &self.me).field("addresses", &*self.addresses.read()).finish_non_exhaustive()
+        f.debug_struct("Peers")
+            .field("me", &self.me)
+            .field("addresses", &*self.addresses.read())
+            .finish_non_exhaustive()
     }
 }
 
@@ -185,7 +207,8 @@ impl PeerClient {
 
     /// Sets the cluster id that all further requests carry.
     pub(crate) fn set_cluster_id(&self, cluster: u128) {
-        let value = HeaderValue::from_str(&format!("{cluster:032x}")).expect("hex digits are a valid header value");
+        let value = HeaderValue::from_str(&format!("{cluster:032x}"))
+            .expect("hex digits are a valid header value");
         self.cluster.store(Some(Arc::new(value)));
     }
 
@@ -203,7 +226,14 @@ impl PeerClient {
 
     /// Records a node's RPC address.
     pub(crate) fn set_address(&self, node: NodeId, address: &str) {
-        if node != self.me && !address.is_empty() && self.addresses.read().get(&node).is_none_or(|current| current != address) {
+        if node != self.me
+            && !address.is_empty()
+            && self
+                .addresses
+                .read()
+                .get(&node)
+                .is_none_or(|current| current != address)
+        {
             self.addresses.write().insert(node, address.to_owned());
         }
     }
@@ -211,7 +241,8 @@ impl PeerClient {
     /// Returns the connection classes requested so far, in the order of [`ConnectionClass`].
     #[cfg(test)]
     pub(crate) fn connection_classes(&self) -> Vec<ConnectionClass> {
-        let mut classes: Vec<ConnectionClass> = self.slots.lock().keys().map(|(_, class)| *class).collect();
+        let mut classes: Vec<ConnectionClass> =
+            self.slots.lock().keys().map(|(_, class)| *class).collect();
         classes.sort_unstable_by_key(|class| *class as u8);
         classes
     }
@@ -223,22 +254,58 @@ impl PeerClient {
     ///
     /// An error means that no response arrived. With [`Error::Unreachable`] the request was never
     /// sent; with any other error it may have been delivered.
-    pub async fn send(&self, node: NodeId, class: ConnectionClass, mut request: Request<PeerBody>) -> Result<Response<Incoming>> {
-        let unknown_address = || Error::Unreachable { node: node.to_string(), reason: "address is unknown".to_owned() };
+    pub async fn send(
+        &self,
+        node: NodeId,
+        class: ConnectionClass,
+        mut request: Request<PeerBody>,
+    ) -> Result<Response<Incoming>> {
+        let unknown_address = || Error::Unreachable {
+            node: node.to_string(),
+            reason: "address is unknown".to_owned(),
+        };
         let address = self.address(node).ok_or_else(unknown_address)?;
-        request.headers_mut().insert(TO_HEADER, HeaderValue::from_str(&node.to_string()).expect("digits are a valid header value"));
-        self.send_to(&Endpoint::from_name(&address), class, request).await
+        request.headers_mut().insert(
+            TO_HEADER,
+            HeaderValue::from_str(&node.to_string()).expect("digits are a valid header value"),
+        );
+        self.send_to(&Endpoint::from_name(&address), class, request)
+            .await
     }
 
-    async fn send_to(&self, endpoint: &Endpoint, class: ConnectionClass, mut request: Request<PeerBody>) -> Result<Response<Incoming>> {
-        let slot = self.slots.lock().entry((endpoint.clone(), class)).or_default().clone();
+    async fn send_to(
+        &self,
+        endpoint: &Endpoint,
+        class: ConnectionClass,
+        mut request: Request<PeerBody>,
+    ) -> Result<Response<Incoming>> {
+        let slot = self
+            .slots
+            .lock()
+            .entry((endpoint.clone(), class))
+            .or_default()
+            .clone();
         let mut sender = self.get_sender(&slot, endpoint, class).await?;
-        let scheme = if self.security.tls.is_some() { "https" } else { "http" };
+        let scheme = if self.security.tls.is_some() {
+            "https"
+        } else {
+            "http"
+        };
         let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
-        let uri = Uri::builder().scheme(scheme).authority(&*endpoint.name).path_and_query(path).build();
-        *request.uri_mut() = uri.map_err(|e| Error::Unreachable { node: endpoint.to_string(), reason: e.to_string() })?;
+        let uri = Uri::builder()
+            .scheme(scheme)
+            .authority(&*endpoint.name)
+            .path_and_query(path)
+            .build();
+        *request.uri_mut() = uri.map_err(|e| Error::Unreachable {
+            node: endpoint.to_string(),
+            reason: e.to_string(),
+        })?;
         let headers = request.headers_mut();
-        headers.insert(NODE_HEADER, HeaderValue::from_str(&self.me.to_string()).expect("digits are a valid header value"));
+        headers.insert(
+            NODE_HEADER,
+            HeaderValue::from_str(&self.me.to_string()).expect("digits are a valid header value"),
+        );
         headers.insert(FORMAT_HEADER, HeaderValue::from_static(PEER_FORMAT));
         if let Some(cluster) = self.cluster.load_full() {
             headers.insert(CLUSTER_HEADER, (*cluster).clone());
@@ -247,11 +314,18 @@ impl PeerClient {
             headers.insert(trace::TRACEPARENT, trace);
         }
         if let Some(secret) = &self.security.secret {
-            let mut value = HeaderValue::from_str(&format!("Bearer {secret}")).expect("the secret was validated when it was loaded");
+            let mut value = HeaderValue::from_str(&format!("Bearer {secret}"))
+                .expect("the secret was validated when it was loaded");
             value.set_sensitive(true);
             headers.insert(header::AUTHORIZATION, value);
         }
-        sender.send_request(request).await.map_err(|e| Error::PeerFailed { node: endpoint.to_string(), reason: root_cause(&e) })
+        sender
+            .send_request(request)
+            .await
+            .map_err(|e| Error::PeerFailed {
+                node: endpoint.to_string(),
+                reason: root_cause(&e),
+            })
     }
 
     /// Posts `body` to `path` on a node and reads the entire response.
@@ -260,15 +334,30 @@ impl PeerClient {
     ///
     /// Fails like [`send`](Self::send). An error response is converted into the error that it
     /// carries.
-    pub async fn call(&self, node: NodeId, class: ConnectionClass, path: &str, body: impl Into<Bytes>) -> Result<Bytes> {
-        let request = Request::post(path).body(full_body(body)).expect("internal paths are valid URIs");
+    pub async fn call(
+        &self,
+        node: NodeId,
+        class: ConnectionClass,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Bytes> {
+        let request = Request::post(path)
+            .body(full_body(body))
+            .expect("internal paths are valid URIs");
         let response = self.send(node, class, request).await?;
         read_response(&node.to_string(), response).await
     }
 
     /// Like [`call`](Self::call), but to an address instead of a node id.
-    pub(crate) async fn call_address(&self, address: &str, class: ConnectionClass, path: &str, body: impl Into<Bytes>) -> Result<Bytes> {
-        self.call_endpoint(&Endpoint::from_name(address), class, path, body).await
+    pub(crate) async fn call_address(
+        &self,
+        address: &str,
+        class: ConnectionClass,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Bytes> {
+        self.call_endpoint(&Endpoint::from_name(address), class, path, body)
+            .await
     }
 
     /// Like [`call`](Self::call), but to one specific address of a host name.
@@ -280,27 +369,63 @@ impl PeerClient {
         path: &str,
         body: impl Into<Bytes>,
     ) -> Result<Bytes> {
-        self.call_endpoint(&Endpoint { name: name.to_owned(), address: Some(address) }, class, path, body).await
+        self.call_endpoint(
+            &Endpoint {
+                name: name.to_owned(),
+                address: Some(address),
+            },
+            class,
+            path,
+            body,
+        )
+        .await
     }
 
-    async fn call_endpoint(&self, endpoint: &Endpoint, class: ConnectionClass, path: &str, body: impl Into<Bytes>) -> Result<Bytes> {
-        let request = Request::post(path).body(full_body(body)).expect("internal paths are valid URIs");
+    async fn call_endpoint(
+        &self,
+        endpoint: &Endpoint,
+        class: ConnectionClass,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Bytes> {
+        let request = Request::post(path)
+            .body(full_body(body))
+            .expect("internal paths are valid URIs");
         let response = self.send_to(endpoint, class, request).await?;
         read_response(&endpoint.to_string(), response).await
     }
 
     /// Ensures that a connection to `node` is open and returns its generation, which changes on
     /// every reconnect.
-    pub(crate) async fn ensure_connected(&self, node: NodeId, class: ConnectionClass) -> Result<u64> {
-        let unknown_address = || Error::Unreachable { node: node.to_string(), reason: "address is unknown".to_owned() };
+    pub(crate) async fn ensure_connected(
+        &self,
+        node: NodeId,
+        class: ConnectionClass,
+    ) -> Result<u64> {
+        let unknown_address = || Error::Unreachable {
+            node: node.to_string(),
+            reason: "address is unknown".to_owned(),
+        };
         let address = self.address(node).ok_or_else(unknown_address)?;
         let endpoint = Endpoint::from_name(&address);
-        let slot = self.slots.lock().entry((endpoint.clone(), class)).or_default().clone();
-        self.get_sender(&slot, &endpoint, class).await.map(|_| slot.opened.load(Ordering::Relaxed))
+        let slot = self
+            .slots
+            .lock()
+            .entry((endpoint.clone(), class))
+            .or_default()
+            .clone();
+        self.get_sender(&slot, &endpoint, class)
+            .await
+            .map(|_| slot.opened.load(Ordering::Relaxed))
     }
 
     /// Returns a sender for the slot's connection, reconnecting if it is broken.
-    async fn get_sender(&self, slot: &Arc<ConnectionSlot>, endpoint: &Endpoint, class: ConnectionClass) -> Result<SendRequest<PeerBody>> {
+    async fn get_sender(
+        &self,
+        slot: &Arc<ConnectionSlot>,
+        endpoint: &Endpoint,
+        class: ConnectionClass,
+    ) -> Result<SendRequest<PeerBody>> {
         let failed_before = slot.failed.load(Ordering::Relaxed);
         let mut sender = slot.sender.clone().lock_owned().await;
         if let Some(open) = sender.as_mut().filter(|open| !open.is_closed())
@@ -310,21 +435,36 @@ impl PeerClient {
         }
         *sender = None;
         let name = endpoint.to_string();
-        let unreachable = move |reason: String| Error::Unreachable { node: name.clone(), reason };
+        let unreachable = move |reason: String| Error::Unreachable {
+            node: name.clone(),
+            reason,
+        };
         // Do not retry if another attempt failed while this caller waited: with an unresponsive
         // node, every attempt runs into the timeout.
         if slot.failed.load(Ordering::Relaxed) != failed_before {
-            return Err(unreachable("a concurrent connection attempt failed".to_owned()));
+            return Err(unreachable(
+                "a concurrent connection attempt failed".to_owned(),
+            ));
         }
         // Connect in a separate task. Heartbeats time out after 100 ms, and a slower connection
         // attempt must survive for the next one.
         let (slot, endpoint, security) = (slot.clone(), endpoint.clone(), self.security.clone());
         let connecting = self.runtimes.for_class(class).spawn(async move {
-            let opened = match tokio::time::timeout(CONNECT_TIMEOUT, connect(endpoint, class, security)).await {
-                Ok(opened) => opened.map_err(|e| unreachable(e.to_string())),
-                Err(_) => Err(unreachable(format!("connection timed out after {} ms", CONNECT_TIMEOUT.as_millis()))),
+            let opened =
+                match tokio::time::timeout(CONNECT_TIMEOUT, connect(endpoint, class, security))
+                    .await
+                {
+                    Ok(opened) => opened.map_err(|e| unreachable(e.to_string())),
+                    Err(_) => Err(unreachable(format!(
+                        "connection timed out after {} ms",
+                        CONNECT_TIMEOUT.as_millis()
+                    ))),
+                };
+            let counter = if opened.is_ok() {
+                &slot.opened
+            } else {
+                &slot.failed
             };
-            let counter = if opened.is_ok() { &slot.opened } else { &slot.failed };
             counter.fetch_add(1, Ordering::Relaxed);
             *sender = opened.as_ref().ok().cloned();
             opened
@@ -333,7 +473,11 @@ impl PeerClient {
     }
 }
 
-async fn connect(endpoint: Endpoint, class: ConnectionClass, security: PeerSecurity) -> io::Result<SendRequest<PeerBody>> {
+async fn connect(
+    endpoint: Endpoint,
+    class: ConnectionClass,
+    security: PeerSecurity,
+) -> io::Result<SendRequest<PeerBody>> {
     let stream = match endpoint.address {
         Some(address) => TcpStream::connect(address).await?,
         None => TcpStream::connect(&endpoint.name).await?,
@@ -342,15 +486,26 @@ async fn connect(endpoint: Endpoint, class: ConnectionClass, security: PeerSecur
     match &security.tls {
         None => handshake(TokioIo::new(stream), endpoint, class).await,
         Some(tls) => {
-            let host = endpoint.name.rsplit_once(':').map_or(endpoint.name.as_str(), |(host, _)| host).trim_matches(['[', ']']).to_owned();
+            let host = endpoint
+                .name
+                .rsplit_once(':')
+                .map_or(endpoint.name.as_str(), |(host, _)| host)
+                .trim_matches(['[', ']'])
+                .to_owned();
             let name = rustls::pki_types::ServerName::try_from(host).map_err(io::Error::other)?;
-            let stream = tokio_rustls::TlsConnector::from(tls.load_full()).connect(name, stream).await?;
+            let stream = tokio_rustls::TlsConnector::from(tls.load_full())
+                .connect(name, stream)
+                .await?;
             handshake(TokioIo::new(stream), endpoint, class).await
         }
     }
 }
 
-async fn handshake<T>(io: TokioIo<T>, endpoint: Endpoint, class: ConnectionClass) -> io::Result<SendRequest<PeerBody>>
+async fn handshake<T>(
+    io: TokioIo<T>,
+    endpoint: Endpoint,
+    class: ConnectionClass,
+) -> io::Result<SendRequest<PeerBody>>
 where
     T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
@@ -382,12 +537,21 @@ where
 /// Reads the entire body of a successful response, or converts an error response into an error.
 pub(crate) async fn read_response(address: &str, response: Response<Incoming>) -> Result<Bytes> {
     let status = response.status();
-    let failed = |reason: String| Error::PeerFailed { node: address.to_owned(), reason };
-    let body = read_to_end(response.into_body(), MAX_RESPONSE_BYTES).await.map_err(|e| failed(e.to_string()))?;
+    let failed = |reason: String| Error::PeerFailed {
+        node: address.to_owned(),
+        reason,
+    };
+    let body = read_to_end(response.into_body(), MAX_RESPONSE_BYTES)
+        .await
+        .map_err(|e| failed(e.to_string()))?;
     match status {
         StatusCode::OK => Ok(body),
-        _ => Err(crate::peer::refusal::decode(&body)
-            .unwrap_or_else(|| failed(format!("{ERROR_STATUS_PREFIX} {status}: {}", String::from_utf8_lossy(&body))))),
+        _ => Err(crate::peer::refusal::decode(&body).unwrap_or_else(|| {
+            failed(format!(
+                "{ERROR_STATUS_PREFIX} {status}: {}",
+                String::from_utf8_lossy(&body)
+            ))
+        })),
     }
 }
 
@@ -413,11 +577,20 @@ mod tests {
         let peers = PeerClient::new(NodeId(1), PeerSecurity::default(), Runtimes::current());
         peers.set_address(NodeId(2), &listener.local_addr().unwrap().to_string());
         assert!(
-            peers.ensure_connected(NodeId(2), ConnectionClass::Votes).now_or_never().is_none(),
+            peers
+                .ensure_connected(NodeId(2), ConnectionClass::Votes)
+                .now_or_never()
+                .is_none(),
             "the first caller is cancelled immediately"
         );
-        peers.ensure_connected(NodeId(2), ConnectionClass::Votes).await.unwrap();
+        peers
+            .ensure_connected(NodeId(2), ConnectionClass::Votes)
+            .await
+            .unwrap();
         let (_first, _) = listener.accept().await.unwrap();
-        assert!(listener.accept().now_or_never().is_none(), "the second caller opened another connection");
+        assert!(
+            listener.accept().now_or_never().is_none(),
+            "the second caller opened another connection"
+        );
     }
 }

@@ -40,7 +40,8 @@ use super::switchboard::PeerHandlers;
 use crate::group::GroupId;
 use crate::metadata::news::DeltaFormat;
 use crate::peer::{
-    CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER, WRONG_SECRET, full_body, raft, refusal,
+    CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER,
+    WRONG_SECRET, full_body, raft, refusal,
 };
 use crate::placement::members::CORDONED_RESPONSE;
 use crate::upkeep::MaintenanceJob;
@@ -83,7 +84,9 @@ impl Drop for ConnectionGuard {
 
 impl fmt::Debug for PeerServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerDoor").field("security", &self.security).finish_non_exhaustive()
+        f.debug_struct("PeerDoor")
+            .field("security", &self.security)
+            .finish_non_exhaustive()
     }
 }
 
@@ -115,43 +118,71 @@ impl PeerServer {
     }
 
     pub(crate) fn set_handlers(&self, handlers: Arc<PeerHandlers>) {
-        assert!(self.handlers.set(handlers).is_ok(), "a peer server belongs to a single node");
+        assert!(
+            self.handlers.set(handlers).is_ok(),
+            "a peer server belongs to a single node"
+        );
     }
 
     /// Checks that a request comes from a peer of this cluster and is addressed to this node. On
     /// failure, returns the response to send.
     // The error is a complete HTTP response.
     #[expect(clippy::result_large_err)]
-    pub fn authenticate(&self, headers: &HeaderMap) -> std::result::Result<PeerIdentity, Response<PeerBody>> {
+    pub fn authenticate(
+        &self,
+        headers: &HeaderMap,
+    ) -> std::result::Result<PeerIdentity, Response<PeerBody>> {
         let header_str = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         if !self.has_valid_secret(headers) {
-            self.log_invalid_secret(header_str(NODE_HEADER).and_then(|n| n.parse().ok()).map(NodeId));
+            self.log_invalid_secret(
+                header_str(NODE_HEADER)
+                    .and_then(|n| n.parse().ok())
+                    .map(NodeId),
+            );
             return Err(status_response(StatusCode::UNAUTHORIZED, WRONG_SECRET));
         }
         match header_str(FORMAT_HEADER) {
             Some(PEER_FORMAT) => {}
             version => {
                 let version = version.unwrap_or("none");
-                let message = format!("unsupported peer protocol version {version} (this node uses {PEER_FORMAT}): upgrade alluvium");
+                let message = format!(
+                    "unsupported peer protocol version {version} (this node uses {PEER_FORMAT}): \
+                     upgrade alluvium"
+                );
                 return Err(status_response(StatusCode::BAD_REQUEST, message));
             }
         }
-        let Some(node) = header_str(NODE_HEADER).and_then(|n| n.parse().ok()).map(NodeId) else {
-            return Err(status_response(StatusCode::BAD_REQUEST, "missing or invalid sender node id"));
+        let Some(node) = header_str(NODE_HEADER)
+            .and_then(|n| n.parse().ok())
+            .map(NodeId)
+        else {
+            return Err(status_response(
+                StatusCode::BAD_REQUEST,
+                "missing or invalid sender node id",
+            ));
         };
         let me = self.handlers.get().map(|s| s.peers().me());
-        if let (Some(me), Some(target)) = (me, header_str(TO_HEADER).and_then(|n| n.parse().ok()).map(NodeId))
-            && me != target
+        if let (Some(me), Some(target)) = (
+            me,
+            header_str(TO_HEADER)
+                .and_then(|n| n.parse().ok())
+                .map(NodeId),
+        ) && me != target
         {
             // The request is for a different node, which the sender must look for elsewhere.
-            return Err(status_response(StatusCode::MISDIRECTED_REQUEST, format!("this is node {me}, not node {target}")));
+            return Err(status_response(
+                StatusCode::MISDIRECTED_REQUEST,
+                format!("this is node {me}, not node {target}"),
+            ));
         }
-        let peer_cluster = header_str(CLUSTER_HEADER).and_then(|c| u128::from_str_radix(c, 16).ok());
+        let peer_cluster =
+            header_str(CLUSTER_HEADER).and_then(|c| u128::from_str_radix(c, 16).ok());
         let own_cluster = self.handlers.get().and_then(|s| s.discovery.cluster());
         match (own_cluster, peer_cluster) {
             (Some(own_cluster), Some(peer_cluster)) if own_cluster != peer_cluster => {
                 let message = format!(
-                    "cluster mismatch: node {node} belongs to cluster {peer_cluster:032x}, this node to cluster {own_cluster:032x}"
+                    "cluster mismatch: node {node} belongs to cluster {peer_cluster:032x}, this \
+                     node to cluster {own_cluster:032x}"
                 );
                 Err(error_response(&Error::ClusterMismatch { reason: message }))
             }
@@ -161,8 +192,12 @@ impl PeerServer {
 
     /// Returns whether a request carries the cluster secret, or no secret is configured.
     pub(super) fn has_valid_secret(&self, headers: &HeaderMap) -> bool {
-        let Some(secret) = &self.security.secret else { return true };
-        let presented = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+        let Some(secret) = &self.security.secret else {
+            return true;
+        };
+        let presented = headers
+            .get(header::AUTHORIZATION)
+            .and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
         // Compare in constant time.
         presented.is_some_and(|presented| presented.as_bytes().ct_eq(secret.as_bytes()).into())
     }
@@ -172,9 +207,23 @@ impl PeerServer {
         if !self.should_log_rejection() {
             return;
         }
-        let name = |node: NodeId| Some(self.handlers.get()?.metadata().ok()?.state().nodes.get(&node)?.name.clone());
-        let sender =
-            node.map_or_else(|| "an unknown client".to_owned(), |node| format!("node {}", name(node).unwrap_or_else(|| node.to_string())));
+        let name = |node: NodeId| {
+            Some(
+                self.handlers
+                    .get()?
+                    .metadata()
+                    .ok()?
+                    .state()
+                    .nodes
+                    .get(&node)?
+                    .name
+                    .clone(),
+            )
+        };
+        let sender = node.map_or_else(
+            || "an unknown client".to_owned(),
+            |node| format!("node {}", name(node).unwrap_or_else(|| node.to_string())),
+        );
         tracing::warn!("rejected peer request from {sender}: {WRONG_SECRET}");
     }
 
@@ -199,8 +248,13 @@ impl PeerServer {
             Ok(peer) => peer,
             Err(rejection) => return rejection,
         };
-        let Some(handlers) = self.handlers.get() else { return error_response(&Error::ShuttingDown) };
-        let (trace, path) = (request.headers().get(trace::TRACEPARENT).cloned(), request.uri().path().to_owned());
+        let Some(handlers) = self.handlers.get() else {
+            return error_response(&Error::ShuttingDown);
+        };
+        let (trace, path) = (
+            request.headers().get(trace::TRACEPARENT).cloned(),
+            request.uri().path().to_owned(),
+        );
         match trace::trace_peer_request(trace, &path, route(handlers, peer, request)).await {
             Ok(response) => response,
             Err(error) => error_response(&error),
@@ -209,7 +263,10 @@ impl PeerServer {
 }
 
 pub(super) fn status_response(status: StatusCode, body: impl Into<Bytes>) -> Response<PeerBody> {
-    Response::builder().status(status).body(full_body(body)).expect("a status and a body form a valid response")
+    Response::builder()
+        .status(status)
+        .body(full_body(body))
+        .expect("a status and a body form a valid response")
 }
 
 fn error_response(error: &Error) -> Response<PeerBody> {
@@ -222,97 +279,200 @@ pub(super) fn ok_response(body: impl Into<Bytes>) -> Result<Response<PeerBody>> 
 
 /// Returns a response that streams a potentially large body in chunks.
 fn chunked_response(chunks: Vec<Bytes>) -> Result<Response<PeerBody>> {
-    let frames = chunks.into_iter().map(|chunk| Ok::<_, io::Error>(Frame::data(chunk)));
-    Ok(Response::new(StreamBody::new(stream::iter(frames)).boxed_unsync()))
+    let frames = chunks
+        .into_iter()
+        .map(|chunk| Ok::<_, io::Error>(Frame::data(chunk)));
+    Ok(Response::new(
+        StreamBody::new(stream::iter(frames)).boxed_unsync(),
+    ))
 }
 
 fn json_response(value: &impl serde::Serialize) -> Result<Response<PeerBody>> {
     ok_response(serde_json::to_vec(value).expect("serializing to memory cannot fail"))
 }
 
-async fn route(handlers: &Arc<PeerHandlers>, peer: PeerIdentity, request: Request<Incoming>) -> Result<Response<PeerBody>> {
-    let (path, format) = (request.uri().path().to_owned(), DeltaFormat::from_query(request.uri().query()));
+async fn route(
+    handlers: &Arc<PeerHandlers>,
+    peer: PeerIdentity,
+    request: Request<Incoming>,
+) -> Result<Response<PeerBody>> {
+    let (path, format) = (
+        request.uri().path().to_owned(),
+        DeltaFormat::from_query(request.uri().query()),
+    );
     let Some(path) = path.strip_prefix("/peer/v1/") else {
-        return Ok(status_response(StatusCode::NOT_FOUND, "unknown peer endpoint"));
+        return Ok(status_response(
+            StatusCode::NOT_FOUND,
+            "unknown peer endpoint",
+        ));
     };
     let segments: Vec<&str> = path.splitn(4, '/').collect();
     let body = request.into_body();
     match segments.as_slice() {
         ["hello"] => json_response(&handlers.handle_hello(&read_json(peer, body).await?)?),
-        ["alive"] => ok_response(if handlers.cluster().is_ok_and(|cluster| cluster.is_cordoned()) { CORDONED_RESPONSE } else { "" }),
+        ["alive"] => ok_response(
+            if handlers
+                .cluster()
+                .is_ok_and(|cluster| cluster.is_cordoned())
+            {
+                CORDONED_RESPONSE
+            } else {
+                ""
+            },
+        ),
         ["found"] => {
             handlers.discovery.promise(&read_json(peer, body).await?)?;
             ok_response("")
         }
         ["begin"] => {
-            handlers.discovery.commit_bootstrap(&read_json(peer, body).await?)?;
+            handlers
+                .discovery
+                .commit_bootstrap(&read_json(peer, body).await?)?;
             ok_response("")
         }
         ["release"] => {
-            handlers.discovery.release_promise(&read_json(peer, body).await?)?;
+            handlers
+                .discovery
+                .release_promise(&read_json(peer, body).await?)?;
             ok_response("")
         }
         ["join"] => chunked_response(handlers.handle_join(read_json(peer, body).await?).await?),
-        ["metadata", "decide"] => json_response(&handlers.metadata()?.handle_propose(&read_body(peer, body).await?).await?),
-        ["metadata", "read"] => ok_response(handlers.metadata()?.handle_read_index().await?.to_string()),
+        ["metadata", "decide"] => json_response(
+            &handlers
+                .metadata()?
+                .handle_propose(&read_body(peer, body).await?)
+                .await?,
+        ),
+        ["metadata", "read"] => {
+            ok_response(handlers.metadata()?.handle_read_index().await?.to_string())
+        }
         ["metadata", "voters"] => json_response(&handlers.metadata()?.handle_voters().await?),
         ["metadata", "after", index] => {
-            let index = index.parse().map_err(|_| malformed_request(peer, "invalid log index"))?;
+            let index = index
+                .parse()
+                .map_err(|_| malformed_request(peer, "invalid log index"))?;
             chunked_response(handlers.metadata()?.handle_watch(index, format).await?)
         }
         ["metadata", "member"] => json_response(&handlers.metadata()?.local_replica_status()),
         ["metadata", "shown", index] => {
-            let index = index.parse().map_err(|_| malformed_request(peer, "invalid log index"))?;
-            ok_response(handlers.metadata()?.encoded_snapshot_after(index).await?.unwrap_or_else(|| Bytes::from_static(b"null")))
+            let index = index
+                .parse()
+                .map_err(|_| malformed_request(peer, "invalid log index"))?;
+            ok_response(
+                handlers
+                    .metadata()?
+                    .encoded_snapshot_after(index)
+                    .await?
+                    .unwrap_or_else(|| Bytes::from_static(b"null")),
+            )
         }
         ["metadata", "recover"] => {
             let lost: Vec<NodeId> = read_json(peer, body).await?;
-            json_response(&handlers.metadata()?.force_single_voter(handlers.discovery.local_node(), &lost).await?)
+            json_response(
+                &handlers
+                    .metadata()?
+                    .force_single_voter(handlers.discovery.local_node(), &lost)
+                    .await?,
+            )
         }
         ["raft", group, method, replica @ ..] => {
-            let group: GroupId = group.parse().map_err(|_| malformed_request(peer, "invalid group id"))?;
-            let replica = replica.first().map(|replica| u128::from_str_radix(replica, 16).map(ReplicaId)).transpose();
+            let group: GroupId = group
+                .parse()
+                .map_err(|_| malformed_request(peer, "invalid group id"))?;
+            let replica = replica
+                .first()
+                .map(|replica| u128::from_str_radix(replica, 16).map(ReplicaId))
+                .transpose();
             let replica = replica.map_err(|_| malformed_request(peer, "invalid replica id"))?;
             raft::route(handlers, peer, group, replica, method, body).await
         }
         ["shards", shard, method, rest @ ..] => {
-            let shard = ShardId(shard.parse().map_err(|_| malformed_request(peer, "invalid shard id"))?);
+            let shard = ShardId(
+                shard
+                    .parse()
+                    .map_err(|_| malformed_request(peer, "invalid shard id"))?,
+            );
             let cluster = handlers.cluster()?;
             match (*method, rest) {
-                ("write", []) => ok_response(cluster.handle_write(shard, read_body(peer, body).await?).await?),
-                ("propose", []) => ok_response(cluster.handle_propose(shard, read_body(peer, body).await?).await?),
-                ("flush", []) => ok_response(cluster.handle_job(shard, MaintenanceJob::Flush, &read_body(peer, body).await?).await?),
-                ("compact", []) => ok_response(cluster.handle_job(shard, MaintenanceJob::Compact, &read_body(peer, body).await?).await?),
-                ("fetch", []) => ok_response(cluster.handle_fetch_files(shard, peer.node, &read_body(peer, body).await?).await?),
+                ("write", []) => ok_response(
+                    cluster
+                        .handle_write(shard, read_body(peer, body).await?)
+                        .await?,
+                ),
+                ("propose", []) => ok_response(
+                    cluster
+                        .handle_propose(shard, read_body(peer, body).await?)
+                        .await?,
+                ),
+                ("flush", []) => ok_response(
+                    cluster
+                        .handle_job(shard, MaintenanceJob::Flush, &read_body(peer, body).await?)
+                        .await?,
+                ),
+                ("compact", []) => ok_response(
+                    cluster
+                        .handle_job(
+                            shard,
+                            MaintenanceJob::Compact,
+                            &read_body(peer, body).await?,
+                        )
+                        .await?,
+                ),
+                ("fetch", []) => ok_response(
+                    cluster
+                        .handle_fetch_files(shard, peer.node, &read_body(peer, body).await?)
+                        .await?,
+                ),
                 ("snapshot", []) => ok_response(cluster.handle_get_snapshot(shard).await?),
                 ("recover", []) => {
                     // Older versions send no term.
-                    let latest_term = serde_json::from_slice(&read_body(peer, body).await?).unwrap_or_default();
+                    let latest_term =
+                        serde_json::from_slice(&read_body(peer, body).await?).unwrap_or_default();
                     ok_response(cluster.recover_local_replica(shard, latest_term).await?)
                 }
                 ("leader", []) => json_response(&cluster.local_replica_status(shard).await?),
                 ("file", []) => {
                     let path = read_body(peer, body).await?;
-                    let path = std::str::from_utf8(&path).map_err(|e| malformed_request(peer, e))?;
+                    let path =
+                        std::str::from_utf8(&path).map_err(|e| malformed_request(peer, e))?;
                     Ok(Response::new(cluster.handle_get_file(shard, path)?))
                 }
-                _ => Ok(status_response(StatusCode::NOT_FOUND, "unknown shard endpoint")),
+                _ => Ok(status_response(
+                    StatusCode::NOT_FOUND,
+                    "unknown shard endpoint",
+                )),
             }
         }
         ["clock"] => ok_response(handlers.cluster()?.retention.local_time().0.to_string()),
-        ["status"] => json_response(&handlers.cluster()?.handle_status(&read_body(peer, body).await?).await?),
-        _ => Ok(status_response(StatusCode::NOT_FOUND, "unknown peer endpoint")),
+        ["status"] => json_response(
+            &handlers
+                .cluster()?
+                .handle_status(&read_body(peer, body).await?)
+                .await?,
+        ),
+        _ => Ok(status_response(
+            StatusCode::NOT_FOUND,
+            "unknown peer endpoint",
+        )),
     }
 }
 
 pub(super) fn malformed_request(peer: PeerIdentity, detail: impl ToString) -> Error {
-    Error::PeerFailed { node: format!("node {}", peer.node), reason: format!("malformed request: {}", detail.to_string()) }
+    Error::PeerFailed {
+        node: format!("node {}", peer.node),
+        reason: format!("malformed request: {}", detail.to_string()),
+    }
 }
 
 pub(super) async fn read_body(peer: PeerIdentity, body: Incoming) -> Result<Bytes> {
-    super::read_to_end(body, MAX_BODY_BYTES).await.map_err(|e| malformed_request(peer, e))
+    super::read_to_end(body, MAX_BODY_BYTES)
+        .await
+        .map_err(|e| malformed_request(peer, e))
 }
 
-async fn read_json<T: serde::de::DeserializeOwned>(peer: PeerIdentity, body: Incoming) -> Result<T> {
+async fn read_json<T: serde::de::DeserializeOwned>(
+    peer: PeerIdentity,
+    body: Incoming,
+) -> Result<T> {
     serde_json::from_slice(&read_body(peer, body).await?).map_err(|e| malformed_request(peer, e))
 }

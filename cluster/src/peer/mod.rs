@@ -49,7 +49,8 @@ pub(crate) const FORMAT_HEADER: &str = "alluvium-format";
 /// aggregates.
 pub(crate) const PEER_FORMAT: &str = "4";
 /// The response body for a request without the correct secret.
-pub(crate) const WRONG_SECRET: &str = "the cluster secret is missing or wrong (--cluster-secret-file)";
+pub(crate) const WRONG_SECRET: &str =
+    "the cluster secret is missing or wrong (--cluster-secret-file)";
 
 /// Authentication and encryption settings for peer connections.
 #[derive(Clone, Default)]
@@ -63,6 +64,9 @@ pub struct PeerSecurity {
 
 impl fmt::Debug for PeerSecurity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerSecurity").field("secret", &self.secret.is_some()).field("tls", &self.tls.is_some()).finish()
+        f.debug_struct("PeerSecurity")
+            .field("secret", &self.secret.is_some())
+            .field("tls", &self.tls.is_some())
+            .finish()
     }
 }

@@ -16,7 +16,8 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use model::ReplicaId;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
 use super::switchboard::{AdmittedEntries, GroupHandle, PeerHandlers, RegisteredGroup};
@@ -35,15 +36,28 @@ pub(super) async fn route(
     method: &str,
     body: Incoming,
 ) -> Result<Response<PeerBody>> {
-    let Some(RegisteredGroup { handle, log, staleness: tracker }) = handlers.group(group) else {
-        return Err(Error::Unreachable { node: "this node".to_owned(), reason: format!("no member of group {group} is running yet") });
+    let Some(RegisteredGroup {
+        handle,
+        log,
+        staleness: tracker,
+    }) = handlers.group(group)
+    else {
+        return Err(Error::Unreachable {
+            node: "this node".to_owned(),
+            reason: format!("no member of group {group} is running yet"),
+        });
     };
     if replica.is_some_and(|replica| replica != log.replica()) {
         let reason = format!("the requested replica of group {group} has been replaced");
-        return Err(Error::Unreachable { node: "this node".to_owned(), reason });
+        return Err(Error::Unreachable {
+            node: "this node".to_owned(),
+            reason,
+        });
     }
     // A removed node may come back; reject its messages (`recovery::shard`).
-    let is_removed = handlers.metadata().is_ok_and(|metadata| metadata.state().is_removed(peer.node));
+    let is_removed = handlers
+        .metadata()
+        .is_ok_and(|metadata| metadata.state().is_removed(peer.node));
     if is_removed {
         return Err(Error::Unreachable {
             node: "this node".to_owned(),
@@ -51,26 +65,35 @@ pub(super) async fn route(
         });
     }
     let malformed = |e: io::Error| malformed_request(peer, e);
-    let stopped_error = |e: String| Error::Stopped { group: format!("group {group}"), reason: e };
+    let stopped_error = |e: String| Error::Stopped {
+        group: format!("group {group}"),
+        reason: e,
+    };
     match method {
         "stream" => {
             let (admission, mut admitted) = (handlers.clone(), AdmittedEntries::default());
             let is_rejected = Arc::new(AtomicBool::new(false));
             let rejected_flag = is_rejected.clone();
             let appends = decode_append_stream(group.kind(), body).take_while(move |request| {
-                let is_admitted = admission.admit_entries(group, &request.entries, &mut admitted).is_ok();
+                let is_admitted = admission
+                    .admit_entries(group, &request.entries, &mut admitted)
+                    .is_ok();
                 rejected_flag.store(!is_admitted, Ordering::Relaxed);
                 std::future::ready(is_admitted)
             });
             // Send an explicit rejection. If the stream simply ended, the leader would treat it as
             // still open and retain its entire log for this member.
             let rejection = stream::once(async move { is_rejected.load(Ordering::Relaxed) });
-            let rejection = rejection.filter_map(|rejected| std::future::ready(rejected.then_some(None)));
-            let responses = handle.stream_append(appends).chain(rejection).map(|response| {
-                let mut bytes = BytesMut::with_capacity(wire::APPEND_RESPONSE_BYTES);
-                wire::put_append_response(&mut bytes, response.as_ref());
-                Ok::<_, io::Error>(Frame::data(bytes.freeze()))
-            });
+            let rejection =
+                rejection.filter_map(|rejected| std::future::ready(rejected.then_some(None)));
+            let responses = handle
+                .stream_append(appends)
+                .chain(rejection)
+                .map(|response| {
+                    let mut bytes = BytesMut::with_capacity(wire::APPEND_RESPONSE_BYTES);
+                    wire::put_append_response(&mut bytes, response.as_ref());
+                    Ok::<_, io::Error>(Frame::data(bytes.freeze()))
+                });
             Ok(Response::new(StreamBody::new(responses).boxed_unsync()))
         }
         "append" => {
@@ -78,7 +101,11 @@ pub(super) async fn route(
             let request = wire::take_append_request(group.kind(), &mut bytes)
                 .map_err(malformed)?
                 .ok_or_else(|| malformed_request(peer, "truncated message"))?;
-            let last = request.entries.last().map(|e| e.log_id).or(request.prev_log_id);
+            let last = request
+                .entries
+                .last()
+                .map(|e| e.log_id)
+                .or(request.prev_log_id);
             let previous = request.prev_log_id;
             handlers.admit_entries(group, &request.entries, &mut AdmittedEntries::default())?;
             let committed = request.leader_commit.as_ref().map(|id| id.index);
@@ -88,19 +115,30 @@ pub(super) async fn route(
                 tracker.record_heartbeat(committed);
             }
             let mut bytes = BytesMut::new();
-            wire::put_append_response(&mut bytes, Some(&response.into_stream_result(previous, last)));
+            wire::put_append_response(
+                &mut bytes,
+                Some(&response.into_stream_result(previous, last)),
+            );
             ok_response(bytes.freeze())
         }
         "vote" => {
-            let request = wire::decode_vote_request(read_body(peer, body).await?).map_err(malformed)?;
-            ok_response(wire::encode_vote_response(&handle.vote(request).await.map_err(stopped_error)?))
+            let request =
+                wire::decode_vote_request(read_body(peer, body).await?).map_err(malformed)?;
+            ok_response(wire::encode_vote_response(
+                &handle.vote(request).await.map_err(stopped_error)?,
+            ))
         }
         "pre-vote" => {
-            let request = wire::decode_vote_request(read_body(peer, body).await?).map_err(malformed)?;
-            ok_response(wire::encode_vote_response(&handle.pre_vote(request).await.map_err(stopped_error)?))
+            let request =
+                wire::decode_vote_request(read_body(peer, body).await?).map_err(malformed)?;
+            ok_response(wire::encode_vote_response(
+                &handle.pre_vote(request).await.map_err(stopped_error)?,
+            ))
         }
         "voted" => {
-            let vote = log.vote().ok_or_else(|| malformed_request(peer, "this member has not voted yet"))?;
+            let vote = log
+                .vote()
+                .ok_or_else(|| malformed_request(peer, "this member has not voted yet"))?;
             ok_response(wire::encode_vote(&vote))
         }
         "transfer" => {
@@ -109,37 +147,57 @@ pub(super) async fn route(
             ok_response("")
         }
         "snapshot" => {
-            let (vote, snapshot) = wire::decode_snapshot(read_body(peer, body).await?).map_err(malformed)?;
+            let (vote, snapshot) =
+                wire::decode_snapshot(read_body(peer, body).await?).map_err(malformed)?;
             match group {
-                GroupId::Shard(shard) => handlers.cluster()?.fetch_snapshot_files(shard, peer.node, snapshot.snapshot.clone()).await?,
+                GroupId::Shard(shard) => {
+                    handlers
+                        .cluster()?
+                        .fetch_snapshot_files(shard, peer.node, snapshot.snapshot.clone())
+                        .await?
+                }
                 // The snapshot is saved next to the previous one, and openraft treats a failure as
                 // fatal.
-                GroupId::Metadata => handlers.disk_space.ensure_space_for(2 * snapshot.snapshot.len() as u64)?,
+                GroupId::Metadata => handlers
+                    .disk_space
+                    .ensure_space_for(2 * snapshot.snapshot.len() as u64)?,
             }
-            let response = handle.install(vote, snapshot).await.map_err(stopped_error)?;
+            let response = handle
+                .install(vote, snapshot)
+                .await
+                .map_err(stopped_error)?;
             ok_response(wire::encode_vote(&response.vote))
         }
-        _ => Ok(status_response(StatusCode::NOT_FOUND, "unknown Raft endpoint")),
+        _ => Ok(status_response(
+            StatusCode::NOT_FOUND,
+            "unknown Raft endpoint",
+        )),
     }
 }
 
 /// Decodes a leader's stream of append requests. Ends at the first malformed one, after which the
 /// leader opens a new stream.
-fn decode_append_stream(kind: GroupKind, body: Incoming) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
-    stream::unfold((body, BytesMut::new()), move |(mut body, mut received)| async move {
-        loop {
-            match wire::take_append_request(kind, &mut received) {
-                Ok(Some(request)) => return Some((request, (body, received))),
-                Ok(None) => {}
-                Err(error) => {
-                    tracing::error!(%error, "malformed append request from leader");
-                    return None;
+fn decode_append_stream(
+    kind: GroupKind,
+    body: Incoming,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
+    stream::unfold(
+        (body, BytesMut::new()),
+        move |(mut body, mut received)| async move {
+            loop {
+                match wire::take_append_request(kind, &mut received) {
+                    Ok(Some(request)) => return Some((request, (body, received))),
+                    Ok(None) => {}
+                    Err(error) => {
+                        tracing::error!(%error, "malformed append request from leader");
+                        return None;
+                    }
                 }
+                let data = body.frame().await?.ok()?.into_data().ok()?;
+                received.extend_from_slice(&data);
             }
-            let data = body.frame().await?.ok()?.into_data().ok()?;
-            received.extend_from_slice(&data);
-        }
-    })
+        },
+    )
 }
 
 /// The stream of responses to append requests.
@@ -156,28 +214,47 @@ macro_rules! either {
 }
 
 impl GroupHandle {
-    fn stream_append(&self, appends: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static) -> AppendResponses {
+    fn stream_append(
+        &self,
+        appends: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
+    ) -> AppendResponses {
         either!(self, raft => raft.stream_append(appends).map(|response| response.ok()).boxed())
     }
 
-    async fn append(&self, request: AppendEntriesRequest<TypeConfig>) -> std::result::Result<AppendEntriesResponse<TypeConfig>, String> {
+    async fn append(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> std::result::Result<AppendEntriesResponse<TypeConfig>, String> {
         either!(self, raft => raft.append_entries(request).await.map_err(|e| e.to_string()))
     }
 
-    async fn vote(&self, request: VoteRequest<TypeConfig>) -> std::result::Result<VoteResponse<TypeConfig>, String> {
+    async fn vote(
+        &self,
+        request: VoteRequest<TypeConfig>,
+    ) -> std::result::Result<VoteResponse<TypeConfig>, String> {
         either!(self, raft => raft.vote(request).await.map_err(|e| e.to_string()))
     }
 
-    async fn pre_vote(&self, request: VoteRequest<TypeConfig>) -> std::result::Result<VoteResponse<TypeConfig>, String> {
+    async fn pre_vote(
+        &self,
+        request: VoteRequest<TypeConfig>,
+    ) -> std::result::Result<VoteResponse<TypeConfig>, String> {
         either!(self, raft => raft.pre_vote(request).await.map_err(|e| e.to_string()))
     }
 
-    async fn transfer(&self, request: TransferLeaderRequest<TypeConfig>) -> std::result::Result<(), String> {
+    async fn transfer(
+        &self,
+        request: TransferLeaderRequest<TypeConfig>,
+    ) -> std::result::Result<(), String> {
         let response = either!(self, raft => raft.handle_transfer_leader(request).await.map_err(|e| e.to_string()))?;
         response.map_err(|e| e.to_string())
     }
 
-    async fn install(&self, vote: Vote, snapshot: Snapshot) -> std::result::Result<SnapshotResponse<TypeConfig>, String> {
+    async fn install(
+        &self,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> std::result::Result<SnapshotResponse<TypeConfig>, String> {
         either!(self, raft => raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string()))
     }
 }

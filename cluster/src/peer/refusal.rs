@@ -15,48 +15,103 @@ use crate::Error;
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RpcError {
-    NotLeader { shard: ShardId, leader: Option<NodeId> },
-    NoLeader { shard: ShardId },
-    OutcomeUnknown { shard: ShardId, reason: String },
-    Overloaded { resource: String, limit: u64 },
-    Busy { resource: String, limit: usize },
+    NotLeader {
+        shard: ShardId,
+        leader: Option<NodeId>,
+    },
+    NoLeader {
+        shard: ShardId,
+    },
+    OutcomeUnknown {
+        shard: ShardId,
+        reason: String,
+    },
+    Overloaded {
+        resource: String,
+        limit: u64,
+    },
+    Busy {
+        resource: String,
+        limit: usize,
+    },
     DiskFull(String),
     Unavailable(String),
-    Splitting { shard: ShardId },
+    Splitting {
+        shard: ShardId,
+    },
     ShuttingDown,
-    NoMetadataLeader { reason: String },
-    Stopped { group: String, reason: String },
-    ClusterMismatch { reason: String },
+    NoMetadataLeader {
+        reason: String,
+    },
+    Stopped {
+        group: String,
+        reason: String,
+    },
+    ClusterMismatch {
+        reason: String,
+    },
     Schema(SchemaError),
 }
 
 pub(crate) fn encode(error: &Error) -> Bytes {
-    serde_json::to_vec(&RpcError::from(error)).expect("serializing to memory cannot fail").into()
+    serde_json::to_vec(&RpcError::from(error))
+        .expect("serializing to memory cannot fail")
+        .into()
 }
 
 /// Decodes an error response. Returns `None` if the body is not an error known to this version.
 pub(crate) fn decode(body: &[u8]) -> Option<Error> {
-    serde_json::from_slice::<RpcError>(body).ok().map(Error::from)
+    serde_json::from_slice::<RpcError>(body)
+        .ok()
+        .map(Error::from)
 }
 
 impl From<&Error> for RpcError {
     fn from(error: &Error) -> RpcError {
         match error {
-            Error::NotLeader { shard, leader } => RpcError::NotLeader { shard: *shard, leader: *leader },
+            Error::NotLeader { shard, leader } => RpcError::NotLeader {
+                shard: *shard,
+                leader: *leader,
+            },
             Error::NoLeader { shard } => RpcError::NoLeader { shard: *shard },
-            Error::OutcomeUnknown { shard, reason } => RpcError::OutcomeUnknown { shard: *shard, reason: reason.clone() },
-            Error::Overloaded { resource, limit } => RpcError::Overloaded { resource: resource.clone(), limit: *limit },
-            Error::Busy { resource, limit } => RpcError::Busy { resource: resource.clone(), limit: *limit },
+            Error::OutcomeUnknown { shard, reason } => RpcError::OutcomeUnknown {
+                shard: *shard,
+                reason: reason.clone(),
+            },
+            Error::Overloaded { resource, limit } => RpcError::Overloaded {
+                resource: resource.clone(),
+                limit: *limit,
+            },
+            Error::Busy { resource, limit } => RpcError::Busy {
+                resource: resource.clone(),
+                limit: *limit,
+            },
             Error::DiskFull(reason) => RpcError::DiskFull(reason.clone()),
             Error::ShuttingDown => RpcError::ShuttingDown,
-            Error::NoMetadataLeader { reason } => RpcError::NoMetadataLeader { reason: reason.clone() },
-            Error::ClusterMismatch { reason } => RpcError::ClusterMismatch { reason: reason.clone() },
+            Error::NoMetadataLeader { reason } => RpcError::NoMetadataLeader {
+                reason: reason.clone(),
+            },
+            Error::ClusterMismatch { reason } => RpcError::ClusterMismatch {
+                reason: reason.clone(),
+            },
             Error::Schema(error) => RpcError::Schema(error.clone()),
-            Error::Stopped { group, reason } => RpcError::Stopped { group: group.clone(), reason: reason.clone() },
-            Error::Storage(full @ storage::Error::DiskFull { .. }) => RpcError::DiskFull(full.to_string()),
-            Error::Storage(storage::Error::Splitting { shard }) => RpcError::Splitting { shard: *shard },
-            other if other.kind() == model::ErrorKind::Unavailable => RpcError::Unavailable(other.to_string()),
-            other => RpcError::Stopped { group: "a component of a peer".to_owned(), reason: other.to_string() },
+            Error::Stopped { group, reason } => RpcError::Stopped {
+                group: group.clone(),
+                reason: reason.clone(),
+            },
+            Error::Storage(full @ storage::Error::DiskFull { .. }) => {
+                RpcError::DiskFull(full.to_string())
+            }
+            Error::Storage(storage::Error::Splitting { shard }) => {
+                RpcError::Splitting { shard: *shard }
+            }
+            other if other.kind() == model::ErrorKind::Unavailable => {
+                RpcError::Unavailable(other.to_string())
+            }
+            other => RpcError::Stopped {
+                group: "a component of a peer".to_owned(),
+                reason: other.to_string(),
+            },
         }
     }
 }
@@ -89,15 +144,38 @@ mod tests {
     fn errors_keep_their_meaning_across_rpc() {
         let round_trip = |error: &Error| decode(&encode(error)).expect("the error decodes");
         let range = Error::RangeChanged { shard: ShardId(3) };
-        let full = Error::Storage(storage::Error::DiskFull { path: "/data".into() });
-        let busy = Error::Busy { resource: "shard 3".to_owned(), limit: 9 };
+        let full = Error::Storage(storage::Error::DiskFull {
+            path: "/data".into(),
+        });
+        let busy = Error::Busy {
+            resource: "shard 3".to_owned(),
+            limit: 9,
+        };
         for error in [&range, &full, &busy] {
-            assert_eq!((round_trip(error).to_string(), round_trip(error).kind()), (error.to_string(), error.kind()));
+            assert_eq!(
+                (round_trip(error).to_string(), round_trip(error).kind()),
+                (error.to_string(), error.kind())
+            );
         }
-        assert!(matches!(round_trip(&range), Error::Unavailable(_)), "{:?}", round_trip(&range));
-        assert!(matches!(round_trip(&full), Error::DiskFull(_)), "{:?}", round_trip(&full));
-        assert!(matches!(round_trip(&busy), Error::Busy { .. }), "{:?}", round_trip(&busy));
+        assert!(
+            matches!(round_trip(&range), Error::Unavailable(_)),
+            "{:?}",
+            round_trip(&range)
+        );
+        assert!(
+            matches!(round_trip(&full), Error::DiskFull(_)),
+            "{:?}",
+            round_trip(&full)
+        );
+        assert!(
+            matches!(round_trip(&busy), Error::Busy { .. }),
+            "{:?}",
+            round_trip(&busy)
+        );
         let splitting = round_trip(&storage::Error::Splitting { shard: ShardId(3) }.into());
-        assert!(matches!(splitting, Error::Storage(storage::Error::Splitting { .. })), "{splitting:?}");
+        assert!(
+            matches!(splitting, Error::Storage(storage::Error::Splitting { .. })),
+            "{splitting:?}"
+        );
     }
 }

@@ -26,7 +26,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 
-use crate::peer::client::{CONNECTION_WINDOW_BYTES, FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW_BYTES};
+use crate::peer::client::{
+    CONNECTION_WINDOW_BYTES, FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW_BYTES,
+};
 use crate::peer::failure::certificate_hint;
 use crate::peer::{PeerBody, PeerServer};
 
@@ -60,7 +62,10 @@ pub async fn serve<F, Fut>(
     Fut: Future<Output = Response<PeerBody>> + Send + 'static,
 {
     let connection_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    let mut unauthenticated = UnauthenticatedConnections { limit: max_unauthenticated as usize, connections: VecDeque::new() };
+    let mut unauthenticated = UnauthenticatedConnections {
+        limit: max_unauthenticated as usize,
+        connections: VecDeque::new(),
+    };
     loop {
         let accepted = tokio::select! {
             biased;
@@ -72,9 +77,13 @@ pub async fn serve<F, Fut>(
         };
         match accepted {
             Ok((permit, stream, peer)) => {
-                let (handler, tls, server, mut closed) = (handler.clone(), tls.clone(), server.clone(), closed.clone());
+                let (handler, tls, server, mut closed) =
+                    (handler.clone(), tls.clone(), server.clone(), closed.clone());
                 let is_authenticated = Arc::new(AtomicBool::new(false));
-                let auth = ConnectionAuth { server: server.clone(), is_authenticated: is_authenticated.clone() };
+                let auth = ConnectionAuth {
+                    server: server.clone(),
+                    is_authenticated: is_authenticated.clone(),
+                };
                 let connection_guard = server.track_connection();
                 let task = tokio::spawn(async move {
                     let result = tokio::select! {
@@ -82,7 +91,9 @@ pub async fn serve<F, Fut>(
                         result = serve_connection(stream, tls, auth, handler) => result,
                     };
                     if let Err(error) = result {
-                        match certificate_hint(&error.to_string()).filter(|_| server.should_log_rejection()) {
+                        match certificate_hint(&error.to_string())
+                            .filter(|_| server.should_log_rejection())
+                        {
                             Some(hint) => tracing::warn!(%peer, %error, "{hint}"),
                             None => tracing::debug!(%peer, %error, "peer connection failed"),
                         }
@@ -108,8 +119,9 @@ struct UnauthenticatedConnections {
 impl UnauthenticatedConnections {
     fn insert(&mut self, is_authenticated: Arc<AtomicBool>, connection: AbortHandle) {
         if self.connections.len() >= self.limit {
-            self.connections
-                .retain(|(is_authenticated, connection)| !is_authenticated.load(Ordering::Relaxed) && !connection.is_finished());
+            self.connections.retain(|(is_authenticated, connection)| {
+                !is_authenticated.load(Ordering::Relaxed) && !connection.is_finished()
+            });
         }
         if self.connections.len() >= self.limit
             && let Some((_, oldest)) = self.connections.pop_front()
@@ -128,24 +140,35 @@ struct ConnectionAuth {
 
 impl ConnectionAuth {
     fn observe(&self, request: &Request<Incoming>) {
-        if !self.is_authenticated.load(Ordering::Relaxed) && self.server.has_valid_secret(request.headers()) {
+        if !self.is_authenticated.load(Ordering::Relaxed)
+            && self.server.has_valid_secret(request.headers())
+        {
             self.is_authenticated.store(true, Ordering::Relaxed);
         }
     }
 }
 
-async fn serve_connection<F, Fut>(stream: TcpStream, tls: Option<ServerTls>, auth: ConnectionAuth, handler: F) -> io::Result<()>
+async fn serve_connection<F, Fut>(
+    stream: TcpStream,
+    tls: Option<ServerTls>,
+    auth: ConnectionAuth,
+    handler: F,
+) -> io::Result<()>
 where
     F: Fn(Request<Incoming>) -> Fut + Clone + Send + Sync + 'static,
     Fut: Future<Output = Response<PeerBody>> + Send + 'static,
 {
     stream.set_nodelay(true)?;
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.readable()).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.readable())
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)??;
     match tls {
         None => serve_http2(stream, auth, handler).await,
         Some(tls) => {
             let accepting = tokio_rustls::TlsAcceptor::from(tls()).accept(stream);
-            let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, accepting).await.map_err(|_| io::ErrorKind::TimedOut)??;
+            let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, accepting)
+                .await
+                .map_err(|_| io::ErrorKind::TimedOut)??;
             serve_http2(stream, auth, handler).await
         }
     }
@@ -190,16 +213,32 @@ mod tests {
 
     #[tokio::test]
     async fn idle_unauthenticated_connections_do_not_lock_out_peers() {
-        let security = PeerSecurity { secret: Some("of the cluster".into()), tls: None };
+        let security = PeerSecurity {
+            secret: Some("of the cluster".into()),
+            tls: None,
+        };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, node) = (listener.local_addr().unwrap(), NodeId(2));
         let (_open, closed) = watch::channel(false);
         let handler = |_: Request<Incoming>| async { Response::new(full_body("")) };
-        tokio::spawn(serve(listener, None, PeerServer::new(security.clone()), 2, handler, closed));
+        tokio::spawn(serve(
+            listener,
+            None,
+            PeerServer::new(security.clone()),
+            2,
+            handler,
+            closed,
+        ));
         let peers = PeerClient::new(NodeId(1), security, Runtimes::current());
         peers.set_address(node, &address.to_string());
-        peers.call(node, ConnectionClass::Log, "/", "").await.unwrap();
-        let before = peers.ensure_connected(node, ConnectionClass::Log).await.unwrap();
+        peers
+            .call(node, ConnectionClass::Log, "/", "")
+            .await
+            .unwrap();
+        let before = peers
+            .ensure_connected(node, ConnectionClass::Log)
+            .await
+            .unwrap();
 
         let mut silent = Vec::new();
         for _ in 0..3 {
@@ -209,8 +248,18 @@ mod tests {
         let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT / 2, silent[0].read(&mut [0]))
             .await
             .expect("the oldest unauthenticated connection is closed");
-        peers.call(node, ConnectionClass::Files, "/", "").await.unwrap();
-        assert_eq!(peers.ensure_connected(node, ConnectionClass::Log).await.unwrap(), before, "an authenticated connection stays open");
+        peers
+            .call(node, ConnectionClass::Files, "/", "")
+            .await
+            .unwrap();
+        assert_eq!(
+            peers
+                .ensure_connected(node, ConnectionClass::Log)
+                .await
+                .unwrap(),
+            before,
+            "an authenticated connection stays open"
+        );
     }
 
     const DATA: u8 = 0;
@@ -221,26 +270,53 @@ mod tests {
 
     /// Encodes an HTTP/2 frame (RFC 9113).
     fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-        [&[0, 0, payload.len() as u8, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+        [
+            &[0, 0, payload.len() as u8, kind, flags][..],
+            &stream.to_be_bytes(),
+            payload,
+        ]
+        .concat()
     }
 
     fn preface() -> Vec<u8> {
-        [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])].concat()
+        [
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
+            frame(SETTINGS, 0, 0, &[]),
+        ]
+        .concat()
     }
 
     #[tokio::test]
     async fn truncated_request_from_an_unresponsive_peer_is_an_error() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut peer = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         // The headers of `POST /` over http, and part of its body.
-        peer.write_all(&[preface(), frame(HEADERS, 4, 1, &[0x83, 0x86, 0x84]), frame(DATA, 0, 1, b"half")].concat()).await.unwrap();
+        peer.write_all(
+            &[
+                preface(),
+                frame(HEADERS, 4, 1, &[0x83, 0x86, 0x84]),
+                frame(DATA, 0, 1, b"half"),
+            ]
+            .concat(),
+        )
+        .await
+        .unwrap();
         let (_open, closed) = watch::channel(false);
         let (body_tx, mut bodies) = tokio::sync::mpsc::channel(1);
         let handler = move |request: Request<Incoming>| {
             body_tx.try_send(request.into_body()).unwrap();
             std::future::pending::<Response<PeerBody>>()
         };
-        tokio::spawn(serve(listener, None, PeerServer::new(PeerSecurity::default()), 2, handler, closed));
+        tokio::spawn(serve(
+            listener,
+            None,
+            PeerServer::new(PeerSecurity::default()),
+            2,
+            handler,
+            closed,
+        ));
         let read = crate::peer::read_to_end(bodies.recv().await.unwrap(), 100).await;
         assert!(read.is_err(), "{read:?}");
     }
@@ -249,24 +325,46 @@ mod tests {
     #[tokio::test]
     async fn requests_cancelled_during_a_process_pause_do_not_close_the_connection() {
         // A complete `GET /` over http, and a reset with CANCEL.
-        let (get, cancel) = (|stream| frame(HEADERS, 5, stream, &[0x82, 0x86, 0x84]), |stream| frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]));
+        let (get, cancel) = (
+            |stream| frame(HEADERS, 5, stream, &[0x82, 0x86, 0x84]),
+            |stream| frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]),
+        );
         let mut sent = preface();
-        sent.extend((1..400).step_by(2).flat_map(|stream| [get(stream), cancel(stream)].concat()).chain(get(401)));
+        sent.extend(
+            (1..400)
+                .step_by(2)
+                .flat_map(|stream| [get(stream), cancel(stream)].concat())
+                .chain(get(401)),
+        );
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut peer = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         peer.write_all(&sent).await.unwrap();
         let (_open, closed) = watch::channel(false);
         let handler = |_: Request<Incoming>| async { Response::new(full_body("")) };
-        tokio::spawn(serve(listener, None, PeerServer::new(PeerSecurity::default()), 2, handler, closed));
+        tokio::spawn(serve(
+            listener,
+            None,
+            PeerServer::new(PeerSecurity::default()),
+            2,
+            handler,
+            closed,
+        ));
         loop {
-            let (length_and_type, _flags, stream) =
-                (peer.read_u32().await.unwrap(), peer.read_u8().await.unwrap(), peer.read_u32().await.unwrap());
+            let (length_and_type, _flags, stream) = (
+                peer.read_u32().await.unwrap(),
+                peer.read_u8().await.unwrap(),
+                peer.read_u32().await.unwrap(),
+            );
             assert_ne!(length_and_type as u8, GOAWAY);
             if (length_and_type as u8, stream) == (HEADERS, 401) {
                 return;
             }
-            peer.read_exact(&mut vec![0; length_and_type as usize >> 8]).await.unwrap();
+            peer.read_exact(&mut vec![0; length_and_type as usize >> 8])
+                .await
+                .unwrap();
         }
     }
 }

@@ -63,7 +63,11 @@ pub(crate) struct PeerHandlers {
 }
 
 impl PeerHandlers {
-    pub(crate) fn new(discovery: Discovery, peers: Arc<PeerClient>, disk_space: Arc<DiskSpaceMonitor>) -> Arc<PeerHandlers> {
+    pub(crate) fn new(
+        discovery: Discovery,
+        peers: Arc<PeerClient>,
+        disk_space: Arc<DiskSpaceMonitor>,
+    ) -> Arc<PeerHandlers> {
         Arc::new(PeerHandlers {
             discovery,
             disk_space,
@@ -80,7 +84,14 @@ impl PeerHandlers {
     }
 
     pub(crate) fn register_group(&self, group: GroupId, handle: GroupHandle, log: Arc<RaftLog>) {
-        self.groups.write().insert(group, RegisteredGroup { handle, log, staleness: Arc::default() });
+        self.groups.write().insert(
+            group,
+            RegisteredGroup {
+                handle,
+                log,
+                staleness: Arc::default(),
+            },
+        );
     }
 
     pub(crate) fn unregister_group(&self, group: GroupId) {
@@ -88,11 +99,17 @@ impl PeerHandlers {
     }
 
     pub(crate) fn register_metadata(&self, metadata: Arc<MetadataClient>) {
-        assert!(self.metadata.set(metadata).is_ok(), "the metadata client is registered only once");
+        assert!(
+            self.metadata.set(metadata).is_ok(),
+            "the metadata client is registered only once"
+        );
     }
 
     pub(crate) fn register_cluster(&self, cluster: &Arc<Cluster>) {
-        assert!(self.cluster.set(Arc::downgrade(cluster)).is_ok(), "the cluster is registered only once");
+        assert!(
+            self.cluster.set(Arc::downgrade(cluster)).is_ok(),
+            "the cluster is registered only once"
+        );
     }
 
     /// Returns the local member of a group.
@@ -102,45 +119,73 @@ impl PeerHandlers {
 
     /// Checks that the local member has capacity for `entries` in addition to those in `pending`.
     /// openraft treats a log error as fatal, so a full disk must be detected beforehand.
-    pub(crate) fn admit_entries(&self, group: GroupId, entries: &[RaftEntry], pending: &mut AdmittedEntries) -> Result<()> {
+    pub(crate) fn admit_entries(
+        &self,
+        group: GroupId,
+        entries: &[RaftEntry],
+        pending: &mut AdmittedEntries,
+    ) -> Result<()> {
         let bytes = entries.iter().map(payload_bytes).sum();
-        let Some(last) = entries.last().filter(|_| bytes > 0) else { return Ok(()) };
+        let Some(last) = entries.last().filter(|_| bytes > 0) else {
+            return Ok(());
+        };
         let admitted = match group {
             GroupId::Metadata => {
                 let local = self.metadata.get().and_then(|m| m.local_replica());
-                local.map(|local| local.log.reserve(pending.bytes_after(local.log.last()) + bytes + LOG_SLACK_BYTES))
+                local.map(|local| {
+                    local
+                        .log
+                        .reserve(pending.bytes_after(local.log.last()) + bytes + LOG_SLACK_BYTES)
+                })
             }
             GroupId::Shard(shard) => {
-                let slot = self.cluster.get().and_then(Weak::upgrade).and_then(|cluster| cluster.replica_manager.get(shard));
+                let slot = self
+                    .cluster
+                    .get()
+                    .and_then(Weak::upgrade)
+                    .and_then(|cluster| cluster.replica_manager.get(shard));
                 match slot.as_ref().and_then(|slot| slot.replica().ok()) {
-                    Some(replica) => Some(replica.admit_entries(pending.bytes_after(replica.log().last()) + bytes)),
+                    Some(replica) => Some(
+                        replica.admit_entries(pending.bytes_after(replica.log().last()) + bytes),
+                    ),
                     // The node is still opening its other shards.
-                    None => {
-                        self.group(group).map(|local| local.log.reserve(pending.bytes_after(local.log.last()) + bytes + SHARD_SLACK_BYTES))
-                    }
+                    None => self.group(group).map(|local| {
+                        local.log.reserve(
+                            pending.bytes_after(local.log.last()) + bytes + SHARD_SLACK_BYTES,
+                        )
+                    }),
                 }
             }
         };
-        admitted.unwrap_or(Ok(())).inspect_err(|error| tracing::debug!(%group, %error, "rejected entries from leader"))?;
+        admitted
+            .unwrap_or(Ok(()))
+            .inspect_err(|error| tracing::debug!(%group, %error, "rejected entries from leader"))?;
         pending.0.push_back((last.log_id, bytes));
         Ok(())
     }
 
     /// Returns the metadata client, or an error while the node is still starting.
     pub(crate) fn metadata(&self) -> Result<&Arc<MetadataClient>> {
-        self.metadata.get().ok_or_else(|| Error::NoMetadataLeader { reason: "this node is still starting".to_owned() })
+        self.metadata.get().ok_or_else(|| Error::NoMetadataLeader {
+            reason: "this node is still starting".to_owned(),
+        })
     }
 
     /// Returns the node, or an error if it is not running.
     pub(crate) fn cluster(&self) -> Result<Arc<Cluster>> {
-        self.cluster.get().and_then(Weak::upgrade).ok_or(Error::ShuttingDown)
+        self.cluster
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or(Error::ShuttingDown)
     }
 
     /// Responds to a discovery request with this node's identity.
     pub(crate) fn handle_hello(&self, handle_hello: &HelloRequest) -> Result<HelloResponse> {
         let state = self.metadata.get().map(|metadata| metadata.state().clone());
         let is_bootstrapped = state.as_ref().is_some_and(|state| state.cluster.is_some());
-        let nodes = state.map(|state| state.nodes.values().cloned().collect()).unwrap_or_default();
+        let nodes = state
+            .map(|state| state.nodes.values().cloned().collect())
+            .unwrap_or_default();
         self.discovery.hello(handle_hello, nodes, is_bootstrapped)
     }
 
@@ -149,10 +194,19 @@ impl PeerHandlers {
     pub(crate) async fn handle_join(&self, node: NodeInfo) -> Result<Vec<Bytes>> {
         let metadata = self.metadata()?;
         metadata.register(node, Some(&self.peers)).await?;
-        let not_bootstrapped = || Error::NoMetadataLeader { reason: "the cluster is not bootstrapped yet".to_owned() };
+        let not_bootstrapped = || Error::NoMetadataLeader {
+            reason: "the cluster is not bootstrapped yet".to_owned(),
+        };
         let cluster = metadata.state().cluster.ok_or_else(not_bootstrapped)?;
-        let snapshot = metadata.encoded_snapshot_after(0).await?.ok_or_else(not_bootstrapped)?;
-        Ok(vec![format!("{{\"cluster\":{cluster},\"snapshot\":").into(), snapshot, Bytes::from_static(b"}")])
+        let snapshot = metadata
+            .encoded_snapshot_after(0)
+            .await?
+            .ok_or_else(not_bootstrapped)?;
+        Ok(vec![
+            format!("{{\"cluster\":{cluster},\"snapshot\":").into(),
+            snapshot,
+            Bytes::from_static(b"}"),
+        ])
     }
 }
 

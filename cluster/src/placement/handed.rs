@@ -26,7 +26,10 @@ impl TransferBackoff {
     }
 
     pub(crate) fn record_transfer(&mut self, shard: ShardId, to: NodeId) {
-        self.0.insert(shard, (to, self.failed_attempts(shard, to).saturating_add(1)));
+        self.0.insert(
+            shard,
+            (to, self.failed_attempts(shard, to).saturating_add(1)),
+        );
     }
 
     pub(crate) fn record_leader(&mut self, shard: ShardId, leader: Option<NodeId>) {
@@ -36,7 +39,10 @@ impl TransferBackoff {
     }
 
     fn failed_attempts(&self, shard: ShardId, to: NodeId) -> u32 {
-        self.0.get(&shard).filter(|(node, _)| *node == to).map_or(0, |(_, attempts)| *attempts)
+        self.0
+            .get(&shard)
+            .filter(|(node, _)| *node == to)
+            .map_or(0, |(_, attempts)| *attempts)
     }
 }
 
@@ -46,14 +52,18 @@ mod tests {
 
     #[test]
     fn failed_transfers_back_off_exponentially() {
-        let (mut backoff, shard, slow, other) = (TransferBackoff::default(), ShardId(1), NodeId(1), NodeId(2));
+        let (mut backoff, shard, slow, other) =
+            (TransferBackoff::default(), ShardId(1), NodeId(1), NodeId(2));
         let delays = [(); 9].map(|()| {
             backoff.record_transfer(shard, slow);
             backoff.record_leader(shard, Some(other));
             backoff.delay(shard, slow).as_secs()
         });
         assert_eq!(delays, [6, 12, 24, 48, 96, 192, 384, 384, 384]);
-        assert_eq!([backoff.delay(shard, other), backoff.delay(ShardId(2), slow)], [BASE_DELAY; 2]);
+        assert_eq!(
+            [backoff.delay(shard, other), backoff.delay(ShardId(2), slow)],
+            [BASE_DELAY; 2]
+        );
         backoff.record_leader(shard, Some(slow));
         assert_eq!(backoff.delay(shard, slow), BASE_DELAY);
     }

@@ -34,7 +34,11 @@ pub(crate) struct MoveProgress {
 impl MoveProgress {
     pub(crate) fn new(attempt: MoveAttempt, now: Instant) -> MoveProgress {
         MoveProgress {
-            replicas: attempt.new_nodes.iter().map(|&node| (node, (ReplicaProgress::default(), now))).collect(),
+            replicas: attempt
+                .new_nodes
+                .iter()
+                .map(|&node| (node, (ReplicaProgress::default(), now)))
+                .collect(),
             attempt,
             last_progress: now,
         }
@@ -45,11 +49,21 @@ impl MoveProgress {
     }
 
     /// Records the progress of a new replica, along with the leader's progress sampled just before.
-    pub(crate) fn record(&mut self, node: NodeId, progress: ReplicaProgress, leader: ReplicaProgress, now: Instant) {
-        let Some((best, last_progress)) = self.replicas.get_mut(&node) else { return };
+    pub(crate) fn record(
+        &mut self,
+        node: NodeId,
+        progress: ReplicaProgress,
+        leader: ReplicaProgress,
+        now: Instant,
+    ) {
+        let Some((best, last_progress)) = self.replicas.get_mut(&node) else {
+            return;
+        };
         if best.field_max(progress) != *best {
             (*best, *last_progress, self.last_progress) = (best.field_max(progress), now, now);
-        } else if leader.complete_index.is_some() && progress.complete_index >= leader.complete_index {
+        } else if leader.complete_index.is_some()
+            && progress.complete_index >= leader.complete_index
+        {
             *last_progress = now;
         }
     }
@@ -57,8 +71,12 @@ impl MoveProgress {
     /// Returns the new replicas that are behind and have not advanced within `timeout`, or all new
     /// replicas if the move has made no progress at all. Returns `None` if the move is progressing.
     pub(crate) fn stalled_nodes(&self, timeout: Duration, now: Instant) -> Option<Vec<NodeId>> {
-        let stalled: Vec<NodeId> =
-            self.replicas.iter().filter(|(_, (_, last_progress))| now - *last_progress >= timeout).map(|(node, _)| *node).collect();
+        let stalled: Vec<NodeId> = self
+            .replicas
+            .iter()
+            .filter(|(_, (_, last_progress))| now - *last_progress >= timeout)
+            .map(|(node, _)| *node)
+            .collect();
         match stalled.is_empty() {
             true => (now - self.last_progress >= timeout).then(|| self.attempt.new_nodes.clone()),
             false => Some(stalled),
@@ -77,29 +95,57 @@ mod tests {
     fn stalled_after_a_minute(progress: impl Fn(u64) -> [ReplicaProgress; 3]) -> Option<Vec<u64>> {
         let (new_nodes, start) = ([NodeId(1), NodeId(2)], Instant::now());
         let at = |second| start + Duration::from_secs(second);
-        let mut tracker =
-            MoveProgress::new(MoveAttempt { voters: vec![NodeId(9)], new_nodes: new_nodes.to_vec(), incarnation_sum: 2 }, start);
+        let mut tracker = MoveProgress::new(
+            MoveAttempt {
+                voters: vec![NodeId(9)],
+                new_nodes: new_nodes.to_vec(),
+                incarnation_sum: 2,
+            },
+            start,
+        );
         for second in 0..=60 {
             let [leader, first, other] = progress(second);
             tracker.record(new_nodes[0], first, leader, at(second));
             tracker.record(new_nodes[1], other, leader, at(second));
         }
-        tracker.stalled_nodes(Duration::from_secs(10), at(60)).map(|stalled| stalled.iter().map(|node| node.0).collect())
+        tracker
+            .stalled_nodes(Duration::from_secs(10), at(60))
+            .map(|stalled| stalled.iter().map(|node| node.0).collect())
     }
 
     #[test]
     fn move_stalls_on_a_lagging_replica_that_makes_no_progress() {
-        let complete = |index| ReplicaProgress { complete_index: Some(LogIndex(index)), received_bytes: 0 };
-        let (nothing, receiving) =
-            (ReplicaProgress::default(), |received| ReplicaProgress { complete_index: None, received_bytes: received });
-        assert_eq!(stalled_after_a_minute(|second| [complete(second + 5), complete(second), nothing]), Some(vec![2]), "active shard");
-        assert_eq!(stalled_after_a_minute(|_| [complete(5), complete(5), nothing]), Some(vec![2]), "idle shard");
-        assert_eq!(stalled_after_a_minute(|second| [complete(5), complete(5), receiving(second)]), None);
+        let complete = |index| ReplicaProgress {
+            complete_index: Some(LogIndex(index)),
+            received_bytes: 0,
+        };
+        let (nothing, receiving) = (ReplicaProgress::default(), |received| ReplicaProgress {
+            complete_index: None,
+            received_bytes: received,
+        });
+        assert_eq!(
+            stalled_after_a_minute(|second| [complete(second + 5), complete(second), nothing]),
+            Some(vec![2]),
+            "active shard"
+        );
+        assert_eq!(
+            stalled_after_a_minute(|_| [complete(5), complete(5), nothing]),
+            Some(vec![2]),
+            "idle shard"
+        );
+        assert_eq!(
+            stalled_after_a_minute(|second| [complete(5), complete(5), receiving(second)]),
+            None
+        );
         assert_eq!(
             stalled_after_a_minute(|second| [complete(5), complete(5), receiving(second % 7)]),
             Some(vec![2]),
             "a file transfer keeps restarting"
         );
-        assert_eq!(stalled_after_a_minute(|_| [complete(5); 3]), Some(vec![1, 2]), "caught up but never promoted");
+        assert_eq!(
+            stalled_after_a_minute(|_| [complete(5); 3]),
+            Some(vec![1, 2]),
+            "caught up but never promoted"
+        );
     }
 }

@@ -48,7 +48,9 @@ pub(crate) async fn run(cluster: Weak<Cluster>) {
     let mut balancer_state = BalancerState::default();
     loop {
         ticker.tick().await;
-        let Some(cluster) = cluster.upgrade() else { return };
+        let Some(cluster) = cluster.upgrade() else {
+            return;
+        };
         if !cluster.metadata.is_leader() {
             // Observations from an earlier term as leader may be stale.
             balancer_state.last_reachable.clear();
@@ -84,17 +86,30 @@ struct BalancerState {
 impl BalancerState {
     /// Records a probe round at time `at`.
     fn record_probe_round(&mut self, at: Instant) {
-        let unobserved =
-            self.last_probe_round.replace(at).map_or(Duration::ZERO, |before| (at - before).saturating_sub(MAX_DOWNTIME_PER_ROUND));
-        self.last_reachable.values_mut().for_each(|last_reachable| *last_reachable += unobserved);
+        let unobserved = self
+            .last_probe_round
+            .replace(at)
+            .map_or(Duration::ZERO, |before| {
+                (at - before).saturating_sub(MAX_DOWNTIME_PER_ROUND)
+            });
+        self.last_reachable
+            .values_mut()
+            .for_each(|last_reachable| *last_reachable += unobserved);
     }
 
     /// Returns the subset of `nodes` that should not receive replicas, best candidate first:
     /// ordered by the time of the last stall, with cordoned nodes last.
     fn avoided_nodes(&self, nodes: &[NodeId]) -> Vec<NodeId> {
-        let stalled_at = |node: &NodeId| self.last_stalled.get(node).filter(|at| at.elapsed() < AVOID_PERIOD);
-        let mut avoided: Vec<NodeId> =
-            nodes.iter().copied().filter(|node| self.cordoned.contains(node) || stalled_at(node).is_some()).collect();
+        let stalled_at = |node: &NodeId| {
+            self.last_stalled
+                .get(node)
+                .filter(|at| at.elapsed() < AVOID_PERIOD)
+        };
+        let mut avoided: Vec<NodeId> = nodes
+            .iter()
+            .copied()
+            .filter(|node| self.cordoned.contains(node) || stalled_at(node).is_some())
+            .collect();
         avoided.sort_by_key(|node| (self.cordoned.contains(node), stalled_at(node)));
         avoided
     }
@@ -133,7 +148,13 @@ struct LeaderReport {
 
 impl Cluster {
     fn dead_node_timeout(&self) -> Duration {
-        self.context.options.peers.as_ref().map_or(DEFAULT_DEAD_NODE_TIMEOUT, |peer_options| peer_options.dead_node_timeout)
+        self.context
+            .options
+            .peers
+            .as_ref()
+            .map_or(DEFAULT_DEAD_NODE_TIMEOUT, |peer_options| {
+                peer_options.dead_node_timeout
+            })
     }
 
     /// Returns the nodes among `new_nodes` that block a shard's move, or `None` if the move has not
@@ -145,16 +166,39 @@ impl Cluster {
         report: &LeaderReport,
         new_nodes: &[NodeId],
     ) -> Option<Vec<NodeId>> {
-        let reachable_nodes = new_nodes.iter().filter(|node| liveness.reachable.contains(node));
-        let responses = join_all(
-            reachable_nodes.map(|&node| async move { Some((node, self.probe_replica_status(report.shard, node).await?.progress?)) }),
-        )
+        let reachable_nodes = new_nodes
+            .iter()
+            .filter(|node| liveness.reachable.contains(node));
+        let responses = join_all(reachable_nodes.map(|&node| async move {
+            Some((
+                node,
+                self.probe_replica_status(report.shard, node)
+                    .await?
+                    .progress?,
+            ))
+        }))
         .await;
-        let incarnation_sum = new_nodes.iter().filter_map(|node| self.node(*node)).map(|node| node.incarnation).sum();
-        let (attempt, now) =
-            (MoveAttempt { voters: report.voters.clone(), new_nodes: new_nodes.to_vec(), incarnation_sum }, Instant::now());
-        let before = balancer_state.moves.remove(&report.shard).filter(|before| before.tracks(&attempt));
-        let tracker = balancer_state.moves.entry(report.shard).or_insert(before.unwrap_or_else(|| MoveProgress::new(attempt, now)));
+        let incarnation_sum = new_nodes
+            .iter()
+            .filter_map(|node| self.node(*node))
+            .map(|node| node.incarnation)
+            .sum();
+        let (attempt, now) = (
+            MoveAttempt {
+                voters: report.voters.clone(),
+                new_nodes: new_nodes.to_vec(),
+                incarnation_sum,
+            },
+            Instant::now(),
+        );
+        let before = balancer_state
+            .moves
+            .remove(&report.shard)
+            .filter(|before| before.tracks(&attempt));
+        let tracker = balancer_state
+            .moves
+            .entry(report.shard)
+            .or_insert(before.unwrap_or_else(|| MoveProgress::new(attempt, now)));
         for (node, progress) in responses.into_iter().flatten() {
             tracker.record(node, progress, report.progress, now);
         }
@@ -164,40 +208,81 @@ impl Cluster {
     /// Runs one balancer pass on the metadata leader.
     async fn run_balancer_pass(&self, balancer_state: &mut BalancerState) -> Result<()> {
         let state = self.metadata.state().clone();
-        if let Some(member) = self.metadata.local_replica().filter(|_| self.should_step_down()) {
-            let staying_voters: Vec<NodeId> =
-                member.raft.voter_ids().map(NodeId).filter(|node| !placement::is_departing(&state.nodes, node)).collect();
-            if self.transfer_to_first_eligible(&member.raft, GroupId::Metadata, &staying_voters).await?.is_some() {
+        if let Some(member) = self
+            .metadata
+            .local_replica()
+            .filter(|_| self.should_step_down())
+        {
+            let staying_voters: Vec<NodeId> = member
+                .raft
+                .voter_ids()
+                .map(NodeId)
+                .filter(|node| !placement::is_departing(&state.nodes, node))
+                .collect();
+            if self
+                .transfer_to_first_eligible(&member.raft, GroupId::Metadata, &staying_voters)
+                .await?
+                .is_some()
+            {
                 return Ok(());
             }
         }
-        let Some(liveness) = self.probe_nodes(&state, balancer_state).await? else { return Ok(()) };
+        let Some(liveness) = self.probe_nodes(&state, balancer_state).await? else {
+            return Ok(());
+        };
         if let Some(member) = self.metadata.local_replica() {
             let voters: BTreeSet<NodeId> = member.raft.voter_ids().map(NodeId).collect();
             let mut candidates = liveness.candidates.clone();
             candidates.sort_by_key(|node| balancer_state.cordoned.contains(node));
             let target_voters = placement::metadata_voters(&state.nodes, &voters, &candidates);
-            let step =
-                tokio::time::timeout(STEP_TIMEOUT, self.reconcile_group(&member.raft, GroupId::Metadata, &target_voters, None, &state));
-            step.await.unwrap_or_else(|_| Err(Error::NoMetadataLeader { reason: "membership change timed out".to_owned() }))?;
+            let step = tokio::time::timeout(
+                STEP_TIMEOUT,
+                self.reconcile_group(
+                    &member.raft,
+                    GroupId::Metadata,
+                    &target_voters,
+                    None,
+                    &state,
+                ),
+            );
+            step.await.unwrap_or_else(|_| {
+                Err(Error::NoMetadataLeader {
+                    reason: "membership change timed out".to_owned(),
+                })
+            })?;
         }
-        let Some(active_moves) = self.check_moves(&state, balancer_state, &liveness).await? else { return Ok(()) };
-        self.start_next_move(&state, balancer_state, &liveness, active_moves).await
+        let Some(active_moves) = self.check_moves(&state, balancer_state, &liveness).await? else {
+            return Ok(());
+        };
+        self.start_next_move(&state, balancer_state, &liveness, active_moves)
+            .await
     }
 
     /// Returns whether `node` is cordoned, or `None` if it is unreachable.
     async fn probe_cordoned(&self, node: NodeId) -> Option<bool> {
         match node == self.node_id() {
             true => Some(self.is_cordoned()),
-            false => self.probe_liveness(node, PROBE_TIMEOUT).await.map(|response| response == CORDONED_RESPONSE),
+            false => self
+                .probe_liveness(node, PROBE_TIMEOUT)
+                .await
+                .map(|response| response == CORDONED_RESPONSE),
         }
     }
 
     /// Probes the liveness of nodes. Returns `None` if the state of a node was changed, in which
     /// case the next pass continues with the new metadata.
-    async fn probe_nodes(&self, state: &ClusterState, balancer_state: &mut BalancerState) -> Result<Option<NodeLiveness>> {
+    async fn probe_nodes(
+        &self,
+        state: &ClusterState,
+        balancer_state: &mut BalancerState,
+    ) -> Result<Option<NodeLiveness>> {
         let nodes = balancer_state.schedule.next_nodes(state);
-        let responses = join_all(nodes.into_iter().map(|node| async move { (node, self.probe_cordoned(node).await) })).await;
+        let responses = join_all(
+            nodes
+                .into_iter()
+                .map(|node| async move { (node, self.probe_cordoned(node).await) }),
+        )
+        .await;
         let at = Instant::now();
         balancer_state.record_probe_round(at);
         for &(node, cordoned) in &responses {
@@ -229,37 +314,86 @@ impl Cluster {
             } else {
                 continue;
             };
-            self.metadata.propose(Command::SetNodeState { node, state, expected_draining: None }).await?;
+            self.metadata
+                .propose(Command::SetNodeState {
+                    node,
+                    state,
+                    expected_draining: None,
+                })
+                .await?;
             state_changed = true;
         }
         if state_changed {
             return Ok(None);
         }
-        let reachable: BTreeSet<NodeId> = state.nodes.keys().copied().filter(|node| !balancer_state.unreachable.contains(node)).collect();
-        let candidates = state.nodes.values().filter(|info| info.roles.storage && info.state == NodeState::Active).map(|info| info.id);
-        let candidates = candidates.filter(|node| reachable.contains(node) && balancer_state.last_reachable.contains_key(node)).collect();
-        Ok(Some(NodeLiveness { at, reachable, candidates }))
+        let reachable: BTreeSet<NodeId> = state
+            .nodes
+            .keys()
+            .copied()
+            .filter(|node| !balancer_state.unreachable.contains(node))
+            .collect();
+        let candidates = state
+            .nodes
+            .values()
+            .filter(|info| info.roles.storage && info.state == NodeState::Active)
+            .map(|info| info.id);
+        let candidates = candidates
+            .filter(|node| {
+                reachable.contains(node) && balancer_state.last_reachable.contains_key(node)
+            })
+            .collect();
+        Ok(Some(NodeLiveness {
+            at,
+            reachable,
+            candidates,
+        }))
     }
 
     /// Collects the status of `shards` from their leaders. Leaders on unreachable nodes are
     /// skipped, so they cause no delay.
-    async fn collect_leader_reports(&self, shards: &[ShardId], liveness: &NodeLiveness) -> Vec<LeaderReport> {
+    async fn collect_leader_reports(
+        &self,
+        shards: &[ShardId],
+        liveness: &NodeLiveness,
+    ) -> Vec<LeaderReport> {
         let mut reports = Vec::with_capacity(shards.len());
         for chunk in shards.chunks(PROBE_BATCH_SIZE) {
-            reports.extend(join_all(chunk.iter().map(|shard| self.fetch_leader_report(*shard, liveness))).await.into_iter().flatten());
+            reports.extend(
+                join_all(
+                    chunk
+                        .iter()
+                        .map(|shard| self.fetch_leader_report(*shard, liveness)),
+                )
+                .await
+                .into_iter()
+                .flatten(),
+            );
         }
         reports
     }
 
-    async fn fetch_leader_report(&self, shard: ShardId, liveness: &NodeLiveness) -> Option<LeaderReport> {
+    async fn fetch_leader_report(
+        &self,
+        shard: ShardId,
+        liveness: &NodeLiveness,
+    ) -> Option<LeaderReport> {
         let leader = self.find_leader(shard).await?;
-        let status = if liveness.reachable.contains(&leader) { self.probe_replica_status(shard, leader).await } else { None };
+        let status = if liveness.reachable.contains(&leader) {
+            self.probe_replica_status(shard, leader).await
+        } else {
+            None
+        };
         let Some(status) = status.filter(|status| status.leader == Some(leader)) else {
             // The cached leader is stale, and no write through this node has invalidated it.
             self.set_cached_leader(shard, None);
             return None;
         };
-        Some(LeaderReport { shard, leader, voters: status.voters, progress: status.progress.unwrap_or_default() })
+        Some(LeaderReport {
+            shard,
+            leader,
+            voters: status.voters,
+            progress: status.progress.unwrap_or_default(),
+        })
     }
 
     /// Checks the progress of running moves. Returns `None` if a stalled move was reverted.
@@ -270,45 +404,86 @@ impl Cluster {
         liveness: &NodeLiveness,
     ) -> Result<Option<ActiveMoves>> {
         let mut active_moves = ActiveMoves::default();
-        let shards = balancer_state.schedule.next_shards(state, balancer_state.moves.keys().copied());
+        let shards = balancer_state
+            .schedule
+            .next_shards(state, balancer_state.moves.keys().copied());
         for report in self.collect_leader_reports(&shards, liveness).await {
             let (shard, voters) = (report.shard, &report.voters);
             let placement = &state.placements[&shard];
             // A shard without a reachable quorum cannot move and must not block other shards.
-            if !voters.is_empty() && voters.iter().filter(|node| liveness.reachable.contains(node)).count() <= voters.len() / 2 {
+            if !voters.is_empty()
+                && voters
+                    .iter()
+                    .filter(|node| liveness.reachable.contains(node))
+                    .count()
+                    <= voters.len() / 2
+            {
                 continue;
             }
             if voters.iter().collect::<BTreeSet<_>>() == placement.replicas.iter().collect() {
                 balancer_state.moves.remove(&shard);
                 active_moves.movable.insert(shard);
-                if state.operations.running(OperationKind::Move, shard).is_some() {
-                    let (replicas, at) = (placement.replicas.clone(), (self.context.options.clock)());
-                    self.metadata.propose(Command::CompleteMove { shard, replicas, at }).await?;
+                if state
+                    .operations
+                    .running(OperationKind::Move, shard)
+                    .is_some()
+                {
+                    let (replicas, at) =
+                        (placement.replicas.clone(), (self.context.options.clock)());
+                    self.metadata
+                        .propose(Command::CompleteMove {
+                            shard,
+                            replicas,
+                            at,
+                        })
+                        .await?;
                 }
                 continue;
             }
-            if placement.replicas.iter().any(|node| placement::is_departing(&state.nodes, node)) {
+            if placement
+                .replicas
+                .iter()
+                .any(|node| placement::is_departing(&state.nodes, node))
+            {
                 // One of the target nodes has started to depart since the move began.
                 active_moves.movable.insert(shard);
                 continue;
             }
-            let new_nodes: Vec<NodeId> = placement.replicas.iter().copied().filter(|node| !voters.contains(node)).collect();
-            let Some(stalled_nodes) = self.find_stalled_nodes(balancer_state, liveness, &report, &new_nodes).await else {
+            let new_nodes: Vec<NodeId> = placement
+                .replicas
+                .iter()
+                .copied()
+                .filter(|node| !voters.contains(node))
+                .collect();
+            let Some(stalled_nodes) = self
+                .find_stalled_nodes(balancer_state, liveness, &report, &new_nodes)
+                .await
+            else {
                 active_moves.count += 1;
-                active_moves.repairs += usize::from(placement::is_repair(voters, &placement.replicas, &state.nodes));
+                active_moves.repairs += usize::from(placement::is_repair(
+                    voters,
+                    &placement.replicas,
+                    &state.nodes,
+                ));
                 continue;
             };
             // Probe the leader again, since the move may have just completed.
             if !voters.is_empty()
                 && !stalled_nodes.is_empty()
-                && self.fetch_leader_report(shard, liveness).await.is_some_and(|latest| latest.voters == *voters)
+                && self
+                    .fetch_leader_report(shard, liveness)
+                    .await
+                    .is_some_and(|latest| latest.voters == *voters)
             {
                 tracing::warn!(%shard, ?stalled_nodes, "replica move stalled; reverting placement and avoiding the stalled nodes");
                 balancer_state.moves.remove(&shard);
-                balancer_state.last_stalled.extend(stalled_nodes.into_iter().map(|node| (node, liveness.at)));
+                balancer_state
+                    .last_stalled
+                    .extend(stalled_nodes.into_iter().map(|node| (node, liveness.at)));
                 let mut replicas = voters.clone();
                 replicas.sort_by_key(|node| *node != report.leader);
-                self.set_placement(shard, placement.replicas.clone(), replicas).await?;
+                self.set_placement(shard, placement.replicas.clone(), replicas)
+                    .await?;
                 return Ok(None);
             }
         }
@@ -323,30 +498,60 @@ impl Cluster {
         liveness: &NodeLiveness,
         active_moves: ActiveMoves,
     ) -> Result<()> {
-        let is_repair = |(shard, to): &(ShardId, Vec<NodeId>)| placement::is_repair(&state.placements[shard].replicas, to, &state.nodes);
+        let is_repair = |(shard, to): &(ShardId, Vec<NodeId>)| {
+            placement::is_repair(&state.placements[shard].replicas, to, &state.nodes)
+        };
         let plan = |candidates: &[NodeId]| {
-            placement::next_change(&state.placements, &active_moves.movable, &state.nodes, candidates, state.replication, &state.operations)
+            placement::next_change(
+                &state.placements,
+                &active_moves.movable,
+                &state.nodes,
+                candidates,
+                state.replication,
+                &state.operations,
+            )
         };
         // Prefer waiting for a node that just missed a probe over using an avoided node, where an
         // attempt takes minutes.
         let is_recently_unreachable = |node: &NodeId| {
             !placement::is_departing(&state.nodes, node)
-                && balancer_state.last_reachable.get(node).is_some_and(|at| at.elapsed() < UNREACHABLE_GRACE_PERIOD)
+                && balancer_state
+                    .last_reachable
+                    .get(node)
+                    .is_some_and(|at| at.elapsed() < UNREACHABLE_GRACE_PERIOD)
         };
-        let node_may_return = balancer_state.unreachable.iter().any(is_recently_unreachable);
+        let node_may_return = balancer_state
+            .unreachable
+            .iter()
+            .any(is_recently_unreachable);
         let is_urgent = |change: &(ShardId, Vec<NodeId>)| is_repair(change) && !node_may_return;
-        let Some(change) =
-            placement::plan_avoiding(&liveness.candidates, &balancer_state.avoided_nodes(&liveness.candidates), plan, is_urgent)
-        else {
+        let Some(change) = placement::plan_avoiding(
+            &liveness.candidates,
+            &balancer_state.avoided_nodes(&liveness.candidates),
+            plan,
+            is_urgent,
+        ) else {
             return Ok(());
         };
         // Repairs do not wait for rebalancing moves.
-        if (if is_repair(&change) { active_moves.repairs } else { active_moves.count }) < MAX_CONCURRENT_MOVES {
+        if (if is_repair(&change) {
+            active_moves.repairs
+        } else {
+            active_moves.count
+        }) < MAX_CONCURRENT_MOVES
+        {
             let (shard, replicas) = change;
             tracing::info!(%shard, ?replicas, "moving replicas");
             let previous = state.placements[&shard].replicas.clone();
             let requested_at = Some((self.context.options.clock)());
-            self.metadata.propose(Command::SetPlacement { shard, expected: previous, replicas, requested_at }).await?;
+            self.metadata
+                .propose(Command::SetPlacement {
+                    shard,
+                    expected: previous,
+                    replicas,
+                    requested_at,
+                })
+                .await?;
         }
         Ok(())
     }
@@ -359,8 +564,11 @@ mod tests {
     #[test]
     fn local_process_pause_does_not_count_as_peer_downtime() {
         let (node, start) = (NodeId(1), Instant::now());
-        let mut balancer_state =
-            BalancerState { last_probe_round: Some(start), last_reachable: BTreeMap::from([(node, start)]), ..BalancerState::default() };
+        let mut balancer_state = BalancerState {
+            last_probe_round: Some(start),
+            last_reachable: BTreeMap::from([(node, start)]),
+            ..BalancerState::default()
+        };
         let mut downtime_at = |seconds| {
             let at = start + Duration::from_secs(seconds);
             balancer_state.record_probe_round(at);

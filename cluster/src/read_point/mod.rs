@@ -39,7 +39,10 @@ type ConfirmResult = std::result::Result<(), Arc<Error>>;
 impl LinearizableRead {
     /// Wraps a view that needs no confirmation.
     pub fn from_confirmed(view: ReadView) -> LinearizableRead {
-        LinearizableRead { view: Arc::new(view), confirmation: None }
+        LinearizableRead {
+            view: Arc::new(view),
+            confirmation: None,
+        }
     }
 
     /// Waits until the view is known to contain every write acknowledged before the read started.
@@ -50,7 +53,10 @@ impl LinearizableRead {
     /// client.
     pub async fn confirm(&self) -> Result<()> {
         match &self.confirmation {
-            Some(confirmation) => confirmation.clone().await.map_err(|error| error.duplicate()),
+            Some(confirmation) => confirmation
+                .clone()
+                .await
+                .map_err(|error| error.duplicate()),
             None => Ok(()),
         }
     }
@@ -82,7 +88,11 @@ impl Replica {
         }
         let replica = self.clone();
         let task = self.runtime().spawn(async move {
-            if !replica.leadership().confirm(replica.raft(), replica.log()).await {
+            if !replica
+                .leadership()
+                .confirm(replica.raft(), replica.log())
+                .await
+            {
                 replica.ensure_leadership().await?;
             }
             match leader_term(replica.raft()) == Some(term) {
@@ -92,24 +102,36 @@ impl Replica {
                 false => Err(replica.not_leader_error()),
             }
         });
-        let confirmation = task.map(|result| result.unwrap_or(Err(Error::ShuttingDown)).map_err(Arc::new)).boxed().shared();
-        Ok(LinearizableRead { view: Arc::new(view), confirmation: Some(confirmation) })
+        let confirmation = task
+            .map(|result| result.unwrap_or(Err(Error::ShuttingDown)).map_err(Arc::new))
+            .boxed()
+            .shared();
+        Ok(LinearizableRead {
+            view: Arc::new(view),
+            confirmation: Some(confirmation),
+        })
     }
 
     /// Confirms leadership through openraft, which also reports the cause of a failure.
     async fn ensure_leadership(&self) -> Result<()> {
         let result = self.raft().ensure_linearizable(ReadPolicy::ReadIndex).await;
         result.map(|_| ()).map_err(|error| match error {
-            RaftError::APIError(LinearizableReadError::ForwardToLeader(to)) => {
-                Error::NotLeader { shard: self.shard(), leader: to.leader_id.map(NodeId) }
-            }
+            RaftError::APIError(LinearizableReadError::ForwardToLeader(to)) => Error::NotLeader {
+                shard: self.shard(),
+                leader: to.leader_id.map(NodeId),
+            },
             // The member considers itself the leader, but no quorum confirms it.
-            RaftError::APIError(_) => Error::NoLeader { shard: self.shard() },
+            RaftError::APIError(_) => Error::NoLeader {
+                shard: self.shard(),
+            },
             // The node is shutting down, so redirect the caller to the next leader.
-            RaftError::Fatal(Fatal::Stopped) if self.stop_reason().is_none() => self.not_leader_error(),
-            RaftError::Fatal(error) => {
-                Error::Stopped { group: self.name().to_owned(), reason: self.stop_reason().unwrap_or_else(|| error.to_string()) }
+            RaftError::Fatal(Fatal::Stopped) if self.stop_reason().is_none() => {
+                self.not_leader_error()
             }
+            RaftError::Fatal(error) => Error::Stopped {
+                group: self.name().to_owned(),
+                reason: self.stop_reason().unwrap_or_else(|| error.to_string()),
+            },
         })
     }
 }

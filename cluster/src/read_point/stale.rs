@@ -55,7 +55,10 @@ impl StalenessTracker {
 
     /// Returns whether `applied` has reached the commit index of the first heartbeat.
     pub(crate) fn has_caught_up(&self, applied: Option<u64>) -> bool {
-        self.0.lock().first_commit_index.is_some_and(|first| applied >= Some(first))
+        self.0
+            .lock()
+            .first_commit_index
+            .is_some_and(|first| applied >= Some(first))
     }
 
     /// Returns the staleness of data that is applied up to `applied`, or `None` if it is unknown.
@@ -82,7 +85,10 @@ mod tests {
     fn age_is_that_of_the_latest_applied_heartbeat() {
         let tracker = StalenessTracker::default();
         assert_eq!(tracker.age(Some(9)), None);
-        assert!(!tracker.has_caught_up(Some(9)), "no heartbeat was received yet");
+        assert!(
+            !tracker.has_caught_up(Some(9)),
+            "no heartbeat was received yet"
+        );
         tracker.record_heartbeat(Some(5));
         let first = Instant::now();
         tracker.record_heartbeat(Some(7));
@@ -91,8 +97,14 @@ mod tests {
         let before = tracker.age(Some(6)).unwrap();
         tracker.record_heartbeat(Some(7));
         assert!(tracker.age(Some(7)).unwrap() <= before);
-        assert!(tracker.age(Some(6)).is_some(), "an applied heartbeat stays applied");
-        assert_eq!([None, Some(4), Some(5)].map(|applied| tracker.has_caught_up(applied)), [false, false, true]);
+        assert!(
+            tracker.age(Some(6)).is_some(),
+            "an applied heartbeat stays applied"
+        );
+        assert_eq!(
+            [None, Some(4), Some(5)].map(|applied| tracker.has_caught_up(applied)),
+            [false, false, true]
+        );
     }
 
     #[test]

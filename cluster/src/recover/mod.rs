@@ -46,7 +46,9 @@ use self::pauses::{PAUSE_THRESHOLD, abort_on_pause};
 use crate::directory::blocking::run_blocking;
 use crate::forward::ReplicaStatus;
 use crate::group::network::may_vote_after_wipe;
-use crate::group::{self, GroupId, GroupMember, Membership, PLACEHOLDER_NODE_ID, TypeConfig, Vote, log_id};
+use crate::group::{
+    self, GroupId, GroupMember, Membership, PLACEHOLDER_NODE_ID, TypeConfig, Vote, log_id,
+};
 use crate::log_store::RaftLog;
 use crate::metadata::command::Command;
 use crate::node::Cluster;
@@ -110,22 +112,45 @@ impl Cluster {
         let no_such_shard = || Error::ShardNotFound { shard };
         // The child of a running split has no placement yet. It is on the same nodes as its parent.
         let splitting = state.splits.iter().find(|(_, split)| split.child == shard);
-        let placement = state.placements.get(splitting.map_or(&shard, |(parent, _)| parent)).ok_or_else(no_such_shard)?;
+        let placement = state
+            .placements
+            .get(splitting.map_or(&shard, |(parent, _)| parent))
+            .ok_or_else(no_such_shard)?;
         let (hash_start, hash_last) = match splitting {
             Some((_, split)) => (split.at, split.last),
-            None => self.shard_map().range_of_shard(shard).map(|range| (range.start, range.last)).ok_or_else(no_such_shard)?,
+            None => self
+                .shard_map()
+                .range_of_shard(shard)
+                .map(|range| (range.start, range.last))
+                .ok_or_else(no_such_shard)?,
         };
         let storage_nodes = state.replica_holders();
-        let possible_holders = state.nodes.values().filter(|node| storage_nodes.contains(&node.id) && !node.is_removed).map(|node| node.id);
-        let split_from = splitting.map(|(parent, split)| (*parent, Epoch(split.version.0 + 1))).or(placement.split_from);
-        let probes = possible_holders.map(|node| async move { Some((node, self.probe_shard_on_node(node, shard, split_from).await?)) });
+        let possible_holders = state
+            .nodes
+            .values()
+            .filter(|node| storage_nodes.contains(&node.id) && !node.is_removed)
+            .map(|node| node.id);
+        let split_from = splitting
+            .map(|(parent, split)| (*parent, Epoch(split.version.0 + 1)))
+            .or(placement.split_from);
+        let probes = possible_holders.map(|node| async move {
+            Some((
+                node,
+                self.probe_shard_on_node(node, shard, split_from).await?,
+            ))
+        });
         let (mut statuses, mut pending_bootstrap) = (BTreeMap::new(), None);
         for (node, (status, parent_shard)) in join_all(probes).await.into_iter().flatten() {
             statuses.insert(node, status);
             pending_bootstrap = pending_bootstrap.or(parent_shard.map(|parent| (node, parent)));
         }
         let placed_shard = splitting.map_or(shard, |(parent, _)| *parent);
-        let placed: Vec<NodeId> = placement.replicas.iter().copied().chain(state.operations.possible_holders(placed_shard)).collect();
+        let placed: Vec<NodeId> = placement
+            .replicas
+            .iter()
+            .copied()
+            .chain(state.operations.possible_holders(placed_shard))
+            .collect();
         let assessment = assess_quorum(&statuses, &placed);
         if assessment.has_quorum {
             return Err(Error::QuorumNotLost {
@@ -135,47 +160,95 @@ impl Cluster {
             });
         }
         // A replica that was offline may have a stale membership, so include the current placement.
-        let lost: BTreeSet<NodeId> = assessment.voters.iter().chain(&placed).filter(|node| !statuses.contains_key(node)).copied().collect();
+        let lost: BTreeSet<NodeId> = assessment
+            .voters
+            .iter()
+            .chain(&placed)
+            .filter(|node| !statuses.contains_key(node))
+            .copied()
+            .collect();
         let survivor = longest_log(&statuses, &assessment);
-        let name = |id: &NodeId| state.nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.clone());
+        let name = |id: &NodeId| {
+            state
+                .nodes
+                .get(id)
+                .map_or_else(|| id.to_string(), |node| node.name.clone())
+        };
         if let (Some((node, parent)), None) = (pending_bootstrap, survivor) {
-            return Err(Error::SplitIncomplete { shard, parent, node: name(&node) });
+            return Err(Error::SplitIncomplete {
+                shard,
+                parent,
+                node: name(&node),
+            });
         }
-        let unresponsive = state.nodes.values().filter(|node| !node.is_removed && !statuses.contains_key(&node.id)).map(|node| node.id);
-        let unresponsive: BTreeSet<NodeId> = unresponsive.filter(|node| storage_nodes.contains(node) || lost.contains(node)).collect();
+        let unresponsive = state
+            .nodes
+            .values()
+            .filter(|node| !node.is_removed && !statuses.contains_key(&node.id))
+            .map(|node| node.id);
+        let unresponsive: BTreeSet<NodeId> = unresponsive
+            .filter(|node| storage_nodes.contains(node) || lost.contains(node))
+            .collect();
         let remove_lost_nodes = async {
             // A response may be late, and a node that is still opening its replica reports nothing.
             // Removal is permanent, so probe again.
-            let reachable =
-                join_all(unresponsive.iter().map(|&node| async move { self.is_reachable_with_retries(node).await.then_some(node) })).await;
+            let reachable = join_all(unresponsive.iter().map(|&node| async move {
+                self.is_reachable_with_retries(node).await.then_some(node)
+            }))
+            .await;
             if let Some(node) = reachable.into_iter().flatten().next() {
-                let reason = "node is reachable but has not reported its replica of the shard, so no node was removed; retry, or stop the node if it never does";
-                return Err(Error::PeerFailed { node: name(&node), reason: reason.to_owned() });
+                let reason = "node is reachable but has not reported its replica of the shard, so no node \
+                     was removed; retry, or stop the node if it never does";
+                return Err(Error::PeerFailed {
+                    node: name(&node),
+                    reason: reason.to_owned(),
+                });
             }
             let node = match survivor {
                 Some(node) => node,
                 None => {
-                    let stopped = statuses.iter().find_map(|(node, status)| Some((*node, status.stop_reason.clone()?)));
+                    let stopped = statuses
+                        .iter()
+                        .find_map(|(node, status)| Some((*node, status.stop_reason.clone()?)));
                     if let Some((node, reason)) = stopped {
-                        return Err(Error::OnlyReplicaStopped { shard, node: name(&node), reason });
+                        return Err(Error::OnlyReplicaStopped {
+                            shard,
+                            node: name(&node),
+                            reason,
+                        });
                     }
-                    self.least_loaded_node(&statuses, &placement.replicas).ok_or(Error::NoLeader { shard })?
+                    self.least_loaded_node(&statuses, &placement.replicas)
+                        .ok_or(Error::NoLeader { shard })?
                 }
             };
             tracing::warn!(%shard, lost = ?lost.iter().map(name).collect::<Vec<_>>(), node = name(&node), "removing lost replicas");
             for &node in unresponsive.intersection(&lost) {
-                self.metadata.propose(Command::RemoveNode { node }).await.map_err(add_metadata_recovery_hint)?;
+                self.metadata
+                    .propose(Command::RemoveNode { node })
+                    .await
+                    .map_err(add_metadata_recovery_hint)?;
             }
             Ok(node)
         };
         let node = abort_on_pause(PAUSE_THRESHOLD, remove_lost_nodes).await?;
         if splitting.is_none() && placement.replicas != [node] {
-            self.set_placement(shard, placement.replicas.clone(), vec![node]).await.map_err(add_metadata_recovery_hint)?;
+            self.set_placement(shard, placement.replicas.clone(), vec![node])
+                .await
+                .map_err(add_metadata_recovery_hint)?;
         }
         // No reachable node may know of an earlier recovery. However, a replica from that time can
         // only have been left behind by a move, and moves are counted.
-        let min_term = Term(self.metadata.state().operations.total_started().saturating_mul(TERMS_PER_GENERATION));
-        let max_term = statuses.values().map(|status| status.term).fold(min_term, Term::max);
+        let min_term = Term(
+            self.metadata
+                .state()
+                .operations
+                .total_started()
+                .saturating_mul(TERMS_PER_GENERATION),
+        );
+        let max_term = statuses
+            .values()
+            .map(|status| status.term)
+            .fold(min_term, Term::max);
         let log_end = self.recover_on_node(shard, node, max_term).await?;
         self.set_cached_leader(shard, Some(node));
         Ok(ShardRecoveryReport {
@@ -198,7 +271,9 @@ impl Cluster {
         shard: ShardId,
         split_from: Option<(ShardId, Epoch)>,
     ) -> Option<(ReplicaStatus, Option<ShardId>)> {
-        let probe = |shard| with_retries(move || self.probe_replica_status_with_timeout(shard, node, PROBE_TIMEOUT));
+        let probe = |shard| {
+            with_retries(move || self.probe_replica_status_with_timeout(shard, node, PROBE_TIMEOUT))
+        };
         // Probe the parent first: the rows move from parent to child, possibly between the two
         // probes.
         let parent_has_rows = match split_from {
@@ -206,46 +281,89 @@ impl Cluster {
                 let parent_status = probe(parent).await?;
                 // A newly created replica has no rows of either half.
                 parent_status.last_log_id.is_some()
-                    && parent_status.range.is_some_and(|(version, retains_half)| version < split || (version == split && retains_half))
+                    && parent_status.range.is_some_and(|(version, retains_half)| {
+                        version < split || (version == split && retains_half)
+                    })
             }
             None => false,
         };
         let status = probe(shard).await?;
-        let can_bootstrap = parent_has_rows && status.replica.is_none() && status.stop_reason.is_none() && !status.is_dir_missing;
-        Some((status, split_from.filter(|_| can_bootstrap).map(|(parent, _)| parent)))
+        let can_bootstrap = parent_has_rows
+            && status.replica.is_none()
+            && status.stop_reason.is_none()
+            && !status.is_dir_missing;
+        Some((
+            status,
+            split_from
+                .filter(|_| can_bootstrap)
+                .map(|(parent, _)| parent),
+        ))
     }
 
     /// Returns `true` if `node` responds to a liveness probe within several attempts.
     pub(crate) async fn is_reachable_with_retries(&self, node: NodeId) -> bool {
-        node == self.node_id() || with_retries(|| self.probe_liveness(node, PROBE_TIMEOUT)).await.is_some()
+        node == self.node_id()
+            || with_retries(|| self.probe_liveness(node, PROBE_TIMEOUT))
+                .await
+                .is_some()
     }
 
     /// Chooses the node on which a shard restarts empty: the responding node with the fewest
     /// replicas. On a retry, the previously chosen node is preferred.
-    fn least_loaded_node(&self, statuses: &BTreeMap<NodeId, ReplicaStatus>, placed: &[NodeId]) -> Option<NodeId> {
+    fn least_loaded_node(
+        &self,
+        statuses: &BTreeMap<NodeId, ReplicaStatus>,
+        placed: &[NodeId],
+    ) -> Option<NodeId> {
         let state = self.metadata.state();
-        let replica_count = |node: NodeId| state.placements.values().filter(|p| p.replicas.contains(&node)).count();
-        let candidates = statuses.keys().copied().filter(|node| !placement::is_departing(&state.nodes, node));
+        let replica_count = |node: NodeId| {
+            state
+                .placements
+                .values()
+                .filter(|p| p.replicas.contains(&node))
+                .count()
+        };
+        let candidates = statuses
+            .keys()
+            .copied()
+            .filter(|node| !placement::is_departing(&state.nodes, node));
         candidates.min_by_key(|node| (placed != [*node], replica_count(*node), *node))
     }
 
-    async fn recover_on_node(&self, shard: ShardId, node: NodeId, max_term: Term) -> Result<Option<RecoveredLog>> {
+    async fn recover_on_node(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+        max_term: Term,
+    ) -> Result<Option<RecoveredLog>> {
         let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
         loop {
             let response = match &self.peers {
                 Some(peers) if node != self.node_id() => {
-                    peers.call(node, ConnectionClass::Requests, &format!("/peer/v1/shards/{shard}/recover"), max_term.0.to_string()).await
+                    peers
+                        .call(
+                            node,
+                            ConnectionClass::Requests,
+                            &format!("/peer/v1/shards/{shard}/recover"),
+                            max_term.0.to_string(),
+                        )
+                        .await
                 }
                 _ => self.recover_local_replica(shard, max_term).await,
             };
             match response {
                 Ok(log_end) => {
-                    let invalid_response = |e| Error::PeerFailed { node: node.to_string(), reason: format!("invalid response: {e}") };
+                    let invalid_response = |e| Error::PeerFailed {
+                        node: node.to_string(),
+                        reason: format!("invalid response: {e}"),
+                    };
                     return serde_json::from_slice(&log_end).map_err(invalid_response);
                 }
                 Err(error) if tokio::time::Instant::now() > deadline => return Err(error),
                 // The node opens the empty replica as soon as it receives the new placement.
-                Err(error) => tracing::debug!(%shard, %node, %error, "replica is not ready for recovery; retrying"),
+                Err(error) => {
+                    tracing::debug!(%shard, %node, %error, "replica is not ready for recovery; retrying")
+                }
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -253,11 +371,19 @@ impl Cluster {
 
     /// Makes the local replica the only voter of `shard`. No replica of the shard may have a term
     /// later than `max_term`.
-    pub(crate) async fn recover_local_replica(&self, shard: ShardId, max_term: Term) -> Result<Bytes> {
+    pub(crate) async fn recover_local_replica(
+        &self,
+        shard: ShardId,
+        max_term: Term,
+    ) -> Result<Bytes> {
         let slot = self.replica_manager.require(shard)?;
         let replica = slot.replica()?;
         let local_node = &self.context.local_node;
-        let member = GroupMember { name: local_node.name.clone(), replica: replica.store().replica(), rpc: local_node.rpc.clone() };
+        let member = GroupMember {
+            name: local_node.name.clone(),
+            replica: replica.store().replica(),
+            rpc: local_node.rpc.clone(),
+        };
         let log_end = replica.force_single_voter(member, max_term).await?;
         // Rewrite the files that no replica has any more now, since the next maintenance poll may
         // be a while away.
@@ -269,22 +395,33 @@ impl Cluster {
         let range = map.range_of_shard(shard);
         // The split controller restores splits that the metadata has lost, provided that the other
         // half is on this node.
-        let metadata_lost_split =
-            range.is_some_and(|range| range.version < local_range.version) && !self.metadata.state().splits.contains_key(&shard);
+        let metadata_lost_split = range.is_some_and(|range| range.version < local_range.version)
+            && !self.metadata.state().splits.contains_key(&shard);
         if metadata_lost_split
             && !replica.store().is_splitting()
-            && range.and_then(|range| self.find_unmapped_child(replica, range)).is_none()
+            && range
+                .and_then(|range| self.find_unmapped_child(replica, range))
+                .is_none()
         {
             tracing::error!(
                 %shard, first = local_range.start, last = local_range.last,
-                "metadata lost a split of this shard and the other half is not on this node; the shard is unavailable until a node with both halves leads it"
+                "metadata lost a split of this shard and the other half is not on this node; the \
+                 shard is unavailable until a node with both halves leads it"
             );
         }
         // A split remains in effect even if this replica has lost it or restarted empty after it.
         if let Some(range) = range.filter(|range| range.version > local_range.version) {
-            replica.propose(Entry::Range(HashRange { start: range.start, last: range.last, version: range.version })).await?;
+            replica
+                .propose(Entry::Range(HashRange {
+                    start: range.start,
+                    last: range.last,
+                    version: range.version,
+                }))
+                .await?;
         }
-        Ok(serde_json::to_vec(&log_end).expect("in-memory serialization cannot fail").into())
+        Ok(serde_json::to_vec(&log_end)
+            .expect("in-memory serialization cannot fail")
+            .into())
     }
 }
 
@@ -311,27 +448,59 @@ pub(crate) struct QuorumAssessment {
     pub(crate) survivor: Option<NodeId>,
 }
 
-pub(crate) fn assess_quorum(statuses: &BTreeMap<NodeId, ReplicaStatus>, placed: &[NodeId]) -> QuorumAssessment {
+pub(crate) fn assess_quorum(
+    statuses: &BTreeMap<NodeId, ReplicaStatus>,
+    placed: &[NodeId],
+) -> QuorumAssessment {
     // A replica that never joined a group has no log entries.
     let last_log_id = |node: &NodeId| statuses.get(node).and_then(|a| a.last_log_id);
-    let most_recent = statuses.values().filter(|a| a.last_log_id.is_some() && !a.voter_sets.is_empty()).max_by_key(|a| a.last_log_id);
-    let sets = most_recent.map_or_else(|| vec![placed.iter().copied().collect()], |a| a.voter_sets.clone());
+    let most_recent = statuses
+        .values()
+        .filter(|a| a.last_log_id.is_some() && !a.voter_sets.is_empty())
+        .max_by_key(|a| a.last_log_id);
+    let sets = most_recent.map_or_else(
+        || vec![placed.iter().copied().collect()],
+        |a| a.voter_sets.clone(),
+    );
     let voters: BTreeSet<NodeId> = sets.iter().flatten().copied().collect();
-    let surviving_voters: BTreeSet<NodeId> = voters.iter().filter(|node| last_log_id(node).is_some()).copied().collect();
-    let is_named = |node: &NodeId| surviving_voters.contains(node) && statuses[node].is_in_membership;
-    let survivor = surviving_voters.iter().copied().max_by_key(|node| (last_log_id(node), is_named(node)));
+    let surviving_voters: BTreeSet<NodeId> = voters
+        .iter()
+        .filter(|node| last_log_id(node).is_some())
+        .copied()
+        .collect();
+    let is_named =
+        |node: &NodeId| surviving_voters.contains(node) && statuses[node].is_in_membership;
+    let survivor = surviving_voters
+        .iter()
+        .copied()
+        .max_by_key(|node| (last_log_id(node), is_named(node)));
     let has_replica = |node: &NodeId| statuses.get(node).is_some_and(|a| a.replica.is_some());
-    let can_vote = |node: &&NodeId| is_named(node) || (has_replica(node) && may_vote_after_wipe(&sets, **node));
-    let is_quorum = |voters: &BTreeSet<NodeId>| voters.iter().filter(can_vote).count() * 2 > voters.len();
+    let can_vote = |node: &&NodeId| {
+        is_named(node) || (has_replica(node) && may_vote_after_wipe(&sets, **node))
+    };
+    let is_quorum =
+        |voters: &BTreeSet<NodeId>| voters.iter().filter(can_vote).count() * 2 > voters.len();
     let has_quorum = surviving_voters.iter().any(is_named) && sets.iter().all(is_quorum);
-    QuorumAssessment { voters, surviving_voters, has_quorum, survivor }
+    QuorumAssessment {
+        voters,
+        surviving_voters,
+        has_quorum,
+        survivor,
+    }
 }
 
 /// Returns the replica with the longest log, which may be a learner. It has every committed entry
 /// that any other survivor has.
-fn longest_log(statuses: &BTreeMap<NodeId, ReplicaStatus>, assessment: &QuorumAssessment) -> Option<NodeId> {
-    let with_log = statuses.iter().filter(|(_, status)| status.last_log_id.is_some());
-    with_log.max_by_key(|(node, status)| (status.last_log_id, assessment.survivor == Some(**node))).map(|(node, _)| *node)
+fn longest_log(
+    statuses: &BTreeMap<NodeId, ReplicaStatus>,
+    assessment: &QuorumAssessment,
+) -> Option<NodeId> {
+    let with_log = statuses
+        .iter()
+        .filter(|(_, status)| status.last_log_id.is_some());
+    with_log
+        .max_by_key(|(node, status)| (status.last_log_id, assessment.survivor == Some(**node)))
+        .map(|(node, _)| *node)
 }
 
 /// Returns `true` if a log that ends in `last_term` predates the recovery of its shard, whose
@@ -356,41 +525,78 @@ where
     F: Future<Output = Result<()>>,
 {
     let id = *raft.node_id();
-    let to_error = |reason: String| Error::Stopped { group: log.name().to_owned(), reason };
+    let to_error = |reason: String| Error::Stopped {
+        group: log.name().to_owned(),
+        reason,
+    };
     raft.runtime_config().elect(true);
     if !(raft.voter_ids().eq([id]) && log.is_in_membership(&group::membership(raft))) {
-        let term = min_term.0.max(raft.metrics().borrow_watched().current_term + 1);
-        let single_voter =
-            Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, local_member)])).map_err(|e| to_error(e.to_string()))?;
-        inject_membership(Vote::new_committed(term, PLACEHOLDER_NODE_ID), single_voter.clone()).await?;
+        let term = min_term
+            .0
+            .max(raft.metrics().borrow_watched().current_term + 1);
+        let single_voter = Membership::new(
+            vec![BTreeSet::from([id])],
+            BTreeMap::from([(id, local_member)]),
+        )
+        .map_err(|e| to_error(e.to_string()))?;
+        inject_membership(
+            Vote::new_committed(term, PLACEHOLDER_NODE_ID),
+            single_voter.clone(),
+        )
+        .await?;
         // A snapshot delivers the membership without going through the log. It cannot have changed
         // since, because this member is not the leader yet.
         log.record_membership(&single_voter);
     }
-    let elected = raft.wait(Some(RECOVERY_TIMEOUT)).metrics(|m| m.current_leader == Some(id), "single voter becomes leader").await;
+    let elected = raft
+        .wait(Some(RECOVERY_TIMEOUT))
+        .metrics(
+            |m| m.current_leader == Some(id),
+            "single voter becomes leader",
+        )
+        .await;
     elected.map(drop).map_err(|e| to_error(e.to_string()))
 }
 
 impl Replica {
     /// Makes this replica the only voter of its group. Returns the end of its log, if it had one.
-    async fn force_single_voter(&self, member: GroupMember, max_term: Term) -> Result<Option<RecoveredLog>> {
+    async fn force_single_voter(
+        &self,
+        member: GroupMember,
+        max_term: Term,
+    ) -> Result<Option<RecoveredLog>> {
         self.ensure_running()?;
         let raft = self.raft();
         let last = self.log().last();
-        let log_end =
-            last.map(|last| RecoveredLog { index: last.index, arrived_ns: self.log().last_write_arrival().map(|at: Timestamp| at.0) });
+        let log_end = last.map(|last| RecoveredLog {
+            index: last.index,
+            arrived_ns: self.log().last_write_arrival().map(|at: Timestamp| at.0),
+        });
         let inject_membership = |vote: Vote, single_voter| async move {
             if let Some(last) = last {
                 let store = self.store().clone();
                 run_blocking(move || Ok(store.reset_after_log_loss(LogIndex(last.index))?)).await?;
             }
             // A new replica, or one that has not received anything, has no preceding entry.
-            let id = log_id(Term(vote.leader_id.term), LogIndex(last.map_or(0, |last| last.index + 1)));
+            let id = log_id(
+                Term(vote.leader_id.term),
+                LogIndex(last.map_or(0, |last| last.index + 1)),
+            );
             let result = group::inject_membership(raft, vote, last, id, single_voter).await;
-            result.map_err(|reason| Error::Stopped { group: self.name().to_owned(), reason })
+            result.map_err(|reason| Error::Stopped {
+                group: self.name().to_owned(),
+                reason,
+            })
         };
         let generation = max_term.max(self.term()).0 / TERMS_PER_GENERATION + 1;
-        force_single_voter(raft, self.log(), member, Term(generation * TERMS_PER_GENERATION), inject_membership).await?;
+        force_single_voter(
+            raft,
+            self.log(),
+            member,
+            Term(generation * TERMS_PER_GENERATION),
+            inject_membership,
+        )
+        .await?;
         Ok(log_end)
     }
 }
@@ -401,7 +607,8 @@ fn add_metadata_recovery_hint(error: Error) -> Error {
     match error {
         Error::NoMetadataLeader { reason } => Error::NoMetadataLeader {
             reason: format!(
-                "{reason}; if the metadata group has also lost its quorum, first run: alluvium cluster recover --accept-loss metadata"
+                "{reason}; if the metadata group has also lost its quorum, first run: alluvium \
+                 cluster recover --accept-loss metadata"
             ),
         },
         other => other,
@@ -431,64 +638,132 @@ mod tests {
     #[test]
     fn replica_with_the_longest_log_survives() {
         let placed = [NodeId(1), NodeId(2), NodeId(3)];
-        let assess =
-            |statuses: &[(u64, ReplicaStatus)]| assess_quorum(&statuses.iter().map(|(id, a)| (NodeId(*id), a.clone())).collect(), &placed);
+        let assess = |statuses: &[(u64, ReplicaStatus)]| {
+            assess_quorum(
+                &statuses
+                    .iter()
+                    .map(|(id, a)| (NodeId(*id), a.clone()))
+                    .collect(),
+                &placed,
+            )
+        };
         let none = status(None, &[]);
         assert_eq!(
             assess(&[(4, none.clone())]),
-            QuorumAssessment { voters: ids(&[1, 2, 3]), surviving_voters: ids(&[]), has_quorum: false, survivor: None }
+            QuorumAssessment {
+                voters: ids(&[1, 2, 3]),
+                surviving_voters: ids(&[]),
+                has_quorum: false,
+                survivor: None
+            }
         );
         let one = status(Some((2, 9)), &[1, 2, 3]);
-        assert_eq!(assess(&[(2, one.clone()), (4, none.clone())]).survivor, Some(NodeId(2)));
+        assert_eq!(
+            assess(&[(2, one.clone()), (4, none.clone())]).survivor,
+            Some(NodeId(2))
+        );
         let ahead = status(Some((3, 7)), &[1, 2, 3]);
-        assert_eq!(assess(&[(2, one.clone()), (3, ahead)]).survivor, Some(NodeId(3)));
+        assert_eq!(
+            assess(&[(2, one.clone()), (3, ahead)]).survivor,
+            Some(NodeId(3))
+        );
         // The membership in the log takes precedence over the placement in the metadata.
         let elsewhere = assess(&[(5, status(Some((1, 1)), &[5, 6, 7]))]);
         assert_eq!(
             elsewhere,
-            QuorumAssessment { voters: ids(&[5, 6, 7]), surviving_voters: ids(&[5]), has_quorum: false, survivor: Some(NodeId(5)) }
+            QuorumAssessment {
+                voters: ids(&[5, 6, 7]),
+                surviving_voters: ids(&[5]),
+                has_quorum: false,
+                survivor: Some(NodeId(5))
+            }
         );
         // A node with an empty disk is not a survivor.
         assert_eq!(assess(&[(1, none)]).surviving_voters, ids(&[]));
         // Neither follower can become the leader, because the membership records different replica
         // ids for their nodes.
-        let unnamed = ReplicaStatus { is_in_membership: false, ..one };
+        let unnamed = ReplicaStatus {
+            is_in_membership: false,
+            ..one
+        };
         let stuck = assess(&[(2, unnamed.clone()), (3, unnamed)]);
-        assert_eq!((stuck.surviving_voters, stuck.has_quorum), (ids(&[2, 3]), false));
+        assert_eq!(
+            (stuck.surviving_voters, stuck.has_quorum),
+            (ids(&[2, 3]), false)
+        );
     }
 
     #[test]
     fn learner_survives_if_its_log_is_longer_than_the_voters() {
         let assess = |voter, learner| {
-            let statuses = BTreeMap::from([(NodeId(1), status(voter, &[1, 2, 3])), (NodeId(4), status(learner, &[1, 2, 3]))]);
+            let statuses = BTreeMap::from([
+                (NodeId(1), status(voter, &[1, 2, 3])),
+                (NodeId(4), status(learner, &[1, 2, 3])),
+            ]);
             longest_log(&statuses, &assess_quorum(&statuses, &[])).map(|node| node.0)
         };
         let (less, more) = (Some((2, 9)), Some((3, 7)));
         assert_eq!(
-            [assess(less, more), assess(None, less), assess(more, less), assess(less, less), assess(None, None)],
+            [
+                assess(less, more),
+                assess(None, less),
+                assess(more, less),
+                assess(less, less),
+                assess(None, None)
+            ],
             [Some(4), Some(4), Some(1), Some(1), None]
         );
     }
 
     #[test]
     fn joint_consensus_needs_a_quorum_in_both_sets() {
-        let joint = ReplicaStatus { voter_sets: vec![ids(&[1, 2]), ids(&[1, 2, 3])], ..status(Some((2, 9)), &[]) };
+        let joint = ReplicaStatus {
+            voter_sets: vec![ids(&[1, 2]), ids(&[1, 2, 3])],
+            ..status(Some((2, 9)), &[])
+        };
         let assess = |surviving_voters: &[u64]| {
-            assess_quorum(&surviving_voters.iter().map(|id| (NodeId(*id), joint.clone())).collect(), &[NodeId(1), NodeId(3)])
+            assess_quorum(
+                &surviving_voters
+                    .iter()
+                    .map(|id| (NodeId(*id), joint.clone()))
+                    .collect(),
+                &[NodeId(1), NodeId(3)],
+            )
         };
         assert!(assess(&[1, 2]).has_quorum);
         let stuck = assess(&[1, 3]);
-        assert_eq!((stuck.voters, stuck.surviving_voters, stuck.has_quorum), (ids(&[1, 2, 3]), ids(&[1, 3]), false));
+        assert_eq!(
+            (stuck.voters, stuck.surviving_voters, stuck.has_quorum),
+            (ids(&[1, 2, 3]), ids(&[1, 3]), false)
+        );
     }
 
     #[test]
     fn group_of_two_keeps_its_quorum_with_one_wiped_replica() {
         let old = status(Some((2, 9)), &[1, 2]);
-        let wiped = ReplicaStatus { is_in_membership: false, replica: Some(ReplicaId(7)), ..old.clone() };
-        let both = assess_quorum(&BTreeMap::from([(NodeId(1), old.clone()), (NodeId(2), wiped.clone())]), &[]);
+        let wiped = ReplicaStatus {
+            is_in_membership: false,
+            replica: Some(ReplicaId(7)),
+            ..old.clone()
+        };
+        let both = assess_quorum(
+            &BTreeMap::from([(NodeId(1), old.clone()), (NodeId(2), wiped.clone())]),
+            &[],
+        );
         assert_eq!((both.has_quorum, both.survivor), (true, Some(NodeId(1))));
-        let empty = ReplicaStatus { last_log_id: None, ..wiped.clone() };
-        assert!(assess_quorum(&BTreeMap::from([(NodeId(1), old), (NodeId(2), empty)]), &[]).has_quorum);
-        assert!(!assess_quorum(&BTreeMap::from([(NodeId(1), wiped.clone()), (NodeId(2), wiped)]), &[]).has_quorum);
+        let empty = ReplicaStatus {
+            last_log_id: None,
+            ..wiped.clone()
+        };
+        assert!(
+            assess_quorum(&BTreeMap::from([(NodeId(1), old), (NodeId(2), empty)]), &[]).has_quorum
+        );
+        assert!(
+            !assess_quorum(
+                &BTreeMap::from([(NodeId(1), wiped.clone()), (NodeId(2), wiped)]),
+                &[]
+            )
+            .has_quorum
+        );
     }
 }

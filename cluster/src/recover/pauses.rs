@@ -17,7 +17,10 @@ pub(crate) const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Runs `work` and returns its result. Aborts it with an error if the process is paused for longer
 /// than `threshold`.
-pub(crate) async fn abort_on_pause<T>(threshold: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+pub(crate) async fn abort_on_pause<T>(
+    threshold: Duration,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
     let paused = async {
         loop {
             let before = Instant::now();
@@ -41,8 +44,16 @@ mod tests {
 
     #[tokio::test]
     async fn timeout_that_expired_during_a_pause_is_not_acted_on() {
-        let times_out = || async { Ok(tokio::time::timeout(2 * TICK, std::future::pending::<()>()).await.is_err()) };
-        assert!(abort_on_pause(Duration::from_secs(60), times_out()).await.unwrap());
+        let times_out = || async {
+            Ok(tokio::time::timeout(2 * TICK, std::future::pending::<()>())
+                .await
+                .is_err())
+        };
+        assert!(
+            abort_on_pause(Duration::from_secs(60), times_out())
+                .await
+                .unwrap()
+        );
         let block_thread = async {
             let until = Instant::now() + 3 * TICK;
             while Instant::now() < until {

@@ -15,7 +15,12 @@ pub(crate) const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);
 impl Replica {
     /// Returns the group's leader, as far as this replica knows.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        self.parts.raft.metrics().borrow_watched().current_leader.map(NodeId)
+        self.parts
+            .raft
+            .metrics()
+            .borrow_watched()
+            .current_leader
+            .map(NodeId)
     }
 
     /// Returns the replica's current term.
@@ -27,18 +32,26 @@ impl Replica {
     pub(crate) fn leader_staleness(&self) -> Option<Duration> {
         let age = group::quorum_ack_age(&self.parts.raft, &self.parts.log)?;
         // No other leader can have been elected within the lease.
-        Some(if age < LEADER_LEASE { Duration::ZERO } else { age })
+        Some(if age < LEADER_LEASE {
+            Duration::ZERO
+        } else {
+            age
+        })
     }
 
     /// Returns whether this replica considers itself the leader but has lost contact with a quorum.
     pub(crate) fn is_partitioned(&self) -> bool {
-        self.leader_staleness().is_some_and(|age| age > PARTITION_TIMEOUT)
+        self.leader_staleness()
+            .is_some_and(|age| age > PARTITION_TIMEOUT)
     }
 
     /// Returns the error for a request that only the leader can serve.
     pub(crate) fn not_leader_error(&self) -> Error {
         let me = NodeId(*self.parts.raft.node_id());
-        Error::NotLeader { shard: self.parts.shard, leader: self.leader().filter(|leader| *leader != me) }
+        Error::NotLeader {
+            shard: self.parts.shard,
+            leader: self.leader().filter(|leader| *leader != me),
+        }
     }
 
     /// Returns the voters if the latest membership is applied and not joint; otherwise an empty
@@ -46,7 +59,9 @@ impl Replica {
     pub(crate) fn committed_voters(&self) -> Vec<NodeId> {
         let metrics = self.parts.raft.metrics().borrow_watched().clone();
         let membership = &metrics.membership_config;
-        match *membership.log_id() <= metrics.last_applied && membership.membership().get_joint_config().len() == 1 {
+        match *membership.log_id() <= metrics.last_applied
+            && membership.membership().get_joint_config().len() == 1
+        {
             true => membership.voter_ids().map(NodeId).collect(),
             false => Vec::new(),
         }
@@ -59,11 +74,16 @@ impl Replica {
 
     /// Returns all members of the latest membership in the log.
     pub(crate) fn members(&self) -> Vec<NodeId> {
-        group::membership(&self.parts.raft).nodes().map(|(id, _)| NodeId(*id)).collect()
+        group::membership(&self.parts.raft)
+            .nodes()
+            .map(|(id, _)| NodeId(*id))
+            .collect()
     }
 
     /// Returns whether the latest membership contains this replica's id.
     pub(crate) fn is_in_membership(&self) -> bool {
-        self.parts.log.is_in_membership(&group::membership(&self.parts.raft))
+        self.parts
+            .log
+            .is_in_membership(&group::membership(&self.parts.raft))
     }
 }

@@ -21,7 +21,9 @@ pub(super) struct AppendRejection {
 impl Replica {
     /// Returns whether the memtable is full.
     pub(crate) fn should_seal(&self) -> bool {
-        self.parts.store.should_seal(self.parts.progress.memory.seal_threshold())
+        self.parts
+            .store
+            .should_seal(self.parts.progress.memory.seal_threshold())
     }
 
     /// Waits briefly if flushes are behind, so that a burst is throttled before it is rejected.
@@ -49,12 +51,19 @@ impl Replica {
         // Waiting does not help if flushes fail because the disk is full.
         self.ensure_flushes_have_space()?;
         // Fetching missed files can also free memory, without a notification.
-        if tokio::time::timeout(MEMORY_WAIT_TIMEOUT, freed).await.is_ok() || !is_full() {
+        if tokio::time::timeout(MEMORY_WAIT_TIMEOUT, freed)
+            .await
+            .is_ok()
+            || !is_full()
+        {
             return Ok(());
         }
         self.parts.metrics.writes_rejected.inc();
         self.ensure_flushes_have_space()?;
-        Err(Error::Overloaded { resource: format!("the memtable budget of {}", self.parts.name), limit })
+        Err(Error::Overloaded {
+            resource: format!("the memtable budget of {}", self.parts.name),
+            limit,
+        })
     }
 
     /// Records whether the last flush had enough disk space.
@@ -81,7 +90,10 @@ impl Replica {
     /// memtables without limit.
     pub(crate) fn admit_entries(&self, bytes: usize) -> Result<()> {
         self.reserve_for_entries(bytes).inspect_err(|error| {
-            *self.last_rejection.lock() = Some(AppendRejection { log_end: self.parts.log.last(), reason: error.to_string() })
+            *self.last_rejection.lock() = Some(AppendRejection {
+                log_end: self.parts.log.last(),
+                reason: error.to_string(),
+            })
         })
     }
 
@@ -90,9 +102,18 @@ impl Replica {
     pub(crate) fn stall_reason(&self) -> Option<String> {
         let log_end = self.parts.log.last();
         let rejection_reason = || {
-            self.last_rejection.lock().as_ref().filter(|rejection| rejection.log_end == log_end).map(|rejection| rejection.reason.clone())
+            self.last_rejection
+                .lock()
+                .as_ref()
+                .filter(|rejection| rejection.log_end == log_end)
+                .map(|rejection| rejection.reason.clone())
         };
-        self.parts.disk_space.ensure_reserve().err().map(|error| error.to_string()).or_else(rejection_reason)
+        self.parts
+            .disk_space
+            .ensure_reserve()
+            .err()
+            .map(|error| error.to_string())
+            .or_else(rejection_reason)
     }
 
     fn reserve_for_entries(&self, bytes: usize) -> Result<()> {
@@ -100,7 +121,10 @@ impl Replica {
         let limit = self.parts.progress.memory.limit_without_files();
         if self.is_missing_files.load(Ordering::Relaxed) && self.memtables_exceed(limit) {
             return Err(Error::Overloaded {
-                resource: format!("the memtable budget of {} (waiting for missing files)", self.parts.name),
+                resource: format!(
+                    "the memtable budget of {} (waiting for missing files)",
+                    self.parts.name
+                ),
                 limit,
             });
         }
@@ -115,6 +139,7 @@ impl Replica {
 
     /// Records whether the last attempt to fetch missing files failed.
     pub(crate) fn set_missing_files(&self, is_missing_files: bool) {
-        self.is_missing_files.store(is_missing_files, Ordering::Relaxed);
+        self.is_missing_files
+            .store(is_missing_files, Ordering::Relaxed);
     }
 }

@@ -142,12 +142,19 @@ impl Replica {
 
     /// Returns the reason why this replica or its node has stopped, if any.
     pub(crate) fn stop_reason(&self) -> Option<String> {
-        self.parts.health.stop_reason().map(str::to_owned).or_else(|| self.parts.node_health.stop_reason())
+        self.parts
+            .health
+            .stop_reason()
+            .map(str::to_owned)
+            .or_else(|| self.parts.node_health.stop_reason())
     }
 
     pub(crate) fn ensure_running(&self) -> Result<()> {
         match self.stop_reason() {
-            Some(reason) => Err(Error::Stopped { group: self.parts.name.clone(), reason }),
+            Some(reason) => Err(Error::Stopped {
+                group: self.parts.name.clone(),
+                reason,
+            }),
             None => Ok(()),
         }
     }
@@ -180,9 +187,18 @@ impl Replica {
     /// while entries from earlier terms may still be unapplied.
     pub(crate) fn last_manifest_index(&self) -> Option<LogIndex> {
         let metrics = self.parts.raft.metrics().borrow_watched().clone();
-        let is_up_to_date = metrics.last_applied.is_some_and(|id| id.leader_id.term == metrics.current_term);
+        let is_up_to_date = metrics
+            .last_applied
+            .is_some_and(|id| id.leader_id.term == metrics.current_term);
         let flushed = self.parts.store.stats().flushed.unwrap_or_default();
-        is_up_to_date.then(|| flushed.max(LogIndex(self.parts.progress.last_manifest_index.load(Ordering::Acquire))))
+        is_up_to_date.then(|| {
+            flushed.max(LogIndex(
+                self.parts
+                    .progress
+                    .last_manifest_index
+                    .load(Ordering::Acquire),
+            ))
+        })
     }
 
     /// Returns the current view without confirming leadership; see `replica::read`.

@@ -13,7 +13,12 @@ pub(crate) const MAX_WRITE_BYTES: usize = MAX_ENTRY_BYTES - 2 * WRITE_OVERHEAD_B
 
 /// Returns an upper bound on the encoded size of a shard write.
 pub(crate) fn encoded_size(write: &ShardWrite) -> usize {
-    WRITE_OVERHEAD_BYTES + write.batches.iter().map(|b| b.encoded_len_bound() + 8).sum::<usize>()
+    WRITE_OVERHEAD_BYTES
+        + write
+            .batches
+            .iter()
+            .map(|b| b.encoded_len_bound() + 8)
+            .sum::<usize>()
 }
 
 /// Splits a shard write into chunks that each fit in one entry, preserving row order.
@@ -34,10 +39,17 @@ pub(crate) fn split_into_chunks(write: ShardWrite) -> Vec<WriteChunk> {
             remaining = MAX_WRITE_BYTES - WRITE_OVERHEAD_BYTES;
         }
         remaining = remaining.saturating_sub(bytes);
-        lists.last_mut().expect("a list was just pushed").push(batch);
+        lists
+            .last_mut()
+            .expect("a list was just pushed")
+            .push(batch);
     }
     let count = lists.len() as u32;
-    let chunk = |(number, batches)| WriteChunk { index: number, count, write: Arc::new(ShardWrite { batches, ..write }) };
+    let chunk = |(number, batches)| WriteChunk {
+        index: number,
+        count,
+        write: Arc::new(ShardWrite { batches, ..write }),
+    };
     (0..).zip(lists).map(chunk).collect()
 }
 
@@ -54,7 +66,11 @@ mod tests {
         batch.row_series = vec![series; rows].into();
         batch.times = (0..rows as i64).collect();
         let values = Values::F64((0..rows).map(|i| i as f64).collect());
-        batch.columns = vec![FieldColumn { id: model::ColumnId(1), values, valid: None }];
+        batch.columns = vec![FieldColumn {
+            id: model::ColumnId(1),
+            values,
+            valid: None,
+        }];
         batch
     }
 
@@ -77,11 +93,30 @@ mod tests {
         let mut times: Vec<(TableId, i64)> = Vec::new();
         for (number, chunk) in chunks.iter().enumerate() {
             assert!(encoded_size(&chunk.write) <= MAX_WRITE_BYTES);
-            assert_eq!((chunk.index as usize, chunk.count as usize), (number, chunks.len()));
-            assert_eq!(ShardWrite { batches: Vec::new(), ..*chunk.write }, shard_write(Vec::new()));
-            times.extend(chunk.write.batches.iter().flat_map(|b| b.times.iter().map(|&t| (b.table, t))));
+            assert_eq!(
+                (chunk.index as usize, chunk.count as usize),
+                (number, chunks.len())
+            );
+            assert_eq!(
+                ShardWrite {
+                    batches: Vec::new(),
+                    ..*chunk.write
+                },
+                shard_write(Vec::new())
+            );
+            times.extend(
+                chunk
+                    .write
+                    .batches
+                    .iter()
+                    .flat_map(|b| b.times.iter().map(|&t| (b.table, t))),
+            );
         }
-        let all: Vec<(TableId, i64)> = original.batches.iter().flat_map(|b| b.times.iter().map(|&t| (b.table, t))).collect();
+        let all: Vec<(TableId, i64)> = original
+            .batches
+            .iter()
+            .flat_map(|b| b.times.iter().map(|&t| (b.table, t)))
+            .collect();
         assert_eq!(times, all);
     }
 }

@@ -72,9 +72,23 @@ pub(super) struct PendingWrite {
 
 impl PendingWrite {
     /// Creates a queue item and the receiver for its result.
-    pub(super) fn new(payload: WritePayload, bytes: usize, completion_guard: Option<CompletionGuard>) -> (PendingWrite, ResultReceiver) {
+    pub(super) fn new(
+        payload: WritePayload,
+        bytes: usize,
+        completion_guard: Option<CompletionGuard>,
+    ) -> (PendingWrite, ResultReceiver) {
         let (result_tx, result_rx) = oneshot::channel();
-        (PendingWrite { payload, bytes, enqueued_at: Instant::now(), trace: trace::current(), result_tx, completion_guard }, result_rx)
+        (
+            PendingWrite {
+                payload,
+                bytes,
+                enqueued_at: Instant::now(),
+                trace: trace::current(),
+                result_tx,
+                completion_guard,
+            },
+            result_rx,
+        )
     }
 }
 
@@ -103,14 +117,19 @@ impl Replica {
             if queue.bytes > 0 && queue.bytes + total > self.parts.max_waiting_bytes {
                 self.parts.metrics.writes_rejected.inc();
                 let resource = format!("the write queue of {}", self.parts.name);
-                return Err(Error::Overloaded { resource, limit: self.parts.max_waiting_bytes as u64 });
+                return Err(Error::Overloaded {
+                    resource,
+                    limit: self.parts.max_waiting_bytes as u64,
+                });
             }
             queue.bytes += total;
             queue.pending.extend(pending);
             self.parts.metrics.waiting_bytes.inc_by(total as i64);
             !std::mem::replace(&mut queue.is_forming, true)
         };
-        Ok(is_first.then(|| FormGroupGuard { replica: self.clone() }))
+        Ok(is_first.then(|| FormGroupGuard {
+            replica: self.clone(),
+        }))
     }
 
     /// Proposes all groups that are ready, on the calling task. Groups are submitted strictly in
@@ -134,10 +153,17 @@ impl Replica {
 
     fn next_group(&self) -> Option<Vec<PendingWrite>> {
         let mut queue = self.queue.lock();
-        let group = if queue.is_forming { None } else { queue.form_group() };
+        let group = if queue.is_forming {
+            None
+        } else {
+            queue.form_group()
+        };
         let abandoned_bytes = std::mem::take(&mut queue.abandoned_bytes);
         if abandoned_bytes > 0 {
-            self.parts.metrics.waiting_bytes.dec_by(abandoned_bytes as i64);
+            self.parts
+                .metrics
+                .waiting_bytes
+                .dec_by(abandoned_bytes as i64);
             self.write_completed.notify_waiters();
         }
         group
@@ -145,14 +171,29 @@ impl Replica {
 
     /// Proposes a group. If openraft does not accept it immediately, returns the future that
     /// completes the submission.
-    fn propose_group(self: &Arc<Replica>, mut pending: Vec<PendingWrite>) -> Option<impl Future<Output = ()> + Send + use<>> {
+    fn propose_group(
+        self: &Arc<Replica>,
+        mut pending: Vec<PendingWrite>,
+    ) -> Option<impl Future<Output = ()> + Send + use<>> {
         let trace = pending.iter_mut().find_map(|w| w.trace.take());
         let bytes = pending.iter().map(|w| w.bytes).sum();
         let oldest = pending.first().map_or_else(Instant::now, |w| w.enqueued_at);
-        self.parts.metrics.group_writes.observe(pending.len() as f64);
-        let (mut writes, mut senders) = (Vec::with_capacity(pending.len()), Vec::with_capacity(pending.len()));
+        self.parts
+            .metrics
+            .group_writes
+            .observe(pending.len() as f64);
+        let (mut writes, mut senders) = (
+            Vec::with_capacity(pending.len()),
+            Vec::with_capacity(pending.len()),
+        );
         let (mut chunk, mut completion_guards) = (None, Vec::new());
-        for PendingWrite { payload, result_tx, completion_guard: guard, .. } in pending {
+        for PendingWrite {
+            payload,
+            result_tx,
+            completion_guard: guard,
+            ..
+        } in pending
+        {
             senders.push(result_tx);
             completion_guards.extend(guard);
             match payload {
@@ -160,11 +201,22 @@ impl Replica {
                 WritePayload::Chunk(single) => chunk = Some(single),
             }
         }
-        let mut group = InFlightGroup { replica: self.clone(), bytes, senders, completion_guards, oldest };
-        if let Err(error) =
-            self.parts.log.reserve(MAX_GROUPS_IN_FLIGHT * (MAX_ENTRY_BYTES + WRITE_OVERHEAD_BYTES) + bytes + LOG_SLACK_BYTES)
-        {
-            if matches!(error, Error::DiskFull(_) | Error::Storage(storage::Error::DiskFull { .. })) {
+        let mut group = InFlightGroup {
+            replica: self.clone(),
+            bytes,
+            senders,
+            completion_guards,
+            oldest,
+        };
+        if let Err(error) = self.parts.log.reserve(
+            MAX_GROUPS_IN_FLIGHT * (MAX_ENTRY_BYTES + WRITE_OVERHEAD_BYTES)
+                + bytes
+                + LOG_SLACK_BYTES,
+        ) {
+            if matches!(
+                error,
+                Error::DiskFull(_) | Error::Storage(storage::Error::DiskFull { .. })
+            ) {
                 self.parts.disk_space.record_disk_full();
             }
             group.reject(&error);
@@ -179,7 +231,9 @@ impl Replica {
         self.parts.metrics.group_bytes.observe(encoded.len() as f64);
         let proposal = Proposal::shard(encoded.into(), entry).with_trace(trace);
         let raft = self.parts.raft.clone();
-        let callback = ResponseCallback::new(move |result: ClientWriteResult<TypeConfig>| group.complete(result));
+        let callback = ResponseCallback::new(move |result: ClientWriteResult<TypeConfig>| {
+            group.complete(result)
+        });
         // Unconstrained, so that a caller that has exhausted its cooperative scheduling budget does
         // not delay the rest of the group.
         let mut send = Box::pin(tokio::task::unconstrained(async move {
@@ -264,7 +318,11 @@ impl InFlightGroup {
 
     fn complete(&mut self, result: ClientWriteResult<TypeConfig>) {
         let senders = std::mem::take(&mut self.senders);
-        self.replica.parts.metrics.propose_seconds.observe(self.oldest.elapsed().as_secs_f64());
+        self.replica
+            .parts
+            .metrics
+            .propose_seconds
+            .observe(self.oldest.elapsed().as_secs_f64());
         match result {
             Ok(response) => match response.data {
                 ApplyResponse::Shard(outcomes) => {
@@ -292,11 +350,23 @@ impl Drop for InFlightGroup {
         let replica = &self.replica;
         if !self.senders.is_empty() && !replica.queue.lock().is_shut_down {
             // openraft dropped the callback without calling it, so its core has stopped.
-            let reason = replica.parts.raft.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string);
+            let reason = replica
+                .parts
+                .raft
+                .metrics()
+                .borrow_watched()
+                .running_state
+                .as_ref()
+                .err()
+                .map(ToString::to_string);
             let reason = reason.unwrap_or_else(|| "the Raft core has stopped".to_owned());
             replica.parts.health.stop(&replica.parts.name, reason);
         }
-        replica.parts.metrics.waiting_bytes.dec_by(self.bytes as i64);
+        replica
+            .parts
+            .metrics
+            .waiting_bytes
+            .dec_by(self.bytes as i64);
         let is_forming = {
             let mut queue = replica.queue.lock();
             queue.bytes -= self.bytes;

@@ -16,7 +16,10 @@ pub(crate) trait BatchItem {
 ///
 /// Items without a waiting caller are dropped. Their writer has already been notified that they may
 /// not be stored, and may have written newer data since.
-pub(crate) fn take_batch<W: BatchItem>(queue: &mut VecDeque<W>, max_bytes: usize) -> (Vec<W>, usize) {
+pub(crate) fn take_batch<W: BatchItem>(
+    queue: &mut VecDeque<W>,
+    max_bytes: usize,
+) -> (Vec<W>, usize) {
     let (mut batch, mut bytes, mut abandoned) = (Vec::with_capacity(queue.len().min(32)), 0, 0);
     while let Some(next) = queue.pop_front() {
         let item_bytes = next.bytes();
@@ -49,10 +52,22 @@ mod tests {
 
     #[test]
     fn batches_preserve_order_and_skip_abandoned_items() {
-        let mut queue = VecDeque::from([(9, false), (8, true), (3, false), (2, true), (1, true), (5, true), (7, false)]);
+        let mut queue = VecDeque::from([
+            (9, false),
+            (8, true),
+            (3, false),
+            (2, true),
+            (1, true),
+            (5, true),
+            (7, false),
+        ]);
         assert_eq!(take_batch(&mut queue, 10), (vec![(8, true), (2, true)], 12));
         assert_eq!(take_batch(&mut queue, 5), (vec![(1, true)], 0));
-        assert_eq!(take_batch(&mut queue, 1), (vec![(5, true)], 7), "an oversized item forms its own batch");
+        assert_eq!(
+            take_batch(&mut queue, 1),
+            (vec![(5, true)], 7),
+            "an oversized item forms its own batch"
+        );
         assert_eq!(take_batch(&mut queue, 1), (vec![], 0));
     }
 }

@@ -14,7 +14,9 @@ use tokio::sync::oneshot;
 
 use super::Replica;
 use super::pieces::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES, encoded_size, split_into_chunks};
-use super::queue::{CompletionGuard, PendingWrite, ResultReceiver, WritePayload, form_group_when_ready};
+use super::queue::{
+    CompletionGuard, PendingWrite, ResultReceiver, WritePayload, form_group_when_ready,
+};
 use crate::group::{ApplyResponse, Proposal, TypeConfig};
 use crate::node::ApplyResult;
 use crate::{Error, Result};
@@ -34,13 +36,19 @@ impl Replica {
         completion_guard: Option<CompletionGuard>,
     ) -> Result<ResultReceiver> {
         self.ensure_running()?;
-        self.wait_for_memory().await.map_err(|error| self.error_or_redirect(error))?;
+        self.wait_for_memory()
+            .await
+            .map_err(|error| self.error_or_redirect(error))?;
         // Use the leader's clock. There are many routing nodes, and one of them always has a wrong
         // clock.
-        let write = ShardWrite { arrived_at: (self.parts.clock)(), ..write };
+        let write = ShardWrite {
+            arrived_at: (self.parts.clock)(),
+            ..write
+        };
         let bytes = encoded_size(&write);
         if bytes <= MAX_WRITE_BYTES {
-            let (pending, result_rx) = PendingWrite::new(WritePayload::Write(write), bytes, completion_guard);
+            let (pending, result_rx) =
+                PendingWrite::new(WritePayload::Write(write), bytes, completion_guard);
             let guard = self.enqueue([pending], bytes)?;
             form_group_when_ready(guard).await;
             return Ok(result_rx);
@@ -70,8 +78,12 @@ impl Replica {
             match applied.outcome {
                 ApplyOutcome::Applied => {}
                 ApplyOutcome::Ignored => {
-                    let reason = "the leader changed between the chunks of a large write".to_owned();
-                    return Err(Error::OutcomeUnknown { shard: self.parts.shard, reason });
+                    let reason =
+                        "the leader changed between the chunks of a large write".to_owned();
+                    return Err(Error::OutcomeUnknown {
+                        shard: self.parts.shard,
+                        reason,
+                    });
                 }
                 // This is the outcome of the last chunk, or of an earlier one that decides the
                 // entire write because it is a duplicate or cannot be stored.
@@ -84,14 +96,26 @@ impl Replica {
     /// Returns `error` on the leader. A follower redirects the writer instead, since its local
     /// condition is irrelevant.
     fn error_or_redirect(&self, error: Error) -> Error {
-        if self.parts.raft.is_leader() { error } else { self.not_leader_error() }
+        if self.parts.raft.is_leader() {
+            error
+        } else {
+            self.not_leader_error()
+        }
     }
 
     /// Converts a received result. A closed channel means that the outcome is unknown.
-    pub(crate) fn resolve_result<E>(&self, received: std::result::Result<Result<ApplyResult>, E>) -> Result<ApplyResult> {
+    pub(crate) fn resolve_result<E>(
+        &self,
+        received: std::result::Result<Result<ApplyResult>, E>,
+    ) -> Result<ApplyResult> {
         received.unwrap_or_else(|_| {
-            let reason = self.stop_reason().unwrap_or_else(|| "the group stopped before responding".to_owned());
-            Err(Error::OutcomeUnknown { shard: self.parts.shard, reason })
+            let reason = self
+                .stop_reason()
+                .unwrap_or_else(|| "the group stopped before responding".to_owned());
+            Err(Error::OutcomeUnknown {
+                shard: self.parts.shard,
+                reason,
+            })
         })
     }
 
@@ -101,29 +125,63 @@ impl Replica {
         let mut bytes = Vec::new();
         entry.encode(&mut bytes);
         if bytes.len() > MAX_PAYLOAD_BYTES {
-            let resource = format!("an entry of {} bytes for the log of {}", bytes.len(), self.parts.name);
-            return Err(Error::Overloaded { resource, limit: MAX_PAYLOAD_BYTES as u64 });
+            let resource = format!(
+                "an entry of {} bytes for the log of {}",
+                bytes.len(),
+                self.parts.name
+            );
+            return Err(Error::Overloaded {
+                resource,
+                limit: MAX_PAYLOAD_BYTES as u64,
+            });
         }
-        let _exclusive = if entry.aborts_chunked_write() { Some(self.chunked_write_lock.write().await) } else { None };
-        self.parts.log.reserve(bytes.len() + WRITE_OVERHEAD_BYTES).map_err(|error| self.error_or_redirect(error))?;
-        let stopped_error = |reason: String| Error::Stopped { group: self.parts.name.clone(), reason };
-        match self.parts.raft.client_write(Proposal::shard(bytes.into(), entry)).await {
+        let _exclusive = if entry.aborts_chunked_write() {
+            Some(self.chunked_write_lock.write().await)
+        } else {
+            None
+        };
+        self.parts
+            .log
+            .reserve(bytes.len() + WRITE_OVERHEAD_BYTES)
+            .map_err(|error| self.error_or_redirect(error))?;
+        let stopped_error = |reason: String| Error::Stopped {
+            group: self.parts.name.clone(),
+            reason,
+        };
+        match self
+            .parts
+            .raft
+            .client_write(Proposal::shard(bytes.into(), entry))
+            .await
+        {
             Ok(response) => match response.data {
-                ApplyResponse::Shard(outcomes) => Ok(outcomes.into_iter().next().expect("one outcome per entry")),
+                ApplyResponse::Shard(outcomes) => {
+                    Ok(outcomes.into_iter().next().expect("one outcome per entry"))
+                }
                 other => unreachable!("unexpected response to a shard entry: {other:?}"),
             },
             Err(RaftError::APIError(error)) => Err(self.map_write_error(&error)),
-            Err(RaftError::Fatal(Fatal::Stopped)) if self.stop_reason().is_none() => Err(Error::ShuttingDown),
-            Err(RaftError::Fatal(error)) => Err(stopped_error(self.stop_reason().unwrap_or_else(|| error.to_string()))),
+            Err(RaftError::Fatal(Fatal::Stopped)) if self.stop_reason().is_none() => {
+                Err(Error::ShuttingDown)
+            }
+            Err(RaftError::Fatal(error)) => Err(stopped_error(
+                self.stop_reason().unwrap_or_else(|| error.to_string()),
+            )),
         }
     }
 
     pub(super) fn map_write_error(&self, error: &ClientWriteError<TypeConfig>) -> Error {
         match error {
-            ClientWriteError::ForwardToLeader(to) => Error::NotLeader { shard: self.parts.shard, leader: to.leader_id.map(NodeId) },
+            ClientWriteError::ForwardToLeader(to) => Error::NotLeader {
+                shard: self.parts.shard,
+                leader: to.leader_id.map(NodeId),
+            },
             // The entry was appended locally, and another leader may or may not have overwritten
             // it.
-            other => Error::OutcomeUnknown { shard: self.parts.shard, reason: other.to_string() },
+            other => Error::OutcomeUnknown {
+                shard: self.parts.shard,
+                reason: other.to_string(),
+            },
         }
     }
 }

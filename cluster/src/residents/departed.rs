@@ -49,7 +49,14 @@ mod tests {
     fn partially_deleted_replica_is_always_tombstoned() {
         let dir = Path::new("/data/shards/7");
         let populated = FaultInjectionFileSystem::new(1);
-        for name in ["data/MANIFEST", "data/parquet/a.parquet", "data/parquet/b.parquet", "replica", "wal/1.wal", "wal/hard_state"] {
+        for name in [
+            "data/MANIFEST",
+            "data/parquet/a.parquet",
+            "data/parquet/b.parquet",
+            "replica",
+            "wal/1.wal",
+            "wal/hard_state",
+        ] {
             let mut file = populated.create(&dir.join(name)).unwrap();
             file.write_all(b"rows").unwrap();
             file.sync().unwrap();
@@ -72,7 +79,9 @@ mod tests {
                 fs.files()
             );
             // The next start resumes the deletion.
-            write_tombstone(&fs, dir).and_then(|()| delete_replica_dir(&fs, dir)).unwrap();
+            write_tombstone(&fs, dir)
+                .and_then(|()| delete_replica_dir(&fs, dir))
+                .unwrap();
             assert!(fs.files().is_empty());
         }
         assert!(interruptions > 10);

@@ -27,13 +27,21 @@ pub(crate) struct WriteBufferManager {
 impl WriteBufferManager {
     /// Creates the budget. The `used` gauge tracks the total size of all memtables.
     pub(crate) fn new(node_bytes: u64, flush_bytes: u64, used: Gauge) -> Arc<WriteBufferManager> {
-        Arc::new(WriteBufferManager { node_bytes, flush_bytes, replicas: AtomicU64::new(0), used })
+        Arc::new(WriteBufferManager {
+            node_bytes,
+            flush_bytes,
+            replicas: AtomicU64::new(0),
+            used,
+        })
     }
 
     /// Allocates a share for another replica. The other shares shrink until it is dropped.
     pub(crate) fn allocate_share(self: &Arc<WriteBufferManager>) -> WriteBufferShare {
         self.replicas.fetch_add(1, Relaxed);
-        WriteBufferShare { manager: self.clone(), used: AtomicU64::new(0) }
+        WriteBufferShare {
+            manager: self.clone(),
+            used: AtomicU64::new(0),
+        }
     }
 }
 
@@ -49,7 +57,9 @@ impl WriteBufferShare {
     /// Returns the size above which writes are stalled.
     pub(crate) fn limit(&self) -> u64 {
         let equal = self.manager.node_bytes / self.manager.replicas.load(Relaxed);
-        equal.max(MIN_SHARE_BYTES).min(MAX_MEMTABLES.saturating_mul(self.manager.flush_bytes))
+        equal
+            .max(MIN_SHARE_BYTES)
+            .min(MAX_MEMTABLES.saturating_mul(self.manager.flush_bytes))
     }
 
     /// Returns the size at which a memtable is sealed, leaving capacity for the next one during the
@@ -72,7 +82,9 @@ impl WriteBufferShare {
     /// Records the current usage and returns whether it has decreased.
     pub(crate) fn record_usage(&self, bytes: u64) -> bool {
         let before = self.used.swap(bytes, Relaxed);
-        self.manager.used.inc_by(bytes.cast_signed() - before.cast_signed());
+        self.manager
+            .used
+            .inc_by(bytes.cast_signed() - before.cast_signed());
         bytes < before
     }
 }
@@ -94,9 +106,20 @@ mod tests {
     fn shares_adapt_to_the_number_of_replicas() {
         let manager = WriteBufferManager::new(2_048 * MIB, 128 * MIB, Gauge::default());
         let (first, mut others) = (manager.allocate_share(), Vec::new());
-        for (replicas, seal_threshold, limit) in [(1, 128, 512), (4, 128, 512), (8, 128, 256), (64, 16, 32), (4_096, 1, 2), (2, 128, 512)] {
+        for (replicas, seal_threshold, limit) in [
+            (1, 128, 512),
+            (4, 128, 512),
+            (8, 128, 256),
+            (64, 16, 32),
+            (4_096, 1, 2),
+            (2, 128, 512),
+        ] {
             others.resize_with(replicas - 1, || manager.allocate_share());
-            assert_eq!((first.seal_threshold(), first.limit()), (seal_threshold * MIB, limit * MIB), "{replicas} replicas");
+            assert_eq!(
+                (first.seal_threshold(), first.limit()),
+                (seal_threshold * MIB, limit * MIB),
+                "{replicas} replicas"
+            );
         }
     }
 
@@ -105,7 +128,14 @@ mod tests {
         let used = Gauge::default();
         let manager = WriteBufferManager::new(MIB, MIB, used.clone());
         let (stays, leaves) = (manager.allocate_share(), manager.allocate_share());
-        assert_eq!([stays.record_usage(9), stays.record_usage(5), leaves.record_usage(7)], [false, true, false]);
+        assert_eq!(
+            [
+                stays.record_usage(9),
+                stays.record_usage(5),
+                leaves.record_usage(7)
+            ],
+            [false, true, false]
+        );
         assert_eq!(used.get(), 12);
         drop(leaves);
         assert_eq!(used.get(), 5);

@@ -64,7 +64,10 @@ impl ReplicaSlot {
 
     /// Returns the running replica, or the error with which it failed to open.
     pub(crate) fn running(&self) -> Result<&RunningReplica> {
-        let stopped_error = |reason: &String| Error::Stopped { group: GroupId::Shard(self.shard).name(), reason: reason.clone() };
+        let stopped_error = |reason: &String| Error::Stopped {
+            group: GroupId::Shard(self.shard).name(),
+            reason: reason.clone(),
+        };
         self.state.as_ref().map_err(stopped_error)
     }
 }
@@ -91,7 +94,10 @@ impl ReplicaManager {
     pub(crate) fn running(&self) -> Vec<Arc<Replica>> {
         let slots = self.slots.load();
         let running = slots.values().filter_map(|slot| slot.state.as_ref().ok());
-        running.map(|running| running.replica.clone()).filter(|replica| replica.stop_reason().is_none()).collect()
+        running
+            .map(|running| running.replica.clone())
+            .filter(|replica| replica.stop_reason().is_none())
+            .collect()
     }
 
     pub(crate) fn get(&self, shard: ShardId) -> Option<Arc<ReplicaSlot>> {
@@ -100,7 +106,10 @@ impl ReplicaManager {
 
     /// Returns the shard's slot, or an error if this node has no replica of it.
     pub(crate) fn require(&self, shard: ShardId) -> Result<Arc<ReplicaSlot>> {
-        self.get(shard).ok_or(Error::NotLeader { shard, leader: None })
+        self.get(shard).ok_or(Error::NotLeader {
+            shard,
+            leader: None,
+        })
     }
 
     pub(crate) fn insert(&self, slot: ReplicaSlot) {
@@ -123,10 +132,17 @@ impl ReplicaManager {
 
 /// Opens and closes replicas according to the metadata, until the node is dropped.
 pub(crate) async fn run_replica_controller(cluster: Weak<Cluster>) {
-    let Some(mut changes) = cluster.upgrade().map(|cluster| cluster.metadata.subscribe()) else { return };
+    let Some(mut changes) = cluster
+        .upgrade()
+        .map(|cluster| cluster.metadata.subscribe())
+    else {
+        return;
+    };
     loop {
         {
-            let Some(cluster) = cluster.upgrade() else { return };
+            let Some(cluster) = cluster.upgrade() else {
+                return;
+            };
             cluster.open_assigned_replicas().await;
             cluster.close_removed_replicas().await;
         }
@@ -139,10 +155,21 @@ pub(crate) async fn run_replica_controller(cluster: Weak<Cluster>) {
 /// for queries if the shard has been assigned to this node again.
 async fn delete_when_unused(node: &Weak<Cluster>, shard: ShardId, store: Option<Arc<Shard>>) {
     while let Some(cluster) = node.upgrade() {
-        let placement = cluster.metadata.state().placements.get(&shard).cloned().unwrap_or_default();
-        if placement.replicas.contains(&cluster.node_id()) || store.as_ref().is_none_or(|store| !store.is_in_use()) {
+        let placement = cluster
+            .metadata
+            .state()
+            .placements
+            .get(&shard)
+            .cloned()
+            .unwrap_or_default();
+        if placement.replicas.contains(&cluster.node_id())
+            || store.as_ref().is_none_or(|store| !store.is_in_use())
+        {
             let context = cluster.context.clone();
-            let removed = tokio::task::spawn_blocking(move || context.remove_tombstoned(&context.shard_dir(shard))).await;
+            let removed = tokio::task::spawn_blocking(move || {
+                context.remove_tombstoned(&context.shard_dir(shard))
+            })
+            .await;
             if let Ok(Err(error)) = removed {
                 tracing::warn!(%shard, %error, "failed to delete data of removed replica");
             }
@@ -159,33 +186,47 @@ impl Cluster {
         let _open_guard = self.replica_manager.open_lock.lock().await;
         let state = self.metadata.state().clone();
         let me = self.node_id();
-        let is_closed = |shard: ShardId| self.replica_manager.get(shard).is_none() && !self.replica_manager.closing.lock().contains(&shard);
+        let is_closed = |shard: ShardId| {
+            self.replica_manager.get(shard).is_none()
+                && !self.replica_manager.closing.lock().contains(&shard)
+        };
         // The child of a running split has no placement yet, but may have been created before this
         // node stopped.
-        let split_children =
-            state.splits.values().map(|pending| pending.child).filter(|shard| is_closed(*shard) && self.context.has_replica_of(*shard));
+        let split_children = state
+            .splits
+            .values()
+            .map(|pending| pending.child)
+            .filter(|shard| is_closed(*shard) && self.context.has_replica_of(*shard));
         let missing: Vec<(ShardId, Placement)> = (state.placements.iter())
             .filter(|(shard, _)| is_closed(**shard))
             // A replica that is assigned elsewhere remains a member until its group removes it,
             // even across a restart.
-            .filter(|(shard, placement)| placement.replicas.contains(&me) || self.context.has_replica_of(**shard))
+            .filter(|(shard, placement)| {
+                placement.replicas.contains(&me) || self.context.has_replica_of(**shard)
+            })
             .filter(|(shard, placement)| match placement.split_from {
-                Some(from) => self.context.has_replica_of(**shard) || self.can_open_child_empty(from, &state),
+                Some(from) => {
+                    self.context.has_replica_of(**shard) || self.can_open_child_empty(from, &state)
+                }
                 None => true,
             })
             .map(|(shard, placement)| (*shard, placement.clone()))
             .chain(split_children.map(|shard| (shard, Placement::default())))
             .collect();
         if self.peers.is_none() && !state.catalog.databases.is_empty() {
-            self.context.assume_shards_known(missing.iter().map(|(shard, _)| *shard));
+            self.context
+                .assume_shards_known(missing.iter().map(|(shard, _)| *shard));
         }
         let opening = missing.into_iter().map(|(shard, placement)| {
             let (context, metadata) = (self.context.clone(), self.metadata.clone());
-            let opening = self.spawn(async move { context.open_shard(shard, placement, metadata).await });
+            let opening =
+                self.spawn(async move { context.open_shard(shard, placement, metadata).await });
             async move { (shard, opening.await) }
         });
         for (shard, opened) in futures::future::join_all(opening).await {
-            let state = match opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())) {
+            let state = match opened
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+            {
                 Ok(running) => Ok(running),
                 Err(error) if error.kind() == ErrorKind::Internal => {
                     tracing::error!(%shard, %error, "failed to open shard; other shards keep running");
@@ -202,7 +243,10 @@ impl Cluster {
 
     /// Deletes tombstoned replica directories whose deletion was interrupted by a crash.
     pub(crate) fn delete_tombstoned_replicas(&self) {
-        let (fs, dir) = (&self.context.options.fs, self.context.options.data_dir.join("shards"));
+        let (fs, dir) = (
+            &self.context.options.fs,
+            self.context.options.data_dir.join("shards"),
+        );
         for dir in fs.list(&dir).unwrap_or_default() {
             if departed::is_tombstoned(&**fs, &dir).unwrap_or(false)
                 && let Err(error) = self.context.remove_tombstoned(&dir)
@@ -217,8 +261,14 @@ impl Cluster {
         for slot in self.replica_manager.all() {
             // The local child of a split is created from this replica's data, so wait for it. A
             // replica that failed to open creates no child.
-            let split_off = slot.state.as_ref().ok().and_then(|running| running.replica.store().pending_split());
-            if split_off.is_some_and(|split| self.replica_manager.get(split.child).is_none()) || !self.is_replica_removed(&slot).await {
+            let split_off = slot
+                .state
+                .as_ref()
+                .ok()
+                .and_then(|running| running.replica.store().pending_split());
+            if split_off.is_some_and(|split| self.replica_manager.get(split.child).is_none())
+                || !self.is_replica_removed(&slot).await
+            {
                 continue;
             }
             tracing::info!(shard = %slot.shard, "replica removed from this node");
@@ -230,7 +280,11 @@ impl Cluster {
             self.spawn(async move {
                 let shard = slot.shard;
                 let is_tombstoned = cluster.close_replica(&slot).await;
-                let store = slot.state.as_ref().ok().map(|running| running.replica.store().clone());
+                let store = slot
+                    .state
+                    .as_ref()
+                    .ok()
+                    .map(|running| running.replica.store().clone());
                 drop(slot);
                 // Queries may run for long, so do not keep the node alive while waiting for them.
                 let node = Arc::downgrade(&cluster);
@@ -257,7 +311,8 @@ impl Cluster {
             // the current leader.
             running.replica.shut_down().await;
             let maintenance = running.maintenance.clone();
-            let _ = tokio::task::spawn_blocking(move || ShardMaintenance::stop(&[maintenance])).await;
+            let _ =
+                tokio::task::spawn_blocking(move || ShardMaintenance::stop(&[maintenance])).await;
         }
         // The replica acknowledges nothing from here on. If it was re-added just before, its group
         // may rely on its data, and it is reopened.
@@ -281,19 +336,38 @@ impl Cluster {
     async fn is_replica_removed(&self, slot: &ReplicaSlot) -> bool {
         let (shard, state) = (slot.shard, self.metadata.state().clone());
         let me = self.node_id();
-        let Some(placement) = state.placements.get(&shard) else { return false };
+        let Some(placement) = state.placements.get(&shard) else {
+            return false;
+        };
         let is_assigned = placement.replicas.contains(&me);
-        let last_term = slot.state.as_ref().ok().and_then(|running| running.replica.log().last()).map(|last_term| last_term.leader_id.term);
-        if is_assigned && (last_term.is_none() || state.operations.running(OperationKind::Move, shard).is_none()) {
+        let last_term = slot
+            .state
+            .as_ref()
+            .ok()
+            .and_then(|running| running.replica.log().last())
+            .map(|last_term| last_term.leader_id.term);
+        if is_assigned
+            && (last_term.is_none()
+                || state
+                    .operations
+                    .running(OperationKind::Move, shard)
+                    .is_none())
+        {
             return false;
         }
         let term = self.running_replica(shard).map(|replica| replica.term());
         for &node in &placement.replicas {
-            let Some(status) = self.probe_replica_status(shard, node).await else { continue };
+            let Some(status) = self.probe_replica_status(shard, node).await else {
+                continue;
+            };
             // A partitioned leader has an older term and an outdated membership.
             if status.leader == Some(node) && Some(status.term) >= term {
-                let is_excluded = !status.voters.is_empty() && !status.voters.contains(&me) && !status.members.contains(&me);
-                return is_excluded && (!is_assigned || last_term.is_some_and(|last| is_superseded(last, status.term.0)));
+                let is_excluded = !status.voters.is_empty()
+                    && !status.voters.contains(&me)
+                    && !status.members.contains(&me);
+                return is_excluded
+                    && (!is_assigned
+                        || last_term.is_some_and(|last| is_superseded(last, status.term.0)));
             }
         }
         false

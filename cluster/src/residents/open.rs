@@ -38,7 +38,8 @@ impl NodeContext {
     /// Returns whether this node has a replica of the shard on disk that is not tombstoned.
     pub(crate) fn has_replica_of(&self, shard: ShardId) -> bool {
         let (fs, dir) = (&self.options.fs, self.shard_dir(shard));
-        fs.list(&dir).is_ok_and(|names| names.contains(&dir.join("replica")))
+        fs.list(&dir)
+            .is_ok_and(|names| names.contains(&dir.join("replica")))
             && departed::is_tombstoned(&**fs, &dir).is_ok_and(|is_tombstoned| !is_tombstoned)
     }
 
@@ -67,8 +68,15 @@ impl NodeContext {
         let is_initial_voter = placement.initial_voters.contains(&node);
         let is_dir_missing = self.is_dir_missing(shard)?;
         if is_dir_missing && self.options.peers.is_none() {
-            let message = "shard directory is missing: restore it, since there is no other copy of its rows".to_owned();
-            return Err(storage::Error::Corrupt { path: self.shard_dir(shard), offset: 0, reason: message }.into());
+            let message =
+                "shard directory is missing: restore it, since there is no other copy of its rows"
+                    .to_owned();
+            return Err(storage::Error::Corrupt {
+                path: self.shard_dir(shard),
+                offset: 0,
+                reason: message,
+            }
+            .into());
         }
         if is_dir_missing {
             tracing::error!(%shard, dir = %self.shard_dir(shard).display(), "replica directory is missing; creating a new, empty replica");
@@ -84,12 +92,24 @@ impl NodeContext {
         };
         let health = Arc::new(GroupHealth::default());
         let (context, group_health) = (self.clone(), health.clone());
-        let (log, store, replica) = run_blocking(move || context.open_dir(shard, new_id, group_health)).await?;
-        let progress = Arc::new(ApplyProgress::new(self.write_buffer_manager.allocate_share(), self.metrics.applied_rows.clone()));
-        let state_machine = ShardStateMachine::open(name.clone(), store.clone(), progress.clone(), health.clone())?;
+        let (log, store, replica) =
+            run_blocking(move || context.open_dir(shard, new_id, group_health)).await?;
+        let progress = Arc::new(ApplyProgress::new(
+            self.write_buffer_manager.allocate_share(),
+            self.metrics.applied_rows.clone(),
+        ));
+        let state_machine = ShardStateMachine::open(
+            name.clone(),
+            store.clone(),
+            progress.clone(),
+            health.clone(),
+        )?;
         let raft_log = log.log();
         let state = metadata.state().clone();
-        let voter_nodes = placement.initial_voters.iter().filter_map(|id| state.nodes.get(id).cloned());
+        let voter_nodes = placement
+            .initial_voters
+            .iter()
+            .filter_map(|id| state.nodes.get(id).cloned());
         let initial_voters = self.initial_members(group, voter_nodes);
         // A replica that replaces a lost one never bootstraps the group, even after a restart.
         let is_initial_voter = is_initial_voter && replica == self.initial_replica_id(group, node);
@@ -103,9 +123,15 @@ impl NodeContext {
             // for the group.
             raft_log.reserve(BOOTSTRAP_BYTES)?;
         }
-        let network = GroupNetwork { group, peers: self.peers().cloned(), local: Arc::default() };
+        let network = GroupNetwork {
+            group,
+            peers: self.peers().cloned(),
+            local: Arc::default(),
+        };
         let raft = group::start(&name, node.0, bootstrap, log, state_machine, network).await?;
-        if raft_log.is_sole_voter() && store.stats().applied >= raft_log.last().map(|last| LogIndex(last.index)) {
+        if raft_log.is_sole_voter()
+            && store.stats().applied >= raft_log.last().map(|last| LogIndex(last.index))
+        {
             // Files left by an interrupted compaction may occupy space that writes need.
             store.mark_replayed();
         }
@@ -113,7 +139,12 @@ impl NodeContext {
             handlers.register_group(group, GroupHandle::Shard(raft.clone()), raft_log.clone());
         }
         if is_initial_voter && !is_bootstrapped {
-            self.runtime.spawn(group::bootstrap_after_timeout(raft.clone(), raft_log.clone(), initial_voters, BOOTSTRAP_TIMEOUT));
+            self.runtime.spawn(group::bootstrap_after_timeout(
+                raft.clone(),
+                raft_log.clone(),
+                initial_voters,
+                BOOTSTRAP_TIMEOUT,
+            ));
         }
         let replica = Replica::new(ReplicaParts {
             shard,
@@ -139,30 +170,58 @@ impl NodeContext {
             self.job_limiter.clone(),
             &self.options,
         );
-        progress.maintenance.set(maintenance.flush_sender()).expect("the maintenance sender is set only once");
-        Ok(RunningReplica { replica, maintenance })
+        progress
+            .maintenance
+            .set(maintenance.flush_sender())
+            .expect("the maintenance sender is set only once");
+        Ok(RunningReplica {
+            replica,
+            maintenance,
+        })
     }
 
     /// Opens the shard's directory, or creates it for the replica `new_id`. Fails if acknowledged
     /// data is missing from it.
-    fn open_dir(&self, shard: ShardId, new_id: ReplicaId, health: Arc<GroupHealth>) -> Result<(LogStore, Arc<Shard>, ReplicaId)> {
+    fn open_dir(
+        &self,
+        shard: ShardId,
+        new_id: ReplicaId,
+        health: Arc<GroupHealth>,
+    ) -> Result<(LogStore, Arc<Shard>, ReplicaId)> {
         let group = GroupId::Shard(shard);
         let (options, dir) = (&self.options, self.shard_dir(shard));
-        if departed::is_tombstoned(&*options.fs, &dir).map_err(|e| storage::Error::io("list", dir.clone(), e))? {
-            departed::delete_replica_dir(&*options.fs, &dir).map_err(|e| storage::Error::io("remove", dir.clone(), e))?;
+        if departed::is_tombstoned(&*options.fs, &dir)
+            .map_err(|e| storage::Error::io("list", dir.clone(), e))?
+        {
+            departed::delete_replica_dir(&*options.fs, &dir)
+                .map_err(|e| storage::Error::io("remove", dir.clone(), e))?;
         }
         create_dir_durably(&*options.fs, &dir, &options.data_dir)?;
         let replica = load_or_create_replica_id(&*options.fs, &dir, shard, new_id)?;
-        if self.known_replicas.contains(shard, replica) && is_dir_empty(&*options.fs, &dir.join("wal"))? {
+        if self.known_replicas.contains(shard, replica)
+            && is_dir_empty(&*options.fs, &dir.join("wal"))?
+        {
             let message = format!(
-                "shard log is missing, and acknowledged rows with it: restore it, or, if other nodes have replicas, delete {} to rebuild this replica from them",
+                "shard log is missing, and acknowledged rows with it: restore it, or, if other \
+                 nodes have replicas, delete {} to rebuild this replica from them",
                 dir.display()
             );
-            return Err(storage::Error::Corrupt { path: dir.join("wal"), offset: 0, reason: message }.into());
+            return Err(storage::Error::Corrupt {
+                path: dir.join("wal"),
+                offset: 0,
+                reason: message,
+            }
+            .into());
         }
         let (first, max) = SHARD_SEGMENT_BYTES;
         let segment_bytes = (options.flush_bytes as u64 / SEGMENTS_PER_FLUSH).clamp(first, max);
-        let wal = self.wal_options(dir.join("wal"), (first, segment_bytes.next_multiple_of(storage::disk::BLOCK_BYTES as u64)));
+        let wal = self.wal_options(
+            dir.join("wal"),
+            (
+                first,
+                segment_bytes.next_multiple_of(storage::disk::BLOCK_BYTES as u64),
+            ),
+        );
         let store = Shard::open(ShardOptions {
             fs: options.fs.clone(),
             dir: dir.join("data"),
@@ -171,8 +230,17 @@ impl NodeContext {
             last_cache_bytes: options.last_cache_bytes,
             compaction_budget: self.compaction_budget.clone(),
         })?;
-        let health_handles = HealthHandles { group: health, node: self.health.clone() };
-        let log = LogStore::open(GroupKind::Shard, &group.name(), wal, (self.local_node.id.0, replica), health_handles)?;
+        let health_handles = HealthHandles {
+            group: health,
+            node: self.health.clone(),
+        };
+        let log = LogStore::open(
+            GroupKind::Shard,
+            &group.name(),
+            wal,
+            (self.local_node.id.0, replica),
+            health_handles,
+        )?;
         if let Some(last) = log.log().last() {
             store.set_recovered_log_end(LogIndex(last.index));
         }
@@ -181,10 +249,16 @@ impl NodeContext {
             && flushed.is_none_or(|flushed| flushed < purged)
         {
             let message = format!(
-                "gap between manifest and log: the files cover entries up to {}, but the log starts after entry {purged}; the rows in between are missing from this node",
+                "gap between manifest and log: the files cover entries up to {}, but the log \
+                 starts after entry {purged}; the rows in between are missing from this node",
                 flushed.map_or_else(|| "none".to_owned(), |flushed| flushed.to_string())
             );
-            return Err(storage::Error::Corrupt { path: dir.join("data"), offset: 0, reason: message }.into());
+            return Err(storage::Error::Corrupt {
+                path: dir.join("data"),
+                offset: 0,
+                reason: message,
+            }
+            .into());
         }
         self.known_replicas.insert(shard, replica)?;
         Ok((log, Arc::new(store), replica))

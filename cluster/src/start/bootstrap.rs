@@ -87,7 +87,8 @@ pub(crate) struct JoinResponse {
 }
 
 /// Resolves a `HOST:PORT` to all its addresses.
-type Resolver = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
+type Resolver =
+    Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
 
 /// Discovery and bootstrap state of this node: its identity and the cluster that it belongs or is
 /// promised to.
@@ -124,8 +125,18 @@ impl Discovery {
         if let Some(cluster) = identity.cluster.filter(|_| identity.bootstrap_committed) {
             peers.set_cluster_id(cluster);
         }
-        let resolve: Resolver = Arc::new(|name| Box::pin(async move { Ok(tokio::net::lookup_host(name).await?.collect()) }));
-        Discovery { local_node, disk, dir, peers, resolve, identity: Mutex::new(identity), bootstrap_committed: tokio::sync::Notify::new() }
+        let resolve: Resolver = Arc::new(|name| {
+            Box::pin(async move { Ok(tokio::net::lookup_host(name).await?.collect()) })
+        });
+        Discovery {
+            local_node,
+            disk,
+            dir,
+            peers,
+            resolve,
+            identity: Mutex::new(identity),
+            bootstrap_committed: tokio::sync::Notify::new(),
+        }
     }
 
     /// Returns the description of this node.
@@ -167,7 +178,11 @@ impl Discovery {
     /// Durably records that the cluster has accepted this node's name.
     pub(crate) fn record_name(&self) -> Result<()> {
         self.update_identity(|identity| {
-            tracing::info!(was = identity.name, is = self.local_node.name, "node renamed");
+            tracing::info!(
+                was = identity.name,
+                is = self.local_node.name,
+                "node renamed"
+            );
             identity.name.clone_from(&self.local_node.name);
             Ok(())
         })
@@ -191,21 +206,46 @@ impl Discovery {
     /// its old machine boots again, or a copy may have been started while the node was stopped.
     pub(crate) async fn ensure_not_duplicate(&self, others: &[String]) -> Result<()> {
         let previous_address = self.identity.lock().rpc.clone();
-        let addresses: BTreeSet<String> = previous_address.into_iter().chain(others.iter().cloned()).collect();
+        let addresses: BTreeSet<String> = previous_address
+            .into_iter()
+            .chain(others.iter().cloned())
+            .collect();
         if self.cluster().is_some() {
-            let without_address = NodeInfo { rpc: String::new(), ..self.local_node.clone() };
-            let hello = serde_json::to_vec(&HelloRequest { node: without_address, cluster: self.cluster() })
-                .expect("in-memory serialization cannot fail");
+            let without_address = NodeInfo {
+                rpc: String::new(),
+                ..self.local_node.clone()
+            };
+            let hello = serde_json::to_vec(&HelloRequest {
+                node: without_address,
+                cluster: self.cluster(),
+            })
+            .expect("in-memory serialization cannot fail");
             // The address may also lead to this very process.
-            let is_duplicate = |node: &NodeInfo| node.id == self.local_node.id && node.rpc != self.local_node.rpc && !node.rpc.is_empty();
+            let is_duplicate = |node: &NodeInfo| {
+                node.id == self.local_node.id
+                    && node.rpc != self.local_node.rpc
+                    && !node.rpc.is_empty()
+            };
             let mut responses = self.collect_hellos(addresses.iter(), &hello).await;
-            let duplicates = responses.iter().flat_map(|response| &response.nodes).filter(|node| is_duplicate(node));
-            let more_addresses: BTreeSet<String> = duplicates.map(|node| node.rpc.clone()).filter(|rpc| !addresses.contains(rpc)).collect();
+            let duplicates = responses
+                .iter()
+                .flat_map(|response| &response.nodes)
+                .filter(|node| is_duplicate(node));
+            let more_addresses: BTreeSet<String> = duplicates
+                .map(|node| node.rpc.clone())
+                .filter(|rpc| !addresses.contains(rpc))
+                .collect();
             responses.extend(self.collect_hellos(more_addresses.iter(), &hello).await);
-            if let Some(duplicate) = responses.iter().map(|response| &response.node).find(|node| is_duplicate(node)) {
-                let hint = "start a new node with an empty --data-dir, or stop the other process first and never run both; a copy of an entire cluster needs its own cluster secret";
+            if let Some(duplicate) = responses
+                .iter()
+                .map(|response| &response.node)
+                .find(|node| is_duplicate(node))
+            {
+                let hint = "start a new node with an empty --data-dir, or stop the other process first \
+                     and never run both; a copy of an entire cluster needs its own cluster secret";
                 let reason = format!(
-                    "duplicate node: the node that owns this data directory is already running at {}, so one of the directories is a copy; {hint}",
+                    "duplicate node: the node that owns this data directory is already running \
+                     at {}, so one of the directories is a copy; {hint}",
                     duplicate.rpc
                 );
                 return Err(Error::ClusterMismatch { reason });
@@ -218,16 +258,36 @@ impl Discovery {
     }
 
     /// Sends a hello to each of `names` and returns the successful responses.
-    async fn collect_hellos(&self, names: impl Iterator<Item = &String>, hello: &[u8]) -> Vec<HelloResponse> {
-        let requests = names.filter(|name| **name != self.local_node.rpc).map(|name| self.send_hello(name, hello));
-        join_all(requests).await.into_iter().flatten().flatten().collect()
+    async fn collect_hellos(
+        &self,
+        names: impl Iterator<Item = &String>,
+        hello: &[u8],
+    ) -> Vec<HelloResponse> {
+        let requests = names
+            .filter(|name| **name != self.local_node.rpc)
+            .map(|name| self.send_hello(name, hello));
+        join_all(requests)
+            .await
+            .into_iter()
+            .flatten()
+            .flatten()
+            .collect()
     }
 
     /// Handles a hello request and records the sender's address.
-    pub(crate) fn hello(&self, hello: &HelloRequest, nodes: Vec<NodeInfo>, initialized: bool) -> Result<HelloResponse> {
+    pub(crate) fn hello(
+        &self,
+        hello: &HelloRequest,
+        nodes: Vec<NodeInfo>,
+        initialized: bool,
+    ) -> Result<HelloResponse> {
         ensure_same_cluster(self.cluster(), hello.cluster, &hello.node)?;
         self.peers.set_address(hello.node.id, &hello.node.rpc);
-        let nodes = if nodes.is_empty() { vec![self.local_node.clone()] } else { nodes };
+        let nodes = if nodes.is_empty() {
+            vec![self.local_node.clone()]
+        } else {
+            nodes
+        };
         let identity = self.identity.lock();
         Ok(HelloResponse {
             node: self.local_node.clone(),
@@ -240,12 +300,17 @@ impl Discovery {
 
     /// Promises this node to a cluster. Fails if it belongs or is promised to a different one.
     pub(crate) fn promise(&self, promise: &BootstrapPromise) -> Result<()> {
-        promise.nodes.iter().for_each(|node| self.peers.set_address(node.id, &node.rpc));
+        promise
+            .nodes
+            .iter()
+            .for_each(|node| self.peers.set_address(node.id, &node.rpc));
         self.update_identity(|identity| match identity.cluster {
             Some(cluster) if cluster == promise.cluster => Ok(()),
             Some(cluster) => {
-                let reason =
-                    format!("node {} belongs or is promised to cluster {cluster:032x}, not {:032x}", self.local_node.name, promise.cluster);
+                let reason = format!(
+                    "node {} belongs or is promised to cluster {cluster:032x}, not {:032x}",
+                    self.local_node.name, promise.cluster
+                );
                 Err(Error::ClusterMismatch { reason })
             }
             None => {
@@ -286,11 +351,16 @@ impl Discovery {
     /// the promise.
     fn current_promise(&self) -> Option<(u128, Option<NodeId>)> {
         let identity = self.identity.lock();
-        identity.cluster.map(|cluster| (cluster, identity.promised_to))
+        identity
+            .cluster
+            .map(|cluster| (cluster, identity.promised_to))
     }
 
     /// Updates the identity atomically and durably.
-    fn update_identity(&self, update_identity: impl FnOnce(&mut Identity) -> Result<()>) -> Result<()> {
+    fn update_identity(
+        &self,
+        update_identity: impl FnOnce(&mut Identity) -> Result<()>,
+    ) -> Result<()> {
         let mut identity = self.identity.lock();
         let mut updated = identity.clone();
         update_identity(&mut updated)?;
@@ -302,7 +372,12 @@ impl Discovery {
     }
 
     /// Runs discovery rounds until this node belongs to a cluster.
-    pub(crate) async fn discover(&self, join: &[String], bootstrap_expect: Option<u32>, new_cluster: u128) -> Result<DiscoveryOutcome> {
+    pub(crate) async fn discover(
+        &self,
+        join: &[String],
+        bootstrap_expect: Option<u32>,
+        new_cluster: u128,
+    ) -> Result<DiscoveryOutcome> {
         let mut rounds = 0_u32;
         let mut warn_after = WARN_AFTER_ROUNDS;
         loop {
@@ -322,25 +397,44 @@ impl Discovery {
             let (responses, failures) = self.exchange_hellos(join).await;
             if let Some((cluster, Some(coordinator))) = previous_promise
                 && previous_promise == self.current_promise()
-                && responses.iter().any(|response| response.node.id == coordinator && response.cluster != Some(cluster))
+                && responses.iter().any(|response| {
+                    response.node.id == coordinator && response.cluster != Some(cluster)
+                })
             {
-                tracing::info!(cluster = format!("{cluster:032x}"), "coordinator aborted the bootstrap; releasing promise");
-                self.release_promise(&BootstrapPromise { cluster, nodes: Vec::new() })?;
+                tracing::info!(
+                    cluster = format!("{cluster:032x}"),
+                    "coordinator aborted the bootstrap; releasing promise"
+                );
+                self.release_promise(&BootstrapPromise {
+                    cluster,
+                    nodes: Vec::new(),
+                })?;
             }
             let promised_to = self.current_promise().map(|(cluster, _)| cluster);
             let mut join_error = None;
             for response in &responses {
-                if let Some(cluster) = response.cluster.filter(|cluster| response.bootstrap_committed && promised_to == Some(*cluster)) {
-                    self.commit_bootstrap(&BootstrapPromise { cluster, nodes: Vec::new() })?;
+                if let Some(cluster) = response
+                    .cluster
+                    .filter(|cluster| response.bootstrap_committed && promised_to == Some(*cluster))
+                {
+                    self.commit_bootstrap(&BootstrapPromise {
+                        cluster,
+                        nodes: Vec::new(),
+                    })?;
                     return Ok(DiscoveryOutcome::AlreadyMember);
                 }
-                if let (Some(cluster), true, None) = (response.cluster, response.initialized, promised_to) {
+                if let (Some(cluster), true, None) =
+                    (response.cluster, response.initialized, promised_to)
+                {
                     match self.join_via(response, cluster).await {
                         Ok(snapshot) => return Ok(DiscoveryOutcome::Joined(Box::new(snapshot))),
                         Err(error @ Error::ClusterMismatch { .. }) => return Err(error),
                         Err(error) => {
-                            join_error =
-                                Some(format!("node {} belongs to a cluster but cannot add this node yet: {error}", response.node.name))
+                            join_error = Some(format!(
+                                "node {} belongs to a cluster but cannot add this node yet: \
+                                 {error}",
+                                response.node.name
+                            ))
                         }
                     }
                 }
@@ -352,9 +446,19 @@ impl Discovery {
             rounds += 1;
             if rounds >= warn_after {
                 warn_after *= 2;
-                let reason = describe_wait_reason(promised_to, join_error, bootstrap_expect, &responses, &failures);
+                let reason = describe_wait_reason(
+                    promised_to,
+                    join_error,
+                    bootstrap_expect,
+                    &responses,
+                    &failures,
+                );
                 let failures: Vec<String> = failures.iter().map(describe_with_hint).collect();
-                tracing::warn!(join = join.join(","), unreachable = failures.join("; "), "no cluster found yet: {reason}");
+                tracing::warn!(
+                    join = join.join(","),
+                    unreachable = failures.join("; "),
+                    "no cluster found yet: {reason}"
+                );
             }
             tokio::select! {
                 () = bootstrap_committed => {}
@@ -365,16 +469,28 @@ impl Discovery {
 
     /// Advertises this node's address to the nodes at `join` and records their addresses. Returns
     /// the responses and the failures.
-    pub(crate) async fn exchange_hellos(&self, join: &[String]) -> (Vec<HelloResponse>, Vec<Error>) {
-        let hello = serde_json::to_vec(&HelloRequest { node: self.local_node.clone(), cluster: self.cluster() })
-            .expect("in-memory serialization cannot fail");
-        let requests = join.iter().filter(|name| **name != self.local_node.rpc).map(|name| self.send_hello(name, &hello));
+    pub(crate) async fn exchange_hellos(
+        &self,
+        join: &[String],
+    ) -> (Vec<HelloResponse>, Vec<Error>) {
+        let hello = serde_json::to_vec(&HelloRequest {
+            node: self.local_node.clone(),
+            cluster: self.cluster(),
+        })
+        .expect("in-memory serialization cannot fail");
+        let requests = join
+            .iter()
+            .filter(|name| **name != self.local_node.rpc)
+            .map(|name| self.send_hello(name, &hello));
         let (mut responses, mut failures) = (Vec::new(), Vec::new());
         for response in join_all(requests).await.into_iter().flatten() {
             match response {
                 // Skip this node itself, reached through a multi-address name or an alias.
                 Ok(response) if response.node.id == self.local_node.id => {}
-                Ok(response) if responses.iter().any(|existing: &HelloResponse| existing.node.id == response.node.id) => {}
+                Ok(response)
+                    if responses
+                        .iter()
+                        .any(|existing: &HelloResponse| existing.node.id == response.node.id) => {}
                 Ok(response) => responses.push(response),
                 Err(reason) => failures.push(reason),
             }
@@ -401,41 +517,75 @@ impl Discovery {
             let (lane, path, hello) = (ConnectionClass::Votes, "/peer/v1/hello", hello.to_vec());
             let call = async {
                 match address {
-                    Some(address) => self.peers.call_resolved(name, address, lane, path, hello).await,
+                    Some(address) => {
+                        self.peers
+                            .call_resolved(name, address, lane, path, hello)
+                            .await
+                    }
                     None => self.peers.call_address(name, lane, path, hello).await,
                 }
             };
             let to_error = |reason: String| {
-                let node = address.map_or_else(|| name.to_owned(), |address| format!("{name} ({address})"));
+                let node = address
+                    .map_or_else(|| name.to_owned(), |address| format!("{name} ({address})"));
                 Error::PeerFailed { node, reason }
             };
-            let response = tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| to_error("request timed out".to_owned()))??;
+            let response = tokio::time::timeout(REQUEST_TIMEOUT, call)
+                .await
+                .map_err(|_| to_error("request timed out".to_owned()))??;
             serde_json::from_slice(&response).map_err(|e| to_error(e.to_string()))
         }))
         .await
     }
 
     async fn join_via(&self, response: &HelloResponse, cluster: u128) -> Result<MetadataSnapshot> {
-        let local_node = serde_json::to_vec(&self.local_node).expect("in-memory serialization cannot fail");
-        let body = self.peers.call_address(&response.node.rpc, ConnectionClass::Requests, "/peer/v1/join", local_node).await?;
-        let joined: JoinResponse = serde_json::from_slice(&body)
-            .map_err(|e| Error::PeerFailed { node: response.node.name.clone(), reason: format!("invalid response: {e}") })?;
+        let local_node =
+            serde_json::to_vec(&self.local_node).expect("in-memory serialization cannot fail");
+        let body = self
+            .peers
+            .call_address(
+                &response.node.rpc,
+                ConnectionClass::Requests,
+                "/peer/v1/join",
+                local_node,
+            )
+            .await?;
+        let joined: JoinResponse =
+            serde_json::from_slice(&body).map_err(|e| Error::PeerFailed {
+                node: response.node.name.clone(),
+                reason: format!("invalid response: {e}"),
+            })?;
         if joined.cluster != cluster {
-            return Err(Error::ClusterMismatch { reason: format!("node {} changed its cluster", response.node.name) });
+            return Err(Error::ClusterMismatch {
+                reason: format!("node {} changed its cluster", response.node.name),
+            });
         }
-        self.commit_bootstrap(&BootstrapPromise { cluster, nodes: Vec::new() })?;
+        self.commit_bootstrap(&BootstrapPromise {
+            cluster,
+            nodes: Vec::new(),
+        })?;
         Ok(joined.snapshot)
     }
 
     /// Returns the initial voters if this node should coordinate a bootstrap: the expected number
     /// of storage nodes was discovered, none of them has a cluster, and this node has the smallest
     /// id.
-    fn choose_initial_voters(&self, responses: &[HelloResponse], bootstrap_expect: Option<u32>) -> Option<Vec<NodeInfo>> {
+    fn choose_initial_voters(
+        &self,
+        responses: &[HelloResponse],
+        bootstrap_expect: Option<u32>,
+    ) -> Option<Vec<NodeInfo>> {
         let bootstrap_expect = bootstrap_expect? as usize;
-        if !self.local_node.roles.storage || self.identity.lock().cluster.is_some() || responses.iter().any(has_cluster) {
+        if !self.local_node.roles.storage
+            || self.identity.lock().cluster.is_some()
+            || responses.iter().any(has_cluster)
+        {
             return None;
         }
-        let others = responses.iter().filter(|response| response.node.roles.storage).map(|response| response.node.clone());
+        let others = responses
+            .iter()
+            .filter(|response| response.node.roles.storage)
+            .map(|response| response.node.clone());
         let mut initial_voters: Vec<NodeInfo> = others.chain([self.local_node.clone()]).collect();
         initial_voters.sort_by_key(|node| node.id);
         (initial_voters.len() >= bootstrap_expect && initial_voters[0].id == self.local_node.id)
@@ -454,9 +604,19 @@ impl Discovery {
     /// Collects the promises of all initial voters and commits the bootstrap. Returns `false` if it
     /// was aborted, because another coordinator was first or a node did not respond in time.
     async fn collect_promises(&self, initial_voters: &[NodeInfo]) -> Result<bool> {
-        let cluster = self.identity.lock().cluster.expect("coordinator has a cluster id");
-        let promise = BootstrapPromise { cluster, nodes: initial_voters.to_vec() };
-        let others: Vec<&NodeInfo> = initial_voters.iter().filter(|node| node.id != self.local_node.id).collect();
+        let cluster = self
+            .identity
+            .lock()
+            .cluster
+            .expect("coordinator has a cluster id");
+        let promise = BootstrapPromise {
+            cluster,
+            nodes: initial_voters.to_vec(),
+        };
+        let others: Vec<&NodeInfo> = initial_voters
+            .iter()
+            .filter(|node| node.id != self.local_node.id)
+            .collect();
         let deadline = tokio::time::Instant::now() + PROMISES_TIMEOUT;
         let mut rounds = 0_u32;
         let mut waiting = others.clone();
@@ -466,7 +626,10 @@ impl Discovery {
                 match self.send_bootstrap_message(node, "found", &promise).await {
                     Ok(()) => {}
                     Err(Error::ClusterMismatch { reason }) => {
-                        tracing::info!(reason, "another node is already bootstrapping a cluster; aborting bootstrap");
+                        tracing::info!(
+                            reason,
+                            "another node is already bootstrapping a cluster; aborting bootstrap"
+                        );
                         return self.abort_bootstrap(&promise).await;
                     }
                     Err(error) if tokio::time::Instant::now() >= deadline => {
@@ -488,7 +651,11 @@ impl Discovery {
             }
         }
         self.commit_bootstrap(&promise)?;
-        tracing::info!(nodes = initial_voters.len(), cluster = format!("{cluster:032x}"), "cluster bootstrap committed");
+        tracing::info!(
+            nodes = initial_voters.len(),
+            cluster = format!("{cluster:032x}"),
+            "cluster bootstrap committed"
+        );
         for node in others {
             // A node that misses this message learns of the commit in its next discovery round.
             let _ = self.send_bootstrap_message(node, "begin", &promise).await;
@@ -501,19 +668,33 @@ impl Discovery {
         // Release locally first. A node that misses the message sees the abort in this node's next
         // hello response.
         self.release_promise(promise)?;
-        for node in promise.nodes.iter().filter(|node| node.id != self.local_node.id) {
+        for node in promise
+            .nodes
+            .iter()
+            .filter(|node| node.id != self.local_node.id)
+        {
             let _ = self.send_bootstrap_message(node, "release", promise).await;
         }
         Ok(false)
     }
 
-    async fn send_bootstrap_message(&self, node: &NodeInfo, endpoint: &str, promise: &BootstrapPromise) -> Result<()> {
+    async fn send_bootstrap_message(
+        &self,
+        node: &NodeInfo,
+        endpoint: &str,
+        promise: &BootstrapPromise,
+    ) -> Result<()> {
         let body = serde_json::to_vec(promise).expect("in-memory serialization cannot fail");
         let path = format!("/peer/v1/{endpoint}");
-        let call = self.peers.call_address(&node.rpc, ConnectionClass::Votes, &path, body);
+        let call = self
+            .peers
+            .call_address(&node.rpc, ConnectionClass::Votes, &path, body);
         match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
             Ok(response) => response.map(|_| ()),
-            Err(_) => Err(Error::PeerFailed { node: node.name.clone(), reason: "request timed out".to_owned() }),
+            Err(_) => Err(Error::PeerFailed {
+                node: node.name.clone(),
+                reason: "request timed out".to_owned(),
+            }),
         }
     }
 }
@@ -529,24 +710,34 @@ fn describe_wait_reason(
 ) -> String {
     match (promised_to, join_error, bootstrap_expect) {
         (Some(cluster), ..) => format!(
-            "this node is promised to cluster {cluster:032x}, whose bootstrap is incomplete because the coordinator does not respond; if the coordinator is permanently lost, restart this node with an empty --data-dir (it holds no data yet)"
+            "this node is promised to cluster {cluster:032x}, whose bootstrap is incomplete \
+             because the coordinator does not respond; if the coordinator is permanently lost, \
+             restart this node with an empty --data-dir (it holds no data yet)"
         ),
         (None, Some(join_error), _) => join_error,
-        (None, None, Some(bootstrap_expect)) => match responses.iter().find(|response| has_cluster(response)) {
-            Some(other) => format!(
-                "waiting for the cluster of node {}, which does not accept new nodes yet; start the other nodes of that cluster, and see the log of {0} for details",
-                other.node.name
-            ),
-            None => {
-                let discovered = 1 + responses.iter().filter(|response| response.node.roles.storage).count();
-                format!("waiting for {bootstrap_expect} storage nodes, {discovered} found")
+        (None, None, Some(bootstrap_expect)) => {
+            match responses.iter().find(|response| has_cluster(response)) {
+                Some(other) => format!(
+                    "waiting for the cluster of node {}, which does not accept new nodes yet; start \
+                 the other nodes of that cluster, and see the log of {0} for details",
+                    other.node.name
+                ),
+                None => {
+                    let discovered = 1 + responses
+                        .iter()
+                        .filter(|response| response.node.roles.storage)
+                        .count();
+                    format!("waiting for {bootstrap_expect} storage nodes, {discovered} found")
+                }
             }
-        },
+        }
         (None, None, None) if responses.is_empty() && !failures.is_empty() => {
             "all join addresses are unreachable; see the error of each".to_owned()
         }
         (None, None, None) => {
-            "none of the nodes belongs to a cluster; first start one of them without --join, or use --bootstrap-expect".to_owned()
+            "none of the nodes belongs to a cluster; first start one of them without --join, or \
+             use --bootstrap-expect"
+                .to_owned()
         }
     }
 }
@@ -561,7 +752,8 @@ fn ensure_same_cluster(ours: Option<u128>, theirs: Option<u128>, node: &NodeInfo
     match (ours, theirs) {
         (Some(ours), Some(theirs)) if ours != theirs => Err(Error::ClusterMismatch {
             reason: format!(
-                "cluster mismatch: node {} belongs to cluster {theirs:032x}, this node to {ours:032x}; restart it with an empty --data-dir to add it",
+                "cluster mismatch: node {} belongs to cluster {theirs:032x}, this node to \
+                 {ours:032x}; restart it with an empty --data-dir to add it",
                 node.name
             ),
         }),
@@ -570,8 +762,15 @@ fn ensure_same_cluster(ours: Option<u128>, theirs: Option<u128>, node: &NodeInfo
 }
 
 /// Returns the last known addresses of the other nodes, excluding those in `join`.
-pub(crate) fn known_addresses(join: &[String], nodes: impl Iterator<Item = NodeInfo>, local_id: NodeId) -> Vec<String> {
-    let mut all: Vec<String> = nodes.filter(|node| node.id != local_id && !node.rpc.is_empty()).map(|node| node.rpc).collect();
+pub(crate) fn known_addresses(
+    join: &[String],
+    nodes: impl Iterator<Item = NodeInfo>,
+    local_id: NodeId,
+) -> Vec<String> {
+    let mut all: Vec<String> = nodes
+        .filter(|node| node.id != local_id && !node.rpc.is_empty())
+        .map(|node| node.rpc)
+        .collect();
     all.retain(|rpc| !join.contains(rpc));
     all.sort_unstable();
     all.dedup();
@@ -597,11 +796,17 @@ mod tests {
         for _ in 0..count {
             listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
         }
-        let addresses: Vec<SocketAddr> = listeners.iter().map(|listener| listener.local_addr().unwrap()).collect();
+        let addresses: Vec<SocketAddr> = listeners
+            .iter()
+            .map(|listener| listener.local_addr().unwrap())
+            .collect();
         let (shutdown_tx, shutdown_rx) = watch::channel(false);
         let mut nodes = Vec::new();
         for (listener, id) in listeners.into_iter().zip(1..) {
-            let local_node = NodeInfo { rpc: listener.local_addr().unwrap().to_string(), ..NodeInfo::for_test(id) };
+            let local_node = NodeInfo {
+                rpc: listener.local_addr().unwrap().to_string(),
+                ..NodeInfo::for_test(id)
+            };
             let identity = Identity {
                 cluster: None,
                 node: local_node.id,
@@ -613,8 +818,12 @@ mod tests {
                 has_metadata: false,
                 rpc: None,
             };
-            let peers = PeerClient::new(local_node.id, PeerSecurity::default(), Runtimes::current());
-            let (disk, dir) = (Arc::new(FaultInjectionFileSystem::new(id)), PathBuf::from("/data"));
+            let peers =
+                PeerClient::new(local_node.id, PeerSecurity::default(), Runtimes::current());
+            let (disk, dir) = (
+                Arc::new(FaultInjectionFileSystem::new(id)),
+                PathBuf::from("/data"),
+            );
             let disk_space = Arc::new(DiskSpaceMonitor::new(disk.clone(), dir.clone(), 0));
             let mut discovery = Discovery::new(local_node, identity, disk, dir, peers.clone());
             let all = addresses.clone();
@@ -622,14 +831,24 @@ mod tests {
                 assert_eq!(name, "storage:2559");
                 Box::pin(std::future::ready(Ok(all.clone())))
             });
-            let (handlers, server) = (PeerHandlers::new(discovery, peers, disk_space), PeerServer::new(PeerSecurity::default()));
+            let (handlers, server) = (
+                PeerHandlers::new(discovery, peers, disk_space),
+                PeerServer::new(PeerSecurity::default()),
+            );
             server.set_handlers(handlers.clone());
             let handler_server = server.clone();
             let handler = move |request| {
                 let server = handler_server.clone();
                 async move { server.handle(request).await }
             };
-            tokio::spawn(serve::serve(listener, None, server, 10, handler, shutdown_rx.clone()));
+            tokio::spawn(serve::serve(
+                listener,
+                None,
+                server,
+                10,
+                handler,
+                shutdown_rx.clone(),
+            ));
             nodes.push(handlers);
         }
         (nodes, shutdown_tx)
@@ -639,8 +858,13 @@ mod tests {
     /// bootstraps with. The n-th node proposes the cluster id 7 + n.
     async fn run_discovery(nodes: &[Arc<PeerHandlers>]) -> Vec<usize> {
         let join = ["storage:2559".to_owned()];
-        let discoveries = nodes.iter().zip(7..).map(|(node, new_cluster)| node.discovery.discover(&join, Some(3), new_cluster));
-        let outcomes = tokio::time::timeout(Duration::from_secs(60), join_all(discoveries)).await.expect("discovery completes");
+        let discoveries = nodes
+            .iter()
+            .zip(7..)
+            .map(|(node, new_cluster)| node.discovery.discover(&join, Some(3), new_cluster));
+        let outcomes = tokio::time::timeout(Duration::from_secs(60), join_all(discoveries))
+            .await
+            .expect("discovery completes");
         let voter_counts = outcomes.into_iter().map(|outcome| match outcome.unwrap() {
             DiscoveryOutcome::Coordinator(initial_voters) => initial_voters.len(),
             DiscoveryOutcome::AlreadyMember => 0,
@@ -663,11 +887,25 @@ mod tests {
         let (nodes, _shutdown_tx) = start_behind_one_name(6).await;
         assert_eq!(run_discovery(&nodes[..3]).await, [3, 0, 0]);
         for node in &nodes[3..] {
-            let (responses, failures) = node.discovery.exchange_hellos(&["storage:2559".to_owned()]).await;
-            assert!(responses.len() == 5 && failures.is_empty(), "{} responses, {failures:?}", responses.len());
-            assert!(node.discovery.choose_initial_voters(&responses, Some(3)).is_none());
+            let (responses, failures) = node
+                .discovery
+                .exchange_hellos(&["storage:2559".to_owned()])
+                .await;
+            assert!(
+                responses.len() == 5 && failures.is_empty(),
+                "{} responses, {failures:?}",
+                responses.len()
+            );
+            assert!(
+                node.discovery
+                    .choose_initial_voters(&responses, Some(3))
+                    .is_none()
+            );
         }
-        let clusters: Vec<u128> = nodes.iter().filter_map(|node| node.discovery.cluster()).collect();
+        let clusters: Vec<u128> = nodes
+            .iter()
+            .filter_map(|node| node.discovery.cluster())
+            .collect();
         assert_eq!(clusters, [7, 7, 7]);
     }
 
@@ -679,9 +917,15 @@ mod tests {
         let client = PeerClient::new(NodeId(9), PeerSecurity::default(), Runtimes::current());
         client.set_address(node.id, &node.rpc);
         client.set_cluster_id(7);
-        client.call(node.id, ConnectionClass::Votes, "/peer/v1/alive", "").await.expect("same cluster id is accepted");
+        client
+            .call(node.id, ConnectionClass::Votes, "/peer/v1/alive", "")
+            .await
+            .expect("same cluster id is accepted");
         client.set_cluster_id(8);
-        let error = client.call(node.id, ConnectionClass::Votes, "/peer/v1/alive", "").await.unwrap_err();
+        let error = client
+            .call(node.id, ConnectionClass::Votes, "/peer/v1/alive", "")
+            .await
+            .unwrap_err();
         assert!(matches!(error, Error::ClusterMismatch { .. }), "{error}");
     }
 }

@@ -51,9 +51,11 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_REPORTED_FAILURES: usize = 5;
 const MAX_PROBED_PEERS: usize = 100;
 /// Text of that warning.
-const METADATA_UNAVAILABLE: &str = "metadata is unavailable: a quorum of the metadata group must be running";
+const METADATA_UNAVAILABLE: &str =
+    "metadata is unavailable: a quorum of the metadata group must be running";
 /// Hint appended to the warning if no storage node is reachable.
-const RECOVERY_HINT: &str = "; if these nodes are permanently lost, see 'alluvium cluster recover --help'";
+const RECOVERY_HINT: &str =
+    "; if these nodes are permanently lost, see 'alluvium cluster recover --help'";
 
 impl NodeContext {
     /// Opens the metadata on this node and initializes the cluster if it is new. Returns once this
@@ -66,12 +68,24 @@ impl NodeContext {
         let (member, published) = self.open_metadata_member(initial_voters).await?.unzip();
         let published = published.unwrap_or_default();
         if let DiscoveryOutcome::Joined(snapshot) = &discovery_outcome {
-            published.publish(Arc::new(snapshot.state.clone().after_load()), snapshot.next_index);
+            published.publish(
+                Arc::new(snapshot.state.clone().after_load()),
+                snapshot.next_index,
+            );
         }
-        let metadata = MetadataClient::new(member, self.peers().cloned(), self.runtime.clone(), published.clone());
+        let metadata = MetadataClient::new(
+            member,
+            self.peers().cloned(),
+            self.runtime.clone(),
+            published.clone(),
+        );
         if let Some(handlers) = &self.peer_handlers {
             handlers.register_metadata(metadata.clone());
-            tokio::spawn(metadata::follow::run_watch(metadata.clone(), published, handlers.peers().clone()));
+            tokio::spawn(metadata::follow::run_watch(
+                metadata.clone(),
+                published,
+                handlers.peers().clone(),
+            ));
             self.announce_to_peers(&metadata).await?;
         }
         self.initialize_cluster(&metadata, initial_voters).await?;
@@ -92,26 +106,44 @@ impl NodeContext {
             return Ok(None);
         }
         // A standalone node has shards from its first startup on.
-        let had_metadata =
-            self.known_replicas.has_replicas() || self.peer_handlers.as_ref().is_some_and(|handlers| handlers.discovery.has_metadata());
+        let had_metadata = self.known_replicas.has_replicas()
+            || self
+                .peer_handlers
+                .as_ref()
+                .is_some_and(|handlers| handlers.discovery.has_metadata());
         if had_metadata && !has_log {
-            let message = "the metadata (databases, schemas, shard placement) is missing, including this node's Raft state; restore the directory, or start a new node with an empty --data-dir"
-                .to_owned();
-            return Err(storage::Error::Corrupt { path: dir, offset: 0, reason: message }.into());
+            let message =
+                "the metadata (databases, schemas, shard placement) is missing, including this \
+                 node's Raft state; restore the directory, or start a new node with an empty \
+                 --data-dir"
+                    .to_owned();
+            return Err(storage::Error::Corrupt {
+                path: dir,
+                offset: 0,
+                reason: message,
+            }
+            .into());
         }
         create_dir_durably(&*self.options.fs, &dir, &self.options.data_dir)?;
         let node_ctx = self.clone();
         let (log, (state_machine, published)) = run_blocking(move || {
             let wal = node_ctx.wal_options(dir.join("wal"), METADATA_SEGMENT_BYTES);
-            let failure_sinks = HealthHandles { group: Arc::default(), node: node_ctx.health.clone() };
+            let failure_sinks = HealthHandles {
+                group: Arc::default(),
+                node: node_ctx.health.clone(),
+            };
             let log = LogStore::open(
                 GroupKind::Metadata,
                 METADATA_GROUP_NAME,
                 wal,
-                (node_ctx.local_node.id.0, node_ctx.initial_replica_id(GroupId::Metadata, node_ctx.local_node.id)),
+                (
+                    node_ctx.local_node.id.0,
+                    node_ctx.initial_replica_id(GroupId::Metadata, node_ctx.local_node.id),
+                ),
                 failure_sinks,
             )?;
-            let (state_machine, published) = MetadataStateMachine::open(node_ctx.options.fs.clone(), dir.join("snapshot"))?;
+            let (state_machine, published) =
+                MetadataStateMachine::open(node_ctx.options.fs.clone(), dir.join("snapshot"))?;
             state_machine.ensure_no_gap(log.log().purged_index())?;
             Ok((log, (state_machine, published)))
         })
@@ -124,17 +156,43 @@ impl NodeContext {
         }
         let bootstrap_mode = match initial_voters.is_empty() {
             true => BootstrapMode::Join,
-            false => BootstrapMode::Initialize(self.initial_members(GroupId::Metadata, initial_voters.iter().cloned())),
+            false => BootstrapMode::Initialize(
+                self.initial_members(GroupId::Metadata, initial_voters.iter().cloned()),
+            ),
         };
         let group_log = log.log();
-        let network = GroupNetwork { group: GroupId::Metadata, peers: self.peers().cloned(), local: Arc::default() };
-        let raft = group::start(METADATA_GROUP_NAME, self.local_node.id.0, bootstrap_mode, log, state_machine, network).await?;
+        let network = GroupNetwork {
+            group: GroupId::Metadata,
+            peers: self.peers().cloned(),
+            local: Arc::default(),
+        };
+        let raft = group::start(
+            METADATA_GROUP_NAME,
+            self.local_node.id.0,
+            bootstrap_mode,
+            log,
+            state_machine,
+            network,
+        )
+        .await?;
         if let Some(handlers) = &self.peer_handlers {
-            handlers.register_group(GroupId::Metadata, GroupHandle::Metadata(raft.clone()), group_log.clone());
+            handlers.register_group(
+                GroupId::Metadata,
+                GroupHandle::Metadata(raft.clone()),
+                group_log.clone(),
+            );
         }
-        self.runtime.spawn(stop_node_on_failure(raft.clone(), self.health.clone()));
+        self.runtime
+            .spawn(stop_node_on_failure(raft.clone(), self.health.clone()));
         let leadership = LeadershipChecker::new(GroupId::Metadata, self.peers().cloned());
-        Ok(Some((metadata::MetadataReplica { raft, log: group_log, leadership }, published)))
+        Ok(Some((
+            metadata::MetadataReplica {
+                raft,
+                log: group_log,
+                leadership,
+            },
+            published,
+        )))
     }
 
     /// Advertises this node's address and learns the addresses of its peers. A background task
@@ -144,7 +202,10 @@ impl NodeContext {
     /// Fails if a peer reports that this node was removed, because removed nodes could otherwise
     /// form a quorum among themselves. Also fails if only nodes of another cluster respond.
     async fn announce_to_peers(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
-        let (Some(handlers), Some(peer_options)) = (&self.peer_handlers, &self.options.peers) else { return Ok(()) };
+        let (Some(handlers), Some(peer_options)) = (&self.peer_handlers, &self.options.peers)
+        else {
+            return Ok(());
+        };
         // Apply an address from the metadata only when it changes. Until then, the address that a
         // node reports itself is more recent.
         let mut committed_addresses: HashMap<NodeId, String> = HashMap::new();
@@ -153,53 +214,92 @@ impl NodeContext {
             committed_addresses.insert(node.id, node.rpc.clone());
         }
         // The `join` addresses were already checked before anything was opened.
-        handlers.discovery.ensure_not_duplicate(&self.known_storage_addresses(metadata, &peer_options.join)).await?;
+        handlers
+            .discovery
+            .ensure_not_duplicate(&self.known_storage_addresses(metadata, &peer_options.join))
+            .await?;
         // A cached address may have been reassigned to any other process, so only failures of
         // `join` addresses count.
-        let exchange_hellos = move |handlers: Arc<PeerHandlers>, metadata: Arc<MetadataClient>, join: Vec<String>, local_id: NodeId| async move {
-            let cached_addresses = bootstrap::known_addresses(&join, metadata.state().nodes.values().cloned(), local_id);
+        let exchange_hellos = move |handlers: Arc<PeerHandlers>,
+                                    metadata: Arc<MetadataClient>,
+                                    join: Vec<String>,
+                                    local_id: NodeId| async move {
+            let cached_addresses = bootstrap::known_addresses(
+                &join,
+                metadata.state().nodes.values().cloned(),
+                local_id,
+            );
             let discovery = &handlers.discovery;
-            let ((mut responses, failures), (more_responses, _)) =
-                tokio::join!(discovery.exchange_hellos(&join), discovery.exchange_hellos(&cached_addresses));
+            let ((mut responses, failures), (more_responses, _)) = tokio::join!(
+                discovery.exchange_hellos(&join),
+                discovery.exchange_hellos(&cached_addresses)
+            );
             responses.extend(more_responses);
             (responses, failures)
         };
-        let (handlers, metadata, join, local_id) = (handlers.clone(), metadata.clone(), peer_options.join.clone(), self.local_node.id);
+        let (handlers, metadata, join, local_id) = (
+            handlers.clone(),
+            metadata.clone(),
+            peer_options.join.clone(),
+            self.local_node.id,
+        );
         let deadline = Instant::now() + CLUSTER_MISMATCH_TIMEOUT;
         let responses = loop {
-            let (responses, failures) = exchange_hellos(handlers.clone(), metadata.clone(), join.clone(), local_id).await;
-            let cluster_mismatch =
-                failures.into_iter().find_map(|error| if let Error::ClusterMismatch { reason } = error { Some(reason) } else { None });
+            let (responses, failures) =
+                exchange_hellos(handlers.clone(), metadata.clone(), join.clone(), local_id).await;
+            let cluster_mismatch = failures.into_iter().find_map(|error| {
+                if let Error::ClusterMismatch { reason } = error {
+                    Some(reason)
+                } else {
+                    None
+                }
+            });
             match cluster_mismatch.filter(|_| responses.is_empty()) {
                 None => break responses,
                 Some(reason) if Instant::now() > deadline => {
-                    let hint = "the nodes in --join belong to a different cluster than --data-dir; use an empty --data-dir to join them, or remove them from --join";
-                    return Err(Error::ClusterMismatch { reason: format!("{reason}; {hint}") });
+                    let hint = "the nodes in --join belong to a different cluster than --data-dir; use \
+                         an empty --data-dir to join them, or remove them from --join";
+                    return Err(Error::ClusterMismatch {
+                        reason: format!("{reason}; {hint}"),
+                    });
                 }
                 // Other nodes of this cluster may still be starting.
                 Some(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
-        if responses.iter().flat_map(|answer| &answer.nodes).any(|node| node.id == local_id && node.is_removed) {
-            return Err(Error::ClusterMismatch { reason: metadata::removed_node_message(&self.local_node.name) });
+        if responses
+            .iter()
+            .flat_map(|answer| &answer.nodes)
+            .any(|node| node.id == local_id && node.is_removed)
+        {
+            return Err(Error::ClusterMismatch {
+                reason: metadata::removed_node_message(&self.local_node.name),
+            });
         }
         tokio::spawn(async move {
             let (mut metadata_changes, mut was_disconnected) = (metadata.subscribe(), false);
             loop {
                 for node in metadata.state().nodes.values() {
-                    if committed_addresses.insert(node.id, node.rpc.clone()).as_ref() != Some(&node.rpc) {
+                    if committed_addresses
+                        .insert(node.id, node.rpc.clone())
+                        .as_ref()
+                        != Some(&node.rpc)
+                    {
                         handlers.peers().set_address(node.id, &node.rpc);
                     }
                 }
                 if metadata.state().cluster.is_none() {
-                    exchange_hellos(handlers.clone(), metadata.clone(), join.clone(), local_id).await;
+                    exchange_hellos(handlers.clone(), metadata.clone(), join.clone(), local_id)
+                        .await;
                     let _ = tokio::time::timeout(RETRY_DELAY * 5, metadata_changes.changed()).await;
                     continue;
                 }
-                let _ = tokio::time::timeout(REDISCOVERY_INTERVAL, metadata_changes.changed()).await;
+                let _ =
+                    tokio::time::timeout(REDISCOVERY_INTERVAL, metadata_changes.changed()).await;
                 // All storage nodes may have new addresses, and they do not know this node until
                 // they have elected a leader.
-                let is_disconnected = metadata.local_replica().is_none() && !metadata.is_state_fresh();
+                let is_disconnected =
+                    metadata.local_replica().is_none() && !metadata.is_state_fresh();
                 if is_disconnected {
                     handlers.discovery.exchange_hellos(&join).await;
                 } else if was_disconnected {
@@ -218,31 +318,61 @@ impl NodeContext {
     fn known_storage_addresses(&self, metadata: &MetadataClient, join: &[String]) -> Vec<String> {
         let mut addresses: HashMap<NodeId, String> = HashMap::new();
         if let Some(member) = metadata.local_replica() {
-            addresses.extend(group::membership(&member.raft).nodes().map(|(id, node)| (NodeId(*id), node.rpc.clone())));
+            addresses.extend(
+                group::membership(&member.raft)
+                    .nodes()
+                    .map(|(id, node)| (NodeId(*id), node.rpc.clone())),
+            );
         }
-        for node in metadata.state().nodes.values().filter(|node| node.roles.storage && node.state != NodeState::Gone) {
+        for node in metadata
+            .state()
+            .nodes
+            .values()
+            .filter(|node| node.roles.storage && node.state != NodeState::Gone)
+        {
             addresses.insert(node.id, node.rpc.clone());
         }
         addresses.remove(&self.local_node.id);
-        addresses.into_values().filter(|rpc| !rpc.is_empty() && !join.contains(rpc)).collect()
+        addresses
+            .into_values()
+            .filter(|rpc| !rpc.is_empty() && !join.contains(rpc))
+            .collect()
     }
 
     /// Initializes the cluster if this node is the bootstrap coordinator. Returns once the cluster
     /// is initialized.
-    async fn initialize_cluster(&self, metadata: &Arc<MetadataClient>, initial_voters: &[NodeInfo]) -> Result<()> {
+    async fn initialize_cluster(
+        &self,
+        metadata: &Arc<MetadataClient>,
+        initial_voters: &[NodeInfo],
+    ) -> Result<()> {
         let mut metadata_changes = metadata.subscribe();
         let mut warn_delay = FIRST_WARN_DELAY;
         while metadata.state().cluster.is_none() {
             if initial_voters.is_empty() {
-                if tokio::time::timeout(warn_delay, metadata_changes.changed()).await.is_err() {
-                    self.warn_metadata_unavailable("this node has not received any metadata yet").await;
+                if tokio::time::timeout(warn_delay, metadata_changes.changed())
+                    .await
+                    .is_err()
+                {
+                    self.warn_metadata_unavailable("this node has not received any metadata yet")
+                        .await;
                     warn_delay = WARN_INTERVAL;
                 }
                 continue;
             }
             let shards = ShardMap::even(self.options.shards);
-            let replication = self.options.peers.as_ref().and_then(|peer_options| peer_options.replicas).unwrap_or(DEFAULT_REPLICATION);
-            let command = Command::Bootstrap { cluster: self.cluster_id, shards, replication, nodes: initial_voters.to_vec() };
+            let replication = self
+                .options
+                .peers
+                .as_ref()
+                .and_then(|peer_options| peer_options.replicas)
+                .unwrap_or(DEFAULT_REPLICATION);
+            let command = Command::Bootstrap {
+                cluster: self.cluster_id,
+                shards,
+                replication,
+                nodes: initial_voters.to_vec(),
+            };
             match metadata.propose(command).await {
                 Ok(_) => {}
                 Err(error) if self.peer_handlers.is_none() => return Err(error),
@@ -252,7 +382,11 @@ impl NodeContext {
                 }
             }
         }
-        if let Some(handlers) = self.peer_handlers.as_ref().filter(|_| !initial_voters.is_empty()) {
+        if let Some(handlers) = self
+            .peer_handlers
+            .as_ref()
+            .filter(|_| !initial_voters.is_empty())
+        {
             let handlers = handlers.clone();
             run_blocking(move || handlers.discovery.record_initialized()).await?;
         }
@@ -262,17 +396,30 @@ impl NodeContext {
     /// Warns that the metadata is unavailable and lists the errors of some unreachable peers, which
     /// may be the cause. Unsafe recovery is suggested only if no storage node is reachable.
     async fn warn_metadata_unavailable(&self, reason: &str) {
-        let (Some(handlers), Some(peer_options)) = (&self.peer_handlers, &self.options.peers) else { return };
+        let (Some(handlers), Some(peer_options)) = (&self.peer_handlers, &self.options.peers)
+        else {
+            return;
+        };
         let peers = handlers.peers();
         let mut addresses = peer_options.join.clone();
         addresses.extend(
-            peers.known_nodes().into_iter().filter_map(|node| peers.address(node)).filter(|address| !peer_options.join.contains(address)),
+            peers
+                .known_nodes()
+                .into_iter()
+                .filter_map(|node| peers.address(node))
+                .filter(|address| !peer_options.join.contains(address)),
         );
         addresses.truncate(MAX_PROBED_PEERS);
         let (responses, failures) = handlers.discovery.exchange_hellos(&addresses).await;
-        let any_reachable = responses.iter().any(|answer| answer.node.roles.storage) || failures.iter().any(is_peer_response);
+        let any_reachable = responses.iter().any(|answer| answer.node.roles.storage)
+            || failures.iter().any(is_peer_response);
         let hint = if any_reachable { "" } else { RECOVERY_HINT };
-        let unreachable = failures.iter().map(describe_with_hint).take(MAX_REPORTED_FAILURES).collect::<Vec<_>>().join("; ");
+        let unreachable = failures
+            .iter()
+            .map(describe_with_hint)
+            .take(MAX_REPORTED_FAILURES)
+            .collect::<Vec<_>>()
+            .join("; ");
         tracing::warn!(reason, unreachable, "{METADATA_UNAVAILABLE}{hint}");
     }
 
@@ -295,29 +442,49 @@ impl NodeContext {
     }
 
     async fn try_register(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
-        let Some(handlers) = self.peer_handlers.clone().filter(|handlers| handlers.discovery.is_renamed()) else {
-            return metadata.register(self.local_node.clone(), self.peers()).await;
+        let Some(handlers) = self
+            .peer_handlers
+            .clone()
+            .filter(|handlers| handlers.discovery.is_renamed())
+        else {
+            return metadata
+                .register(self.local_node.clone(), self.peers())
+                .await;
         };
         // Only a node with an empty directory may replace the node that has its name. This one may
         // have been renamed by mistake.
         metadata.refresh().await?;
         let state = metadata.state().clone();
         let is_needed = |node: &NodeInfo| {
-            node.state == NodeState::Active || state.placements.values().any(|placement| placement.replicas.contains(&node.id))
+            node.state == NodeState::Active
+                || state
+                    .placements
+                    .values()
+                    .any(|placement| placement.replicas.contains(&node.id))
         };
         let has_name = |node: &&NodeInfo| {
-            node.name == self.local_node.name && node.id != self.local_node.id && node.roles.storage && !node.is_removed && is_needed(node)
+            node.name == self.local_node.name
+                && node.id != self.local_node.id
+                && node.roles.storage
+                && !node.is_removed
+                && is_needed(node)
         };
-        if let (Some(local_node), Some(other)) = (state.nodes.get(&self.local_node.id), state.nodes.values().find(has_name)) {
+        if let (Some(local_node), Some(other)) = (
+            state.nodes.get(&self.local_node.id),
+            state.nodes.values().find(has_name),
+        ) {
             let reason = format!(
-                "node name conflict: {} is the data directory of node {}, and {} is a different node that would be removed; start with --node-id {1}, or with an unused name",
+                "node name conflict: {} is the data directory of node {}, and {} is a different \
+                 node that would be removed; start with --node-id {1}, or with an unused name",
                 self.options.data_dir.display(),
                 local_node.name,
                 other.name
             );
             return Err(Error::ClusterMismatch { reason });
         }
-        metadata.register(self.local_node.clone(), self.peers()).await?;
+        metadata
+            .register(self.local_node.clone(), self.peers())
+            .await?;
         run_blocking(move || handlers.discovery.record_name()).await
     }
 
@@ -327,7 +494,11 @@ impl NodeContext {
         }
         let path = self.options.data_dir.join("meta");
         let message = "metadata belongs to a different cluster than its data directory".to_owned();
-        Err(Error::Storage(storage::Error::Corrupt { path, offset: 0, reason: message }))
+        Err(Error::Storage(storage::Error::Corrupt {
+            path,
+            offset: 0,
+            reason: message,
+        }))
     }
 }
 

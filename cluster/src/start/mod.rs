@@ -74,8 +74,16 @@ pub(crate) async fn start(options: ClusterOptions) -> Result<Arc<Cluster>> {
         .build()
         .map_err(|e| storage::Error::io("start threads for", &options.data_dir, e))?;
     let mut runtime = RuntimeGuard(Some(runtime));
-    let handle = runtime.0.as_ref().expect("runtime was just created").handle().clone();
-    let runtimes = Runtimes { raft: handle.clone(), clients: Handle::current() };
+    let handle = runtime
+        .0
+        .as_ref()
+        .expect("runtime was just created")
+        .handle()
+        .clone();
+    let runtimes = Runtimes {
+        raft: handle.clone(),
+        clients: Handle::current(),
+    };
     let started = handle.spawn(open(options, runtimes)).await;
     let cluster = started.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
     *cluster.runtime.lock() = runtime.0.take();
@@ -96,26 +104,60 @@ impl Drop for RuntimeGuard {
 
 async fn open(mut options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster>> {
     let runtime = runtimes.raft.clone();
-    let monitored_fs = options.peers.as_ref().map(|_| Arc::new(MonitoredFileSystem::new(options.fs.clone())));
+    let monitored_fs = options
+        .peers
+        .as_ref()
+        .map(|_| Arc::new(MonitoredFileSystem::new(options.fs.clone())));
     if let Some(monitored_fs) = &monitored_fs {
         options.fs = monitored_fs.clone();
     }
     let disk = options.fs.clone();
     let mut id_generator = IdGenerator::new(options.seed);
-    disk.create_dir_all(&options.data_dir).map_err(|e| storage::Error::io("create", options.data_dir.clone(), e))?;
-    let identity = Identity::load_or_create(&*disk, &options.data_dir, &options.node, options.peers.is_some(), &mut id_generator)?;
+    disk.create_dir_all(&options.data_dir)
+        .map_err(|e| storage::Error::io("create", options.data_dir.clone(), e))?;
+    let identity = Identity::load_or_create(
+        &*disk,
+        &options.data_dir,
+        &options.node,
+        options.peers.is_some(),
+        &mut id_generator,
+    )?;
     let local_node = local_node_info(&options, &identity);
     let new_cluster_id = id_generator.next_id();
-    let disk_space = Arc::new(DiskSpaceMonitor::new(disk.clone(), options.data_dir.clone(), RESERVE_BYTES));
+    let disk_space = Arc::new(DiskSpaceMonitor::new(
+        disk.clone(),
+        options.data_dir.clone(),
+        RESERVE_BYTES,
+    ));
     let (handlers, discovery_outcome) = match &options.peers {
         None => (None, DiscoveryOutcome::AlreadyMember),
         Some(peer_options) => {
-            let peers = PeerClient::new(local_node.id, peer_options.server.security().clone(), runtimes);
-            let discovery = Discovery::new(local_node.clone(), identity.clone(), disk.clone(), options.data_dir.clone(), peers.clone());
+            let peers = PeerClient::new(
+                local_node.id,
+                peer_options.server.security().clone(),
+                runtimes,
+            );
+            let discovery = Discovery::new(
+                local_node.clone(),
+                identity.clone(),
+                disk.clone(),
+                options.data_dir.clone(),
+                peers.clone(),
+            );
             let handlers = PeerHandlers::new(discovery, peers, disk_space.clone());
             peer_options.server.set_handlers(handlers.clone());
-            handlers.discovery.ensure_not_duplicate(&peer_options.join).await?;
-            let discovery_outcome = handlers.discovery.discover(&peer_options.join, peer_options.bootstrap_expect, new_cluster_id).await?;
+            handlers
+                .discovery
+                .ensure_not_duplicate(&peer_options.join)
+                .await?;
+            let discovery_outcome = handlers
+                .discovery
+                .discover(
+                    &peer_options.join,
+                    peer_options.bootstrap_expect,
+                    new_cluster_id,
+                )
+                .await?;
             (Some(handlers), discovery_outcome)
         }
     };
@@ -127,17 +169,29 @@ async fn open(mut options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Clu
     };
     let syncer = Syncer::start();
     let metrics = Metrics::new(syncer.metrics().clone());
-    let cluster_id =
-        handlers.as_ref().map_or(identity.cluster, |s| s.discovery.cluster()).expect("node belongs to a cluster after discovery");
+    let cluster_id = handlers
+        .as_ref()
+        .map_or(identity.cluster, |s| s.discovery.cluster())
+        .expect("node belongs to a cluster after discovery");
     let health = Arc::new(Health::new());
-    let watchdog = DiskWatchdog::new(options.data_dir.clone(), health.clone(), metrics.disk_stall_seconds.clone());
+    let watchdog = DiskWatchdog::new(
+        options.data_dir.clone(),
+        health.clone(),
+        metrics.disk_stall_seconds.clone(),
+    );
     if let Some(monitored_fs) = monitored_fs {
-        watchdog.spawn(monitored_fs).map_err(|e| storage::Error::io("start threads for", &options.data_dir, e))?;
+        watchdog
+            .spawn(monitored_fs)
+            .map_err(|e| storage::Error::io("start threads for", &options.data_dir, e))?;
     }
     let node_ctx = Arc::new(NodeContext {
         disk_space,
         compaction_budget: CompactionBudget::new(RESERVE_BYTES),
-        write_buffer_manager: WriteBufferManager::new(options.memtable_bytes, options.flush_bytes as u64, metrics.memtable_bytes.clone()),
+        write_buffer_manager: WriteBufferManager::new(
+            options.memtable_bytes,
+            options.flush_bytes as u64,
+            metrics.memtable_bytes.clone(),
+        ),
         job_limiter: Arc::new(JobLimiter::new(core_count())),
         health,
         watchdog,
@@ -151,7 +205,9 @@ async fn open(mut options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Clu
         options,
         runtime,
     });
-    let metadata = node_ctx.open_metadata(discovery_outcome, &initial_voters).await?;
+    let metadata = node_ctx
+        .open_metadata(discovery_outcome, &initial_voters)
+        .await?;
     node_ctx.ensure_same_cluster(&metadata)?;
     node_ctx.register(&metadata).await?;
 
@@ -162,7 +218,10 @@ async fn open(mut options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Clu
         peers: node_ctx.peers().cloned(),
         retention: RetentionController::new(
             weak.clone(),
-            SteadyClock::new(node_ctx.options.clock.clone(), metadata.state().persisted_time),
+            SteadyClock::new(
+                node_ctx.options.clock.clone(),
+                metadata.state().persisted_time,
+            ),
         ),
         metrics: node_ctx.metrics.clone(),
         max_waiting_bytes: node_ctx.options.max_waiting_bytes,
@@ -185,7 +244,9 @@ async fn open(mut options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Clu
     } else {
         match cluster.retention.advance(None).await {
             // Start even if the disk is full, so that existing data can be read.
-            Err(error) if error.kind() == ErrorKind::Unavailable => tracing::warn!(%error, "failed to advance retention cutoffs"),
+            Err(error) if error.kind() == ErrorKind::Unavailable => {
+                tracing::warn!(%error, "failed to advance retention cutoffs")
+            }
             result => result?,
         }
     }
@@ -203,7 +264,11 @@ async fn open(mut options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Clu
 fn local_node_info(options: &ClusterOptions, identity: &Identity) -> NodeInfo {
     let (roles, http, rpc) = match &options.peers {
         None => (Roles::ALL, String::new(), String::new()),
-        Some(peer_options) => (peer_options.roles, peer_options.http.clone(), peer_options.rpc.clone()),
+        Some(peer_options) => (
+            peer_options.roles,
+            peer_options.http.clone(),
+            peer_options.rpc.clone(),
+        ),
     };
     NodeInfo {
         is_removed: false,

@@ -51,21 +51,40 @@ pub(crate) struct NodeContext {
 
 impl NodeContext {
     pub(crate) fn peers(&self) -> Option<&Arc<PeerClient>> {
-        self.peer_handlers.as_ref().map(|peer_handlers| peer_handlers.peers())
+        self.peer_handlers
+            .as_ref()
+            .map(|peer_handlers| peer_handlers.peers())
     }
 
     pub(crate) fn wal_options(&self, dir: PathBuf, (first, max): (u64, u64)) -> WalOptions {
-        WalOptions { fs: self.options.fs.clone(), syncer: self.syncer.clone(), dir, first_segment_bytes: first, max_segment_bytes: max }
+        WalOptions {
+            fs: self.options.fs.clone(),
+            syncer: self.syncer.clone(),
+            dir,
+            first_segment_bytes: first,
+            max_segment_bytes: max,
+        }
     }
 
     pub(crate) fn initial_replica_id(&self, group: GroupId, node: NodeId) -> ReplicaId {
         initial_replica_id(self.cluster_id, group, node)
     }
 
-    pub(crate) fn initial_members(&self, group: GroupId, nodes: impl Iterator<Item = NodeInfo>) -> BTreeMap<u64, GroupMember> {
+    pub(crate) fn initial_members(
+        &self,
+        group: GroupId,
+        nodes: impl Iterator<Item = NodeInfo>,
+    ) -> BTreeMap<u64, GroupMember> {
         let member = |node: NodeInfo| {
             let replica = self.initial_replica_id(group, node.id);
-            (node.id.0, GroupMember { name: node.name, replica, rpc: node.rpc })
+            (
+                node.id.0,
+                GroupMember {
+                    name: node.name,
+                    replica,
+                    rpc: node.rpc,
+                },
+            )
         };
         nodes.map(member).collect()
     }
@@ -78,13 +97,17 @@ impl NodeContext {
     /// this process does not.
     pub(crate) fn mark_tombstoned(&self, shard: ShardId) -> std::io::Result<()> {
         departed::write_tombstone(&*self.options.fs, &self.shard_dir(shard))?;
-        self.known_replicas.remove(shard).map_err(std::io::Error::other)
+        self.known_replicas
+            .remove(shard)
+            .map_err(std::io::Error::other)
     }
 
     /// Removes a tombstoned directory.
     pub(crate) fn remove_tombstoned(&self, dir: &Path) -> std::io::Result<()> {
         if let Some(shard) = parse_shard_dir(dir) {
-            self.known_replicas.remove(shard).map_err(std::io::Error::other)?;
+            self.known_replicas
+                .remove(shard)
+                .map_err(std::io::Error::other)?;
         }
         departed::delete_replica_dir(&*self.options.fs, dir)
     }
@@ -106,20 +129,31 @@ impl NodeContext {
 /// Returns the replica id of `node` in the initial membership of `group`. It is deterministic, so
 /// all initial voters compute the same id.
 pub(crate) fn initial_replica_id(cluster_id: u128, group: GroupId, node: NodeId) -> ReplicaId {
-    ReplicaId(xxh3_128(format!("{cluster_id:032x} {group} {node}").as_bytes()))
+    ReplicaId(xxh3_128(
+        format!("{cluster_id:032x} {group} {node}").as_bytes(),
+    ))
 }
 
 /// Returns `true` if `dir` is empty or does not exist.
 pub(crate) fn is_dir_empty(disk: &dyn FileSystem, dir: &Path) -> Result<bool> {
-    Ok(disk.list(dir).map_err(|e| storage::Error::io("list", dir, e))?.is_empty())
+    Ok(disk
+        .list(dir)
+        .map_err(|e| storage::Error::io("list", dir, e))?
+        .is_empty())
 }
 
 /// Creates a directory under `data_dir` and syncs its ancestors. If a crash lost the directory, the
 /// replica would bootstrap its group again without the entries that it had acknowledged.
 pub(crate) fn create_dir_durably(disk: &dyn FileSystem, dir: &Path, data_dir: &Path) -> Result<()> {
-    disk.create_dir_all(dir).map_err(|e| storage::Error::io("create", dir, e))?;
-    for parent in dir.ancestors().skip(1).take_while(|parent| parent.starts_with(data_dir)) {
-        disk.sync_dir(parent).map_err(|e| storage::Error::io("sync", parent, e))?;
+    disk.create_dir_all(dir)
+        .map_err(|e| storage::Error::io("create", dir, e))?;
+    for parent in dir
+        .ancestors()
+        .skip(1)
+        .take_while(|parent| parent.starts_with(data_dir))
+    {
+        disk.sync_dir(parent)
+            .map_err(|e| storage::Error::io("sync", parent, e))?;
     }
     Ok(())
 }

@@ -9,7 +9,10 @@ use storage::compaction::CompactionMode;
 use storage::entry::ApplyOutcome;
 use tokio::time::Instant;
 
-use super::{Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit, edit_size, notify_waiters};
+use super::{
+    Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
+    edit_size, notify_waiters,
+};
 use crate::{Error, Result};
 
 /// A day partition that has received no file for this long, or up to twice as long, is idle. An
@@ -29,7 +32,10 @@ impl IdleTracker {
         if now >= self.checkpoint.0 + IDLE_AFTER {
             self.idle_index = Some(std::mem::replace(&mut self.checkpoint, (now, flushed)).1);
         }
-        self.idle_index.map_or(CompactionMode::Incremental, |since| CompactionMode::IncludeIdleDays { since })
+        self.idle_index
+            .map_or(CompactionMode::Incremental, |since| {
+                CompactionMode::IncludeIdleDays { since }
+            })
     }
 }
 
@@ -39,11 +45,26 @@ impl MaintenanceContext {
         let mut backoff: Option<Backoff> = None;
         let (mut scrub, mut last_scrub) = (Scrubber::default(), Instant::now());
         let mut pending_edit = None;
-        let flushed = || self.replica.store().flushed().0.map_or(LogIndex(0), |(_, index)| index);
-        let mut idle_tracker = IdleTracker { checkpoint: (Instant::now(), flushed()), idle_index: None };
-        while let Some(waiters) = self.wait_for_requests(requests, backoff.map_or(POLL_INTERVAL * 12, |backoff| backoff.delay)) {
+        let flushed = || {
+            self.replica
+                .store()
+                .flushed()
+                .0
+                .map_or(LogIndex(0), |(_, index)| index)
+        };
+        let mut idle_tracker = IdleTracker {
+            checkpoint: (Instant::now(), flushed()),
+            idle_index: None,
+        };
+        while let Some(waiters) = self.wait_for_requests(
+            requests,
+            backoff.map_or(POLL_INTERVAL * 12, |backoff| backoff.delay),
+        ) {
             let elapsed = std::mem::replace(&mut last_scrub, Instant::now()).elapsed();
-            self.replica.metrics().scrubbed_bytes.inc_by(scrub.step(self.replica.store(), elapsed));
+            self.replica
+                .metrics()
+                .scrubbed_bytes
+                .inc_by(scrub.step(self.replica.store(), elapsed));
             let mut next_backoff = None;
             if !self.replica.raft().is_leader() {
                 pending_edit = None;
@@ -55,17 +76,27 @@ impl MaintenanceContext {
                 let upto = flushed();
                 // Refresh first: the files of a table that this node does not know yet would be
                 // skipped.
-                let result = self
-                    .wait_for(self.metadata.refresh())
-                    .and_then(|()| self.compact(table, CompactionMode::Full { up_to: upto }, &mut pending_edit, || !result_tx.is_closed()));
-                next_backoff =
-                    next_backoff.or(result.as_ref().err().map(|error| self.record_failure(MaintenanceJob::Compact, error, backoff)));
+                let result = self.wait_for(self.metadata.refresh()).and_then(|()| {
+                    self.compact(
+                        table,
+                        CompactionMode::Full { up_to: upto },
+                        &mut pending_edit,
+                        || !result_tx.is_closed(),
+                    )
+                });
+                next_backoff = next_backoff.or(result
+                    .as_ref()
+                    .err()
+                    .map(|error| self.record_failure(MaintenanceJob::Compact, error, backoff)));
                 let _ = result_tx.send(result);
             }
             // Interrupt background compaction as soon as a request arrives.
-            if let Err(error) =
-                self.compact(None, idle_tracker.eagerness(Instant::now(), flushed()), &mut pending_edit, || requests.is_empty())
-            {
+            if let Err(error) = self.compact(
+                None,
+                idle_tracker.eagerness(Instant::now(), flushed()),
+                &mut pending_edit,
+                || requests.is_empty(),
+            ) {
                 next_backoff = Some(self.record_failure(MaintenanceJob::Compact, &error, backoff));
             }
             backoff = next_backoff;
@@ -84,21 +115,38 @@ impl MaintenanceContext {
         loop {
             self.replica.ensure_running()?;
             let permit = self.acquire_permit(MaintenanceJob::Compact)?;
-            self.replica.store().load_last_cache(&self.catalog(), &self.cancelled);
+            self.replica
+                .store()
+                .load_last_cache(&self.catalog(), &self.cancelled);
             if self.is_stopping() {
                 return Err(Error::ShuttingDown);
             }
             let started = Instant::now();
-            let edit = self.reuse_or_build_edit(pending_edit, || self.replica.store().compact(&self.catalog(), table, eagerness));
+            let edit = self.reuse_or_build_edit(pending_edit, || {
+                self.replica
+                    .store()
+                    .compact(&self.catalog(), table, eagerness)
+            });
             drop(permit);
-            let edit = edit.map_err(|error| if self.is_stopping() { Error::ShuttingDown } else { error.into() })?;
+            let edit = edit.map_err(|error| {
+                if self.is_stopping() {
+                    Error::ShuttingDown
+                } else {
+                    error.into()
+                }
+            })?;
             let Some(edit) = edit else { return Ok(()) };
             let (rows, bytes) = edit_size(&edit);
             if self.propose_edit(edit, pending_edit)? == ApplyOutcome::Ignored {
-                tracing::debug!(group = self.replica.name(), "discarding compaction: an input file was removed");
+                tracing::debug!(
+                    group = self.replica.name(),
+                    "discarding compaction: an input file was removed"
+                );
             }
             let metrics = self.replica.metrics();
-            metrics.compaction_seconds.observe(started.elapsed().as_secs_f64());
+            metrics
+                .compaction_seconds
+                .observe(started.elapsed().as_secs_f64());
             metrics.compaction_rows.inc_by(rows);
             metrics.compaction_bytes.inc_by(bytes);
             if !should_continue() {
@@ -115,9 +163,19 @@ mod tests {
     #[test]
     fn only_data_flushed_an_hour_ago_is_idle() {
         let start = Instant::now();
-        let mut idle_tracker = IdleTracker { checkpoint: (start, LogIndex(0)), idle_index: None };
-        let mut after = |minutes| idle_tracker.eagerness(start + Duration::from_secs(60 * minutes), LogIndex(minutes));
+        let mut idle_tracker = IdleTracker {
+            checkpoint: (start, LogIndex(0)),
+            idle_index: None,
+        };
+        let mut after = |minutes| {
+            idle_tracker.eagerness(start + Duration::from_secs(60 * minutes), LogIndex(minutes))
+        };
         assert_eq!(after(59), CompactionMode::Incremental);
-        assert_eq!([60, 119, 120].map(after), [0, 0, 60].map(|since| CompactionMode::IncludeIdleDays { since: LogIndex(since) }));
+        assert_eq!(
+            [60, 119, 120].map(after),
+            [0, 0, 60].map(|since| CompactionMode::IncludeIdleDays {
+                since: LogIndex(since)
+            })
+        );
     }
 }

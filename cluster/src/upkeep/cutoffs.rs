@@ -47,7 +47,11 @@ pub(crate) struct RetentionController {
 
 impl RetentionController {
     pub(crate) fn new(cluster: Weak<Cluster>, clock: SteadyClock) -> Arc<RetentionController> {
-        Arc::new(RetentionController { cluster, clock, propagated: tokio::sync::Mutex::default() })
+        Arc::new(RetentionController {
+            cluster,
+            clock,
+            propagated: tokio::sync::Mutex::default(),
+        })
     }
 
     /// Advances the cutoffs to the current time and waits until every running shard has applied
@@ -59,33 +63,61 @@ impl RetentionController {
         let mut propagated = self.propagated.lock().await;
         let cluster = self.cluster.upgrade().ok_or(Error::ShuttingDown)?;
         let state = cluster.metadata.state().clone();
-        let is_time_persisted =
-            state.persisted_time.is_some_and(|persisted| self.local_time().0.saturating_sub(persisted.0) < PERSIST_INTERVAL_NS);
-        if is_time_persisted && state.cutoffs.is_empty() && state.catalog.databases.values().all(|database| database.retention_ns.is_none())
+        let is_time_persisted = state.persisted_time.is_some_and(|persisted| {
+            self.local_time().0.saturating_sub(persisted.0) < PERSIST_INTERVAL_NS
+        });
+        if is_time_persisted
+            && state.cutoffs.is_empty()
+            && state
+                .catalog
+                .databases
+                .values()
+                .all(|database| database.retention_ns.is_none())
         {
             return Ok(());
         }
         let now = self.quorum_time(&cluster).await?;
         if !is_time_persisted {
-            cluster.metadata.propose(Command::RecordTime { now }).await?;
+            cluster
+                .metadata
+                .propose(Command::RecordTime { now })
+                .await?;
         }
         // Refresh after reading the time, so that a retention applies only if it was still in
         // effect then. A node that was paused may know a retention that was lifted long ago, and
         // may still consider itself the leader.
         cluster.metadata.refresh().await?;
         let state = cluster.metadata.state().clone();
-        let advancing = state.catalog.databases.values().filter(|database| only.is_none_or(|name| *database.name == *name));
+        let advancing = state
+            .catalog
+            .databases
+            .values()
+            .filter(|database| only.is_none_or(|name| *database.name == *name));
         let advancing = advancing.filter_map(|database| {
             let cutoff = Timestamp(now.0.saturating_sub(database.retention_ns?));
-            let advances = state.cutoffs.get(&database.id).is_none_or(|&before| before < cutoff);
-            advances.then_some(Command::AdvanceCutoff { database: database.id, cutoff })
+            let advances = state
+                .cutoffs
+                .get(&database.id)
+                .is_none_or(|&before| before < cutoff);
+            advances.then_some(Command::AdvanceCutoff {
+                database: database.id,
+                cutoff,
+            })
         });
         // Concurrent proposals are batched into one or two entries.
         try_join_all(advancing.map(|command| cluster.metadata.propose(command))).await?;
         let cutoffs = cluster.metadata.state().cutoffs.clone();
         propagated.retain(|database, _| cutoffs.contains_key(database));
-        let is_new = |(database, cutoff): &(DatabaseId, Timestamp)| propagated.get(database).is_none_or(|before| before < cutoff);
-        let updates: Vec<(DatabaseId, Timestamp)> = cutoffs.iter().map(|(&database, &cutoff)| (database, cutoff)).filter(is_new).collect();
+        let is_new = |(database, cutoff): &(DatabaseId, Timestamp)| {
+            propagated
+                .get(database)
+                .is_none_or(|before| before < cutoff)
+        };
+        let updates: Vec<(DatabaseId, Timestamp)> = cutoffs
+            .iter()
+            .map(|(&database, &cutoff)| (database, cutoff))
+            .filter(is_new)
+            .collect();
         // A stopped shard receives the cutoffs when it restarts.
         let proposals = cluster.running_shards().into_iter().map(|shard| {
             let (cluster, updates) = (&cluster, &updates);
@@ -93,15 +125,23 @@ impl RetentionController {
                 // Wait for a leaderless shard only once, not once per database, and without
                 // delaying other shards.
                 for batch in updates.chunks(PROPOSAL_BATCH_SIZE) {
-                    try_join_all(batch.iter().map(|&(database, cutoff)| cluster.propose(shard, Entry::Retention { database, cutoff })))
-                        .await?;
+                    try_join_all(batch.iter().map(|&(database, cutoff)| {
+                        cluster.propose(shard, Entry::Retention { database, cutoff })
+                    }))
+                    .await?;
                 }
                 Ok(())
             }
         });
-        match join_all(proposals).await.into_iter().collect::<Result<()>>() {
+        match join_all(proposals)
+            .await
+            .into_iter()
+            .collect::<Result<()>>()
+        {
             Ok(()) => propagated.extend(updates),
-            Err(error) => tracing::warn!(%error, "failed to propagate retention cutoffs to shard; will retry later"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to propagate retention cutoffs to shard; will retry later")
+            }
         }
         Ok(())
     }
@@ -113,16 +153,33 @@ impl RetentionController {
 
     /// Returns the latest time that the clocks of a quorum of storage nodes have reached.
     async fn quorum_time(&self, cluster: &Cluster) -> Result<Timestamp> {
-        let Some(peers) = &cluster.peers else { return Ok(self.local_time()) };
-        let nodes = cluster.nodes().into_iter().filter(|node| node.roles.storage && node.state != NodeState::Gone);
+        let Some(peers) = &cluster.peers else {
+            return Ok(self.local_time());
+        };
+        let nodes = cluster
+            .nodes()
+            .into_iter()
+            .filter(|node| node.roles.storage && node.state != NodeState::Gone);
         let storage: Vec<NodeId> = nodes.map(|node| node.id).collect();
         let clocks = join_all(storage.iter().map(|&node| async move {
             if node == peers.me() {
                 return Some(self.local_time());
             }
-            let call = peers.call(node, ConnectionClass::Requests, "/peer/v1/clock", Bytes::new());
-            let response = tokio::time::timeout(CLOCK_REQUEST_TIMEOUT, call).await.ok()?.ok()?;
-            std::str::from_utf8(&response).ok()?.parse().ok().map(Timestamp)
+            let call = peers.call(
+                node,
+                ConnectionClass::Requests,
+                "/peer/v1/clock",
+                Bytes::new(),
+            );
+            let response = tokio::time::timeout(CLOCK_REQUEST_TIMEOUT, call)
+                .await
+                .ok()?
+                .ok()?;
+            std::str::from_utf8(&response)
+                .ok()?
+                .parse()
+                .ok()
+                .map(Timestamp)
         }));
         let clocks: Vec<Timestamp> = clocks.await.into_iter().flatten().collect();
         let responses = clocks.len();
@@ -164,13 +221,19 @@ mod tests {
 
     #[test]
     fn single_wrong_clock_does_not_advance_the_time() {
-        let quorum_of =
-            |clocks: &[i64], quorum_of| quorum_reached_time(clocks.iter().copied().map(Timestamp).collect(), quorum_of).map(|t| t.0);
+        let quorum_of = |clocks: &[i64], quorum_of| {
+            quorum_reached_time(clocks.iter().copied().map(Timestamp).collect(), quorum_of)
+                .map(|t| t.0)
+        };
         assert_eq!(quorum_of(&[10], 1), Some(10));
         assert_eq!(quorum_of(&[10, 11, 9_999], 3), Some(11));
         assert_eq!(quorum_of(&[10, 9_999], 3), Some(10));
         assert_eq!(quorum_of(&[-5, 10, 11], 3), Some(10));
-        assert_eq!(quorum_of(&[9_999], 3), None, "one of three clocks is not a quorum");
+        assert_eq!(
+            quorum_of(&[9_999], 3),
+            None,
+            "one of three clocks is not a quorum"
+        );
         assert_eq!(quorum_of(&[10, 11], 4), None);
     }
 }

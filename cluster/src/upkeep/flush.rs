@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use super::repair::FileRepairer;
 use super::{
-    Backoff, MAX_RETRY_DELAY, MIN_RETRY_DELAY, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
-    ResultSender, edit_size, notify_waiters,
+    Backoff, MAX_RETRY_DELAY, MIN_RETRY_DELAY, MaintenanceContext, MaintenanceJob,
+    MaintenanceRequest, POLL_INTERVAL, PendingEdit, ResultSender, edit_size, notify_waiters,
 };
 use crate::files::{self, MissingData};
 use crate::metadata::ClusterState;
@@ -60,7 +60,11 @@ struct FetchBackoff {
 impl FlushWorker {
     pub(super) fn new(context: MaintenanceContext) -> FlushWorker {
         FlushWorker {
-            repairer: FileRepairer::new(context.replica.clone(), context.peers.clone(), context.runtime.clone()),
+            repairer: FileRepairer::new(
+                context.replica.clone(),
+                context.peers.clone(),
+                context.runtime.clone(),
+            ),
             context,
             logged_leader: None,
             fetch_backoff: None,
@@ -74,7 +78,11 @@ impl FlushWorker {
     }
 
     /// Runs the flush loop until it is stopped.
-    pub(super) fn run(mut self, requests: &Receiver<MaintenanceRequest>, compaction_tx: &Sender<MaintenanceRequest>) {
+    pub(super) fn run(
+        mut self,
+        requests: &Receiver<MaintenanceRequest>,
+        compaction_tx: &Sender<MaintenanceRequest>,
+    ) {
         while let Some(waiters) = self.context.wait_for_requests(requests, self.next_delay()) {
             self.free_disk_space();
             self.repairer.poll();
@@ -103,7 +111,11 @@ impl FlushWorker {
                     }
                     None
                 }
-                Err(error) => Some(self.context.record_failure(MaintenanceJob::Flush, error, self.backoff)),
+                Err(error) => Some(self.context.record_failure(
+                    MaintenanceJob::Flush,
+                    error,
+                    self.backoff,
+                )),
             };
             notify_waiters(waiters, &result.map(|_| ()));
         }
@@ -111,9 +123,17 @@ impl FlushWorker {
 
     /// Returns the maximum time to wait for a request before the next round.
     fn next_delay(&self) -> Duration {
-        let fetch_backoff =
-            self.fetch_backoff.as_ref().map(|fetch_backoff| fetch_backoff.next_attempt.saturating_duration_since(Instant::now()));
-        self.backoff.map(|backoff| backoff.delay).into_iter().chain(fetch_backoff).min().unwrap_or(POLL_INTERVAL)
+        let fetch_backoff = self.fetch_backoff.as_ref().map(|fetch_backoff| {
+            fetch_backoff
+                .next_attempt
+                .saturating_duration_since(Instant::now())
+        });
+        self.backoff
+            .map(|backoff| backoff.delay)
+            .into_iter()
+            .chain(fetch_backoff)
+            .min()
+            .unwrap_or(POLL_INTERVAL)
     }
 
     /// Releases the log's segment pool if the disk is full or nearly so, or if a flush has run out
@@ -132,7 +152,11 @@ impl FlushWorker {
             return;
         }
         let group = self.context.replica.name();
-        let leader = self.context.replica.leader().filter(|_| !self.context.replica.is_partitioned());
+        let leader = self
+            .context
+            .replica
+            .leader()
+            .filter(|_| !self.context.replica.is_partitioned());
         if self.logged_leader == leader {
             return;
         }
@@ -140,11 +164,16 @@ impl FlushWorker {
         let state = self.context.metadata.state();
         match leader {
             Some(node) => {
-                tracing::info!(group, node = state.nodes.get(&node).map(|node| &*node.name), "group has a leader")
+                tracing::info!(
+                    group,
+                    node = state.nodes.get(&node).map(|node| &*node.name),
+                    "group has a leader"
+                )
             }
             None => tracing::warn!(
                 group,
-                "group has no leader and is unavailable for reads and writes until a quorum of its replicas is reachable"
+                "group has no leader and is unavailable for reads and writes until a quorum of \
+                 its replicas is reachable"
             ),
         }
     }
@@ -156,23 +185,42 @@ impl FlushWorker {
         let store = self.context.replica.store();
         let is_behind = || store.stats().edits_behind > 0;
         if is_behind()
-            && self.fetch_backoff.as_ref().is_some_and(|fetch_backoff| !immediately && Instant::now() < fetch_backoff.next_attempt)
+            && self.fetch_backoff.as_ref().is_some_and(|fetch_backoff| {
+                !immediately && Instant::now() < fetch_backoff.next_attempt
+            })
         {
             return;
         }
-        let caught_up = if is_behind() { self.context.catch_up(&mut self.pending_rebuild) } else { Ok(MissingData::Nothing) };
+        let caught_up = if is_behind() {
+            self.context.catch_up(&mut self.pending_rebuild)
+        } else {
+            Ok(MissingData::Nothing)
+        };
         // A replica that has its leader's files must accept entries regardless of memory use,
         // because those entries put the files into effect.
         self.context.replica.set_missing_files(caught_up.is_err());
         let group = self.context.replica.name();
         match caught_up {
             Ok(MissingData::Nothing | MissingData::Entries) => {}
-            Ok(MissingData::Files) => tracing::warn!(group, "replica is missing files that no peer has; will retry"),
-            Err(error) => tracing::warn!(group, %error, "failed to fetch missing files; will retry"),
+            Ok(MissingData::Files) => tracing::warn!(
+                group,
+                "replica is missing files that no peer has; will retry"
+            ),
+            Err(error) => {
+                tracing::warn!(group, %error, "failed to fetch missing files; will retry")
+            }
         }
         self.fetch_backoff = is_behind().then(|| {
-            let delay = self.fetch_backoff.as_ref().map_or(MIN_RETRY_DELAY, |fetch_backoff| (fetch_backoff.delay * 2).min(MAX_RETRY_DELAY));
-            FetchBackoff { delay, next_attempt: Instant::now() + delay }
+            let delay = self
+                .fetch_backoff
+                .as_ref()
+                .map_or(MIN_RETRY_DELAY, |fetch_backoff| {
+                    (fetch_backoff.delay * 2).min(MAX_RETRY_DELAY)
+                });
+            FetchBackoff {
+                delay,
+                next_attempt: Instant::now() + delay,
+            }
         });
     }
 
@@ -190,7 +238,10 @@ impl FlushWorker {
     /// Proposes the metadata changes committed since the last call.
     fn propagate_metadata(&mut self) {
         let state = self.context.metadata.state().clone();
-        let versions = Some((state.shards.as_ref().map(|map| map.epoch), state.catalog.version));
+        let versions = Some((
+            state.shards.as_ref().map(|map| map.epoch),
+            state.catalog.version,
+        ));
         if self.propagated_versions == versions {
             return;
         }
@@ -205,7 +256,10 @@ impl FlushWorker {
     /// Returns whether to seal in this round, and updates the state on which that decision is
     /// based.
     fn should_seal(&mut self, waiters: &[(Option<TableId>, ResultSender)]) -> bool {
-        let (store, log_bytes) = (self.context.replica.store(), self.context.replica.log().bytes());
+        let (store, log_bytes) = (
+            self.context.replica.store(),
+            self.context.replica.log().bytes(),
+        );
         let has_unflushed = store.has_unflushed(None);
         if !has_unflushed {
             self.unflushed_since = None;
@@ -213,7 +267,8 @@ impl FlushWorker {
         let since = *self.unflushed_since.get_or_insert_with(Instant::now);
         self.log_bytes_at_seal = log_bytes.min(self.log_bytes_at_seal);
         let inputs = SealInputs {
-            is_requested: waiters.iter().any(|(table, _)| store.has_unflushed(*table)) || self.context.replica.should_seal(),
+            is_requested: waiters.iter().any(|(table, _)| store.has_unflushed(*table))
+                || self.context.replica.should_seal(),
             unflushed_for: has_unflushed.then(|| since.elapsed()),
             log_bytes,
             log_bytes_at_seal: self.log_bytes_at_seal,
@@ -248,13 +303,19 @@ impl SealInputs {
     /// Returns whether the log size calls for a seal. Every seal wakes the thread, so one that does
     /// not shrink the log must not trigger the next.
     fn is_log_long(&self) -> bool {
-        self.log_bytes >= self.seal_log_bytes.max(self.log_bytes_at_seal + self.seal_log_bytes / RESEAL_GROWTH_DIVISOR)
+        self.log_bytes
+            >= self
+                .seal_log_bytes
+                .max(self.log_bytes_at_seal + self.seal_log_bytes / RESEAL_GROWTH_DIVISOR)
     }
 }
 
 /// Returns whether to seal now.
 fn is_seal_due(inputs: &SealInputs) -> bool {
-    let is_overdue = inputs.unflushed_for.is_some_and(|unflushed_for| unflushed_for >= MAX_UNFLUSHED_AGE) || inputs.is_log_long();
+    let is_overdue = inputs
+        .unflushed_for
+        .is_some_and(|unflushed_for| unflushed_for >= MAX_UNFLUSHED_AGE)
+        || inputs.is_log_long();
     // While flushes fail, the overdue rows are already sealed, and another seal would only lengthen
     // the log.
     inputs.is_requested || (is_overdue && !inputs.is_blocked)
@@ -280,13 +341,22 @@ impl MaintenanceContext {
         // No other replica that had the files remains. The rest of the log is applied first, since
         // it may provide them.
         if group::leader_term(self.replica.raft()).is_some() && self.replica.log().is_sole_voter() {
-            return self.rebuild_files(pending_rebuild).map(|()| MissingData::Nothing);
+            return self
+                .rebuild_files(pending_rebuild)
+                .map(|()| MissingData::Nothing);
         }
-        let Some(peers) = &self.peers else { return Err(no_quorum("they cannot be read locally".to_owned())) };
+        let Some(peers) = &self.peers else {
+            return Err(no_quorum("they cannot be read locally".to_owned()));
+        };
         let leader = self.replica.leader().filter(|node| *node != peers.me());
         // Try the leader first and then the other voters. A leader with missing files has only
         // those.
-        let members = self.replica.raft().voter_ids().map(NodeId).filter(|node| *node != peers.me() && Some(*node) != leader);
+        let members = self
+            .replica
+            .raft()
+            .voter_ids()
+            .map(NodeId)
+            .filter(|node| *node != peers.me() && Some(*node) != leader);
         let (mut last_error, mut has_leader_files) = (None, false);
         for node in leader.into_iter().chain(members) {
             match self.wait_for(files::fetch_missing_files(&self.replica, peers, node)) {
@@ -298,7 +368,10 @@ impl MaintenanceContext {
         if has_leader_files {
             return Ok(MissingData::Files);
         }
-        Err(no_quorum(last_error.map_or_else(|| "no replica has all of them".to_owned(), |error| error.to_string())))
+        Err(no_quorum(last_error.map_or_else(
+            || "no replica has all of them".to_owned(),
+            |error| error.to_string(),
+        )))
     }
 
     /// Rebuilds files that no replica has from the rows available locally.
@@ -354,8 +427,11 @@ impl MaintenanceContext {
             let started = Instant::now();
             let is_retry = pending_edit.is_some();
             let mut build_edit = || {
-                self.acquire_permit(MaintenanceJob::Flush)
-                    .map(|_permit| self.reuse_or_build_edit(pending_edit, || self.replica.store().flush(&self.catalog())))
+                self.acquire_permit(MaintenanceJob::Flush).map(|_permit| {
+                    self.reuse_or_build_edit(pending_edit, || {
+                        self.replica.store().flush(&self.catalog())
+                    })
+                })
             };
             let mut edit = build_edit()?;
             if matches!(&edit, Err(storage::Error::StaleSchema { .. })) {
@@ -363,18 +439,24 @@ impl MaintenanceContext {
                 self.wait_for(self.metadata.refresh())?;
                 edit = build_edit()?;
             }
-            self.replica.record_flush(!matches!(&edit, Err(storage::Error::DiskFull { .. })));
+            self.replica
+                .record_flush(!matches!(&edit, Err(storage::Error::DiskFull { .. })));
             let Some(edit) = edit? else { break };
             let (rows, bytes) = edit_size(&edit);
             if self.propose_edit(edit, pending_edit)? == ApplyOutcome::Ignored {
                 if is_retry {
                     continue;
                 }
-                tracing::warn!(group = self.replica.name(), "discarding flush: the memtable was already flushed");
+                tracing::warn!(
+                    group = self.replica.name(),
+                    "discarding flush: the memtable was already flushed"
+                );
                 break;
             }
             let metrics = self.replica.metrics();
-            metrics.flush_seconds.observe(started.elapsed().as_secs_f64());
+            metrics
+                .flush_seconds
+                .observe(started.elapsed().as_secs_f64());
             metrics.flush_rows.inc_by(rows);
             metrics.flush_bytes.inc_by(bytes);
             flushed = true;
@@ -384,20 +466,38 @@ impl MaintenanceContext {
 
     /// Registers the flushed index with openraft as a snapshot, then purges the log up to it.
     fn purge_log(&self) {
-        let (Some((_, flushed)), _) = self.replica.store().flushed() else { return };
-        let Some(LogIndex(first_retained)) = self.replica.store().first_retained_index() else { return };
-        let Some(upto) = first_retained.checked_sub(1).map(|upto| upto.min(flushed.0)).map(|upto| self.limit_purge_for_followers(upto))
+        let (Some((_, flushed)), _) = self.replica.store().flushed() else {
+            return;
+        };
+        let Some(LogIndex(first_retained)) = self.replica.store().first_retained_index() else {
+            return;
+        };
+        let Some(upto) = first_retained
+            .checked_sub(1)
+            .map(|upto| upto.min(flushed.0))
+            .map(|upto| self.limit_purge_for_followers(upto))
         else {
             return;
         };
         let raft = self.replica.raft();
-        if raft.metrics().borrow_watched().purged.as_ref().is_some_and(|purged| purged.index >= upto) {
+        if raft
+            .metrics()
+            .borrow_watched()
+            .purged
+            .as_ref()
+            .is_some_and(|purged| purged.index >= upto)
+        {
             return;
         }
         let result = self.runtime.block_on(async {
             raft.trigger().snapshot().await.map_err(|e| e.to_string())?;
-            let covers = |m: &openraft::RaftMetrics<crate::group::TypeConfig>| m.snapshot.as_ref().is_some_and(|s| s.index >= upto);
-            raft.wait(Some(SNAPSHOT_TIMEOUT)).metrics(covers, "the snapshot covers the flushed index").await.map_err(|e| e.to_string())?;
+            let covers = |m: &openraft::RaftMetrics<crate::group::TypeConfig>| {
+                m.snapshot.as_ref().is_some_and(|s| s.index >= upto)
+            };
+            raft.wait(Some(SNAPSHOT_TIMEOUT))
+                .metrics(covers, "the snapshot covers the flushed index")
+                .await
+                .map_err(|e| e.to_string())?;
             group::purge(raft, self.replica.log(), upto).await
         });
         if let Err(reason) = result {
@@ -413,7 +513,12 @@ impl MaintenanceContext {
             return upto;
         }
         let metrics = self.replica.raft().metrics().borrow_watched().clone();
-        let slowest = metrics.replication.iter().flatten().map(|(_, matched)| matched.as_ref().map_or(0, |id| id.index)).min();
+        let slowest = metrics
+            .replication
+            .iter()
+            .flatten()
+            .map(|(_, matched)| matched.as_ref().map_or(0, |id| id.index))
+            .min();
         slowest.map_or(upto, |slowest| upto.min(slowest))
     }
 
@@ -422,7 +527,10 @@ impl MaintenanceContext {
     fn propose_missed_changes(&self, state: &ClusterState) -> Result<()> {
         self.propose_missed_drops(&state.catalog)?;
         let local = self.replica.store().cutoffs();
-        for (&database, &cutoff) in state.cutoffs.iter().filter(|(database, cutoff)| local.get(database).is_none_or(|local| local < cutoff))
+        for (&database, &cutoff) in state
+            .cutoffs
+            .iter()
+            .filter(|(database, cutoff)| local.get(database).is_none_or(|local| local < cutoff))
         {
             self.propose(Entry::Retention { database, cutoff })?;
         }
@@ -431,7 +539,13 @@ impl MaintenanceContext {
 
     /// Proposes drops for tables that have files here but were dropped from the catalog.
     fn propose_missed_drops(&self, catalog: &Catalog) -> Result<()> {
-        let mut dropped: Vec<TableId> = self.replica.store().files().iter().map(|f| f.table).collect();
+        let mut dropped: Vec<TableId> = self
+            .replica
+            .store()
+            .files()
+            .iter()
+            .map(|f| f.table)
+            .collect();
         dropped.sort_unstable();
         dropped.dedup();
         dropped.retain(|&table| catalog.is_dropped(table));
@@ -456,18 +570,65 @@ mod tests {
             seal_log_bytes: 100,
             is_blocked: false,
         };
-        let (old, long) = (SealInputs { unflushed_for: Some(MAX_UNFLUSHED_AGE), ..quiet }, SealInputs { log_bytes: 100, ..quiet });
+        let (old, long) = (
+            SealInputs {
+                unflushed_for: Some(MAX_UNFLUSHED_AGE),
+                ..quiet
+            },
+            SealInputs {
+                log_bytes: 100,
+                ..quiet
+            },
+        );
         for (inputs, is_due) in [
             (quiet, false),
-            (SealInputs { unflushed_for: Some(MAX_UNFLUSHED_AGE / 2), ..quiet }, false),
+            (
+                SealInputs {
+                    unflushed_for: Some(MAX_UNFLUSHED_AGE / 2),
+                    ..quiet
+                },
+                false,
+            ),
             (old, true),
             (long, true),
             // The log was sealed at this size and has not shrunk.
-            (SealInputs { log_bytes_at_seal: 100, ..long }, false),
-            (SealInputs { log_bytes_at_seal: 100, log_bytes: 125, ..quiet }, true),
-            (SealInputs { is_blocked: true, ..old }, false),
-            (SealInputs { is_blocked: true, ..long }, false),
-            (SealInputs { is_blocked: true, is_requested: true, ..quiet }, true),
+            (
+                SealInputs {
+                    log_bytes_at_seal: 100,
+                    ..long
+                },
+                false,
+            ),
+            (
+                SealInputs {
+                    log_bytes_at_seal: 100,
+                    log_bytes: 125,
+                    ..quiet
+                },
+                true,
+            ),
+            (
+                SealInputs {
+                    is_blocked: true,
+                    ..old
+                },
+                false,
+            ),
+            (
+                SealInputs {
+                    is_blocked: true,
+                    ..long
+                },
+                false,
+            ),
+            (
+                SealInputs {
+                    is_blocked: true,
+                    is_requested: true,
+                    ..quiet
+                },
+                true,
+            ),
         ] {
             assert_eq!(is_seal_due(&inputs), is_due, "{inputs:?}");
         }

@@ -113,23 +113,37 @@ struct Worker {
 }
 
 impl Worker {
-    fn start(name: String, priority: ThreadPriority, run: impl FnOnce(Receiver<MaintenanceRequest>) + Send + 'static) -> Worker {
+    fn start(
+        name: String,
+        priority: ThreadPriority,
+        run: impl FnOnce(Receiver<MaintenanceRequest>) + Send + 'static,
+    ) -> Worker {
         let (requests, receiver) = bounded(MAX_QUEUED_REQUESTS);
         let run = move || {
             priority.apply();
             run(receiver)
         };
-        let thread = std::thread::Builder::new().name(name).spawn(run).expect("failed to spawn maintenance thread");
-        Worker { requests, thread: parking_lot::Mutex::new(Some(thread)) }
+        let thread = std::thread::Builder::new()
+            .name(name)
+            .spawn(run)
+            .expect("failed to spawn maintenance thread");
+        Worker {
+            requests,
+            thread: parking_lot::Mutex::new(Some(thread)),
+        }
     }
 
     async fn run_now(&self, table: Option<TableId>) -> Result<()> {
         let (result_tx, result_rx) = oneshot::channel();
-        match self.requests.try_send(MaintenanceRequest::Run(table, result_tx)) {
+        match self
+            .requests
+            .try_send(MaintenanceRequest::Run(table, result_tx))
+        {
             Ok(()) => result_rx.await.unwrap_or(Err(Error::ShuttingDown)),
-            Err(error) if error.is_full() => {
-                Err(Error::Busy { resource: "the flush and compaction queue".to_owned(), limit: MAX_QUEUED_REQUESTS })
-            }
+            Err(error) if error.is_full() => Err(Error::Busy {
+                resource: "the flush and compaction queue".to_owned(),
+                limit: MAX_QUEUED_REQUESTS,
+            }),
             Err(_) => Err(Error::ShuttingDown),
         }
     }
@@ -154,7 +168,12 @@ impl ShardMaintenance {
         options: &ClusterOptions,
     ) -> ShardMaintenance {
         let shard = replica.shard();
-        let retained_log_bytes = options.peers.as_ref().map_or(DEFAULT_RETAINED_LOG_BYTES, |peer_options| peer_options.retained_log_bytes);
+        let retained_log_bytes = options
+            .peers
+            .as_ref()
+            .map_or(DEFAULT_RETAINED_LOG_BYTES, |peer_options| {
+                peer_options.retained_log_bytes
+            });
         let (stop, stopping) = watch::channel(None);
         let cancelled = replica.store().closing().clone();
         let context = MaintenanceContext {
@@ -169,14 +188,23 @@ impl ShardMaintenance {
             made_progress: Cell::new(false),
         };
         let compaction_context = context.clone();
-        let compact = Worker::start(format!("compact-{shard}"), ThreadPriority::Background, move |requests| {
-            compaction_context.run_compaction_loop(&requests)
-        });
+        let compact = Worker::start(
+            format!("compact-{shard}"),
+            ThreadPriority::Background,
+            move |requests| compaction_context.run_compaction_loop(&requests),
+        );
         let compaction_tx = compact.requests.clone();
-        let flush = Worker::start(format!("flush-{shard}"), ThreadPriority::Normal, move |requests| {
-            FlushWorker::new(context).run(&requests, &compaction_tx)
-        });
-        ShardMaintenance { flush: Arc::new(flush), compact: Arc::new(compact), stopping: Arc::new(stop), cancelled }
+        let flush = Worker::start(
+            format!("flush-{shard}"),
+            ThreadPriority::Normal,
+            move |requests| FlushWorker::new(context).run(&requests, &compaction_tx),
+        );
+        ShardMaintenance {
+            flush: Arc::new(flush),
+            compact: Arc::new(compact),
+            stopping: Arc::new(stop),
+            cancelled,
+        }
     }
 
     /// Returns the sender with which the state machine wakes the flush thread.
@@ -203,7 +231,9 @@ impl ShardMaintenance {
     /// and a running compaction is aborted.
     pub(crate) fn stop(all: &[ShardMaintenance]) {
         for maintenance in all {
-            maintenance.stopping.send_replace(Some(Instant::now() + SHUTDOWN_TIMEOUT));
+            maintenance
+                .stopping
+                .send_replace(Some(Instant::now() + SHUTDOWN_TIMEOUT));
             maintenance.cancelled.store(true, Ordering::Relaxed);
             for worker in [&maintenance.flush, &maintenance.compact] {
                 // If the queue is full, the thread wakes up anyway.
@@ -223,7 +253,10 @@ impl Cluster {
     pub async fn flush(&self, table: Option<TableId>) -> Result<()> {
         // Some of those writes may be in a shard that this node does not know yet.
         self.refresh().await?;
-        let all = self.shards().into_iter().map(|shard| self.run_job(shard, MaintenanceJob::Flush, table));
+        let all = self
+            .shards()
+            .into_iter()
+            .map(|shard| self.run_job(shard, MaintenanceJob::Flush, table));
         try_join_all(all).await.map(|_| ())
     }
 
@@ -232,7 +265,12 @@ impl Cluster {
         self.flush(table).await?;
         let mut shards = self.shards();
         loop {
-            try_join_all(shards.iter().map(|&shard| self.run_job(shard, MaintenanceJob::Compact, table))).await?;
+            try_join_all(
+                shards
+                    .iter()
+                    .map(|&shard| self.run_job(shard, MaintenanceJob::Compact, table)),
+            )
+            .await?;
             // A shard that was split off meanwhile has inherited its parent's uncompacted files.
             self.refresh().await?;
             if std::mem::replace(&mut shards, self.shards()) == shards {
@@ -243,10 +281,17 @@ impl Cluster {
 
     /// Runs a job on the shard's leader, and retries if a split or move interrupts it. Jobs are
     /// idempotent.
-    async fn run_job(&self, shard: ShardId, job: MaintenanceJob, table: Option<TableId>) -> Result<()> {
+    async fn run_job(
+        &self,
+        shard: ShardId,
+        job: MaintenanceJob,
+        table: Option<TableId>,
+    ) -> Result<()> {
         let (mut deadline, mut delay) = (None, MIN_JOB_RETRY_DELAY);
         loop {
-            let Err(error) = self.run_job_on_leader(shard, job, table).await else { return Ok(()) };
+            let Err(error) = self.run_job_on_leader(shard, job, table).await else {
+                return Ok(());
+            };
             if Instant::now() >= *deadline.get_or_insert(Instant::now() + INTERRUPTED_JOB_TIMEOUT)
                 || !self.was_interrupted(shard, &error).await
             {
@@ -264,7 +309,10 @@ impl Cluster {
         match error {
             Error::Storage(storage::Error::Splitting { .. }) => true,
             // A replica that is moved away shuts down.
-            Error::NotLeader { .. } | Error::PeerFailed { .. } | Error::OutcomeUnknown { .. } | Error::ShuttingDown
+            Error::NotLeader { .. }
+            | Error::PeerFailed { .. }
+            | Error::OutcomeUnknown { .. }
+            | Error::ShuttingDown
                 if self.peers.is_some() =>
             {
                 match self.find_leader(shard).await {
@@ -276,20 +324,31 @@ impl Cluster {
         }
     }
 
-    async fn run_job_on_leader(&self, shard: ShardId, job: MaintenanceJob, table: Option<TableId>) -> Result<()> {
+    async fn run_job_on_leader(
+        &self,
+        shard: ShardId,
+        job: MaintenanceJob,
+        table: Option<TableId>,
+    ) -> Result<()> {
         self.with_leader(shard, |location| async move {
             match location {
                 LeaderLocation::Local(_) => self.run_job_locally(shard, job, table).await,
                 LeaderLocation::Remote(node) => {
                     let body = table.map_or_else(String::new, |table| table.to_string());
-                    self.call_shard(node, shard, job.name(), Bytes::from(body)).await
+                    self.call_shard(node, shard, job.name(), Bytes::from(body))
+                        .await
                 }
             }
         })
         .await
     }
 
-    async fn run_job_locally(&self, shard: ShardId, job: MaintenanceJob, table: Option<TableId>) -> Result<()> {
+    async fn run_job_locally(
+        &self,
+        shard: ShardId,
+        job: MaintenanceJob,
+        table: Option<TableId>,
+    ) -> Result<()> {
         let slot = self.replica_manager.require(shard)?;
         let running = slot.running()?;
         // A newly elected leader may not have applied all acknowledged writes yet.
@@ -302,13 +361,25 @@ impl Cluster {
     }
 
     /// Runs a maintenance job at another node's request.
-    pub(crate) async fn handle_job(&self, shard: ShardId, job: MaintenanceJob, table: &[u8]) -> Result<Bytes> {
-        self.run_job_locally(shard, job, parse_table_id(table)?).await.map(|()| Bytes::new())
+    pub(crate) async fn handle_job(
+        &self,
+        shard: ShardId,
+        job: MaintenanceJob,
+        table: &[u8],
+    ) -> Result<Bytes> {
+        self.run_job_locally(shard, job, parse_table_id(table)?)
+            .await
+            .map(|()| Bytes::new())
     }
 
     /// Returns the maintenance handles of all local replicas.
     pub(crate) fn maintenance_handles(&self) -> Vec<ShardMaintenance> {
-        self.replica_manager.all().iter().filter_map(|slot| slot.state.as_ref().ok()).map(|running| running.maintenance.clone()).collect()
+        self.replica_manager
+            .all()
+            .iter()
+            .filter_map(|slot| slot.state.as_ref().ok())
+            .map(|running| running.maintenance.clone())
+            .collect()
     }
 }
 
@@ -317,8 +388,13 @@ fn parse_table_id(text: &[u8]) -> Result<Option<TableId>> {
     if text.is_empty() {
         return Ok(None);
     }
-    let invalid = || Error::PeerFailed { node: "a peer".to_owned(), reason: "invalid table id".to_owned() };
-    let table_id = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+    let invalid = || Error::PeerFailed {
+        node: "a peer".to_owned(),
+        reason: "invalid table id".to_owned(),
+    };
+    let table_id = std::str::from_utf8(text)
+        .ok()
+        .and_then(|text| text.parse().ok());
     table_id.map(|id| Some(TableId(id))).ok_or_else(invalid)
 }
 
@@ -356,7 +432,10 @@ impl MaintenanceContext {
         build: impl FnOnce() -> storage::Result<Option<ManifestEdit>>,
     ) -> storage::Result<Option<ManifestEdit>> {
         // The files may have been deleted because of later changes to their rows.
-        match pending_edit.take().filter(|edit| self.replica.store().missing_files(edit.files()).is_empty()) {
+        match pending_edit
+            .take()
+            .filter(|edit| self.replica.store().missing_files(edit.files()).is_empty())
+        {
             Some(edit) => Ok(Some(edit)),
             None => build(),
         }
@@ -367,11 +446,16 @@ impl MaintenanceContext {
     /// On failure the edit and its files are retained for the next attempt, since new files on
     /// every attempt would pile up. If the failed proposal was committed after all, the repeat has
     /// no effect.
-    fn propose_edit(&self, edit: ManifestEdit, pending_edit: &mut PendingEdit) -> Result<ApplyOutcome> {
+    fn propose_edit(
+        &self,
+        edit: ManifestEdit,
+        pending_edit: &mut PendingEdit,
+    ) -> Result<ApplyOutcome> {
         let proposed = self.wait_for(async {
             loop {
                 let voters = self.replica.voters();
-                files::replicate_files(&self.replica, self.peers.as_ref(), &voters, edit.files()).await?;
+                files::replicate_files(&self.replica, self.peers.as_ref(), &voters, edit.files())
+                    .await?;
                 // A replica that has the files may have left meanwhile. The lock prevents further
                 // membership changes until the edit is applied.
                 let _reconfig_guard = self.replica.reconfig_lock().lock().await;
@@ -397,7 +481,11 @@ impl MaintenanceContext {
         let mut stopping = self.stopping.clone();
         self.runtime.block_on(async {
             let shutdown_timeout = async {
-                let deadline = stopping.wait_for(Option::is_some).await.ok().and_then(|deadline| *deadline);
+                let deadline = stopping
+                    .wait_for(Option::is_some)
+                    .await
+                    .ok()
+                    .and_then(|deadline| *deadline);
                 tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)).await;
             };
             tokio::select! {
@@ -442,19 +530,39 @@ impl MaintenanceContext {
 
     /// Records a failure and returns the new backoff state. `previous` is the state after the last
     /// attempt, if that failed too.
-    fn record_failure(&self, job: MaintenanceJob, error: &Error, previous: Option<Backoff>) -> Backoff {
-        if matches!(error, Error::ShuttingDown | Error::Storage(storage::Error::Splitting { .. })) {
-            return Backoff { delay: MIN_RETRY_DELAY, io_errors_since: None };
+    fn record_failure(
+        &self,
+        job: MaintenanceJob,
+        error: &Error,
+        previous: Option<Backoff>,
+    ) -> Backoff {
+        if matches!(
+            error,
+            Error::ShuttingDown | Error::Storage(storage::Error::Splitting { .. })
+        ) {
+            return Backoff {
+                delay: MIN_RETRY_DELAY,
+                io_errors_since: None,
+            };
         }
         match job {
             MaintenanceJob::Flush => self.replica.metrics().flush_failures.inc(),
             MaintenanceJob::Compact => self.replica.metrics().compaction_failures.inc(),
         };
-        let previous = if self.made_progress.take() { None } else { previous };
+        let previous = if self.made_progress.take() {
+            None
+        } else {
+            previous
+        };
         let backoff = Backoff::after_failure(error, previous, Instant::now());
         if backoff.is_fatal(error, self.replica.log().is_sole_voter(), Instant::now()) {
-            self.replica.health().stop(self.replica.name(), error.to_string());
-            return Backoff { delay: MAX_RETRY_DELAY, ..backoff };
+            self.replica
+                .health()
+                .stop(self.replica.name(), error.to_string());
+            return Backoff {
+                delay: MAX_RETRY_DELAY,
+                ..backoff
+            };
         }
         tracing::warn!(group = self.replica.name(), %error, pause = ?backoff.delay, "{} failed; will retry", job.name());
         backoff
@@ -463,7 +571,9 @@ impl MaintenanceContext {
 
 /// Returns the total rows and bytes of the files that an edit adds.
 fn edit_size(edit: &ManifestEdit) -> (u64, u64) {
-    edit.files().iter().fold((0, 0), |(rows, bytes), file| (rows + file.rows, bytes + file.bytes))
+    edit.files().iter().fold((0, 0), |(rows, bytes), file| {
+        (rows + file.rows, bytes + file.bytes)
+    })
 }
 
 /// Sends the result to all waiters.

@@ -22,7 +22,10 @@ impl JobLimiter {
     /// Creates limits for a machine with `cores` CPU cores.
     pub(crate) fn new(cores: usize) -> JobLimiter {
         let concurrency = cores.max(MIN_CONCURRENCY);
-        JobLimiter { flushes: Semaphore::new(concurrency), compactions: Semaphore::new(concurrency) }
+        JobLimiter {
+            flushes: Semaphore::new(concurrency),
+            compactions: Semaphore::new(concurrency),
+        }
     }
 
     /// Waits for a permit. Hold it while writing files, but not while waiting for other nodes.
@@ -31,7 +34,10 @@ impl JobLimiter {
             MaintenanceJob::Flush => &self.flushes,
             MaintenanceJob::Compact => &self.compactions,
         };
-        semaphore.acquire().await.expect("the semaphores are never closed")
+        semaphore
+            .acquire()
+            .await
+            .expect("the semaphores are never closed")
     }
 }
 
@@ -45,8 +51,13 @@ mod tests {
     fn compactions_do_not_block_flushes() {
         let limiter = JobLimiter::new(1);
         let acquire = |job| limiter.acquire(job).now_or_never();
-        let (first, _second) = (acquire(MaintenanceJob::Compact).unwrap(), acquire(MaintenanceJob::Compact).unwrap());
-        assert!(acquire(MaintenanceJob::Compact).is_none() && acquire(MaintenanceJob::Flush).is_some());
+        let (first, _second) = (
+            acquire(MaintenanceJob::Compact).unwrap(),
+            acquire(MaintenanceJob::Compact).unwrap(),
+        );
+        assert!(
+            acquire(MaintenanceJob::Compact).is_none() && acquire(MaintenanceJob::Flush).is_some()
+        );
         drop(first);
         assert!(acquire(MaintenanceJob::Compact).is_some());
     }

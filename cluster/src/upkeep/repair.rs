@@ -41,8 +41,18 @@ pub(crate) struct FileRepairer {
 }
 
 impl FileRepairer {
-    pub(crate) fn new(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>, runtime: Handle) -> FileRepairer {
-        let mut repairer = FileRepairer { replica, peers, runtime, reported_count: 0, task: None };
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        peers: Option<Arc<PeerClient>>,
+        runtime: Handle,
+    ) -> FileRepairer {
+        let mut repairer = FileRepairer {
+            replica,
+            peers,
+            runtime,
+            reported_count: 0,
+            task: None,
+        };
         repairer.poll();
         repairer
     }
@@ -52,14 +62,22 @@ impl FileRepairer {
         let corrupt = self.replica.store().stats().corrupt_files;
         self.update_gauge(corrupt);
         if corrupt == 0 {
-            self.replica.store().set_repairs_expected(self.peers.is_some());
+            self.replica
+                .store()
+                .set_repairs_expected(self.peers.is_some());
         } else if self.task.as_ref().is_none_or(JoinHandle::is_finished) {
-            self.task = Some(self.runtime.spawn(repair(self.replica.clone(), self.peers.clone())));
+            self.task = Some(
+                self.runtime
+                    .spawn(repair(self.replica.clone(), self.peers.clone())),
+            );
         }
     }
 
     fn update_gauge(&mut self, corrupt: u64) {
-        self.replica.metrics().corrupt_files.inc_by(corrupt as i64 - self.reported_count as i64);
+        self.replica
+            .metrics()
+            .corrupt_files
+            .inc_by(corrupt as i64 - self.reported_count as i64);
         self.reported_count = corrupt;
     }
 }
@@ -77,9 +95,14 @@ async fn repair(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) {
     let (mut deadline, mut repaired) = (Instant::now(), BTreeSet::new());
     loop {
         let store = replica.store().clone();
-        let Ok(corrupt) = run_blocking(move || Ok(store.corrupt_files())).await else { return };
+        let Ok(corrupt) = run_blocking(move || Ok(store.corrupt_files())).await else {
+            return;
+        };
         // If the disk corrupts a repaired file again, do not rewrite it ten times per second.
-        if !corrupt.iter().all(|file| repaired.insert(file.path.clone())) {
+        if !corrupt
+            .iter()
+            .all(|file| repaired.insert(file.path.clone()))
+        {
             return;
         }
         let mut all_replaced = true;
@@ -90,9 +113,16 @@ async fn repair(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) {
             };
             all_replaced &= replaced;
         }
-        replica.store().set_repairs_expected(all_replaced && peers.is_some());
+        replica
+            .store()
+            .set_repairs_expected(all_replaced && peers.is_some());
         if !all_replaced {
-            tokio::time::sleep(if replica.disk_space().is_unreliable() { STORE_RETRY_DELAY } else { FETCH_RETRY_DELAY }).await;
+            tokio::time::sleep(if replica.disk_space().is_unreliable() {
+                STORE_RETRY_DELAY
+            } else {
+                FETCH_RETRY_DELAY
+            })
+            .await;
             return;
         }
         if !corrupt.is_empty() {
@@ -109,7 +139,11 @@ async fn repair(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) {
 /// replaced.
 async fn replace_file(replica: &Replica, peers: &Arc<PeerClient>, file: &FileMeta) -> bool {
     let (group, path) = (replica.name(), &file.path);
-    for node in replica.members().into_iter().filter(|node| *node != peers.me()) {
+    for node in replica
+        .members()
+        .into_iter()
+        .filter(|node| *node != peers.me())
+    {
         match files::refetch_file(replica, peers, node, file.clone()).await {
             Ok(()) => {
                 tracing::info!(group, path, %node, "replaced corrupt file with an intact copy");
@@ -118,13 +152,17 @@ async fn replace_file(replica: &Replica, peers: &Arc<PeerClient>, file: &FileMet
             }
             // Failures on the peer are never storage errors, so this one is local.
             Err(Error::Storage(
-                error @ (storage::Error::DiskFull { .. } | storage::Error::Io { .. } | storage::Error::SyncFailed { .. }),
+                error @ (storage::Error::DiskFull { .. }
+                | storage::Error::Io { .. }
+                | storage::Error::SyncFailed { .. }),
             )) => {
                 tracing::warn!(group, path, %error, "failed to store intact copy of corrupt file; yielding leadership");
                 replica.disk_space().mark_unreliable();
                 return false;
             }
-            Err(error) => tracing::warn!(group, path, %node, %error, "failed to fetch intact copy of corrupt file from peer"),
+            Err(error) => {
+                tracing::warn!(group, path, %node, %error, "failed to fetch intact copy of corrupt file from peer")
+            }
         }
     }
     false

@@ -28,8 +28,14 @@ impl Backoff {
     pub(super) fn after_failure(error: &Error, previous: Option<Backoff>, now: Instant) -> Backoff {
         let is_io_error = matches!(error, Error::Storage(storage::Error::Io { .. }));
         Backoff {
-            delay: previous.map_or(MIN_RETRY_DELAY, |previous| (previous.delay * 2).min(MAX_RETRY_DELAY)),
-            io_errors_since: is_io_error.then(|| previous.and_then(|previous| previous.io_errors_since).unwrap_or(now)),
+            delay: previous.map_or(MIN_RETRY_DELAY, |previous| {
+                (previous.delay * 2).min(MAX_RETRY_DELAY)
+            }),
+            io_errors_since: is_io_error.then(|| {
+                previous
+                    .and_then(|previous| previous.io_errors_since)
+                    .unwrap_or(now)
+            }),
         }
     }
 
@@ -39,7 +45,9 @@ impl Backoff {
         // other rows are unaffected.
         let is_file_corruption = matches!(error, Error::Storage(storage::Error::Corrupt { .. }));
         // A file that failed to be written is not referenced anywhere and is simply written again.
-        let may_be_transient = self.io_errors_since.is_some_and(|since| is_sole_voter || now < since + IO_ERROR_TIMEOUT);
+        let may_be_transient = self
+            .io_errors_since
+            .is_some_and(|since| is_sole_voter || now < since + IO_ERROR_TIMEOUT);
         error.kind() == ErrorKind::Internal && !is_file_corruption && !may_be_transient
     }
 }
@@ -50,19 +58,29 @@ mod tests {
 
     #[test]
     fn persistent_io_errors_stop_a_replica_unless_it_is_the_sole_voter() {
-        let io_error = Error::Storage(storage::Error::io("write", "a.parquet", std::io::ErrorKind::Other.into()));
-        let full = Error::Storage(storage::Error::DiskFull { path: "a.parquet".into() });
+        let io_error = Error::Storage(storage::Error::io(
+            "write",
+            "a.parquet",
+            std::io::ErrorKind::Other.into(),
+        ));
+        let full = Error::Storage(storage::Error::DiskFull {
+            path: "a.parquet".into(),
+        });
         let start = Instant::now();
         let is_fatal = |attempts: &[(&Error, u64)], is_sole_voter| {
             let at = |seconds: u64| start + Duration::from_secs(seconds);
-            let backoff =
-                attempts.iter().fold(None, |previous, &(error, seconds)| Some(Backoff::after_failure(error, previous, at(seconds))));
+            let backoff = attempts.iter().fold(None, |previous, &(error, seconds)| {
+                Some(Backoff::after_failure(error, previous, at(seconds)))
+            });
             let &(error, seconds) = attempts.last().unwrap();
             backoff.unwrap().is_fatal(error, is_sole_voter, at(seconds))
         };
         assert!(!is_fatal(&[(&io_error, 0); 20], false));
         assert!(is_fatal(&[(&io_error, 0), (&io_error, 30)], false));
         assert!(!is_fatal(&[(&io_error, 0), (&io_error, 30)], true));
-        assert!(!is_fatal(&[(&io_error, 0), (&full, 30), (&io_error, 60)], false));
+        assert!(!is_fatal(
+            &[(&io_error, 0), (&full, 30), (&io_error, 60)],
+            false
+        ));
     }
 }

@@ -22,7 +22,9 @@ async fn no_io_failure_loses_acknowledged_rows_or_invents_rows() {
         let mut attempted = Rows::new();
         for i in 0..3 {
             attempted.extend([row("d", i, i as f64)]);
-            let written = node.write(SHARD, shard_write(&table, i as u64, "d", &[(i, i as f64)])).await;
+            let written = node
+                .write(SHARD, shard_write(&table, i as u64, "d", &[(i, i as f64)]))
+                .await;
             if written.is_ok() {
                 acknowledged.extend([row("d", i, i as f64)]);
             }
@@ -41,10 +43,23 @@ async fn no_io_failure_loses_acknowledged_rows_or_invents_rows() {
             && node.shard_status()[0].stopped.is_none()
         {
             let actual = read_rows(&node, &table).await;
-            assert!(acknowledged.iter().all(|(key, value)| actual.get(key) == Some(value)), "I/O {n}: acknowledged rows were lost");
-            assert!(actual.iter().all(|(key, value)| attempted.get(key) == Some(value)), "I/O {n}: unexpected rows appeared");
+            assert!(
+                acknowledged
+                    .iter()
+                    .all(|(key, value)| actual.get(key) == Some(value)),
+                "I/O {n}: acknowledged rows were lost"
+            );
+            assert!(
+                actual
+                    .iter()
+                    .all(|(key, value)| attempted.get(key) == Some(value)),
+                "I/O {n}: unexpected rows appeared"
+            );
         } else {
-            assert!(acknowledged.len() < attempted.len(), "I/O {n}: all writes succeeded but the node does not start");
+            assert!(
+                acknowledged.len() < attempted.len(),
+                "I/O {n}: all writes succeeded but the node does not start"
+            );
         }
         if !fault_fired {
             break;
@@ -60,7 +75,9 @@ async fn flush_succeeds_on_retry_after_a_transient_io_error() {
     for n in 1.. {
         let disk = FaultInjectionFileSystem::new(n);
         let (node, table) = start_with_table(&disk).await;
-        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
+        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+            .await
+            .unwrap();
         let before = disk.io_count();
         disk.fail_once(n, ErrorKind::Other);
         let flushed = node.flush(None).await;
@@ -69,9 +86,17 @@ async fn flush_succeeds_on_retry_after_a_transient_io_error() {
         if let Err(error) = flushed
             && error.to_string().contains("/shards/0/data")
         {
-            node.flush(None).await.unwrap_or_else(|retry_error| panic!("I/O {n}: {error}, then {retry_error}"));
-            node.write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)])).await.unwrap();
-            assert_eq!(read_rows(&node, &table).await, [row("d", 1, 1.0), row("d", 2, 2.0)].into(), "I/O {n}");
+            node.flush(None)
+                .await
+                .unwrap_or_else(|retry_error| panic!("I/O {n}: {error}, then {retry_error}"));
+            node.write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)]))
+                .await
+                .unwrap();
+            assert_eq!(
+                read_rows(&node, &table).await,
+                [row("d", 1, 1.0), row("d", 2, 2.0)].into(),
+                "I/O {n}"
+            );
             retried += 1;
         }
         if !fault_fired {
@@ -89,16 +114,35 @@ async fn failed_wal_sync_stops_the_node_and_is_never_retried() {
     for n in 1..=4 {
         let disk = FaultInjectionFileSystem::new(n);
         let (node, table) = start_with_table(&disk).await;
-        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
+        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+            .await
+            .unwrap();
         disk.fail_once(n, ErrorKind::Other);
-        let Err(error) = node.write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)])).await else { continue };
-        let Some(reason) = node.wait_for_fatal_error().now_or_never() else { continue };
+        let Err(error) = node
+            .write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)]))
+            .await
+        else {
+            continue;
+        };
+        let Some(reason) = node.wait_for_fatal_error().now_or_never() else {
+            continue;
+        };
         stopped += 1;
-        assert!(matches!(error, Error::OutcomeUnknown { .. }), "the outcome must be unknown: {error}");
+        assert!(
+            matches!(error, Error::OutcomeUnknown { .. }),
+            "the outcome must be unknown: {error}"
+        );
         assert!(reason.contains("could not sync"), "{reason}");
         assert!(node.shard_status()[0].stopped.is_some());
-        let rejected = node.write(SHARD, shard_write(&table, 3, "d", &[(3, 3.0)])).await.unwrap_err();
-        assert_eq!(rejected.kind(), model::ErrorKind::Internal, "the shard stays stopped after the disk recovers");
+        let rejected = node
+            .write(SHARD, shard_write(&table, 3, "d", &[(3, 3.0)]))
+            .await
+            .unwrap_err();
+        assert_eq!(
+            rejected.kind(),
+            model::ErrorKind::Internal,
+            "the shard stays stopped after the disk recovers"
+        );
     }
     assert!(stopped > 0, "no sync failure was injected");
 }
@@ -110,9 +154,13 @@ async fn transient_read_error_at_startup_is_repaired_without_a_restart() {
     let flush_and_crash = |free_bytes: Option<u64>| async move {
         let disk = FaultInjectionFileSystem::new(5);
         let (node, table) = start_with_table(&disk).await;
-        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
+        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+            .await
+            .unwrap();
         if let Some(free_bytes) = free_bytes {
-            disk.set_capacity(disk.files().iter().map(|(_, bytes)| bytes).sum::<u64>() + free_bytes);
+            disk.set_capacity(
+                disk.files().iter().map(|(_, bytes)| bytes).sum::<u64>() + free_bytes,
+            );
         }
         let result = node.flush(None).await;
         assert_eq!(result.is_err(), free_bytes.is_some(), "{result:?}");
@@ -133,8 +181,14 @@ async fn transient_read_error_at_startup_is_repaired_without_a_restart() {
             && node.shard_status()[0].stopped.is_none()
         {
             started += 1;
-            node.flush(None).await.unwrap_or_else(|error| panic!("I/O {n}: {error}"));
-            assert_eq!(read_rows(&node, &table(&node)).await, [row("d", 1, 1.0)].into(), "I/O {n}");
+            node.flush(None)
+                .await
+                .unwrap_or_else(|error| panic!("I/O {n}: {error}"));
+            assert_eq!(
+                read_rows(&node, &table(&node)).await,
+                [row("d", 1, 1.0)].into(),
+                "I/O {n}"
+            );
         }
         if !fault_fired {
             break;
@@ -151,7 +205,9 @@ async fn corrupt_shard_is_isolated_and_reports_the_reason() {
     let node = Cluster::start(two_shards.clone()).await.unwrap();
     let table = create_table(&node).await;
     for shard in node.shards() {
-        node.write(shard, shard_write(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
+        node.write(shard, shard_write(&table, 1, "d", &[(1, 1.0)]))
+            .await
+            .unwrap();
     }
     node.shutdown().await;
     drop(node);
@@ -160,11 +216,27 @@ async fn corrupt_shard_is_isolated_and_reports_the_reason() {
     let node = Cluster::start(two_shards).await.unwrap();
     let status = node.shard_status();
     assert_eq!(status[0].stopped, None);
-    assert!(status[1].stopped.as_ref().unwrap().contains("damaged"), "{:?}", status[1].stopped);
-    node.write(ShardId(0), shard_write(&table, 2, "d", &[(2, 2.0)])).await.unwrap();
-    assert!(matches!(node.write(ShardId(1), shard_write(&table, 2, "d", &[(2, 2.0)])).await, Err(Error::Stopped { .. })));
-    assert!(matches!(node.read(ShardId(1)).await, Err(Error::Stopped { .. })), "reads must fail instead of omitting rows");
-    assert!(matches!(node.flush(None).await, Err(Error::Stopped { .. })), "the error must be the stop reason, not a missing leader");
+    assert!(
+        status[1].stopped.as_ref().unwrap().contains("damaged"),
+        "{:?}",
+        status[1].stopped
+    );
+    node.write(ShardId(0), shard_write(&table, 2, "d", &[(2, 2.0)]))
+        .await
+        .unwrap();
+    assert!(matches!(
+        node.write(ShardId(1), shard_write(&table, 2, "d", &[(2, 2.0)]))
+            .await,
+        Err(Error::Stopped { .. })
+    ));
+    assert!(
+        matches!(node.read(ShardId(1)).await, Err(Error::Stopped { .. })),
+        "reads must fail instead of omitting rows"
+    );
+    assert!(
+        matches!(node.flush(None).await, Err(Error::Stopped { .. })),
+        "the error must be the stop reason, not a missing leader"
+    );
 }
 
 #[tokio::test]
@@ -176,7 +248,8 @@ async fn writes_over_the_queue_limit_are_rejected_and_not_stored() {
     let mut small_queue = options(&disk);
     small_queue.max_waiting_bytes = 2_000;
     let node = Cluster::start(small_queue).await.unwrap();
-    let writes = (0..3_000).map(|i| node.write(SHARD, shard_write(&table, i, "d", &[(i as i64, i as f64)])));
+    let writes =
+        (0..3_000).map(|i| node.write(SHARD, shard_write(&table, i, "d", &[(i as i64, i as f64)])));
     let mut expected = Rows::new();
     let mut rejected = 0;
     for (i, written) in join_all(writes).await.into_iter().enumerate() {
@@ -188,6 +261,9 @@ async fn writes_over_the_queue_limit_are_rejected_and_not_stored() {
             }
         }
     }
-    assert!(rejected > 0, "3,000 concurrent writes must exceed a 2,000-byte limit");
+    assert!(
+        rejected > 0,
+        "3,000 concurrent writes must exceed a 2,000-byte limit"
+    );
     assert_eq!(read_rows(&node, &table).await, expected);
 }

@@ -16,7 +16,9 @@ use std::sync::Arc;
 use arrow::array::{AsArray, Float64Array, TimestampNanosecondArray};
 use cluster::{Cluster, ClusterOptions};
 use model::schema::NewColumn;
-use model::{ColumnType, Epoch, FieldColumn, PointBatch, SeriesKey, ShardId, TableSchema, Timestamp, Values};
+use model::{
+    ColumnType, Epoch, FieldColumn, PointBatch, SeriesKey, ShardId, TableSchema, Timestamp, Values,
+};
 use storage::disk::{FaultInjectionFileSystem, FileSystem};
 use storage::entry::{RetryWindow, ShardWrite};
 use storage::{ScanColumn, ScanRequest};
@@ -51,9 +53,20 @@ async fn start_with_table(disk: &FaultInjectionFileSystem) -> (Arc<Cluster>, Arc
 
 async fn create_table(node: &Cluster) -> Arc<TableSchema> {
     node.create_database(DATABASE, None, None).await.unwrap();
-    let columns =
-        vec![NewColumn { name: "device_id".into(), field: None }, NewColumn { name: "celsius".into(), field: Some(ColumnType::F64) }];
-    let result = node.add_columns(DATABASE, vec![(TABLE.into(), columns)]).await.unwrap();
+    let columns = vec![
+        NewColumn {
+            name: "device_id".into(),
+            field: None,
+        },
+        NewColumn {
+            name: "celsius".into(),
+            field: Some(ColumnType::F64),
+        },
+    ];
+    let result = node
+        .add_columns(DATABASE, vec![(TABLE.into(), columns)])
+        .await
+        .unwrap();
     assert!(result.rejected.is_empty());
     table(node)
 }
@@ -63,14 +76,30 @@ fn table(node: &Cluster) -> Arc<TableSchema> {
 }
 
 /// Builds a shard write with the points of one device.
-fn shard_write(table: &TableSchema, sequence: u64, device: &str, points: &[(i64, f64)]) -> ShardWrite {
+fn shard_write(
+    table: &TableSchema,
+    sequence: u64,
+    device: &str,
+    points: &[(i64, f64)],
+) -> ShardWrite {
     let mut batch = PointBatch::new(table.id, table.version);
     let series = batch.push_series(SeriesKey::new([Some(device)]).as_bytes());
     batch.row_series = vec![series; points.len()].into();
     batch.times = points.iter().map(|p| NOW.0 + p.0).collect();
     let id = table.column("celsius").unwrap().id;
-    batch.columns = vec![FieldColumn { id, values: Values::F64(points.iter().map(|p| p.1).collect()), valid: None }];
-    ShardWrite { producer_id: 99, sequence, arrived_at: NOW, range_version: Epoch(1), retry_window: RetryWindow::Day, batches: vec![batch] }
+    batch.columns = vec![FieldColumn {
+        id,
+        values: Values::F64(points.iter().map(|p| p.1).collect()),
+        valid: None,
+    }];
+    ShardWrite {
+        producer_id: 99,
+        sequence,
+        arrived_at: NOW,
+        range_version: Epoch(1),
+        retry_window: RetryWindow::Day,
+        batches: vec![batch],
+    }
 }
 
 /// Returns all rows that a query would see.
@@ -82,7 +111,11 @@ async fn read_rows(node: &Cluster, table: &Arc<TableSchema>) -> Rows {
         let celsius = table.column("celsius").unwrap().id;
         let request = ScanRequest {
             table: table.clone(),
-            projection: vec![ScanColumn::Column(device), ScanColumn::Time, ScanColumn::Column(celsius)],
+            projection: vec![
+                ScanColumn::Column(device),
+                ScanColumn::Time,
+                ScanColumn::Column(celsius),
+            ],
             times: i64::MIN..=i64::MAX,
             tags: Vec::new(),
             batch_rows: 1_000,
@@ -95,7 +128,10 @@ async fn read_rows(node: &Cluster, table: &Arc<TableSchema>) -> Rows {
             let values: &Float64Array = batch.column(2).as_primitive();
             for row in 0..batch.num_rows() {
                 let key = (devices.value(row).to_owned(), times.value(row) - NOW.0);
-                assert!(rows.insert(key, values.value(row)).is_none(), "duplicate row");
+                assert!(
+                    rows.insert(key, values.value(row)).is_none(),
+                    "duplicate row"
+                );
             }
         }
     }

@@ -13,7 +13,12 @@ async fn read_view_contains_all_previously_acknowledged_writes() {
         tokio::spawn(async move {
             let device = format!("d{writer}");
             for i in 0..60 {
-                node.write(SHARD, shard_write(&table, writer * 1_000 + i, &device, &[(i as i64, i as f64)])).await.unwrap();
+                node.write(
+                    SHARD,
+                    shard_write(&table, writer * 1_000 + i, &device, &[(i as i64, i as f64)]),
+                )
+                .await
+                .unwrap();
                 let visible = read_rows(&node, &table).await;
                 let own_rows = visible.keys().filter(|(d, _)| *d == device).count() as u64;
                 assert_eq!(own_rows, i + 1, "{device} does not see its own write");
@@ -39,20 +44,34 @@ async fn full_compaction_terminates_under_continuous_writes() {
     let disk = FaultInjectionFileSystem::new(4);
     let (node, table) = start_with_table(&disk).await;
     let points: Vec<(i64, f64)> = (0..100_000).map(|i| (i, i as f64)).collect();
-    node.write(SHARD, shard_write(&table, 1, "d", &points)).await.unwrap();
+    node.write(SHARD, shard_write(&table, 1, "d", &points))
+        .await
+        .unwrap();
     let flushing = tokio::spawn({
         let (node, table) = (node.clone(), table.clone());
         async move {
             for i in 2.. {
-                node.write(SHARD, shard_write(&table, i, "busy", &[(i as i64, i as f64)])).await.unwrap();
+                node.write(
+                    SHARD,
+                    shard_write(&table, i, "busy", &[(i as i64, i as f64)]),
+                )
+                .await
+                .unwrap();
                 node.flush(None).await.unwrap();
             }
         }
     });
-    tokio::time::timeout(TIMEOUT, node.compact(None)).await.expect("compaction terminates").unwrap();
+    tokio::time::timeout(TIMEOUT, node.compact(None))
+        .await
+        .expect("compaction terminates")
+        .unwrap();
     assert!(!flushing.is_finished());
     flushing.abort();
-    let original_rows = read_rows(&node, &table).await.into_keys().filter(|(device, _)| device == "d").count();
+    let original_rows = read_rows(&node, &table)
+        .await
+        .into_keys()
+        .filter(|(device, _)| device == "d")
+        .count();
     assert_eq!(original_rows, points.len());
 }
 
@@ -60,9 +79,13 @@ async fn full_compaction_terminates_under_continuous_writes() {
 async fn read_view_is_immutable() {
     let disk = FaultInjectionFileSystem::new(2);
     let (node, table) = start_with_table(&disk).await;
-    node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
+    node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+        .await
+        .unwrap();
     let view = node.read(SHARD).await.unwrap();
-    node.write(SHARD, shard_write(&table, 2, "d", &[(1, 10.0), (2, 2.0)])).await.unwrap();
+    node.write(SHARD, shard_write(&table, 2, "d", &[(1, 10.0), (2, 2.0)]))
+        .await
+        .unwrap();
     node.flush(None).await.unwrap();
     node.compact(None).await.unwrap();
     let request = ScanRequest {
@@ -73,7 +96,11 @@ async fn read_view_is_immutable() {
         batch_rows: 100,
         cancelled: Arc::default(),
     };
-    let count: usize = view.scan(&request).unwrap().map(|batch| batch.unwrap().num_rows()).sum();
+    let count: usize = view
+        .scan(&request)
+        .unwrap()
+        .map(|batch| batch.unwrap().num_rows())
+        .sum();
     assert_eq!(count, 1);
 }
 
@@ -91,7 +118,12 @@ async fn chunked_write_is_atomic() {
         batch_rows: 100_000,
         cancelled: Arc::default(),
     };
-    let count = |view: storage::ReadView| view.scan(&request).unwrap().map(|batch| batch.unwrap().num_rows()).sum::<usize>();
+    let count = |view: storage::ReadView| {
+        view.scan(&request)
+            .unwrap()
+            .map(|batch| batch.unwrap().num_rows())
+            .sum::<usize>()
+    };
     let writing = tokio::spawn({
         let (node, large) = (node.clone(), shard_write(&table, 1, "d", &points));
         async move { node.write(SHARD, large).await.unwrap().outcome().clone() }
@@ -101,8 +133,13 @@ async fn chunked_write_is_atomic() {
         let node = node.clone();
         async move {
             loop {
-                let column = NewColumn { name: "x".into(), field: Some(ColumnType::F64) };
-                node.add_columns(DATABASE, vec![("other".into(), vec![column])]).await.unwrap();
+                let column = NewColumn {
+                    name: "x".into(),
+                    field: Some(ColumnType::F64),
+                };
+                node.add_columns(DATABASE, vec![("other".into(), vec![column])])
+                    .await
+                    .unwrap();
                 node.drop_table(DATABASE, "other").await.unwrap();
             }
         }
@@ -116,10 +153,18 @@ async fn chunked_write_is_atomic() {
         }
     }
     dropping.abort();
-    assert_eq!(writing.await.unwrap(), cluster::ApplyOutcome::Stored { rows: points.len() as u32 });
+    assert_eq!(
+        writing.await.unwrap(),
+        cluster::ApplyOutcome::Stored {
+            rows: points.len() as u32
+        }
+    );
     assert_eq!(count(node.read(SHARD).await.unwrap()), points.len());
     for disk in crash_images {
         let visible = count(start(&disk).await.read(SHARD).await.unwrap());
-        assert!(visible == 0 || visible == points.len(), "{visible} rows after a kill");
+        assert!(
+            visible == 0 || visible == points.len(),
+            "{visible} rows after a kill"
+        );
     }
 }

@@ -9,11 +9,17 @@ use super::*;
 async fn acknowledged_writes_survive_a_kill() {
     let disk = FaultInjectionFileSystem::new(1);
     let (node, table) = start_with_table(&disk).await;
-    let requests = (0..200).map(|i| shard_write(&table, i, &format!("d{}", i % 7), &[(i as i64, i as f64)]));
+    let requests =
+        (0..200).map(|i| shard_write(&table, i, &format!("d{}", i % 7), &[(i as i64, i as f64)]));
     for applied in join_all(requests.map(|request| node.write(SHARD, request))).await {
-        assert_eq!(applied.unwrap().outcome(), &ApplyOutcome::Stored { rows: 1 });
+        assert_eq!(
+            applied.unwrap().outcome(),
+            &ApplyOutcome::Stored { rows: 1 }
+        );
     }
-    let expected: Rows = (0..200).map(|i| row(&format!("d{}", i % 7), i, i as f64)).collect();
+    let expected: Rows = (0..200)
+        .map(|i| row(&format!("d{}", i % 7), i, i as f64))
+        .collect();
     assert_eq!(read_rows(&node, &table).await, expected);
     let killed = disk.kill();
     drop(node);
@@ -27,7 +33,9 @@ async fn acknowledged_writes_survive_a_power_loss() {
         let (node, table) = start_with_table(&disk).await;
         let mut expected = Rows::new();
         for i in 0..30 {
-            node.write(SHARD, shard_write(&table, i, "d", &[(i as i64, i as f64)])).await.unwrap();
+            node.write(SHARD, shard_write(&table, i, "d", &[(i as i64, i as f64)]))
+                .await
+                .unwrap();
             expected.extend([row("d", i as i64, i as f64)]);
             if i == 10 {
                 node.flush(None).await.unwrap();
@@ -35,7 +43,11 @@ async fn acknowledged_writes_survive_a_power_loss() {
         }
         let crashed_disk = disk.power_loss(seed);
         drop(node);
-        assert_eq!(read_rows(&*start(&crashed_disk).await, &table).await, expected, "seed {seed}");
+        assert_eq!(
+            read_rows(&*start(&crashed_disk).await, &table).await,
+            expected,
+            "seed {seed}"
+        );
     }
 }
 
@@ -43,10 +55,14 @@ async fn acknowledged_writes_survive_a_power_loss() {
 async fn files_and_wal_together_yield_each_row_once() {
     let disk = FaultInjectionFileSystem::new(2);
     let (node, table) = start_with_table(&disk).await;
-    node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0), (2, 2.0)])).await.unwrap();
+    node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0), (2, 2.0)]))
+        .await
+        .unwrap();
     node.flush(None).await.unwrap();
     assert!(!node.files().is_empty());
-    node.write(SHARD, shard_write(&table, 2, "d", &[(2, 20.0), (3, 3.0)])).await.unwrap();
+    node.write(SHARD, shard_write(&table, 2, "d", &[(2, 20.0), (3, 3.0)]))
+        .await
+        .unwrap();
     let expected: Rows = [row("d", 1, 1.0), row("d", 2, 20.0), row("d", 3, 3.0)].into();
     assert_eq!(read_rows(&node, &table).await, expected);
     node.shutdown().await;
@@ -63,13 +79,20 @@ async fn flush_purges_the_wal() {
     let (node, table) = start_with_table(&disk).await;
     let points: Vec<(i64, f64)> = (0..20_000).map(|i| (i, i as f64)).collect();
     for sequence in 0..20 {
-        node.write(SHARD, shard_write(&table, sequence, &format!("d{sequence}"), &points)).await.unwrap();
+        node.write(
+            SHARD,
+            shard_write(&table, sequence, &format!("d{sequence}"), &points),
+        )
+        .await
+        .unwrap();
     }
     let before = node.shard_status()[0].wal_bytes;
     node.flush(None).await.unwrap();
     // The WAL is purged asynchronously after the flush. Write another entry before checking its
     // size.
-    node.write(SHARD, shard_write(&table, 99, "d", &[(0, 0.0)])).await.unwrap();
+    node.write(SHARD, shard_write(&table, 99, "d", &[(0, 0.0)]))
+        .await
+        .unwrap();
     let after = node.shard_status()[0].wal_bytes;
     assert!(after < before, "WAL still has {after} of {before} bytes");
     let node = {
@@ -85,11 +108,17 @@ async fn retry_returns_the_original_outcome_across_restarts() {
     let (mut node, table) = start_with_table(&disk).await;
     let first = shard_write(&table, 1, "d", &[(5, 1.0)]);
     node.write(SHARD, first.clone()).await.unwrap();
-    node.write(SHARD, shard_write(&table, 2, "d", &[(5, 2.0)])).await.unwrap();
+    node.write(SHARD, shard_write(&table, 2, "d", &[(5, 2.0)]))
+        .await
+        .unwrap();
     for should_flush in [false, true, false] {
         let retry = node.write(SHARD, first.clone()).await.unwrap();
         assert_eq!(retry.outcome(), &ApplyOutcome::Stored { rows: 1 });
-        assert_eq!(read_rows(&node, &table).await, Rows::from([row("d", 5, 2.0)]), "a retry must not overwrite newer data");
+        assert_eq!(
+            read_rows(&node, &table).await,
+            Rows::from([row("d", 5, 2.0)]),
+            "a retry must not overwrite newer data"
+        );
         if should_flush {
             node.flush(None).await.unwrap();
         }
@@ -98,7 +127,10 @@ async fn retry_returns_the_original_outcome_across_restarts() {
         disk = killed;
         node = start(&disk).await;
     }
-    assert_eq!(read_rows(&node, &table).await, Rows::from([row("d", 5, 2.0)]));
+    assert_eq!(
+        read_rows(&node, &table).await,
+        Rows::from([row("d", 5, 2.0)])
+    );
 }
 
 #[tokio::test]
@@ -108,35 +140,55 @@ async fn write_larger_than_an_entry_is_stored_and_deduplicated() {
     let points: Vec<(i64, f64)> = (0..150_000).map(|i| (i, i as f64)).collect();
     let large = shard_write(&table, 1, "d", &points);
     let stored = ApplyOutcome::Stored { rows: 150_000 };
-    assert_eq!(node.write(SHARD, large.clone()).await.unwrap().outcome(), &stored);
+    assert_eq!(
+        node.write(SHARD, large.clone()).await.unwrap().outcome(),
+        &stored
+    );
     let newer: Vec<(i64, f64)> = points.iter().map(|&(t, v)| (t, v + 1.0)).collect();
-    node.write(SHARD, shard_write(&table, 2, "d", &newer)).await.unwrap();
+    node.write(SHARD, shard_write(&table, 2, "d", &newer))
+        .await
+        .unwrap();
     assert_eq!(node.write(SHARD, large).await.unwrap().outcome(), &stored);
     let rows = read_rows(&node, &table).await;
     assert_eq!(rows.len(), 150_000);
-    assert!(rows.iter().all(|((_, time), value)| *value == *time as f64 + 1.0));
+    assert!(
+        rows.iter()
+            .all(|((_, time), value)| *value == *time as f64 + 1.0)
+    );
 }
 
 #[tokio::test]
 async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
     let disk = FaultInjectionFileSystem::new(9);
     let (node, table) = start_with_table(&disk).await;
-    node.write(SHARD, shard_write(&table, 1, "d", &[(0, 1.0)])).await.unwrap();
+    node.write(SHARD, shard_write(&table, 1, "d", &[(0, 1.0)]))
+        .await
+        .unwrap();
     node.flush(None).await.unwrap();
     let week = 7 * Timestamp::DAY;
     node.set_retention(DATABASE, Some(week)).await.unwrap();
     node.create_database("other", None, None).await.unwrap();
     node.shutdown().await;
-    let ahead = ClusterOptions { clock: Arc::new(|| Timestamp(NOW.0 + 400 * Timestamp::DAY)), ..options(&disk) };
+    let ahead = ClusterOptions {
+        clock: Arc::new(|| Timestamp(NOW.0 + 400 * Timestamp::DAY)),
+        ..options(&disk)
+    };
     let node = Cluster::start(ahead).await.unwrap();
     // A newly set retention must be protected from a wrong clock just like an existing one.
     node.set_retention("other", Some(week)).await.unwrap();
     node.shutdown().await;
     let node = start(&disk).await;
-    assert_eq!(read_rows(&node, &table).await, Rows::from([row("d", 0, 1.0)]));
+    assert_eq!(
+        read_rows(&node, &table).await,
+        Rows::from([row("d", 0, 1.0)])
+    );
     for database in node.catalog().databases.values() {
         let cutoff = node.retention_cutoff(database).unwrap();
-        assert!(cutoff.0 < NOW.0 - week + Timestamp::DAY, "{} rejects rows older than {cutoff:?}", database.name);
+        assert!(
+            cutoff.0 < NOW.0 - week + Timestamp::DAY,
+            "{} rejects rows older than {cutoff:?}",
+            database.name
+        );
     }
 }
 
@@ -144,10 +196,17 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
 async fn shutdown_completes_accepted_writes_and_rejects_new_ones() {
     let disk = FaultInjectionFileSystem::new(6);
     let (node, table) = start_with_table(&disk).await;
-    let writes = (0..50).map(|i| node.write(SHARD, shard_write(&table, i, "d", &[(i as i64, 0.0)])));
+    let writes =
+        (0..50).map(|i| node.write(SHARD, shard_write(&table, i, "d", &[(i as i64, 0.0)])));
     let (written, ()) = tokio::join!(join_all(writes), node.shutdown());
-    assert!(written.iter().all(Result::is_ok), "writes accepted before shutdown must complete");
-    let late = node.write(SHARD, shard_write(&table, 99, "d", &[(0, 0.0)])).await.unwrap_err();
+    assert!(
+        written.iter().all(Result::is_ok),
+        "writes accepted before shutdown must complete"
+    );
+    let late = node
+        .write(SHARD, shard_write(&table, 99, "d", &[(0, 0.0)]))
+        .await
+        .unwrap_err();
     assert_eq!(late.kind(), model::ErrorKind::Unavailable);
     drop(node);
     assert_eq!(read_rows(&*start(&disk).await, &table).await.len(), 50);
@@ -165,34 +224,61 @@ async fn missing_directory_is_reported_and_not_recreated() {
     ] {
         let disk = FaultInjectionFileSystem::new(7);
         let (node, table) = start_with_table(&disk).await;
-        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)])).await.unwrap();
+        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+            .await
+            .unwrap();
         node.flush(None).await.unwrap();
-        node.write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)])).await.unwrap();
+        node.write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)]))
+            .await
+            .unwrap();
         node.shutdown().await;
         drop(node);
-        disk.remove_dir_all(&options(&disk).data_dir.join(removed_path)).unwrap();
+        disk.remove_dir_all(&options(&disk).data_dir.join(removed_path))
+            .unwrap();
         if remove_replica_list {
-            disk.remove(&options(&disk).data_dir.join("replicas")).unwrap();
+            disk.remove(&options(&disk).data_dir.join("replicas"))
+                .unwrap();
         }
         let node = start(&disk).await;
-        let Err(error) = node.read(SHARD).await else { panic!("the shard must not serve reads") };
+        let Err(error) = node.read(SHARD).await else {
+            panic!("the shard must not serve reads")
+        };
         assert_eq!(error.kind(), model::ErrorKind::Internal);
         assert!(error.to_string().contains(expected_message), "{error}");
-        assert!(node.write(SHARD, shard_write(&table, 3, "d", &[(3, 3.0)])).await.is_err());
+        assert!(
+            node.write(SHARD, shard_write(&table, 3, "d", &[(3, 3.0)]))
+                .await
+                .is_err()
+        );
     }
     let disk = FaultInjectionFileSystem::new(8);
     let (node, _) = start_with_table(&disk).await;
     node.shutdown().await;
     drop(node);
-    disk.remove_dir_all(&options(&disk).data_dir.join("meta")).unwrap();
-    let Err(error) = Cluster::start(options(&disk)).await else { panic!("a node without its metadata must not start") };
-    assert!(error.to_string().contains("the metadata (databases, schemas, where shards are) is gone"), "{error}");
+    disk.remove_dir_all(&options(&disk).data_dir.join("meta"))
+        .unwrap();
+    let Err(error) = Cluster::start(options(&disk)).await else {
+        panic!("a node without its metadata must not start")
+    };
+    assert!(
+        error
+            .to_string()
+            .contains("the metadata (databases, schemas, where shards are) is gone"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn directory_of_another_shard_is_rejected() {
     let disk = FaultInjectionFileSystem::new(9);
-    let start = async || Cluster::start(ClusterOptions { shards: 2, ..options(&disk) }).await.unwrap();
+    let start = async || {
+        Cluster::start(ClusterOptions {
+            shards: 2,
+            ..options(&disk)
+        })
+        .await
+        .unwrap()
+    };
     let swap = || {
         for (from, to) in [("0", "aside"), ("1", "0"), ("aside", "1")] {
             let [from, to] = [from, to].map(|name| PathBuf::from("/data/shards").join(name));
@@ -206,10 +292,19 @@ async fn directory_of_another_shard_is_rejected() {
     start().await.shutdown().await;
     swap();
     let node = start().await;
-    let Err(error) = node.read(SHARD).await else { panic!("the shard must not serve the rows of another shard") };
-    assert!(error.to_string().contains("this is the folder of shard 1"), "{error}");
+    let Err(error) = node.read(SHARD).await else {
+        panic!("the shard must not serve the rows of another shard")
+    };
+    assert!(
+        error.to_string().contains("this is the folder of shard 1"),
+        "{error}"
+    );
     node.shutdown().await;
     drop(node);
     swap();
-    start().await.read(SHARD).await.expect("the directory was restored");
+    start()
+        .await
+        .read(SHARD)
+        .await
+        .expect("the directory was restored");
 }

@@ -15,8 +15,17 @@ async fn three_replicas_with_one_file() -> (TestCluster, Arc<TableSchema>, FileM
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     cluster.node(leader).flush(None).await.unwrap();
-    let (_, file) = cluster.node(leader).files().pop().expect("flush wrote a file");
-    wait_for("all replicas to have the file", || async { (0..3).all(|i| cluster.node(i).files().len() == 1).then_some(()) }).await;
+    let (_, file) = cluster
+        .node(leader)
+        .files()
+        .pop()
+        .expect("flush wrote a file");
+    wait_for("all replicas to have the file", || async {
+        (0..3)
+            .all(|i| cluster.node(i).files().len() == 1)
+            .then_some(())
+    })
+    .await;
     (cluster, table, file, rows)
 }
 
@@ -26,7 +35,10 @@ fn file_path(file: &FileMeta) -> PathBuf {
 
 /// Reads the rows of the node's local replica.
 fn read_local(node: &Cluster, table: &Arc<TableSchema>) -> storage::Result<Rows> {
-    try_scan_rows(&node.read_stale(SHARD).expect("node has a replica").0, table)
+    try_scan_rows(
+        &node.read_stale(SHARD).expect("node has a replica").0,
+        table,
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -37,10 +49,14 @@ async fn corrupt_file_is_repaired_on_leader_and_follower() {
         let (disk, path) = (&cluster.hosts[i].disk, file_path(&file));
         let intact = disk.bytes(&path);
         disk.flip_bit(&path, file.bytes / 3, 5);
-        let error = read_local(cluster.node(i), &table).expect_err("corrupt data must not be served");
+        let error =
+            read_local(cluster.node(i), &table).expect_err("corrupt data must not be served");
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         assert!(error.to_string().contains(&file.path), "{error}");
-        let repaired = wait_for("the file to be repaired", || async { read_local(cluster.node(i), &table).ok() }).await;
+        let repaired = wait_for("the file to be repaired", || async {
+            read_local(cluster.node(i), &table).ok()
+        })
+        .await;
         assert_eq!(repaired, rows);
         assert_eq!(disk.bytes(&path), intact);
     }
@@ -51,12 +67,22 @@ async fn corrupt_file_is_repaired_on_leader_and_follower() {
 async fn file_truncated_while_open_is_repaired() {
     let (cluster, table, file, rows) = three_replicas_with_one_file().await;
     let leader = cluster.wait_for_leader(SHARD).await;
-    let (node, disk, path) = (cluster.node(leader), &cluster.hosts[leader].disk, file_path(&file));
+    let (node, disk, path) = (
+        cluster.node(leader),
+        &cluster.hosts[leader].disk,
+        file_path(&file),
+    );
     assert_eq!(read_local(node, &table).unwrap(), rows);
     disk.set_bytes(&path, disk.bytes(&path)[..10].to_vec());
     let error = read_local(node, &table).expect_err("corrupt data must not be served");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert_eq!(wait_for("the file to be repaired", || async { read_local(node, &table).ok() }).await, rows);
+    assert_eq!(
+        wait_for("the file to be repaired", || async {
+            read_local(node, &table).ok()
+        })
+        .await,
+        rows
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,9 +91,15 @@ async fn leader_that_cannot_repair_a_corrupt_file_steps_down() {
     let leader = cluster.wait_for_leader(SHARD).await;
     let disk = &cluster.hosts[leader].disk;
     disk.flip_bit(&file_path(&file), file.bytes / 3, 5);
-    disk.fail_file_creation("/data/shards/0/data".as_ref(), std::io::ErrorKind::PermissionDenied);
+    disk.fail_file_creation(
+        "/data/shards/0/data".as_ref(),
+        std::io::ErrorKind::PermissionDenied,
+    );
     read_local(cluster.node(leader), &table).expect_err("corrupt data must not be served");
-    wait_for("a new leader", || async { (cluster.wait_for_leader(SHARD).await != leader).then_some(()) }).await;
+    wait_for("a new leader", || async {
+        (cluster.wait_for_leader(SHARD).await != leader).then_some(())
+    })
+    .await;
     assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
@@ -88,9 +120,20 @@ async fn many_corrupt_files_are_repaired_in_quick_succession() {
     node.flush(None).await.unwrap();
     let files = node.files();
     assert_eq!(files.len(), tables.len());
-    files.iter().for_each(|(_, file)| disk.flip_bit(&file_path(file), 20, 3));
-    assert!(read_local(node, &tables[0]).is_err(), "corrupt data must not be served");
-    wait_for("all files to be repaired", || async { tables.iter().try_for_each(|table| read_local(node, table).map(drop)).ok() }).await;
+    files
+        .iter()
+        .for_each(|(_, file)| disk.flip_bit(&file_path(file), 20, 3));
+    assert!(
+        read_local(node, &tables[0]).is_err(),
+        "corrupt data must not be served"
+    );
+    wait_for("all files to be repaired", || async {
+        tables
+            .iter()
+            .try_for_each(|table| read_local(node, table).map(drop))
+            .ok()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -101,9 +144,16 @@ async fn file_corrupt_on_all_replicas_fails_its_reads_but_not_writes() {
         host.disk.flip_bit(&file_path(&file), 20, 3);
     }
     let node = cluster.node(leader);
-    let error = node.compact(None).await.expect_err("compaction reads the corrupt file");
+    let error = node
+        .compact(None)
+        .await
+        .expect_err("compaction reads the corrupt file");
     assert!(error.to_string().contains(&file.path), "{error}");
-    let permanent_error = || async { read_local(node, &table).err().filter(|error| error.kind() == ErrorKind::Internal) };
+    let permanent_error = || async {
+        read_local(node, &table)
+            .err()
+            .filter(|error| error.kind() == ErrorKind::Internal)
+    };
     wait_for("the repair from peers to fail", permanent_error).await;
     write_points(node, &table, 1, 0..40, &mut rows).await;
     node.flush(None).await.unwrap();
@@ -111,8 +161,15 @@ async fn file_corrupt_on_all_replicas_fails_its_reads_but_not_writes() {
     assert_eq!(cluster.wait_for_leader(SHARD).await, leader);
     // Scans that do not need the corrupt file are unaffected.
     let view = node.read(SHARD).await.unwrap();
-    let request = ScanRequest { times: NOW.0 + 1..=i64::MAX, ..full_scan(&table) };
-    let row_count: usize = view.scan(&request).unwrap().map(|batch| batch.unwrap().num_rows()).sum();
+    let request = ScanRequest {
+        times: NOW.0 + 1..=i64::MAX,
+        ..full_scan(&table)
+    };
+    let row_count: usize = view
+        .scan(&request)
+        .unwrap()
+        .map(|batch| batch.unwrap().num_rows())
+        .sum();
     assert_eq!(row_count, 40);
 }
 
@@ -130,10 +187,20 @@ async fn all_nodes_report_a_follower_with_a_corrupt_wal() {
     cluster.start(&[follower], None).await;
     for host in &cluster.hosts {
         let node = &host.running.as_ref().expect("node is running").node;
-        let status =
-            wait_for("a leader", || async { node.cluster_shard_stats().await.0.pop().filter(|status| status.leader.is_some()) }).await;
+        let status = wait_for("a leader", || async {
+            node.cluster_shard_stats()
+                .await
+                .0
+                .pop()
+                .filter(|status| status.leader.is_some())
+        })
+        .await;
         let reason = status.stopped.expect("one replica has stopped");
-        assert!(reason.starts_with(&format!("{}: ", cluster.hosts[follower].name)) && reason.contains("damaged"), "{reason}");
+        assert!(
+            reason.starts_with(&format!("{}: ", cluster.hosts[follower].name))
+                && reason.contains("damaged"),
+            "{reason}"
+        );
     }
     assert_eq!(cluster.read_rows(&table).await, rows);
 }
@@ -147,18 +214,41 @@ async fn replica_that_fails_to_open_can_be_replaced() {
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let node = cluster.node(leader).clone();
-    let (ids, original) = ([0, 1, 2, 3].map(|i| cluster.node(i).node_id()), node.replicas(SHARD));
-    let corrupt = (0..4).find(|i| *i != leader && original.contains(&ids[*i])).expect("three nodes have a replica");
-    let other = (0..4).find(|i| !original.contains(&ids[*i])).expect("one node has no replica");
+    let (ids, original) = (
+        [0, 1, 2, 3].map(|i| cluster.node(i).node_id()),
+        node.replicas(SHARD),
+    );
+    let corrupt = (0..4)
+        .find(|i| *i != leader && original.contains(&ids[*i]))
+        .expect("three nodes have a replica");
+    let other = (0..4)
+        .find(|i| !original.contains(&ids[*i]))
+        .expect("one node has no replica");
     cluster.kill(corrupt);
-    cluster.hosts[corrupt].disk.flip_bit(&PathBuf::from("/data/shards/0/replica"), 30, 3);
+    cluster.hosts[corrupt]
+        .disk
+        .flip_bit(&PathBuf::from("/data/shards/0/replica"), 30, 3);
     cluster.start(&[corrupt], None).await;
     assert!(cluster.node(corrupt).shard_status()[0].stopped.is_some());
 
-    let moved: Vec<_> = original.iter().map(|id| if *id == ids[corrupt] { ids[other] } else { *id }).collect();
-    node.set_placement(SHARD, original.clone(), moved.clone()).await.unwrap();
-    let has_shard_files = || cluster.hosts[corrupt].disk.files().into_iter().any(|(path, _)| path.starts_with("/data/shards/0"));
-    wait_for("the replica's files to be removed", || async { (!has_shard_files()).then_some(()) }).await;
+    let moved: Vec<_> = original
+        .iter()
+        .map(|id| if *id == ids[corrupt] { ids[other] } else { *id })
+        .collect();
+    node.set_placement(SHARD, original.clone(), moved.clone())
+        .await
+        .unwrap();
+    let has_shard_files = || {
+        cluster.hosts[corrupt]
+            .disk
+            .files()
+            .into_iter()
+            .any(|(path, _)| path.starts_with("/data/shards/0"))
+    };
+    wait_for("the replica's files to be removed", || async {
+        (!has_shard_files()).then_some(())
+    })
+    .await;
     node.set_placement(SHARD, moved, original).await.unwrap();
     wait_for_rows(cluster.node(corrupt), &table, &rows).await;
 }

@@ -10,13 +10,22 @@ impl TestCluster {
     /// Returns the Parquet files of the first shard on the disk of host `i`.
     fn files_on_disk(&self, i: usize) -> BTreeSet<String> {
         let files = self.hosts[i].disk.files();
-        let paths = files.iter().filter_map(|(path, _)| path.strip_prefix("/data/shards/0/data").ok()?.to_str());
-        paths.filter(|path| path.starts_with("parquet/")).map(str::to_owned).collect()
+        let paths = files
+            .iter()
+            .filter_map(|(path, _)| path.strip_prefix("/data/shards/0/data").ok()?.to_str());
+        paths
+            .filter(|path| path.starts_with("parquet/"))
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Returns the files listed in the manifest of host `i`.
     fn live_files(&self, i: usize) -> BTreeSet<String> {
-        self.node(i).files().into_iter().map(|(_, file)| file.path).collect()
+        self.node(i)
+            .files()
+            .into_iter()
+            .map(|(_, file)| file.path)
+            .collect()
     }
 }
 
@@ -40,16 +49,32 @@ async fn follower_that_cannot_fetch_files_applies_backpressure() {
     let (table, mut rows) = (cluster.create_table().await, Rows::new());
     let leader = cluster.wait_for_leader(SHARD).await;
     let full = (leader + 1) % 3;
-    let used: u64 = cluster.hosts[full].disk.files().iter().map(|(_, bytes)| bytes).sum();
+    let used: u64 = cluster.hosts[full]
+        .disk
+        .files()
+        .iter()
+        .map(|(_, bytes)| bytes)
+        .sum();
     cluster.hosts[full].disk.set_capacity(used);
     let node = cluster.node(leader);
     for round in 0.. {
         assert!(round < 40, "the follower never applied backpressure");
         let points: Vec<(i64, f64)> = (0..2_000).map(|i| (2_000 * round + i, 0.5)).collect();
-        node.write(SHARD, shard_write(node, &table, round as u64, "phone-1", &points).1).await.unwrap();
-        rows.extend(points.into_iter().map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)));
+        node.write(
+            SHARD,
+            shard_write(node, &table, round as u64, "phone-1", &points).1,
+        )
+        .await
+        .unwrap();
+        rows.extend(
+            points
+                .into_iter()
+                .map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)),
+        );
         node.flush(None).await.unwrap();
-        if scan_rows(&cluster.node(full).read_stale(SHARD).unwrap().0, &table).len() + 6_000 < rows.len() {
+        if scan_rows(&cluster.node(full).read_stale(SHARD).unwrap().0, &table).len() + 6_000
+            < rows.len()
+        {
             break;
         }
     }
@@ -66,27 +91,49 @@ async fn follower_resumes_after_its_missing_files_are_compacted() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let (table, mut rows) = (cluster.create_table().await, Rows::new());
     let leader = cluster.wait_for_leader(SHARD).await;
-    let (lagging, other, node) = ((leader + 1) % 3, (leader + 2) % 3, cluster.node(leader).clone());
-    cluster.blocked_downloads.send_modify(|blocked| _ = blocked.insert(cluster.node(lagging).node_id().to_string()));
+    let (lagging, other, node) = (
+        (leader + 1) % 3,
+        (leader + 2) % 3,
+        cluster.node(leader).clone(),
+    );
+    cluster
+        .blocked_downloads
+        .send_modify(|blocked| _ = blocked.insert(cluster.node(lagging).node_id().to_string()));
     for round in 0..2 {
         let points: Vec<(i64, f64)> = (0..10_000).map(|i| (10_000 * round + i, 0.5)).collect();
-        node.write(SHARD, shard_write(&node, &table, round as u64, "phone-1", &points).1).await.unwrap();
-        rows.extend(points.into_iter().map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)));
+        node.write(
+            SHARD,
+            shard_write(&node, &table, round as u64, "phone-1", &points).1,
+        )
+        .await
+        .unwrap();
+        rows.extend(
+            points
+                .into_iter()
+                .map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)),
+        );
         node.flush(None).await.unwrap();
     }
     let applied = |node: &Cluster| node.shard_status()[0].applied;
-    wait_for("the follower to apply all entries", || async { (applied(cluster.node(lagging)) == applied(&node)).then_some(()) }).await;
+    wait_for("the follower to apply all entries", || async {
+        (applied(cluster.node(lagging)) == applied(&node)).then_some(())
+    })
+    .await;
     cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
     cluster.heal();
     // Allow more than two attempts at both peers, so that the first attempt has certainly finished.
-    wait_for("the follower's fetches to fail", || async { (cluster.file_requests_to_fail.load(Relaxed) < usize::MAX - 5).then_some(()) })
-        .await;
+    wait_for("the follower's fetches to fail", || async {
+        (cluster.file_requests_to_fail.load(Relaxed) < usize::MAX - 5).then_some(())
+    })
+    .await;
     cluster.file_requests_to_fail.store(0, Relaxed);
     wait_for("a compaction", || async { node.compact(None).await.ok() }).await;
     // A file is not deleted while it is being sent.
     cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
     cluster.heal();
-    let has_only_compacted_file = |i: usize| cluster.live_files(i).len() == 1 && cluster.files_on_disk(i) == cluster.live_files(i);
+    let has_only_compacted_file = |i: usize| {
+        cluster.live_files(i).len() == 1 && cluster.files_on_disk(i) == cluster.live_files(i)
+    };
     wait_for("the compaction inputs to be deleted", || async {
         (has_only_compacted_file(leader) && has_only_compacted_file(other)).then_some(())
     })
@@ -95,7 +142,12 @@ async fn follower_resumes_after_its_missing_files_are_compacted() {
     cluster.blocked_downloads.send_modify(HashSet::clear);
     cluster.file_requests_to_fail.store(0, Relaxed);
     let request = shard_write(&node, &table, 2, "phone-2", &[(0, 0.5)]).1;
-    let writes = || async { tokio::time::timeout(Duration::from_secs(5), node.write(SHARD, request.clone())).await.ok()?.ok() };
+    let writes = || async {
+        tokio::time::timeout(Duration::from_secs(5), node.write(SHARD, request.clone()))
+            .await
+            .ok()?
+            .ok()
+    };
     wait_for("the two remaining replicas to accept a write", writes).await;
     rows.insert(("phone-2".to_owned(), NOW.0), 0.5);
     wait_for_rows(cluster.node(lagging), &table, &rows).await;
@@ -110,17 +162,33 @@ async fn leader_with_missing_files_steps_down() {
     let [first, other] = [1, 2].map(|i| (lagging + i) % 3);
     let place = async |order: [usize; 3]| {
         wait_for("the placement change", || async {
-            cluster.node(0).set_placement(SHARD, cluster.node(0).replicas(SHARD), order.map(id).to_vec()).await.ok()
+            cluster
+                .node(0)
+                .set_placement(
+                    SHARD,
+                    cluster.node(0).replicas(SHARD),
+                    order.map(id).to_vec(),
+                )
+                .await
+                .ok()
         })
         .await
     };
     place([first, other, lagging]).await;
-    wait_for("the preferred leader to be elected", || async { (cluster.wait_for_leader(SHARD).await == first).then_some(()) }).await;
-    cluster.blocked_downloads.send_modify(|blocked| _ = blocked.insert(id(lagging).to_string()));
+    wait_for("the preferred leader to be elected", || async {
+        (cluster.wait_for_leader(SHARD).await == first).then_some(())
+    })
+    .await;
+    cluster
+        .blocked_downloads
+        .send_modify(|blocked| _ = blocked.insert(id(lagging).to_string()));
     cluster.node(first).flush(None).await.unwrap();
     place([lagging, other, first]).await;
     let applied = |i: usize| cluster.node(i).shard_status()[0].applied;
-    wait_for("the follower to apply all entries", || async { (applied(lagging) == applied(first)).then_some(()) }).await;
+    wait_for("the follower to apply all entries", || async {
+        (applied(lagging) == applied(first)).then_some(())
+    })
+    .await;
     wait_for("a new leader", || async {
         cluster.node(first).transfer_leadership().await;
         (cluster.wait_for_leader(SHARD).await == other).then_some(())
@@ -138,13 +206,25 @@ async fn unresponsive_follower_does_not_block_wal_purging() {
     let leader = cluster.wait_for_leader(SHARD).await;
     let (unresponsive, node) = ((leader + 1) % 3, cluster.node(leader).clone());
     cluster.set_connectivity(|_, to| to != unresponsive);
-    let points: Vec<(i64, f64)> = (0..20_000).map(|time| (time, (time as f64).sin())).collect();
+    let points: Vec<(i64, f64)> = (0..20_000)
+        .map(|time| (time, (time as f64).sin()))
+        .collect();
     for sequence in 0..40 {
         let request = shard_write(&node, &table, sequence, "phone-1", &points).1;
-        wait_for("memtable capacity", || async { node.write(SHARD, request.clone()).await.ok() }).await;
+        wait_for("memtable capacity", || async {
+            node.write(SHARD, request.clone()).await.ok()
+        })
+        .await;
     }
-    rows.extend(points.into_iter().map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)));
-    wait_for("the WAL to be purged", || async { (node.shard_status()[0].wal_bytes < 8 << 20).then_some(()) }).await;
+    rows.extend(
+        points
+            .into_iter()
+            .map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)),
+    );
+    wait_for("the WAL to be purged", || async {
+        (node.shard_status()[0].wal_bytes < 8 << 20).then_some(())
+    })
+    .await;
     cluster.heal();
     wait_for_rows(cluster.node(unresponsive), &table, &rows).await;
 }
@@ -160,12 +240,21 @@ async fn flush_completes_across_a_leader_change() {
             let (nodes, table, written) = (&nodes, table.id, rows.len() as u64);
             async move {
                 nodes[i].flush(Some(table)).await.unwrap();
-                let rows_in_files = |node: &Arc<Cluster>| node.files().iter().map(|(_, file)| file.rows).sum::<u64>();
+                let rows_in_files = |node: &Arc<Cluster>| {
+                    node.files().iter().map(|(_, file)| file.rows).sum::<u64>()
+                };
                 let max_rows = nodes.iter().map(rows_in_files).max();
-                assert_eq!(max_rows, Some(written), "round {round}: requested on {i}, leader {leader}");
+                assert_eq!(
+                    max_rows,
+                    Some(written),
+                    "round {round}: requested on {i}, leader {leader}"
+                );
             }
         });
-        tokio::join!(nodes[leader].transfer_leadership(), futures::future::join_all(flushes));
+        tokio::join!(
+            nodes[leader].transfer_leadership(),
+            futures::future::join_all(flushes)
+        );
     }
 }
 
@@ -174,10 +263,19 @@ async fn flush_completes_across_a_leader_change() {
 async fn table_flush_includes_entries_not_yet_applied() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, other, node) = (cluster.create_table().await, cluster.create_table_named("watch").await, cluster.node(0).clone());
+    let (table, other, node) = (
+        cluster.create_table().await,
+        cluster.create_table_named("watch").await,
+        cluster.node(0).clone(),
+    );
     let points: Vec<(i64, f64)> = (0..30_000).map(|time| (time, 0.5)).collect();
     for (sequence, table) in [&other, &other, &other, &table].into_iter().enumerate() {
-        node.write(SHARD, shard_write(&node, table, sequence as u64, "phone-1", &points).1).await.unwrap();
+        node.write(
+            SHARD,
+            shard_write(&node, table, sequence as u64, "phone-1", &points).1,
+        )
+        .await
+        .unwrap();
     }
     drop(node);
     for i in 0..3 {
@@ -187,7 +285,11 @@ async fn table_flush_includes_entries_not_yet_applied() {
     let leader = cluster.node(cluster.wait_for_leader(SHARD).await);
     leader.flush(Some(table.id)).await.unwrap();
     let files = leader.files();
-    let rows: u64 = files.iter().filter(|(_, file)| file.table == table.id).map(|(_, file)| file.rows).sum();
+    let rows: u64 = files
+        .iter()
+        .filter(|(_, file)| file.table == table.id)
+        .map(|(_, file)| file.rows)
+        .sum();
     assert_eq!(rows, points.len() as u64);
 }
 
@@ -195,18 +297,33 @@ async fn table_flush_includes_entries_not_yet_applied() {
 async fn files_that_no_quorum_fetched_are_reused_on_retry() {
     let (cluster, table, rows) = start_with_file_and_memtable().await;
     for (is_compaction, files) in [(false, 2), (true, 1)] {
-        let run_job = |node: Arc<Cluster>| async move { if is_compaction { node.compact(None).await } else { node.flush(None).await } };
+        let run_job = |node: Arc<Cluster>| async move {
+            if is_compaction {
+                node.compact(None).await
+            } else {
+                node.flush(None).await
+            }
+        };
         cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
         let (leader, created) = loop {
             let leader = cluster.wait_for_leader(SHARD).await;
             let before = cluster.files_on_disk(leader);
             for _ in 0..3 {
-                let error = run_job(cluster.node(leader).clone()).await.expect_err("no follower can fetch files");
+                let error = run_job(cluster.node(leader).clone())
+                    .await
+                    .expect_err("no follower can fetch files");
                 assert!(error.to_string().contains("no majority"), "{error}");
             }
             // A new leader would write its own files.
             if cluster.wait_for_leader(SHARD).await == leader {
-                break (leader, cluster.files_on_disk(leader).difference(&before).cloned().collect::<BTreeSet<_>>());
+                break (
+                    leader,
+                    cluster
+                        .files_on_disk(leader)
+                        .difference(&before)
+                        .cloned()
+                        .collect::<BTreeSet<_>>(),
+                );
             }
         };
         assert_eq!(created.len(), 1, "{created:?}");
@@ -223,16 +340,27 @@ async fn unreplicated_files_are_deleted_after_a_leader_change() {
     let (cluster, table, rows) = start_with_file_and_memtable().await;
     for is_compaction in [false, true] {
         let leader = cluster.wait_for_leader(SHARD).await;
-        let run_job = |node: Arc<Cluster>| async move { if is_compaction { node.compact(None).await } else { node.flush(None).await } };
+        let run_job = |node: Arc<Cluster>| async move {
+            if is_compaction {
+                node.compact(None).await
+            } else {
+                node.flush(None).await
+            }
+        };
         cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
-        run_job(cluster.node(leader).clone()).await.expect_err("no follower can fetch files");
+        run_job(cluster.node(leader).clone())
+            .await
+            .expect_err("no follower can fetch files");
         assert!((0..3).any(|i| cluster.files_on_disk(i) != cluster.live_files(i)));
         cluster.node(leader).transfer_leadership().await;
         cluster.file_requests_to_fail.store(0, Relaxed);
         run_job(cluster.node(leader).clone()).await.unwrap();
         wait_for("orphaned files to be deleted", || async {
             (0..3)
-                .all(|i| cluster.files_on_disk(i) == cluster.live_files(i) && cluster.live_files(i) == cluster.live_files(leader))
+                .all(|i| {
+                    cluster.files_on_disk(i) == cluster.live_files(i)
+                        && cluster.live_files(i) == cluster.live_files(leader)
+                })
                 .then_some(())
         })
         .await;
@@ -247,13 +375,21 @@ async fn no_repeated_seal_when_the_wal_cannot_shrink() {
     (cluster.flush_bytes, cluster.retained_log_bytes) = (16 << 10, 0);
     cluster.start(&[0], Some(1)).await;
     let (table, node) = (cluster.create_table().await, cluster.node(0));
-    let points: Vec<(i64, f64)> = (0..10_000).map(|time| (time, (time as f64).sin())).collect();
-    node.write(SHARD, shard_write(node, &table, 0, "phone-1", &points).1).await.unwrap();
+    let points: Vec<(i64, f64)> = (0..10_000)
+        .map(|time| (time, (time as f64).sin()))
+        .collect();
+    node.write(SHARD, shard_write(node, &table, 0, "phone-1", &points).1)
+        .await
+        .unwrap();
     node.flush(None).await.unwrap();
     let applied_index = || node.shard_status()[0].applied.unwrap().0;
     let before = applied_index();
     for _ in 0..50 {
         node.flush(None).await.unwrap();
     }
-    assert!(applied_index() < before + 10, "{} entries were appended without any write", applied_index() - before);
+    assert!(
+        applied_index() < before + 10,
+        "{} entries were appended without any write",
+        applied_index() - before
+    );
 }

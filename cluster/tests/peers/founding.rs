@@ -12,12 +12,23 @@ async fn three_nodes_bootstrap_one_consistent_cluster() {
     assert!(ids.iter().all(|id| *id == ids[0]));
     for host in &cluster.hosts {
         let identity = host.disk.bytes(&PathBuf::from("/data/identity"));
-        assert!(!identity.windows(8).any(|text| text == b"founders"), "{} would bootstrap again at its next startup", host.name);
+        assert!(
+            !identity.windows(8).any(|text| text == b"founders"),
+            "{} would bootstrap again at its next startup",
+            host.name
+        );
     }
     let table = cluster.create_table().await;
     for i in 0..3 {
         let node = cluster.node(i).clone();
-        wait_for("all nodes to know the table", || async { node.catalog().database(DATABASE)?.tables.get(TABLE).cloned() }).await;
+        wait_for("all nodes to know the table", || async {
+            node.catalog()
+                .database(DATABASE)?
+                .tables
+                .get(TABLE)
+                .cloned()
+        })
+        .await;
         assert_eq!(node.nodes().len(), 3);
     }
     let mut rows = Rows::new();
@@ -36,25 +47,57 @@ async fn nodes_without_storage_receive_metadata_and_forward_writes() {
     let mut rows = Rows::new();
     let ingest = cluster.node(1).clone();
     ingest.refresh().await.unwrap();
-    assert!(ingest.catalog().database(DATABASE).unwrap().tables.contains_key(TABLE));
+    assert!(
+        ingest
+            .catalog()
+            .database(DATABASE)
+            .unwrap()
+            .tables
+            .contains_key(TABLE)
+    );
     write_points(&ingest, &table, 0, 0..50, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
     let shard = ingest.shards()[0];
-    assert!(matches!(ingest.read(shard).await, Err(cluster::Error::NotLeader { .. })));
+    assert!(matches!(
+        ingest.read(shard).await,
+        Err(cluster::Error::NotLeader { .. })
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_changes_take_effect_on_all_nodes_before_returning() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
-    cluster.node(0).create_token(Token::admin("root", TokenHash::from_secret("root"), NOW)).await.unwrap();
+    cluster
+        .node(0)
+        .create_token(Token::admin("root", TokenHash::from_secret("root"), NOW))
+        .await
+        .unwrap();
     let hash = TokenHash::from_secret("gate");
-    let token = Token { name: "gate".into(), hash: hash.clone(), permissions: vec![Permission::Write], database: None, created: NOW };
-    let accepting_nodes = |cluster: &TestCluster| (0..4).filter(|&i| cluster.node(i).authorize(&hash).is_some()).count();
+    let token = Token {
+        name: "gate".into(),
+        hash: hash.clone(),
+        permissions: vec![Permission::Write],
+        database: None,
+        created: NOW,
+    };
+    let accepting_nodes = |cluster: &TestCluster| {
+        (0..4)
+            .filter(|&i| cluster.node(i).authorize(&hash).is_some())
+            .count()
+    };
     for round in 0..40 {
-        cluster.node(round % 4).create_token(token.clone()).await.unwrap();
+        cluster
+            .node(round % 4)
+            .create_token(token.clone())
+            .await
+            .unwrap();
         assert_eq!(accepting_nodes(&cluster), 4, "round {round}");
-        cluster.node((round + 1) % 4).revoke_token("gate").await.unwrap();
+        cluster
+            .node((round + 1) % 4)
+            .revoke_token("gate")
+            .await
+            .unwrap();
         assert_eq!(accepting_nodes(&cluster), 0, "round {round}");
     }
     // An unreachable node must not block the change for long.
@@ -89,15 +132,26 @@ async fn node_that_lost_its_metadata_log_does_not_start() {
     cluster.replicas = Some(1);
     cluster.start(&[0, 1, 2], Some(3)).await;
     let follower = (cluster.wait_for_leader(ShardId(0)).await + 1) % 3;
-    assert!(cluster.node(follower).read_stale(ShardId(0)).is_err(), "the node must have no shard");
+    assert!(
+        cluster.node(follower).read_stale(ShardId(0)).is_err(),
+        "the node must have no shard"
+    );
     cluster.kill(follower);
     let intact = cluster.hosts[follower].disk.clone();
     cluster.hosts[follower].disk = intact.kill();
-    cluster.hosts[follower].disk.remove_dir_all(&PathBuf::from("/data/meta")).unwrap();
+    cluster.hosts[follower]
+        .disk
+        .remove_dir_all(&PathBuf::from("/data/meta"))
+        .unwrap();
     let Err(error) = Cluster::start(cluster.options(follower, None)).await else {
         panic!("the node could vote against entries that it has acknowledged")
     };
-    assert!(error.to_string().contains("the metadata (databases, schemas, where shards are) is gone"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("the metadata (databases, schemas, where shards are) is gone"),
+        "{error}"
+    );
     cluster.hosts[follower].disk = intact;
     cluster.start(&[follower], None).await;
 }
@@ -109,7 +163,9 @@ async fn node_names_are_unique_and_a_removed_node_cannot_return() {
     let start_error = |cluster: &TestCluster| {
         let options = cluster.options(3, None);
         async move {
-            let Err(error) = Cluster::start(options).await else { panic!("startup must fail") };
+            let Err(error) = Cluster::start(options).await else {
+                panic!("startup must fail")
+            };
             error.to_string()
         }
     };
@@ -118,16 +174,25 @@ async fn node_names_are_unique_and_a_removed_node_cannot_return() {
     assert!(error.contains("there is a node n2"), "{error}");
     // A node loses its disk and is replaced, and then the old disk reappears.
     cluster.kill(2);
-    let old = std::mem::replace(&mut cluster.hosts[2].disk, FaultInjectionFileSystem::new(50));
+    let old = std::mem::replace(
+        &mut cluster.hosts[2].disk,
+        FaultInjectionFileSystem::new(50),
+    );
     cluster.start(&[2], None).await;
     let new = cluster.node(2).node_id();
     cluster.hosts[3].name = "n3".to_owned();
     cluster.hosts[3].disk = old;
     let error = start_error(&cluster).await;
-    assert!(error.contains("has given up the node whose data directory this is"), "{error}");
+    assert!(
+        error.contains("has given up the node whose data directory this is"),
+        "{error}"
+    );
     cluster.kill(2);
     let error = start_error(&cluster).await;
-    assert!(error.contains("has given up the node whose data directory this is"), "{error}");
+    assert!(
+        error.contains("has given up the node whose data directory this is"),
+        "{error}"
+    );
     let info = cluster.node(0).node(new).expect("node is registered");
     assert_eq!((info.name.as_str(), info.is_removed), ("n3", false));
 }
@@ -137,8 +202,15 @@ async fn copy_of_a_running_node_does_not_start() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
     cluster.hosts[3].disk = cluster.hosts[2].disk.kill();
-    let Err(error) = Cluster::start(cluster.options(3, None)).await else { panic!("two processes would share one node id") };
-    assert!(error.to_string().contains(&format!("runs already, at {}", cluster.hosts[2].address)), "{error}");
+    let Err(error) = Cluster::start(cluster.options(3, None)).await else {
+        panic!("two processes would share one node id")
+    };
+    assert!(
+        error
+            .to_string()
+            .contains(&format!("runs already, at {}", cluster.hosts[2].address)),
+        "{error}"
+    );
     // After a move, the copy is the same node.
     cluster.kill(2);
     let moved = cluster.hosts[2].disk.kill();
@@ -148,8 +220,15 @@ async fn copy_of_a_running_node_does_not_start() {
     for has_join in [true, false] {
         let mut options = cluster.options(2, None);
         options.peers.as_mut().unwrap().join.retain(|_| has_join);
-        let Err(error) = Cluster::start(options).await else { panic!("peers would mistake it for the moved node") };
-        assert!(error.to_string().contains(&format!("runs already, at {}", cluster.hosts[3].address)), "{error}");
+        let Err(error) = Cluster::start(options).await else {
+            panic!("peers would mistake it for the moved node")
+        };
+        assert!(
+            error
+                .to_string()
+                .contains(&format!("runs already, at {}", cluster.hosts[3].address)),
+            "{error}"
+        );
     }
 }
 
@@ -165,28 +244,54 @@ async fn renamed_node_does_not_replace_a_stopped_node() {
     for _ in 0..2 {
         let options = cluster.options(2, None);
         let shutdown_tx = cluster.listen(2, options.peers.as_ref().unwrap().server.clone());
-        let Err(error) = Cluster::start(options).await else { panic!("n2 would be removed") };
-        assert!(error.to_string().contains("start it with --node-id n3"), "{error}");
+        let Err(error) = Cluster::start(options).await else {
+            panic!("n2 would be removed")
+        };
+        assert!(
+            error.to_string().contains("start it with --node-id n3"),
+            "{error}"
+        );
         shutdown_tx.send_replace(true);
         cluster.hosts[2].disk = cluster.hosts[2].disk.kill();
     }
     cluster.hosts[2].name = "new".to_owned();
     cluster.start(&[1, 2], None).await;
     assert!(!cluster.node(1).node(stopped).unwrap().is_removed);
-    assert_eq!(cluster.node(2).node(cluster.node(2).node_id()).unwrap().name, "new");
+    assert_eq!(
+        cluster
+            .node(2)
+            .node(cluster.node(2).node_id())
+            .unwrap()
+            .name,
+        "new"
+    );
 }
 
 /// Simulates growing a cluster by cloning the first machine, which never had a peer address.
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_of_a_standalone_node_cannot_join_the_original() {
     let mut cluster = TestCluster::new(&["storage"; 2], 1);
-    Cluster::start(ClusterOptions { peers: None, ..cluster.options(0, None) }).await.unwrap().shutdown().await;
+    Cluster::start(ClusterOptions {
+        peers: None,
+        ..cluster.options(0, None)
+    })
+    .await
+    .unwrap()
+    .shutdown()
+    .await;
     let stopped = cluster.hosts[0].disk.kill();
     cluster.hosts[1].disk = stopped.kill();
     cluster.hosts[0].disk = stopped.kill();
     cluster.start(&[0], None).await;
-    let Err(error) = Cluster::start(cluster.options(1, None)).await else { panic!("two processes would share one node id") };
-    assert!(error.to_string().contains(&format!("runs already, at {}", cluster.hosts[0].address)), "{error}");
+    let Err(error) = Cluster::start(cluster.options(1, None)).await else {
+        panic!("two processes would share one node id")
+    };
+    assert!(
+        error
+            .to_string()
+            .contains(&format!("runs already, at {}", cluster.hosts[0].address)),
+        "{error}"
+    );
 }
 
 /// No other node can confirm that the existing node is alive.
@@ -195,7 +300,9 @@ async fn sole_node_is_not_replaced_by_a_node_with_its_name() {
     let mut cluster = TestCluster::new(&["storage", "storage"], 1);
     cluster.start(&[0], Some(1)).await;
     cluster.hosts[1].name = cluster.hosts[0].name.clone();
-    let Err(error) = Cluster::start(cluster.options(1, None)).await else { panic!("startup must fail") };
+    let Err(error) = Cluster::start(cluster.options(1, None)).await else {
+        panic!("startup must fail")
+    };
     assert!(error.to_string().contains("there is a node n1"), "{error}");
     assert!(!cluster.node(0).nodes()[0].is_removed);
     cluster.create_table().await;
@@ -203,7 +310,10 @@ async fn sole_node_is_not_replaced_by_a_node_with_its_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_join_addresses_of_another_cluster_does_not_start() {
-    let (mut cluster, mut other) = (TestCluster::new(&["storage"], 1), TestCluster::new(&["storage"], 1));
+    let (mut cluster, mut other) = (
+        TestCluster::new(&["storage"], 1),
+        TestCluster::new(&["storage"], 1),
+    );
     // Use a different seed. Otherwise both clusters would get the same id.
     other.hosts[0].starts = 100;
     cluster.start(&[0], Some(1)).await;
@@ -211,6 +321,13 @@ async fn node_with_join_addresses_of_another_cluster_does_not_start() {
     other.kill(0);
     let mut options = other.options(0, None);
     options.peers.as_mut().unwrap().join = vec![cluster.hosts[0].address.clone()];
-    let Err(error) = Cluster::start(options).await else { panic!("startup must fail") };
-    assert!(error.to_string().contains("--join names nodes of another cluster"), "{error}");
+    let Err(error) = Cluster::start(options).await else {
+        panic!("startup must fail")
+    };
+    assert!(
+        error
+            .to_string()
+            .contains("--join names nodes of another cluster"),
+        "{error}"
+    );
 }

@@ -31,27 +31,49 @@ async fn retention_change_waits_only_once_for_a_leaderless_shard() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let week = Some(7 * Timestamp::DAY);
     for i in 0..10 {
-        cluster.node(0).create_database(&format!("fleet-{i}"), None, week).await.unwrap();
+        cluster
+            .node(0)
+            .create_database(&format!("fleet-{i}"), None, week)
+            .await
+            .unwrap();
     }
     cluster.kill(2);
     // Use a node other than the one that sent the earlier retention cutoffs to the shards.
     let node = cluster.node(1).clone();
-    let result = tokio::time::timeout(TIMEOUT, node.set_retention("fleet-0", Some(Timestamp::DAY))).await;
-    result.expect("the dead shard is waited for only once").expect("the change commits, and the shard receives it once it has a leader");
+    let result =
+        tokio::time::timeout(TIMEOUT, node.set_retention("fleet-0", Some(Timestamp::DAY))).await;
+    result
+        .expect("the dead shard is waited for only once")
+        .expect("the change commits, and the shard receives it once it has a leader");
     let database = node.catalog().database("fleet-0").unwrap().clone();
-    assert!(node.retention_cutoff(&database).is_some_and(|cutoff| cutoff.0 > NOW.0 - 2 * Timestamp::DAY), "{database:?}");
+    assert!(
+        node.retention_cutoff(&database)
+            .is_some_and(|cutoff| cutoff.0 > NOW.0 - 2 * Timestamp::DAY),
+        "{database:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_removed_during_a_process_pause_expires_nothing() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let database = cluster.node(0).create_database(DATABASE, None, None).await.unwrap();
+    let database = cluster
+        .node(0)
+        .create_database(DATABASE, None, None)
+        .await
+        .unwrap();
     let other = cluster.node(1).clone();
     ON_NEXT_CLOCK_READ.set(Some(Box::new(move || {
-        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(other.set_retention(DATABASE, None))).unwrap();
+        tokio::task::block_in_place(|| {
+            tokio::runtime::Handle::current().block_on(other.set_retention(DATABASE, None))
+        })
+        .unwrap();
     })));
-    cluster.node(0).set_retention(DATABASE, Some(Timestamp::DAY)).await.unwrap();
+    cluster
+        .node(0)
+        .set_retention(DATABASE, Some(Timestamp::DAY))
+        .await
+        .unwrap();
     assert!(ON_NEXT_CLOCK_READ.take().is_none(), "the clock was read");
     assert_eq!(cluster.node(0).retention_cutoff(&database), None);
 }
@@ -61,18 +83,35 @@ async fn writes_waiting_for_a_leader_share_their_probes() {
     const WRITES: usize = 300;
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
-    let (shard, table, node) = (ShardId(0), cluster.create_table().await, cluster.node(3).clone());
+    let (shard, table, node) = (
+        ShardId(0),
+        cluster.create_table().await,
+        cluster.node(3).clone(),
+    );
     cluster.kill(1);
     cluster.kill(2);
-    wait_for("the last replica to lose leadership", || async { cluster.node(0).read(shard).await.err() }).await;
+    wait_for("the last replica to lose leadership", || async {
+        cluster.node(0).read(shard).await.err()
+    })
+    .await;
     let (before, start) = (cluster.status_probes.load(Relaxed), Instant::now());
-    let writes = (0..WRITES).map(|i| node.write(shard, shard_write(&node, &table, i as u64, "phone-1", &[(1, 1.0)]).1));
-    let stalled = wait_for("the shard to be stalled", || async { node.is_stalled(shard).then_some(()) });
+    let writes = (0..WRITES).map(|i| {
+        node.write(
+            shard,
+            shard_write(&node, &table, i as u64, "phone-1", &[(1, 1.0)]).1,
+        )
+    });
+    let stalled = wait_for("the shard to be stalled", || async {
+        node.is_stalled(shard).then_some(())
+    });
     let (results, ()) = tokio::join!(futures::future::join_all(writes), stalled);
     assert!(results.iter().all(Result::is_err) && !node.is_stalled(shard));
     // Each write probes four times itself, and one of them probes every 20 ms. The margin covers
     // the nodes' background probes.
-    let (probes, limit) = (cluster.status_probes.load(Relaxed) - before, 4 * WRITES + start.elapsed().as_millis() as usize / 20);
+    let (probes, limit) = (
+        cluster.status_probes.load(Relaxed) - before,
+        4 * WRITES + start.elapsed().as_millis() as usize / 20,
+    );
     assert!(probes <= 2 * limit, "{probes} probes");
 }
 
@@ -82,28 +121,46 @@ async fn cordoned_node_gets_no_leadership_until_it_restarts() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 2);
     cluster.start(&[0, 1, 2], Some(3)).await;
     let (shard, other) = (ShardId(0), ShardId(1));
-    let preferred_leader =
-        |cluster: &TestCluster, shard| (0..3).find(|i| cluster.node(*i).node_id() == cluster.node(0).replicas(shard)[0]).unwrap();
-    let wait_for_leader = async |cluster: &TestCluster, shard, node: usize| {
-        wait_for("the preferred leader to be elected", || async { (cluster.wait_for_leader(shard).await == node).then_some(()) }).await;
+    let preferred_leader = |cluster: &TestCluster, shard| {
+        (0..3)
+            .find(|i| cluster.node(*i).node_id() == cluster.node(0).replicas(shard)[0])
+            .unwrap()
     };
-    let (cordoned, other_leader) = (preferred_leader(&cluster, shard), preferred_leader(&cluster, other));
+    let wait_for_leader = async |cluster: &TestCluster, shard, node: usize| {
+        wait_for("the preferred leader to be elected", || async {
+            (cluster.wait_for_leader(shard).await == node).then_some(())
+        })
+        .await;
+    };
+    let (cordoned, other_leader) = (
+        preferred_leader(&cluster, shard),
+        preferred_leader(&cluster, other),
+    );
     assert_ne!(cordoned, other_leader);
     wait_for_leader(&cluster, shard, cordoned).await;
     wait_for_leader(&cluster, other, other_leader).await;
     cluster.node(cordoned).transfer_leadership().await;
-    wait_for("the node to lead no group", || async { cluster.node(cordoned).led_groups().is_empty().then_some(()) }).await;
+    wait_for("the node to lead no group", || async {
+        cluster.node(cordoned).led_groups().is_empty().then_some(())
+    })
+    .await;
 
     // Move the other shard's leadership away and back. By then, the first shard would have been
     // transferred back too.
     let node = cluster.node(cordoned).clone();
     let original = node.replicas(other);
-    let third = (0..3).find(|i| ![cordoned, other_leader].contains(i)).unwrap();
+    let third = (0..3)
+        .find(|i| ![cordoned, other_leader].contains(i))
+        .unwrap();
     let mut reordered = original.clone();
     reordered.sort_by_key(|id| *id != cluster.node(third).node_id());
-    node.set_placement(other, original.clone(), reordered.clone()).await.unwrap();
+    node.set_placement(other, original.clone(), reordered.clone())
+        .await
+        .unwrap();
     wait_for_leader(&cluster, other, third).await;
-    node.set_placement(other, reordered, original).await.unwrap();
+    node.set_placement(other, reordered, original)
+        .await
+        .unwrap();
     wait_for_leader(&cluster, other, other_leader).await;
     assert_ne!(cluster.wait_for_leader(shard).await, cordoned);
 
@@ -127,9 +184,21 @@ async fn node_is_ready_only_after_catching_up() {
 
     // Delay the leader's messages until the replica has been open for a while.
     let delayed_links = cluster.delayed_links.clone();
-    delayed_links.send_replace(HashSet::from([(cluster.node(leader).node_id().to_string(), offline)]));
+    delayed_links.send_replace(HashSet::from([(
+        cluster.node(leader).node_id().to_string(),
+        offline,
+    )]));
     let is_open = || async {
-        let response = client.peers()?.call(id, ConnectionClass::Requests, &format!("/peer/v1/shards/{shard}/leader"), "").await.ok()?;
+        let response = client
+            .peers()?
+            .call(
+                id,
+                ConnectionClass::Requests,
+                &format!("/peer/v1/shards/{shard}/leader"),
+                "",
+            )
+            .await
+            .ok()?;
         let status: serde_json::Value = serde_json::from_slice(&response).expect("valid JSON");
         (!status["replica"].is_null()).then_some(())
     };
@@ -156,7 +225,10 @@ async fn quickly_restarted_leader_reads_all_acknowledged_writes() {
         cluster.start(&[leader], None).await;
         let nodes: Vec<_> = (0..3).map(|i| cluster.node(i).clone()).collect();
         let view = wait_for("a successful read", || async {
-            let mut reads: Vec<_> = nodes.iter().map(|node| Box::pin(node.read(shard))).collect();
+            let mut reads: Vec<_> = nodes
+                .iter()
+                .map(|node| Box::pin(node.read(shard)))
+                .collect();
             while !reads.is_empty() {
                 let (read, _, others) = futures::future::select_all(reads).await;
                 match read {
@@ -188,9 +260,14 @@ async fn reads_are_linearizable_during_leadership_transfers() {
             acknowledged.send_replace(rows.len());
             // Make sure that each round is read, and change the leader every few rounds.
             let reads_before = reads_done.load(Relaxed);
-            wait_for("a read", || async { (reads_done.load(Relaxed) > reads_before + 3).then_some(()) }).await;
+            wait_for("a read", || async {
+                (reads_done.load(Relaxed) > reads_before + 3).then_some(())
+            })
+            .await;
             if round % 3 == 0 {
-                nodes[cluster.wait_for_leader(shard).await].transfer_leadership().await;
+                nodes[cluster.wait_for_leader(shard).await]
+                    .transfer_leadership()
+                    .await;
             }
         }
         acknowledged.send_replace(usize::MAX);
@@ -204,7 +281,10 @@ async fn reads_are_linearizable_during_leadership_transfers() {
             match node.read(shard).await {
                 Ok(view) => {
                     let rows = scan_rows(&view, &table).len();
-                    assert!(rows >= before, "a view has {rows} rows, but {before} were acknowledged before the read");
+                    assert!(
+                        rows >= before,
+                        "a view has {rows} rows, but {before} were acknowledged before the read"
+                    );
                     reads_done.fetch_add(1, Relaxed);
                 }
                 Err(_) => tokio::task::yield_now().await,
@@ -225,11 +305,22 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let leader = cluster.wait_for_leader(ShardId(0)).await;
     let full = (leader + 1) % 3;
-    let used: u64 = cluster.hosts[full].disk.files().iter().map(|(_, bytes)| bytes).sum();
+    let used: u64 = cluster.hosts[full]
+        .disk
+        .files()
+        .iter()
+        .map(|(_, bytes)| bytes)
+        .sum();
     cluster.hosts[full].disk.set_capacity(used);
     // Write more than the follower's preallocated WAL segments can hold.
     let (mut round, node) = (1, cluster.node(leader).clone());
-    let follower_rows = |cluster: &TestCluster| scan_rows(&cluster.node(full).read_stale(ShardId(0)).unwrap().0, &table).len();
+    let follower_rows = |cluster: &TestCluster| {
+        scan_rows(
+            &cluster.node(full).read_stale(ShardId(0)).unwrap().0,
+            &table,
+        )
+        .len()
+    };
     loop {
         for _ in 0..20 {
             write_points(&node, &table, round, 0..400, &mut rows).await;
@@ -243,22 +334,46 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
     }
     assert_eq!(cluster.read_rows(&table).await.len(), rows.len());
     let stalled = async || node.cluster_shard_stats().await.0.swap_remove(0).stalled;
-    let reports = wait_for("the stall to be reported", || async { Some(stalled().await).filter(|reports| !reports.is_empty()) }).await;
-    assert_eq!(reports.keys().collect::<Vec<_>>(), [&cluster.node(full).this_node().name]);
-    assert!(reports.values().all(|reason| reason.contains("is full")), "{reports:?}");
+    let reports = wait_for("the stall to be reported", || async {
+        Some(stalled().await).filter(|reports| !reports.is_empty())
+    })
+    .await;
+    assert_eq!(
+        reports.keys().collect::<Vec<_>>(),
+        [&cluster.node(full).this_node().name]
+    );
+    assert!(
+        reports.values().all(|reason| reason.contains("is full")),
+        "{reports:?}"
+    );
 
     // The leader does not retain its WAL for the stalled follower.
-    let points: Vec<(i64, f64)> = (0..20_000).map(|time| (time, (time as f64).sin())).collect();
+    let points: Vec<(i64, f64)> = (0..20_000)
+        .map(|time| (time, (time as f64).sin()))
+        .collect();
     for sequence in 0..30 {
         let request = shard_write(&node, &table, 1_000_000_000 + sequence, "phone-x", &points).1;
-        wait_for("memtable capacity", || async { node.write(ShardId(0), request.clone()).await.ok() }).await;
+        wait_for("memtable capacity", || async {
+            node.write(ShardId(0), request.clone()).await.ok()
+        })
+        .await;
     }
-    rows.extend(points.into_iter().map(|(time, celsius)| (("phone-x".to_owned(), NOW.0 + time), celsius)));
+    rows.extend(
+        points
+            .into_iter()
+            .map(|(time, celsius)| (("phone-x".to_owned(), NOW.0 + time), celsius)),
+    );
     let wal_bytes = || node.shard_status()[0].wal_bytes;
-    wait_for("the leader to purge its WAL", || async { (wal_bytes() < 7 << 20).then_some(()) }).await;
+    wait_for("the leader to purge its WAL", || async {
+        (wal_bytes() < 7 << 20).then_some(())
+    })
+    .await;
     cluster.hosts[full].disk.set_capacity(u64::MAX);
     wait_for_rows(cluster.node(full), &table, &rows).await;
-    wait_for("the stall to clear", || async { stalled().await.is_empty().then_some(()) }).await;
+    wait_for("the stall to clear", || async {
+        stalled().await.is_empty().then_some(())
+    })
+    .await;
     write_points(&node, &table, round, 0..40, &mut rows).await;
     wait_for_rows(cluster.node(full), &table, &rows).await;
 }
@@ -269,19 +384,38 @@ async fn leader_with_a_stalled_disk_steps_down_until_it_recovers() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let (table, mut rows, shard) = (cluster.create_table().await, Rows::new(), ShardId(0));
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    let preferred = (0..3).find(|&i| cluster.node(i).node_id() == cluster.node(i).replicas(shard)[0]).unwrap();
-    let (node, other) = (cluster.node(preferred).clone(), cluster.node((preferred + 1) % 3));
+    let preferred = (0..3)
+        .find(|&i| cluster.node(i).node_id() == cluster.node(i).replicas(shard)[0])
+        .unwrap();
+    let (node, other) = (
+        cluster.node(preferred).clone(),
+        cluster.node((preferred + 1) % 3),
+    );
     let preferred_is_leader = async || cluster.wait_for_leader(shard).await == preferred;
-    wait_for("the preferred leader to be elected", || async { preferred_is_leader().await.then_some(()) }).await;
+    wait_for("the preferred leader to be elected", || async {
+        preferred_is_leader().await.then_some(())
+    })
+    .await;
     let stall = cluster.hosts[preferred].sync_gate.close();
     let flush = tokio::spawn(async move { node.flush(None).await });
-    wait_for("a new leader", || async { (!preferred_is_leader().await).then_some(()) }).await;
+    wait_for("a new leader", || async {
+        (!preferred_is_leader().await).then_some(())
+    })
+    .await;
     write_points(other, &table, 1, 0..40, &mut rows).await;
-    wait_for("a flush by the new leader", || async { tokio::time::timeout(Duration::from_secs(10), other.flush(None)).await.ok()?.ok() })
-        .await;
+    wait_for("a flush by the new leader", || async {
+        tokio::time::timeout(Duration::from_secs(10), other.flush(None))
+            .await
+            .ok()?
+            .ok()
+    })
+    .await;
     drop(stall);
     flush.await.unwrap().unwrap();
-    wait_for("the preferred leader to be re-elected", || async { preferred_is_leader().await.then_some(()) }).await;
+    wait_for("the preferred leader to be re-elected", || async {
+        preferred_is_leader().await.then_some(())
+    })
+    .await;
     assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
@@ -292,10 +426,27 @@ async fn leader_without_inbound_connectivity_steps_down() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let (table, mut rows, shard) = (cluster.create_table().await, Rows::new(), ShardId(0));
     let firewalled = cluster.wait_for_leader(shard).await;
-    cluster.hosts[firewalled].running.as_ref().unwrap().shutdown_tx.send(true).unwrap();
-    let (firewalled_id, other) = (cluster.node(firewalled).node_id(), cluster.node((firewalled + 1) % 3));
-    wait_for("a new leader", || async { other.leader(shard).filter(|leader| *leader != firewalled_id) }).await;
-    wait_for("a metadata commit", || async { other.create_database("another", None, None).await.ok() }).await;
+    cluster.hosts[firewalled]
+        .running
+        .as_ref()
+        .unwrap()
+        .shutdown_tx
+        .send(true)
+        .unwrap();
+    let (firewalled_id, other) = (
+        cluster.node(firewalled).node_id(),
+        cluster.node((firewalled + 1) % 3),
+    );
+    wait_for("a new leader", || async {
+        other
+            .leader(shard)
+            .filter(|leader| *leader != firewalled_id)
+    })
+    .await;
+    wait_for("a metadata commit", || async {
+        other.create_database("another", None, None).await.ok()
+    })
+    .await;
     write_points(other, &table, 0, 0..40, &mut rows).await;
     wait_for_rows(other, &table, &rows).await;
 }
@@ -314,7 +465,14 @@ async fn stateless_node_skips_an_unresponsive_storage_node() {
     cluster.set_connectivity(|from, to| from != first && to != first);
     cluster.kill(3);
     cluster.start(&[3], None).await;
-    wait_for("a metadata commit", || async { cluster.node(3).create_database(DATABASE, None, None).await.ok() }).await;
+    wait_for("a metadata commit", || async {
+        cluster
+            .node(3)
+            .create_database(DATABASE, None, None)
+            .await
+            .ok()
+    })
+    .await;
 }
 
 /// The running node is not in the storage nodes' join list, and knows only one address that leads
@@ -333,21 +491,43 @@ async fn running_node_rediscovers_storage_nodes_at_new_addresses() {
     }
     cluster.hosts[2].address = cluster.hosts[0].address.clone();
     cluster.start(&[0, 1], None).await;
-    wait_for("the storage nodes to be rediscovered", || async { cluster.node(2).refresh().await.ok() }).await;
+    wait_for("the storage nodes to be rediscovered", || async {
+        cluster.node(2).refresh().await.ok()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stateless_node_follows_metadata_leader_changes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2], Some(2)).await;
-    let leader = || (0..2).find(|&i| cluster.node(i).led_groups().iter().any(|group| group.contains("metadata")));
+    let leader = || {
+        (0..2).find(|&i| {
+            cluster
+                .node(i)
+                .led_groups()
+                .iter()
+                .any(|group| group.contains("metadata"))
+        })
+    };
     for name in ["one", "two", "three"] {
-        cluster.node(2).create_database(name, None, None).await.expect("the metadata leader is found");
+        cluster
+            .node(2)
+            .create_database(name, None, None)
+            .await
+            .expect("the metadata leader is found");
         let before = wait_for("a leader", || async { leader() }).await;
         cluster.node(before).transfer_leadership().await;
-        wait_for("another leader", || async { leader().filter(|now| *now != before) }).await;
+        wait_for("another leader", || async {
+            leader().filter(|now| *now != before)
+        })
+        .await;
     }
-    cluster.node(2).create_database("four", None, None).await.expect("the metadata leader is found");
+    cluster
+        .node(2)
+        .create_database("four", None, None)
+        .await
+        .expect("the metadata leader is found");
 }
 
 /// The leader rejects writes until the transfer, and an ingest node that cached it as the leader
@@ -360,9 +540,17 @@ async fn leader_with_a_full_disk_steps_down() {
     let mut rows = Rows::new();
     write_points(cluster.node(3), &table, 0, 0..10, &mut rows).await;
     let full = cluster.wait_for_leader(ShardId(0)).await;
-    let used = cluster.hosts[full].disk.files().iter().map(|(_, bytes)| bytes).sum();
+    let used = cluster.hosts[full]
+        .disk
+        .files()
+        .iter()
+        .map(|(_, bytes)| bytes)
+        .sum();
     cluster.hosts[full].disk.set_capacity(used);
-    wait_for("another leader", || async { (cluster.wait_for_leader(ShardId(0)).await != full).then_some(()) }).await;
+    wait_for("another leader", || async {
+        (cluster.wait_for_leader(ShardId(0)).await != full).then_some(())
+    })
+    .await;
     write_points(cluster.node(3), &table, 2, 0..10, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
 }
@@ -374,7 +562,10 @@ async fn leader_that_is_out_of_inodes_steps_down() {
     let (table, mut rows, shard) = (cluster.create_table().await, Rows::new(), ShardId(0));
     write_points(cluster.node(0), &table, 0, 0..10, &mut rows).await;
     let full = cluster.wait_for_leader(shard).await;
-    cluster.hosts[full].disk.fail_file_creation("/data/shards/0/data".as_ref(), std::io::ErrorKind::StorageFull);
+    cluster.hosts[full].disk.fail_file_creation(
+        "/data/shards/0/data".as_ref(),
+        std::io::ErrorKind::StorageFull,
+    );
     wait_for("another leader", || async {
         // Flushes fail on this node but succeed on the next leader.
         let _ = cluster.node(full).flush(None).await;
@@ -394,20 +585,31 @@ async fn concurrent_requests_for_a_file_download_it_once() {
     let (table, mut rows) = (cluster.create_table().await, Rows::new());
     let leader = cluster.wait_for_leader(ShardId(0)).await;
     let slow = (leader + 1) % 3;
-    cluster.blocked_downloads.send_replace(HashSet::from([cluster.node(slow).node_id().to_string()]));
+    cluster
+        .blocked_downloads
+        .send_replace(HashSet::from([cluster.node(slow).node_id().to_string()]));
     for round in 0..2 {
         write_points(cluster.node(0), &table, round, 0..40, &mut rows).await;
         cluster.node(leader).flush(None).await.unwrap();
     }
     let files = cluster.hosts[slow].disk.files();
-    let incoming = files.iter().filter(|(path, _)| path.starts_with("/data/shards/0/data/incoming")).count();
+    let incoming = files
+        .iter()
+        .filter(|(path, _)| path.starts_with("/data/shards/0/data/incoming"))
+        .count();
     cluster.blocked_downloads.send_replace(HashSet::new());
     assert_eq!(incoming, 2, "{files:?}");
     wait_for("the slow follower to have both files", || async {
         (cluster.node(slow).files() == cluster.node(leader).files()).then_some(())
     })
     .await;
-    assert_eq!(scan_rows(&cluster.node(slow).read_stale(ShardId(0)).unwrap().0, &table), rows);
+    assert_eq!(
+        scan_rows(
+            &cluster.node(slow).read_stale(ShardId(0)).unwrap().0,
+            &table
+        ),
+        rows
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -418,7 +620,9 @@ async fn member_behind_the_purged_log_catches_up_from_files() {
     let shard = ShardId(0);
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    let offline = (0..3).find(|i| Some(cluster.node(*i).node_id()) != cluster.node(0).leader(shard)).unwrap();
+    let offline = (0..3)
+        .find(|i| Some(cluster.node(*i).node_id()) != cluster.node(0).leader(shard))
+        .unwrap();
     cluster.kill(offline);
     let online = (offline + 1) % 3;
     for round in 1..4 {
@@ -445,13 +649,24 @@ async fn only_the_quorum_side_of_a_partition_acknowledges_writes() {
 
     // Isolate the leader together with an ingest node that has not noticed the partition.
     let isolated = cluster.wait_for_leader(shard).await;
-    let others: Vec<usize> = [0, 1, 2, 4].into_iter().filter(|i| *i != isolated).collect();
+    let others: Vec<usize> = [0, 1, 2, 4]
+        .into_iter()
+        .filter(|i| *i != isolated)
+        .collect();
     cluster.partition(&[&others, &[isolated, 3]]);
     let pending_write = shard_write(cluster.node(3), &table, 77_000, "phone-77", &[(77, 1.5)]).1;
-    let (at_leader, at_ingest) =
-        tokio::join!(cluster.node(isolated).write(shard, pending_write.clone()), cluster.node(3).write(shard, pending_write.clone()));
-    assert!(at_leader.is_err() && at_ingest.is_err(), "a minority acknowledged a write");
-    assert!(cluster.node(isolated).read(shard).await.is_err(), "a minority served a linearizable read");
+    let (at_leader, at_ingest) = tokio::join!(
+        cluster.node(isolated).write(shard, pending_write.clone()),
+        cluster.node(3).write(shard, pending_write.clone())
+    );
+    assert!(
+        at_leader.is_err() && at_ingest.is_err(),
+        "a minority acknowledged a write"
+    );
+    assert!(
+        cluster.node(isolated).read(shard).await.is_err(),
+        "a minority served a linearizable read"
+    );
     for round in 1..4 {
         write_points(cluster.node(4), &table, round, 0..40, &mut rows).await;
     }
@@ -459,10 +674,22 @@ async fn only_the_quorum_side_of_a_partition_acknowledges_writes() {
     // No side has a quorum.
     cluster.partition(&[&[0, 3], &[1, 4], &[2]]);
     let writes = [3, 4].map(|i| cluster.node(i).write(shard, pending_write.clone()));
-    assert!(futures::future::join_all(writes).await.iter().all(Result::is_err));
+    assert!(
+        futures::future::join_all(writes)
+            .await
+            .iter()
+            .all(Result::is_err)
+    );
 
     cluster.heal();
-    wait_for("the retried write to succeed", || async { cluster.node(3).write(shard, pending_write.clone()).await.ok() }).await;
+    wait_for("the retried write to succeed", || async {
+        cluster
+            .node(3)
+            .write(shard, pending_write.clone())
+            .await
+            .ok()
+    })
+    .await;
     rows.insert(("phone-77".to_owned(), NOW.0 + 77), 1.5);
     write_points(cluster.node(3), &table, 4, 0..40, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
@@ -475,10 +702,23 @@ async fn leader_probe_does_no_disk_io_on_the_rpc_thread() {
     cluster.start(&[0], Some(1)).await;
     cluster.start(&[1], None).await;
     let peers = cluster.node(1).peers().expect("node has peers");
-    let call = peers.call(cluster.node(0).node_id(), ConnectionClass::Requests, "/peer/v1/shards/7/leader", "");
+    let call = peers.call(
+        cluster.node(0).node_id(),
+        ConnectionClass::Requests,
+        "/peer/v1/shards/7/leader",
+        "",
+    );
     call.await.expect("the probe reports no replica");
-    let listing_thread = cluster.listing_threads.lock().unwrap().get(Path::new("/data/shards/7")).copied();
-    assert!(listing_thread.is_some_and(|listing_thread| listing_thread != std::thread::current().id()), "{listing_thread:?}");
+    let listing_thread = cluster
+        .listing_threads
+        .lock()
+        .unwrap()
+        .get(Path::new("/data/shards/7"))
+        .copied();
+    assert!(
+        listing_thread.is_some_and(|listing_thread| listing_thread != std::thread::current().id()),
+        "{listing_thread:?}"
+    );
 }
 
 /// The leader has written files that no follower fetches, and keeps retrying.
@@ -491,9 +731,13 @@ async fn leader_partitioned_during_a_flush_can_shut_down() {
     let leader = cluster.wait_for_leader(ShardId(0)).await;
     let node = cluster.node(leader).clone();
     cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
-    node.flush(None).await.expect_err("no follower can fetch files");
+    node.flush(None)
+        .await
+        .expect_err("no follower can fetch files");
     cluster.partition(&[&[leader], &[(leader + 1) % 3, (leader + 2) % 3]]);
-    tokio::time::timeout(TIMEOUT, node.shutdown()).await.expect("shutdown completes");
+    tokio::time::timeout(TIMEOUT, node.shutdown())
+        .await
+        .expect("shutdown completes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -505,10 +749,22 @@ async fn shutdown_with_a_write_in_flight_is_not_a_replica_failure() {
     let node = cluster.node(leader).clone();
     write_points(&node, &table, 0, 0..1, &mut Rows::new()).await;
     cluster.partition(&[&[leader], &[(leader + 1) % 3, (leader + 2) % 3]]);
-    let (written, ()) = tokio::join!(node.write(shard, shard_write(&node, &table, 1, "phone-1", &[(1, 1.0)]).1), node.shutdown());
-    assert_eq!(written.expect_err("the write was not replicated").kind(), model::ErrorKind::Unavailable);
+    let (written, ()) = tokio::join!(
+        node.write(
+            shard,
+            shard_write(&node, &table, 1, "phone-1", &[(1, 1.0)]).1
+        ),
+        node.shutdown()
+    );
+    assert_eq!(
+        written.expect_err("the write was not replicated").kind(),
+        model::ErrorKind::Unavailable
+    );
     let read = node.read_stale(shard).err();
-    assert!(!matches!(read, Some(cluster::Error::Stopped { .. })), "{read:?}");
+    assert!(
+        !matches!(read, Some(cluster::Error::Stopped { .. })),
+        "{read:?}"
+    );
 }
 
 /// A follower is isolated for a while and then receives messages only from the deposed leader.
@@ -526,22 +782,38 @@ async fn heartbeats_of_a_deposed_leader_do_not_reset_staleness() {
     let (new, follower) = ((old + 1) % 3, (old + 2) % 3);
     cluster.set_connectivity(|from, to| (from, to) == (new, follower));
     let [at_old, at_new, at_follower] = [old, new, follower].map(|i| cluster.node(i).clone());
-    wait_for("another leader", || async { (at_follower.leader(shard) == Some(at_new.node_id())).then_some(()) }).await;
+    wait_for("another leader", || async {
+        (at_follower.leader(shard) == Some(at_new.node_id())).then_some(())
+    })
+    .await;
     // The old leader does not have this entry, so it cannot be re-elected.
     write_points(&at_new, &table, 0, 0..1, &mut rows).await;
     let age = || at_follower.read_stale(shard).unwrap().1;
     // Wait for a heartbeat from the new leader. Otherwise the old leader's last heartbeat could
     // satisfy the next wait while a newer one is in transit.
     let written = Instant::now();
-    wait_for("a heartbeat from the new leader", || async { age().filter(|age| *age < written.elapsed()) }).await;
+    wait_for("a heartbeat from the new leader", || async {
+        age().filter(|age| *age < written.elapsed())
+    })
+    .await;
     cluster.set_connectivity(|_, _| false);
-    let before = wait_for("heartbeats to stop", || async { age().filter(|age| *age > Duration::from_millis(500)) }).await;
+    let before = wait_for("heartbeats to stop", || async {
+        age().filter(|age| *age > Duration::from_millis(500))
+    })
+    .await;
 
     let since = Instant::now();
     cluster.set_connectivity(|from, to| (from, to) == (old, follower));
-    wait_for("the old leader to step down", || async { (at_old.leader(shard) != Some(at_old.node_id())).then_some(()) }).await;
+    wait_for("the old leader to step down", || async {
+        (at_old.leader(shard) != Some(at_old.node_id())).then_some(())
+    })
+    .await;
     let elapsed = since.elapsed();
-    assert!(age().unwrap() >= before + elapsed, "staleness is {:?}, but was {before:?} {elapsed:?} ago", age());
+    assert!(
+        age().unwrap() >= before + elapsed,
+        "staleness is {:?}, but was {before:?} {elapsed:?} ago",
+        age()
+    );
 }
 
 /// The old leader and one follower, two of five replicas, do not learn of the new leader.
@@ -558,7 +830,10 @@ async fn staleness_grows_when_the_leader_loses_its_quorum() {
     for i in [leader, others[0]] {
         let node = cluster.node(i);
         wait_for("staleness to exceed one second", || async {
-            node.read_stale(shard).unwrap().1.filter(|age| *age > Duration::from_secs(1))
+            node.read_stale(shard)
+                .unwrap()
+                .1
+                .filter(|age| *age > Duration::from_secs(1))
         })
         .await;
     }

@@ -25,7 +25,9 @@ use futures::{StreamExt, stream};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use model::point::routing_hash_of_tag;
 use model::schema::NewColumn;
-use model::{ColumnType, FieldColumn, PointBatch, SeriesKey, ShardId, TableSchema, Timestamp, Values};
+use model::{
+    ColumnType, FieldColumn, PointBatch, SeriesKey, ShardId, TableSchema, Timestamp, Values,
+};
 use slow_disk::{Gate, ListingThreads, SlowDisk};
 use storage::disk::{FaultInjectionFileSystem, FileSystem};
 use storage::entry::{RetryWindow, ShardWrite};
@@ -75,7 +77,10 @@ struct Process(Option<tokio::runtime::Runtime>);
 
 impl Process {
     fn new() -> Process {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build();
         Process(Some(runtime.unwrap()))
     }
 
@@ -125,7 +130,10 @@ type CutLinks = Arc<RwLock<HashSet<(String, usize)>>>;
 impl TestCluster {
     fn new(roles: &[&str], shards: u32) -> TestCluster {
         // Run with `RUST_LOG=cluster=debug` and `--nocapture` to see the logs.
-        let _ = tracing_subscriber::fmt().with_env_filter(tracing_subscriber::EnvFilter::from_default_env()).with_test_writer().try_init();
+        let _ = tracing_subscriber::fmt()
+            .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
+            .with_test_writer()
+            .try_init();
         let host = |(i, roles): (usize, &&str)| {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             listener.set_nonblocking(true).unwrap();
@@ -163,7 +171,12 @@ impl TestCluster {
     fn options(&self, i: usize, bootstrap_expect: Option<u32>) -> ClusterOptions {
         let host = &self.hosts[i];
         let (open_gate, listing_threads) = (self.open_gate.clone(), self.listing_threads.clone());
-        let disk = SlowDisk { disk: host.disk.clone(), open_gate, sync_gate: host.sync_gate.clone(), listing_threads };
+        let disk = SlowDisk {
+            disk: host.disk.clone(),
+            open_gate,
+            sync_gate: host.sync_gate.clone(),
+            listing_threads,
+        };
         ClusterOptions {
             node: host.name.clone(),
             data_dir: PathBuf::from("/data"),
@@ -189,7 +202,10 @@ impl TestCluster {
                 replicas: self.replicas,
                 dead_node_timeout: self.dead_node_timeout,
                 retained_log_bytes: self.retained_log_bytes,
-                server: PeerServer::new(PeerSecurity { secret: self.secret.clone(), tls: None }),
+                server: PeerServer::new(PeerSecurity {
+                    secret: self.secret.clone(),
+                    tls: None,
+                }),
             }),
         }
     }
@@ -203,11 +219,26 @@ impl TestCluster {
             let server = options.peers.as_ref().unwrap().server.clone();
             let shutdown_tx = self.listen(i, server.clone());
             let process = Process::new();
-            starting.push(async move { (process.start(options).await, server, shutdown_tx, process, i) });
+            starting.push(async move {
+                (
+                    process.start(options).await,
+                    server,
+                    shutdown_tx,
+                    process,
+                    i,
+                )
+            });
         }
-        let started = tokio::time::timeout(TIMEOUT, futures::future::join_all(starting)).await.expect("nodes discover each other");
+        let started = tokio::time::timeout(TIMEOUT, futures::future::join_all(starting))
+            .await
+            .expect("nodes discover each other");
         for (node, server, shutdown_tx, process, i) in started {
-            self.hosts[i].running = Some(RunningNode { node, server, shutdown_tx, process });
+            self.hosts[i].running = Some(RunningNode {
+                node,
+                server,
+                shutdown_tx,
+                process,
+            });
         }
     }
 
@@ -215,61 +246,120 @@ impl TestCluster {
     fn listen(&self, i: usize, server: Arc<PeerServer>) -> watch::Sender<bool> {
         let listener = TcpListener::from_std(self.hosts[i].listener.try_clone().unwrap()).unwrap();
         let (shutdown_tx, shutdown_rx) = watch::channel(false);
-        let (cut_links, file_requests_to_fail, blocked_downloads) =
-            (self.cut_links.clone(), self.file_requests_to_fail.clone(), self.blocked_downloads.clone());
-        let (drop_status_probes, delayed_links, authenticator) =
-            (self.drop_status_probes.clone(), self.delayed_links.clone(), server.clone());
+        let (cut_links, file_requests_to_fail, blocked_downloads) = (
+            self.cut_links.clone(),
+            self.file_requests_to_fail.clone(),
+            self.blocked_downloads.clone(),
+        );
+        let (drop_status_probes, delayed_links, authenticator) = (
+            self.drop_status_probes.clone(),
+            self.delayed_links.clone(),
+            server.clone(),
+        );
         let (download_delay, status_probes) = (self.download_delay, self.status_probes.clone());
         let handler = move |request: http::Request<hyper::body::Incoming>| {
-            let (server, cut_links, file_requests_to_fail, mut blocked) =
-                (server.clone(), cut_links.clone(), file_requests_to_fail.clone(), blocked_downloads.subscribe());
+            let (server, cut_links, file_requests_to_fail, mut blocked) = (
+                server.clone(),
+                cut_links.clone(),
+                file_requests_to_fail.clone(),
+                blocked_downloads.subscribe(),
+            );
             let is_status_probe = request.uri().path().ends_with("/leader");
             status_probes.fetch_add(usize::from(is_status_probe), Relaxed);
             let should_drop = drop_status_probes.load(Relaxed) && is_status_probe;
             let mut delayed_links = delayed_links.subscribe();
             async move {
-                let sender = request.headers().get("alluvium-node").and_then(|n| n.to_str().ok()).unwrap_or_default().to_owned();
+                let sender = request
+                    .headers()
+                    .get("alluvium-node")
+                    .and_then(|n| n.to_str().ok())
+                    .unwrap_or_default()
+                    .to_owned();
                 if cut_links.read().unwrap().contains(&(sender.clone(), i)) || should_drop {
                     // Drop the request silently.
                     return std::future::pending().await;
                 }
-                delayed_links.wait_for(|delayed_links| !delayed_links.contains(&(sender.clone(), i))).await.unwrap();
+                delayed_links
+                    .wait_for(|delayed_links| !delayed_links.contains(&(sender.clone(), i)))
+                    .await
+                    .unwrap();
                 if !request.uri().path().ends_with("/file") {
                     return server.handle(request).await;
                 }
-                if file_requests_to_fail.fetch_update(Relaxed, Relaxed, |remaining| remaining.checked_sub(1)).is_ok() {
-                    return http::Response::builder().status(503).body(full_body("not now")).unwrap();
+                if file_requests_to_fail
+                    .fetch_update(Relaxed, Relaxed, |remaining| remaining.checked_sub(1))
+                    .is_ok()
+                {
+                    return http::Response::builder()
+                        .status(503)
+                        .body(full_body("not now"))
+                        .unwrap();
                 }
                 let delay_body = |body| async move {
-                    blocked.wait_for(|blocked| !blocked.contains(&sender)).await.unwrap();
+                    blocked
+                        .wait_for(|blocked| !blocked.contains(&sender))
+                        .await
+                        .unwrap();
                     tokio::time::sleep(download_delay).await;
                     BodyStream::new(body)
                 };
-                server.handle(request).await.map(|body| StreamBody::new(stream::once(delay_body(body)).flatten()).boxed_unsync())
+                server.handle(request).await.map(|body| {
+                    StreamBody::new(stream::once(delay_body(body)).flatten()).boxed_unsync()
+                })
             }
         };
-        tokio::spawn(serve::serve(listener, None, authenticator, 100, handler, shutdown_rx));
+        tokio::spawn(serve::serve(
+            listener,
+            None,
+            authenticator,
+            100,
+            handler,
+            shutdown_rx,
+        ));
         shutdown_tx
     }
 
     /// Partitions the network so that hosts reach only those on their own side. In-flight requests
     /// are aborted.
     fn partition(&mut self, sides: &[&[usize]]) {
-        let side_of = |i: usize| sides.iter().position(|side| side.contains(&i)).expect("every host is on a side");
+        let side_of = |i: usize| {
+            sides
+                .iter()
+                .position(|side| side.contains(&i))
+                .expect("every host is on a side")
+        };
         self.set_connectivity(|from, to| side_of(from) == side_of(to));
     }
 
     /// Delivers requests from one host to another only if `is_connected(from, to)`. In-flight
     /// requests are aborted.
     fn set_connectivity(&mut self, is_connected: impl Fn(usize, usize) -> bool) {
-        let running: Vec<usize> = (0..self.hosts.len()).filter(|i| self.hosts[*i].running.is_some()).collect();
-        let pairs = running.iter().flat_map(|&from| running.iter().map(move |&to| (from, to)));
+        let running: Vec<usize> = (0..self.hosts.len())
+            .filter(|i| self.hosts[*i].running.is_some())
+            .collect();
+        let pairs = running
+            .iter()
+            .flat_map(|&from| running.iter().map(move |&to| (from, to)));
         let cut_links = pairs.filter(|&(from, to)| !is_connected(from, to));
-        *self.cut_links.write().unwrap() = cut_links.map(|(from, to)| (self.node(from).node_id().to_string(), to)).collect();
+        *self.cut_links.write().unwrap() = cut_links
+            .map(|(from, to)| (self.node(from).node_id().to_string(), to))
+            .collect();
         for i in running {
-            let server = self.hosts[i].running.as_ref().expect("node is running").server.clone();
+            let server = self.hosts[i]
+                .running
+                .as_ref()
+                .expect("node is running")
+                .server
+                .clone();
             let shutdown_tx = self.listen(i, server);
-            let before = std::mem::replace(&mut self.hosts[i].running.as_mut().expect("node is running").shutdown_tx, shutdown_tx);
+            let before = std::mem::replace(
+                &mut self.hosts[i]
+                    .running
+                    .as_mut()
+                    .expect("node is running")
+                    .shutdown_tx,
+                shutdown_tx,
+            );
             before.send(true).unwrap();
         }
     }
@@ -281,12 +371,21 @@ impl TestCluster {
     }
 
     fn node(&self, i: usize) -> &Arc<Cluster> {
-        &self.hosts[i].running.as_ref().expect("node is running").node
+        &self.hosts[i]
+            .running
+            .as_ref()
+            .expect("node is running")
+            .node
     }
 
     /// Kills the node of host `i`. To its peers it disappears instantly.
     fn kill(&mut self, i: usize) {
-        let RunningNode { node, shutdown_tx, process, .. } = self.hosts[i].running.take().expect("node is running");
+        let RunningNode {
+            node,
+            shutdown_tx,
+            process,
+            ..
+        } = self.hosts[i].running.take().expect("node is running");
         // The node's threads run a moment longer. Fail its I/O so that it cannot acknowledge writes
         // that the copied disk does not have.
         let disk = self.hosts[i].disk.clone();
@@ -301,9 +400,15 @@ impl TestCluster {
     async fn wait_for_leader(&self, shard: ShardId) -> usize {
         wait_for("a leader", || async {
             let running = self.hosts.iter().filter_map(|host| host.running.as_ref());
-            let mut leaders = running.filter(|r| r.node.read_stale(shard).is_ok()).map(|r| r.node.leader(shard));
+            let mut leaders = running
+                .filter(|r| r.node.read_stale(shard).is_ok())
+                .map(|r| r.node.leader(shard));
             let first = leaders.next()??;
-            let leader = self.hosts.iter().position(|h| h.running.as_ref().is_some_and(|r| r.node.node_id() == first))?;
+            let leader = self.hosts.iter().position(|h| {
+                h.running
+                    .as_ref()
+                    .is_some_and(|r| r.node.node_id() == first)
+            })?;
             leaders.all(|other| other == Some(first)).then_some(leader)
         })
         .await
@@ -318,16 +423,27 @@ impl TestCluster {
         self.kill(offline);
         let node = self.node(leader).clone();
         // Write duplicates, which have no effect, until the entries no longer fit in the log cache.
-        let points: Vec<(i64, f64)> = (0..20_000).map(|time| (time, (time as f64).sin())).collect();
+        let points: Vec<(i64, f64)> = (0..20_000)
+            .map(|time| (time, (time as f64).sin()))
+            .collect();
         for i in 0..70 {
-            node.write(shard, shard_write(&node, table, 0, &format!("rotten-{i}"), &points).1).await.expect("a quorum is available");
+            node.write(
+                shard,
+                shard_write(&node, table, 0, &format!("rotten-{i}"), &points).1,
+            )
+            .await
+            .expect("a quorum is available");
         }
         let disk = &self.hosts[leader].disk;
-        let (path, offset) = find_in_wal(disk, shard, b"rotten-0").expect("the first write is in the WAL");
+        let (path, offset) =
+            find_in_wal(disk, shard, b"rotten-0").expect("the first write is in the WAL");
         disk.flip_bit(&path, offset, 3);
         self.start(&[offline], None).await;
         let reason = wait_for("the leader to detect the corruption", || async {
-            node.shard_status().into_iter().find(|s| s.shard == shard)?.stopped
+            node.shard_status()
+                .into_iter()
+                .find(|s| s.shard == shard)?
+                .stopped
         })
         .await;
         assert!(reason.contains("damaged"), "{reason}");
@@ -342,9 +458,20 @@ impl TestCluster {
     async fn create_table_named(&self, name: &str) -> Arc<TableSchema> {
         let node = self.node(0);
         node.create_database(DATABASE, None, None).await.unwrap();
-        let columns =
-            vec![NewColumn { name: "device_id".into(), field: None }, NewColumn { name: "celsius".into(), field: Some(ColumnType::F64) }];
-        let result = node.add_columns(DATABASE, vec![(name.into(), columns)]).await.unwrap();
+        let columns = vec![
+            NewColumn {
+                name: "device_id".into(),
+                field: None,
+            },
+            NewColumn {
+                name: "celsius".into(),
+                field: Some(ColumnType::F64),
+            },
+        ];
+        let result = node
+            .add_columns(DATABASE, vec![(name.into(), columns)])
+            .await
+            .unwrap();
         // Refresh all nodes, because a node routes writes by its local copy of the catalog.
         for running in self.hosts.iter().filter_map(|host| host.running.as_ref()) {
             running.node.refresh().await.expect("metadata has a leader");
@@ -355,7 +482,14 @@ impl TestCluster {
     /// Returns all rows that queries on the leaders would see.
     async fn read_rows(&self, table: &Arc<TableSchema>) -> Rows {
         let mut rows = Rows::new();
-        for shard in self.hosts.iter().find_map(|h| h.running.as_ref()).unwrap().node.shards() {
+        for shard in self
+            .hosts
+            .iter()
+            .find_map(|h| h.running.as_ref())
+            .unwrap()
+            .node
+            .shards()
+        {
             let view = wait_for("a read view on the leader", || async {
                 let leader = self.wait_for_leader(shard).await;
                 self.node(leader).read(shard).await.ok()
@@ -368,12 +502,22 @@ impl TestCluster {
 }
 
 /// Returns the segment and offset at which `text` occurs in the WAL of `shard`.
-fn find_in_wal(disk: &FaultInjectionFileSystem, shard: ShardId, text: &[u8]) -> Option<(PathBuf, u64)> {
+fn find_in_wal(
+    disk: &FaultInjectionFileSystem,
+    shard: ShardId,
+    text: &[u8],
+) -> Option<(PathBuf, u64)> {
     let log = format!("/data/shards/{shard}/wal");
-    disk.files().into_iter().filter(|(path, _)| path.starts_with(&log)).find_map(|(path, _)| {
-        let offset = disk.bytes(&path).windows(text.len()).position(|bytes| bytes == text)?;
-        Some((path, offset as u64))
-    })
+    disk.files()
+        .into_iter()
+        .filter(|(path, _)| path.starts_with(&log))
+        .find_map(|(path, _)| {
+            let offset = disk
+                .bytes(&path)
+                .windows(text.len())
+                .position(|bytes| bytes == text)?;
+            Some((path, offset as u64))
+        })
 }
 
 /// Waits until the node's local replicas contain exactly `rows`.
@@ -402,34 +546,79 @@ where
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, poll_loop).await.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
+    tokio::time::timeout(TIMEOUT, poll_loop)
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting for {description}"))
 }
 
 /// Builds a shard write with the points of one device, and returns it with the range that it
 /// belongs to.
-fn shard_write(node: &Cluster, table: &TableSchema, sequence: u64, device: &str, points: &[(i64, f64)]) -> (ShardRange, ShardWrite) {
+fn shard_write(
+    node: &Cluster,
+    table: &TableSchema,
+    sequence: u64,
+    device: &str,
+    points: &[(i64, f64)],
+) -> (ShardRange, ShardWrite) {
     let mut batch = PointBatch::new(table.id, table.version);
     let series = batch.push_series(SeriesKey::new([Some(device)]).as_bytes());
     batch.row_series = vec![series; points.len()].into();
     batch.times = points.iter().map(|p| NOW.0 + p.0).collect();
     let id = table.column("celsius").unwrap().id;
-    batch.columns = vec![FieldColumn { id, values: Values::F64(points.iter().map(|p| p.1).collect()), valid: None }];
+    batch.columns = vec![FieldColumn {
+        id,
+        values: Values::F64(points.iter().map(|p| p.1).collect()),
+        valid: None,
+    }];
     let database = node.catalog().database(DATABASE).unwrap().id;
-    let range = node.shard_map().range_of(routing_hash_of_tag(database, device)).clone();
+    let range = node
+        .shard_map()
+        .range_of(routing_hash_of_tag(database, device))
+        .clone();
     let range_version = range.version;
-    (range, ShardWrite { producer_id: 99, sequence, arrived_at: NOW, range_version, retry_window: RetryWindow::Day, batches: vec![batch] })
+    (
+        range,
+        ShardWrite {
+            producer_id: 99,
+            sequence,
+            arrived_at: NOW,
+            range_version,
+            retry_window: RetryWindow::Day,
+            batches: vec![batch],
+        },
+    )
 }
 
 /// Writes one point for each of `devices` through `node` and adds the points to `rows`.
-async fn write_points(node: &Arc<Cluster>, table: &TableSchema, round: i64, devices: std::ops::Range<i64>, rows: &mut Rows) {
+async fn write_points(
+    node: &Arc<Cluster>,
+    table: &TableSchema,
+    round: i64,
+    devices: std::ops::Range<i64>,
+    rows: &mut Rows,
+) {
     let writes = devices.clone().map(|device| {
         let name = format!("phone-{device}");
         async move {
             loop {
-                let (range, request) = shard_write(node, table, (round * 1_000 + device) as u64, &name, &[(round, device as f64)]);
-                match node.write(range.shard, request).await.expect("write succeeds").outcome() {
+                let (range, request) = shard_write(
+                    node,
+                    table,
+                    (round * 1_000 + device) as u64,
+                    &name,
+                    &[(round, device as f64)],
+                );
+                match node
+                    .write(range.shard, request)
+                    .await
+                    .expect("write succeeds")
+                    .outcome()
+                {
                     ApplyOutcome::WrongRange { .. } => {
-                        assert!(node.wait_for_range_change(&[range], TIMEOUT).await, "the shard map did not change")
+                        assert!(
+                            node.wait_for_range_change(&[range], TIMEOUT).await,
+                            "the shard map did not change"
+                        )
                     }
                     stored => break assert_eq!(*stored, ApplyOutcome::Stored { rows: 1 }),
                 }
@@ -442,10 +631,17 @@ async fn write_points(node: &Arc<Cluster>, table: &TableSchema, round: i64, devi
 
 /// Returns a request that scans all rows of `table`.
 fn full_scan(table: &Arc<TableSchema>) -> ScanRequest {
-    let (device, celsius) = (table.column("device_id").unwrap().id, table.column("celsius").unwrap().id);
+    let (device, celsius) = (
+        table.column("device_id").unwrap().id,
+        table.column("celsius").unwrap().id,
+    );
     ScanRequest {
         table: table.clone(),
-        projection: vec![ScanColumn::Time, ScanColumn::Column(device), ScanColumn::Column(celsius)],
+        projection: vec![
+            ScanColumn::Time,
+            ScanColumn::Column(device),
+            ScanColumn::Column(celsius),
+        ],
         times: i64::MIN..=i64::MAX,
         tags: Vec::new(),
         batch_rows: 1_000,
@@ -462,10 +658,17 @@ fn try_scan_rows(view: &ReadView, table: &Arc<TableSchema>) -> storage::Result<R
     for batch in view.scan(&full_scan(table))? {
         let batch = batch?;
         let times: &TimestampNanosecondArray = batch.column(0).as_primitive();
-        let devices = arrow::compute::cast(batch.column(1), &arrow::datatypes::DataType::Utf8).unwrap();
+        let devices =
+            arrow::compute::cast(batch.column(1), &arrow::datatypes::DataType::Utf8).unwrap();
         let values: &Float64Array = batch.column(2).as_primitive();
         for i in 0..batch.num_rows() {
-            let before = rows.insert((devices.as_string::<i32>().value(i).to_owned(), times.value(i)), values.value(i));
+            let before = rows.insert(
+                (
+                    devices.as_string::<i32>().value(i).to_owned(),
+                    times.value(i),
+                ),
+                values.value(i),
+            );
             assert!(before.is_none(), "duplicate row");
         }
     }

@@ -39,7 +39,11 @@ impl Gate {
     }
 
     fn wait_until_open(&self) {
-        drop(self.opened.wait_while(self.is_closed.lock().unwrap(), |is_closed| *is_closed).unwrap());
+        drop(
+            self.opened
+                .wait_while(self.is_closed.lock().unwrap(), |is_closed| *is_closed)
+                .unwrap(),
+        );
     }
 }
 
@@ -87,7 +91,10 @@ impl FileSystem for SlowDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        self.listing_threads.lock().unwrap().insert(dir.to_owned(), std::thread::current().id());
+        self.listing_threads
+            .lock()
+            .unwrap()
+            .insert(dir.to_owned(), std::thread::current().id());
         self.disk.list(dir)
     }
 
@@ -102,7 +109,14 @@ impl FileSystem for SlowDisk {
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
         let file = self.disk.create(path)?;
         let is_parquet = path.to_string_lossy().contains("parquet");
-        Ok(if is_parquet { Box::new(SlowFile { file, sync_gate: self.sync_gate.clone() }) } else { file })
+        Ok(if is_parquet {
+            Box::new(SlowFile {
+                file,
+                sync_gate: self.sync_gate.clone(),
+            })
+        } else {
+            file
+        })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

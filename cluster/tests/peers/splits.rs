@@ -9,12 +9,20 @@ impl TestCluster {
     /// Waits until the split is done and every running node has a replica of both halves.
     async fn wait_for_split(&self, shard: ShardId, child: ShardId) {
         wait_for("the split to finish", || async {
-            let running: Vec<_> = self.hosts.iter().filter_map(|host| host.running.as_ref().map(|r| &r.node)).collect();
-            let holders = running.iter().filter(|node| node.read_stale(child).is_ok() && node.read_stale(shard).is_ok()).count();
-            let done = running[0]
-                .operations()
+            let running: Vec<_> = self
+                .hosts
                 .iter()
-                .any(|m| m.kind == OperationKind::Split && m.child == Some(child) && m.state == OperationState::Done);
+                .filter_map(|host| host.running.as_ref().map(|r| &r.node))
+                .collect();
+            let holders = running
+                .iter()
+                .filter(|node| node.read_stale(child).is_ok() && node.read_stale(shard).is_ok())
+                .count();
+            let done = running[0].operations().iter().any(|m| {
+                m.kind == OperationKind::Split
+                    && m.child == Some(child)
+                    && m.state == OperationState::Done
+            });
             (done && holders == running.len()).then_some(())
         })
         .await;
@@ -47,7 +55,11 @@ async fn two_splits_under_writes_survive_a_power_loss() {
     let (mut cluster, table, mut rows) = three_nodes_with_one_shard().await;
     let mut round = 2;
     for (shard, expected) in [(0, 1), (1, 2)] {
-        let child = cluster.node(1).split_shard(ShardId(shard), None).await.unwrap();
+        let child = cluster
+            .node(1)
+            .split_shard(ShardId(shard), None)
+            .await
+            .unwrap();
         assert_eq!(child, ShardId(expected));
         while cluster.node(2).shard_map().range_of_shard(child).is_none() {
             write_points(cluster.node(2), &table, round, 0..40, &mut rows).await;
@@ -59,12 +71,32 @@ async fn two_splits_under_writes_survive_a_power_loss() {
         cluster.wait_for_split(ShardId(shard), child).await;
     }
     let map = cluster.node(0).shard_map();
-    assert_eq!(map.ranges.iter().map(|r| (r.shard.0, r.version.0)).collect::<Vec<_>>(), [(0, 2), (1, 3), (2, 3)]);
+    assert_eq!(
+        map.ranges
+            .iter()
+            .map(|r| (r.shard.0, r.version.0))
+            .collect::<Vec<_>>(),
+        [(0, 2), (1, 3), (2, 3)]
+    );
     assert_eq!(cluster.read_rows(&table).await, rows);
-    wait_for("a compaction of all shards", || async { cluster.node(0).compact(None).await.ok() }).await;
+    wait_for("a compaction of all shards", || async {
+        cluster.node(0).compact(None).await.ok()
+    })
+    .await;
     assert_eq!(cluster.read_rows(&table).await, rows);
-    let files: u64 = cluster.node(0).cluster_shard_stats().await.1.iter().map(|(_, file)| file.rows).sum();
-    assert_eq!(files, rows.len() as u64, "after a compaction, each row must be stored only in its own shard");
+    let files: u64 = cluster
+        .node(0)
+        .cluster_shard_stats()
+        .await
+        .1
+        .iter()
+        .map(|(_, file)| file.rows)
+        .sum();
+    assert_eq!(
+        files,
+        rows.len() as u64,
+        "after a compaction, each row must be stored only in its own shard"
+    );
     for i in 0..3 {
         cluster.kill(i);
         cluster.hosts[i].disk = cluster.hosts[i].disk.power_loss(i as u64);
@@ -102,13 +134,24 @@ async fn compaction_during_a_split_keeps_each_row_once() {
             write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
             cluster.node(0).flush(None).await.unwrap();
         }
-        let child = cluster.node(1).split_shard(ShardId(shard), None).await.unwrap();
+        let child = cluster
+            .node(1)
+            .split_shard(ShardId(shard), None)
+            .await
+            .unwrap();
         // Compact repeatedly, from before the first step of the split until after its last.
         wait_for("a compaction that started after the split", || async {
-            let is_split = cluster.node(host).shard_map().range_of_shard(child).is_some();
+            let is_split = cluster
+                .node(host)
+                .shard_map()
+                .range_of_shard(child)
+                .is_some();
             cluster.node(host).compact(None).await.unwrap();
             let files = cluster.node(host).cluster_file_stats().await.unwrap().1;
-            assert_eq!(files.iter().map(|(_, file)| file.rows).sum::<u64>(), rows.len() as u64);
+            assert_eq!(
+                files.iter().map(|(_, file)| file.rows).sum::<u64>(),
+                rows.len() as u64
+            );
             is_split.then_some(())
         })
         .await;
@@ -119,23 +162,42 @@ async fn compaction_during_a_split_keeps_each_row_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn split_survives_leader_failure_and_the_restarted_node_gets_both_halves() {
-    for (seed, kill_point) in [KillPoint::Requested, KillPoint::Applied].into_iter().enumerate() {
+    for (seed, kill_point) in [KillPoint::Requested, KillPoint::Applied]
+        .into_iter()
+        .enumerate()
+    {
         let (mut cluster, table, mut rows) = three_nodes_with_one_shard().await;
         let shard = ShardId(0);
         let leader = cluster.wait_for_leader(shard).await;
         let other = (leader + 1) % 3;
         let child = cluster.node(other).split_shard(shard, None).await.unwrap();
         if kill_point == KillPoint::Applied {
-            let range_is_split = || async { (cluster.node(leader).read_stale(shard).ok()?.0.range_version() == Epoch(2)).then_some(()) };
+            let range_is_split = || async {
+                (cluster
+                    .node(leader)
+                    .read_stale(shard)
+                    .ok()?
+                    .0
+                    .range_version()
+                    == Epoch(2))
+                .then_some(())
+            };
             wait_for("the leader to have split its range", range_is_split).await;
         }
         cluster.kill(leader);
         cluster.hosts[leader].disk = cluster.hosts[leader].disk.power_loss(seed as u64);
         write_points(cluster.node(other), &table, 2, 0..40, &mut rows).await;
         cluster.wait_for_split(shard, child).await;
-        wait_for("a compaction of both halves", || async { cluster.node(other).compact(None).await.ok() }).await;
+        wait_for("a compaction of both halves", || async {
+            cluster.node(other).compact(None).await.ok()
+        })
+        .await;
         write_points(cluster.node(other), &table, 3, 0..40, &mut rows).await;
-        assert_eq!(cluster.read_rows(&table).await, rows, "leader killed at {kill_point:?}");
+        assert_eq!(
+            cluster.read_rows(&table).await,
+            rows,
+            "leader killed at {kill_point:?}"
+        );
         cluster.start(&[leader], None).await;
         cluster.wait_for_split(shard, child).await;
         wait_for_rows(cluster.node(leader), &table, &rows).await;
@@ -153,12 +215,21 @@ async fn file_row_count_is_constant_during_a_split() {
         if shards.iter().any(|status| status.applied.is_none()) {
             return None;
         }
-        assert_eq!(files.iter().map(|(_, file)| file.rows).sum::<u64>(), rows.len() as u64, "{files:?}");
+        assert_eq!(
+            files.iter().map(|(_, file)| file.rows).sum::<u64>(),
+            rows.len() as u64,
+            "{files:?}"
+        );
         (shards.len() == 2).then_some(files)
     })
     .await;
     for half in [ShardId(0), child] {
-        assert!(files.iter().any(|(shard, file)| *shard == half && file.rows > 0), "{files:?}");
+        assert!(
+            files
+                .iter()
+                .any(|(shard, file)| *shard == half && file.rows > 0),
+            "{files:?}"
+        );
     }
 }
 
@@ -176,7 +247,10 @@ async fn invalid_splits_are_rejected_and_a_single_node_can_split() {
     }
     let child = node.split_shard(ShardId(0), Some(1 << 62)).await.unwrap();
     cluster.wait_for_split(ShardId(0), child).await;
-    assert_eq!(node.shard_map().range_of_shard(child).unwrap().start, 1 << 62);
+    assert_eq!(
+        node.shard_map().range_of_shard(child).unwrap().start,
+        1 << 62
+    );
     write_points(&node, &table, 1, 0..40, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
 }
@@ -188,15 +262,31 @@ async fn flush_covers_a_shard_missing_from_a_stale_shard_map() {
     cluster.start(&[0], Some(1)).await;
     cluster.start(&[1], None).await;
     let (table, mut rows) = (cluster.create_table().await, Rows::new());
-    let (storage, query_node, delayed_links) = (cluster.node(0).clone(), cluster.node(1).clone(), cluster.delayed_links.clone());
+    let (storage, query_node, delayed_links) = (
+        cluster.node(0).clone(),
+        cluster.node(1).clone(),
+        cluster.delayed_links.clone(),
+    );
     delayed_links.send_replace(HashSet::from([(query_node.node_id().to_string(), 0)]));
     let child = storage.split_shard(ShardId(0), None).await.unwrap();
-    wait_for("the child shard to appear in the shard map", || async { storage.shard_map().range_of_shard(child).cloned() }).await;
+    wait_for("the child shard to appear in the shard map", || async {
+        storage.shard_map().range_of_shard(child).cloned()
+    })
+    .await;
     write_points(&storage, &table, 0, 0..40, &mut rows).await;
     assert!(query_node.shard_map().range_of_shard(child).is_none());
-    let (flushed, ()) = tokio::join!(query_node.flush(None), async { drop(delayed_links.send_replace(HashSet::new())) });
+    let (flushed, ()) = tokio::join!(query_node.flush(None), async {
+        drop(delayed_links.send_replace(HashSet::new()))
+    });
     flushed.unwrap();
-    assert_eq!(storage.files().iter().map(|(_, file)| file.rows).sum::<u64>(), rows.len() as u64);
+    assert_eq!(
+        storage
+            .files()
+            .iter()
+            .map(|(_, file)| file.rows)
+            .sum::<u64>(),
+        rows.len() as u64
+    );
 }
 
 /// One of the two replicas is being removed, and the other could not bootstrap the child on its
@@ -209,40 +299,76 @@ async fn split_succeeds_during_a_replica_move() {
     let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     cluster.node(0).flush(None).await.unwrap();
-    let (leader, original) = (cluster.wait_for_leader(shard).await, cluster.node(0).replicas(shard));
+    let (leader, original) = (
+        cluster.wait_for_leader(shard).await,
+        cluster.node(0).replicas(shard),
+    );
     let has_replica = |i: &usize| original.contains(&cluster.node(*i).node_id());
-    let source = (0..3).find(|i| *i != leader && has_replica(i)).expect("two nodes have a replica");
-    let destination = (0..3).find(|i| !has_replica(i)).expect("one node has no replica");
-    let [leader_id, source_id, destination_id] = [leader, source, destination].map(|i| cluster.node(i).node_id());
+    let source = (0..3)
+        .find(|i| *i != leader && has_replica(i))
+        .expect("two nodes have a replica");
+    let destination = (0..3)
+        .find(|i| !has_replica(i))
+        .expect("one node has no replica");
+    let [leader_id, source_id, destination_id] =
+        [leader, source, destination].map(|i| cluster.node(i).node_id());
     let blocked = cluster.blocked_downloads.clone();
     blocked.send_replace(HashSet::from([destination_id.to_string()]));
-    cluster.node(leader).set_placement(shard, original.clone(), vec![leader_id, destination_id]).await.unwrap();
+    cluster
+        .node(leader)
+        .set_placement(shard, original.clone(), vec![leader_id, destination_id])
+        .await
+        .unwrap();
     wait_for("a file transfer to start", || async {
         let files = cluster.hosts[destination].disk.files();
-        files.iter().any(|(path, _)| path.starts_with("/data/shards/0/data/incoming")).then_some(())
+        files
+            .iter()
+            .any(|(path, _)| path.starts_with("/data/shards/0/data/incoming"))
+            .then_some(())
     })
     .await;
 
     // If the range is split before the departing replica is removed, withhold the files that it
     // needs to bootstrap the child until it has been removed.
-    let (leader_node, source_node, task_blocked) = (cluster.node(leader).clone(), cluster.node(source).clone(), blocked.clone());
+    let (leader_node, source_node, task_blocked) = (
+        cluster.node(leader).clone(),
+        cluster.node(source).clone(),
+        blocked.clone(),
+    );
     let blocker = tokio::spawn(async move {
-        while leader_node.read_stale(shard).expect("the leader keeps its replica").0.range_version() == Epoch(1) {
+        while leader_node
+            .read_stale(shard)
+            .expect("the leader keeps its replica")
+            .0
+            .range_version()
+            == Epoch(1)
+        {
             tokio::task::yield_now().await;
         }
         if source_node.read_stale(shard).is_ok() {
             task_blocked.send_replace(HashSet::from([source_id.to_string()]));
-            wait_for("the source replica to be removed", || async { source_node.read_stale(shard).is_err().then_some(()) }).await;
+            wait_for("the source replica to be removed", || async {
+                source_node.read_stale(shard).is_err().then_some(())
+            })
+            .await;
         }
         task_blocked.send_replace(HashSet::new());
     });
-    let child = cluster.node(destination).split_shard(shard, None).await.unwrap();
+    let child = cluster
+        .node(destination)
+        .split_shard(shard, None)
+        .await
+        .unwrap();
     for round in 1..20 {
         write_points(cluster.node(destination), &table, round, 0..40, &mut rows).await;
     }
     blocked.send_replace(HashSet::new());
     wait_for("the child shard to appear in the shard map", || async {
-        cluster.node(destination).shard_map().range_of_shard(child).cloned()
+        cluster
+            .node(destination)
+            .shard_map()
+            .range_of_shard(child)
+            .cloned()
     })
     .await;
     write_points(cluster.node(destination), &table, 20, 0..40, &mut rows).await;
@@ -256,8 +382,16 @@ fn large_request(node: &Cluster, table: &TableSchema) -> BTreeMap<ShardId, Shard
     let points: Vec<(i64, f64)> = (0..3_000).map(|time| (time, -1.0)).collect();
     let mut requests = BTreeMap::new();
     for device in 0..40 {
-        let (range, device_write) = shard_write(node, table, u64::MAX, &format!("phone-{device}"), &points);
-        requests.entry(range.shard).or_insert(ShardWrite { batches: Vec::new(), ..device_write }).batches.extend(device_write.batches);
+        let (range, device_write) =
+            shard_write(node, table, u64::MAX, &format!("phone-{device}"), &points);
+        requests
+            .entry(range.shard)
+            .or_insert(ShardWrite {
+                batches: Vec::new(),
+                ..device_write
+            })
+            .batches
+            .extend(device_write.batches);
     }
     requests
 }
@@ -269,7 +403,10 @@ async fn large_idempotent_request_is_deduplicated_after_a_split() {
     let (node, table) = (cluster.node(0).clone(), cluster.create_table().await);
     let send = || async {
         for (shard, request) in large_request(&node, &table) {
-            assert!(matches!(node.write(shard, request).await.unwrap().outcome(), ApplyOutcome::Stored { .. }));
+            assert!(matches!(
+                node.write(shard, request).await.unwrap().outcome(),
+                ApplyOutcome::Stored { .. }
+            ));
         }
     };
     send().await;
@@ -298,23 +435,50 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
         };
         if !while_serving {
             cluster.kill(corrupt);
-            cluster.hosts[corrupt].disk.flip_bit(&PathBuf::from("/data/shards/0/replica"), 30, 3);
+            cluster.hosts[corrupt]
+                .disk
+                .flip_bit(&PathBuf::from("/data/shards/0/replica"), 30, 3);
             cluster.start(&[corrupt], None).await;
         }
-        let child = cluster.node(corrupt).split_shard(shard, None).await.unwrap();
+        let child = cluster
+            .node(corrupt)
+            .split_shard(shard, None)
+            .await
+            .unwrap();
         wait_for("the child shard to appear in the shard map", || async {
-            cluster.node(corrupt).shard_map().range_of_shard(child).cloned()
+            cluster
+                .node(corrupt)
+                .shard_map()
+                .range_of_shard(child)
+                .cloned()
         })
         .await;
         write_points(cluster.node(corrupt), &table, 2, 0..40, &mut rows).await;
         assert_eq!(cluster.read_rows(&table).await, rows);
         let status = cluster.node(corrupt).shard_status();
-        assert!(status[0].stopped.as_ref().is_some_and(|reason| reason.contains("damaged")), "{status:?}");
-        wait_for("the child shard on the node with the corrupt replica", || async {
-            let local_rows = scan_rows(&cluster.node(corrupt).read_stale(child).ok()?.0, &table);
-            let leader = scan_rows(&cluster.node(cluster.wait_for_leader(child).await).read(child).await.ok()?, &table);
-            (local_rows == leader).then_some(())
-        })
+        assert!(
+            status[0]
+                .stopped
+                .as_ref()
+                .is_some_and(|reason| reason.contains("damaged")),
+            "{status:?}"
+        );
+        wait_for(
+            "the child shard on the node with the corrupt replica",
+            || async {
+                let local_rows =
+                    scan_rows(&cluster.node(corrupt).read_stale(child).ok()?.0, &table);
+                let leader = scan_rows(
+                    &cluster
+                        .node(cluster.wait_for_leader(child).await)
+                        .read(child)
+                        .await
+                        .ok()?,
+                    &table,
+                );
+                (local_rows == leader).then_some(())
+            },
+        )
         .await;
     }
 }
@@ -330,8 +494,12 @@ async fn reads_during_a_split_see_each_row_exactly_once() {
         let map = nodes[reads % 3].shard_map();
         let mut shard_rows = Vec::new();
         for range in &map.ranges {
-            let views = futures::future::join_all(nodes.iter().map(|node| node.read(range.shard))).await;
-            let view = views.into_iter().flatten().find(|view| view.range_version() == range.version);
+            let views =
+                futures::future::join_all(nodes.iter().map(|node| node.read(range.shard))).await;
+            let view = views
+                .into_iter()
+                .flatten()
+                .find(|view| view.range_version() == range.version);
             shard_rows.extend(view.map(|view| scan_rows(&view, &table)));
         }
         reads += 1;

@@ -25,16 +25,35 @@ pub(crate) struct ShowExecutor<'a> {
 impl<'a> ShowExecutor<'a> {
     /// Creates an executor that uses `sql_runner` for results that depend on stored rows.
     pub(crate) fn new(sql_runner: Option<&'a SqlRunner>, access: Access) -> ShowExecutor<'a> {
-        ShowExecutor { sql_runner, access, remaining_rows: MAX_RESULT_ROWS }
+        ShowExecutor {
+            sql_runner,
+            access,
+            remaining_rows: MAX_RESULT_ROWS,
+        }
     }
 
     /// Executes a database-scoped `SHOW`. Returns the series, or the error message, for one entry
     /// of `results`.
-    pub(crate) async fn show(&mut self, catalog: &Catalog, database: &str, statement: &ShowStatement) -> Result<Vec<Value>, String> {
+    pub(crate) async fn show(
+        &mut self,
+        catalog: &Catalog,
+        database: &str,
+        statement: &ShowStatement,
+    ) -> Result<Vec<Value>, String> {
         if statement.kind == ShowKind::RetentionPolicies {
             let policies = self.policies(catalog, database);
             if !policies.is_empty() {
-                return self.series("", &["name", "duration", "shardGroupDuration", "replicaN", "default"], policies);
+                return self.series(
+                    "",
+                    &[
+                        "name",
+                        "duration",
+                        "shardGroupDuration",
+                        "replicaN",
+                        "default",
+                    ],
+                    policies,
+                );
             }
         }
         let Some(schema) = catalog.database(database) else {
@@ -45,10 +64,22 @@ impl<'a> ShowExecutor<'a> {
                 Err(format!("database not found: {database}"))
             };
         };
-        let ShowStatement { kind, tables, conditions, limit, offset } = statement;
+        let ShowStatement {
+            kind,
+            tables,
+            conditions,
+            limit,
+            offset,
+        } = statement;
         let matching_tables = || schema.tables.values().filter(|t| tables.matches(&t.name));
         let page_end = offset.saturating_add(*limit);
-        let page = |values: Vec<Value>| values.into_iter().skip(*offset).take(*limit).collect::<Vec<_>>();
+        let page = |values: Vec<Value>| {
+            values
+                .into_iter()
+                .skip(*offset)
+                .take(*limit)
+                .collect::<Vec<_>>()
+        };
         let mut results = Vec::new();
         match kind {
             ShowKind::Measurements => {
@@ -57,18 +88,26 @@ impl<'a> ShowExecutor<'a> {
                     if names.len() == page_end {
                         break;
                     }
-                    if conditions.is_empty() || self.has_rows(database, table, None, conditions).await? {
+                    if conditions.is_empty()
+                        || self.has_rows(database, table, None, conditions).await?
+                    {
                         names.push(json!([table.name]));
                     }
                 }
                 results.extend(self.series("measurements", &["name"], page(names))?);
             }
-            ShowKind::RetentionPolicies => unreachable!("an existing database has a retention policy"),
+            ShowKind::RetentionPolicies => {
+                unreachable!("an existing database has a retention policy")
+            }
             ShowKind::TagKeys => {
                 for table in matching_tables() {
                     let mut keys = Vec::new();
                     for tag in table.tags() {
-                        if conditions.is_empty() || self.has_rows(database, table, Some(&tag.name), conditions).await? {
+                        if conditions.is_empty()
+                            || self
+                                .has_rows(database, table, Some(&tag.name), conditions)
+                                .await?
+                        {
                             keys.push(json!([tag.name]));
                         }
                     }
@@ -77,13 +116,22 @@ impl<'a> ShowExecutor<'a> {
             }
             ShowKind::FieldKeys => {
                 for table in matching_tables() {
-                    let keys = table.fields().map(|c| json!([c.name, c.kind.name()])).collect();
-                    results.extend(self.series(&table.name, &["fieldKey", "fieldType"], page(keys))?);
+                    let keys = table
+                        .fields()
+                        .map(|c| json!([c.name, c.kind.name()]))
+                        .collect();
+                    results.extend(self.series(
+                        &table.name,
+                        &["fieldKey", "fieldType"],
+                        page(keys),
+                    )?);
                 }
             }
             ShowKind::TagValues(tags) => {
                 for table in matching_tables() {
-                    let values = self.tag_values(database, table, tags, conditions, page_end).await?;
+                    let values = self
+                        .tag_values(database, table, tags, conditions, page_end)
+                        .await?;
                     results.extend(series(&table.name, &["key", "value"], page(values)));
                 }
             }
@@ -95,12 +143,24 @@ impl<'a> ShowExecutor<'a> {
     /// one for each `database/policy` database, as created by `/write?rp=`.
     fn policies(&self, catalog: &Catalog, database: &str) -> Vec<Value> {
         let row = |name: &str, retention_ns: Option<i64>, is_default: bool| {
-            json!([name, format_duration(retention_ns), "168h0m0s", 1, is_default])
+            json!([
+                name,
+                format_duration(retention_ns),
+                "168h0m0s",
+                1,
+                is_default
+            ])
         };
-        let mut policies: Vec<Value> = catalog.database(database).map(|own| row("autogen", own.retention_ns, true)).into_iter().collect();
+        let mut policies: Vec<Value> = catalog
+            .database(database)
+            .map(|own| row("autogen", own.retention_ns, true))
+            .into_iter()
+            .collect();
         let prefix = format!("{database}/");
         for (name, other) in &catalog.databases {
-            if let Some(policy) = name.strip_prefix(&*prefix).filter(|policy| !is_default_policy(policy))
+            if let Some(policy) = name
+                .strip_prefix(&*prefix)
+                .filter(|policy| !is_default_policy(policy))
                 && self.access.only_database().is_none_or(|only| only == name)
             {
                 policies.push(row(policy, other.retention_ns, false));
@@ -111,11 +171,16 @@ impl<'a> ShowExecutor<'a> {
 
     /// Executes `SHOW DATABASES`, listing only the databases that the client has access to.
     pub(crate) fn databases(&mut self, catalog: &Catalog) -> Result<Vec<Value>, String> {
-        let visible = catalog.databases.keys().filter(|name| self.access.only_database().is_none_or(|only| only == *name));
+        let visible = catalog
+            .databases
+            .keys()
+            .filter(|name| self.access.only_database().is_none_or(|only| only == *name));
         let names: Vec<Value> = visible.map(|name| json!([name])).collect();
         self.charge_rows(names.len())?;
         // Unlike other series, this one is present even when it is empty.
-        Ok(vec![json!({"name": "databases", "columns": ["name"], "values": names})])
+        Ok(vec![
+            json!({"name": "databases", "columns": ["name"], "values": names}),
+        ])
     }
 
     /// Returns the first `max_values` distinct values of the matching tags in `table`.
@@ -128,13 +193,24 @@ impl<'a> ShowExecutor<'a> {
         max_values: usize,
     ) -> Result<Vec<Value>, String> {
         let mut values = Vec::new();
-        let Some(predicate) = conditions.to_sql(table) else { return Ok(values) };
-        for tag in table.tags().into_iter().map(|column| &column.name).filter(|name| tags.matches(name)) {
+        let Some(predicate) = conditions.to_sql(table) else {
+            return Ok(values);
+        };
+        for tag in table
+            .tags()
+            .into_iter()
+            .map(|column| &column.name)
+            .filter(|name| tags.matches(name))
+        {
             let needed = max_values.saturating_sub(values.len());
             if needed == 0 {
                 break;
             }
-            let select = format!("SELECT DISTINCT {} FROM {}", quote_identifier(tag), quote_identifier(&table.name));
+            let select = format!(
+                "SELECT DISTINCT {} FROM {}",
+                quote_identifier(tag),
+                quote_identifier(&table.name)
+            );
             // Fetch one row more than the budget allows to detect overflow.
             let sql = format!(
                 "{select} WHERE {0} IS NOT NULL AND {predicate} ORDER BY {0} LIMIT {1}",
@@ -142,26 +218,47 @@ impl<'a> ShowExecutor<'a> {
                 needed.min(self.remaining_rows + 1)
             );
             let distinct_values = self.run_sql(database, sql).await?;
-            self.charge_rows(distinct_values.len()).map_err(|reason| format!("{reason}: {select}"))?;
+            self.charge_rows(distinct_values.len())
+                .map_err(|reason| format!("{reason}: {select}"))?;
             values.extend(distinct_values.into_iter().map(|value| json!([tag, value])));
         }
         Ok(values)
     }
 
     /// Returns whether `table` has a row that satisfies `conditions` and has `tag`, if given.
-    async fn has_rows(&self, database: &str, table: &TableSchema, tag: Option<&str>, conditions: &WhereClause) -> Result<bool, String> {
-        let Some(predicate) = conditions.to_sql(table) else { return Ok(false) };
-        let with_tag = tag.map(|tag| format!(" AND {} IS NOT NULL", quote_identifier(tag))).unwrap_or_default();
-        let sql = format!("SELECT '' FROM {} WHERE {predicate}{with_tag} LIMIT 1", quote_identifier(&table.name));
+    async fn has_rows(
+        &self,
+        database: &str,
+        table: &TableSchema,
+        tag: Option<&str>,
+        conditions: &WhereClause,
+    ) -> Result<bool, String> {
+        let Some(predicate) = conditions.to_sql(table) else {
+            return Ok(false);
+        };
+        let with_tag = tag
+            .map(|tag| format!(" AND {} IS NOT NULL", quote_identifier(tag)))
+            .unwrap_or_default();
+        let sql = format!(
+            "SELECT '' FROM {} WHERE {predicate}{with_tag} LIMIT 1",
+            quote_identifier(&table.name)
+        );
         Ok(!self.run_sql(database, sql).await?.is_empty())
     }
 
     async fn run_sql(&self, database: &str, sql: String) -> Result<Vec<String>, String> {
-        let runner = self.sql_runner.ok_or_else(|| UNSUPPORTED_STATEMENT.to_owned())?;
+        let runner = self
+            .sql_runner
+            .ok_or_else(|| UNSUPPORTED_STATEMENT.to_owned())?;
         runner(self.access.clone(), database.to_owned(), sql).await
     }
 
-    fn series(&mut self, name: &str, columns: &[&str], values: Vec<Value>) -> Result<Vec<Value>, String> {
+    fn series(
+        &mut self,
+        name: &str,
+        columns: &[&str],
+        values: Vec<Value>,
+    ) -> Result<Vec<Value>, String> {
         self.charge_rows(values.len())?;
         Ok(series(name, columns, values))
     }
@@ -169,7 +266,8 @@ impl<'a> ShowExecutor<'a> {
     fn charge_rows(&mut self, rows: usize) -> Result<(), String> {
         self.remaining_rows = self.remaining_rows.checked_sub(rows).ok_or_else(|| {
             format!(
-                "the result would have more than {MAX_RESULT_ROWS} rows (limit max_shown_rows, fixed): add FROM or LIMIT, send fewer statements at a time, or use SQL"
+                "the result would have more than {MAX_RESULT_ROWS} rows (limit max_shown_rows, \
+                 fixed): add FROM or LIMIT, send fewer statements at a time, or use SQL"
             )
         })?;
         Ok(())

@@ -18,7 +18,9 @@ use crate::answer;
 use crate::body::read_small;
 use crate::databases::latest_or_cached_catalog;
 use crate::error::Error;
-use crate::http::{access_of, error_response, header_str, json_response, json_value_response, request_id_of};
+use crate::http::{
+    access_of, error_response, header_str, json_response, json_value_response, request_id_of,
+};
 use crate::request::{Dialect, check_encoding, is_default_policy};
 use crate::request_id::RequestId;
 
@@ -38,8 +40,15 @@ pub(crate) async fn query(State(ingest): State<Arc<Ingest>>, request: Request) -
         Ok(statements) => statements,
         Err(reason) => return invalid_query_response(&reason, id),
     };
-    if is_head && statements.iter().any(|statement| matches!(statement, Statement::CreateDatabase { .. })) {
-        return invalid_query_response("CREATE DATABASE is not allowed in a HEAD request: use POST", id);
+    if is_head
+        && statements
+            .iter()
+            .any(|statement| matches!(statement, Statement::CreateDatabase { .. }))
+    {
+        return invalid_query_response(
+            "CREATE DATABASE is not allowed in a HEAD request: use POST",
+            id,
+        );
     }
     for statement in &statements {
         if let Some((permission, database)) = statement.required_permission(&database)
@@ -68,7 +77,10 @@ pub(crate) async fn query(State(ingest): State<Arc<Ingest>>, request: Request) -
 async fn parameters(ingest: &Ingest, request: Request) -> Result<(String, String), Error> {
     let (parts, mut body) = request.into_parts();
     let mut form = Bytes::new();
-    if header_str(&parts.headers, &header::CONTENT_TYPE).to_ascii_lowercase().starts_with("application/x-www-form-urlencoded") {
+    if header_str(&parts.headers, &header::CONTENT_TYPE)
+        .to_ascii_lowercase()
+        .starts_with("application/x-www-form-urlencoded")
+    {
         form = read_small(&mut body, &ingest.admission).await?;
     }
     let (mut q, mut database) = (String::new(), DEFAULT_DATABASE.to_owned());
@@ -86,7 +98,10 @@ async fn parameters(ingest: &Ingest, request: Request) -> Result<(String, String
 }
 
 fn invalid_query_response(reason: &str, id: RequestId) -> Response {
-    let mut response = json_response(StatusCode::BAD_REQUEST, answer::request_error_body(Dialect::InfluxV1, "invalid", reason, id));
+    let mut response = json_response(
+        StatusCode::BAD_REQUEST,
+        answer::request_error_body(Dialect::InfluxV1, "invalid", reason, id),
+    );
     answer::set_error_header(response.headers_mut(), Dialect::InfluxV1, reason);
     response
 }
@@ -107,7 +122,11 @@ async fn execute_statement(
     executor: &mut ShowExecutor<'_>,
 ) -> Result<Vec<Value>, StatementError> {
     match statement {
-        Statement::CreateDatabase { name, retention_ns, policy } => {
+        Statement::CreateDatabase {
+            name,
+            retention_ns,
+            policy,
+        } => {
             ensure_database(ingest, &name, retention_ns).await?;
             // Writes that use this policy go to a separate database.
             if let Some(policy) = policy.filter(|policy| !is_default_policy(policy)) {
@@ -119,7 +138,9 @@ async fn execute_statement(
             }
             Ok(Vec::new())
         }
-        Statement::ShowDatabases => executor.databases(&*latest_or_cached_catalog(ingest).await).map_err(StatementError::Invalid),
+        Statement::ShowDatabases => executor
+            .databases(&*latest_or_cached_catalog(ingest).await)
+            .map_err(StatementError::Invalid),
         Statement::Show { database: on, show } => {
             let database = on.as_deref().unwrap_or(database);
             let catalog = match show.kind {
@@ -127,26 +148,49 @@ async fn execute_statement(
                 _ => {
                     // A write acknowledged by another node may have created a table that is not in
                     // the local catalog yet.
-                    ingest.cluster.refresh().await.map_err(|error| StatementError::Fatal(error.into()))?;
+                    ingest
+                        .cluster
+                        .refresh()
+                        .await
+                        .map_err(|error| StatementError::Fatal(error.into()))?;
                     ingest.cluster.catalog()
                 }
             };
-            executor.show(&catalog, database, &show).await.map_err(StatementError::Invalid)
+            executor
+                .show(&catalog, database, &show)
+                .await
+                .map_err(StatementError::Invalid)
         }
     }
 }
 
 /// Creates a database, or checks that an existing one has the requested retention.
-async fn ensure_database(ingest: &Ingest, name: &str, retention_ns: Option<i64>) -> Result<(), StatementError> {
+async fn ensure_database(
+    ingest: &Ingest,
+    name: &str,
+    retention_ns: Option<i64>,
+) -> Result<(), StatementError> {
     validate_database_name(name).map_err(|error| StatementError::Invalid(error.to_string()))?;
-    let existing_retention = ingest.cluster.catalog().database(name).map(|database| database.retention_ns);
+    let existing_retention = ingest
+        .cluster
+        .catalog()
+        .database(name)
+        .map(|database| database.retention_ns);
     match existing_retention {
         None => {
-            ingest.cluster.create_database(name, None, retention_ns).await.map_err(|error| StatementError::Fatal(error.into()))?;
+            ingest
+                .cluster
+                .create_database(name, None, retention_ns)
+                .await
+                .map_err(|error| StatementError::Fatal(error.into()))?;
             Ok(())
         }
-        Some(existing_retention) if retention_ns.is_some() && retention_ns != existing_retention => {
-            Err(StatementError::Invalid("retention policy conflicts with an existing policy".to_owned()))
+        Some(existing_retention)
+            if retention_ns.is_some() && retention_ns != existing_retention =>
+        {
+            Err(StatementError::Invalid(
+                "retention policy conflicts with an existing policy".to_owned(),
+            ))
         }
         Some(_) => Ok(()),
     }

@@ -19,12 +19,18 @@ pub(crate) struct Pattern(Regex);
 impl Pattern {
     /// Compiles the text between the slashes of a regex literal.
     pub(crate) fn new(text: &str) -> Result<Pattern, String> {
-        let compiled = RegexBuilder::new(text).size_limit(MAX_PATTERN_BYTES).dfa_size_limit(MAX_PATTERN_BYTES).build();
+        let compiled = RegexBuilder::new(text)
+            .size_limit(MAX_PATTERN_BYTES)
+            .dfa_size_limit(MAX_PATTERN_BYTES)
+            .build();
         compiled.map(Pattern).map_err(|error| {
             // Keep only the last line. The preceding ones point at the error position.
             let error = error.to_string();
             let reason = error.lines().last().unwrap_or_default();
-            format!("invalid regular expression: {}", reason.strip_prefix("error: ").unwrap_or(reason))
+            format!(
+                "invalid regular expression: {}",
+                reason.strip_prefix("error: ").unwrap_or(reason)
+            )
         })
     }
 }
@@ -49,31 +55,51 @@ pub(crate) struct NameMatcher {
 impl NameMatcher {
     /// Matches every name.
     pub(crate) fn all() -> NameMatcher {
-        NameMatcher { negated: true, ..NameMatcher::default() }
+        NameMatcher {
+            negated: true,
+            ..NameMatcher::default()
+        }
     }
 
     /// Matches exactly `names`.
     pub(crate) fn listed(names: impl IntoIterator<Item = String>) -> NameMatcher {
-        NameMatcher { listed: names.into_iter().collect(), ..NameMatcher::default() }
+        NameMatcher {
+            listed: names.into_iter().collect(),
+            ..NameMatcher::default()
+        }
     }
 
     /// Matches the names that match `pattern`.
     pub(crate) fn matching(pattern: Pattern) -> NameMatcher {
-        NameMatcher { patterns: vec![pattern], ..NameMatcher::default() }
+        NameMatcher {
+            patterns: vec![pattern],
+            ..NameMatcher::default()
+        }
     }
 
     pub(crate) fn matches(&self, name: &str) -> bool {
-        (self.listed.contains(name) || self.patterns.iter().any(|pattern| pattern.0.is_match(name))) != self.negated
+        (self.listed.contains(name) || self.patterns.iter().any(|pattern| pattern.0.is_match(name)))
+            != self.negated
     }
 
     /// Returns the equivalent SQL predicate on a tag column.
     fn to_sql(&self, column: &str) -> String {
         let column = quote_identifier(column);
-        let listed = self.listed.iter().map(|value| format!("{column} = {}", quote_string(value)));
-        let matching = self.patterns.iter().map(|pattern| format!("{column} ~ {}", quote_string(pattern.0.as_str())));
+        let listed = self
+            .listed
+            .iter()
+            .map(|value| format!("{column} = {}", quote_string(value)));
+        let matching = self
+            .patterns
+            .iter()
+            .map(|pattern| format!("{column} ~ {}", quote_string(pattern.0.as_str())));
         let any_match = listed.chain(matching).collect::<Vec<_>>().join(" OR ");
         let not = if self.negated { "NOT " } else { "" };
-        let absent = if self.matches("") { format!(" OR {column} IS NULL") } else { String::new() };
+        let absent = if self.matches("") {
+            format!(" OR {column} IS NULL")
+        } else {
+            String::new()
+        };
         format!("({not}({any_match}){absent})")
     }
 }
@@ -144,25 +170,40 @@ mod tests {
     #[test]
     fn matcher_supports_lists_patterns_and_negation() {
         let cpu = NameMatcher::listed(["cpu".to_owned()]);
-        let others = NameMatcher { negated: true, ..cpu.clone() };
+        let others = NameMatcher {
+            negated: true,
+            ..cpu.clone()
+        };
         let cases: [(NameMatcher, &[&str]); 7] = [
             (NameMatcher::all(), &["cpu", "Mem", ""]),
             (NameMatcher::default(), &[]),
             (cpu, &["cpu"]),
             (others, &["Mem", ""]),
             (matching("(?i)m"), &["Mem"]),
-            (NameMatcher { negated: true, ..matching("(?i)m") }, &["cpu", ""]),
+            (
+                NameMatcher {
+                    negated: true,
+                    ..matching("(?i)m")
+                },
+                &["cpu", ""],
+            ),
             (matching(".*"), &["cpu", "Mem", ""]),
         ];
         for (names, expected) in cases {
-            let actual: Vec<&str> = ["cpu", "Mem", ""].into_iter().filter(|name| names.matches(name)).collect();
+            let actual: Vec<&str> = ["cpu", "Mem", ""]
+                .into_iter()
+                .filter(|name| names.matches(name))
+                .collect();
             assert_eq!(actual, expected, "{names:?}");
         }
     }
 
     #[test]
     fn invalid_or_oversized_pattern_is_rejected() {
-        assert_eq!(Pattern::new("a[").unwrap_err(), "the regular expression is wrong: unclosed character class");
+        assert_eq!(
+            Pattern::new("a[").unwrap_err(),
+            "the regular expression is wrong: unclosed character class"
+        );
         let error = Pattern::new(r"\w{500}{500}").unwrap_err();
         assert!(error.contains("exceeds size limit"), "{error}");
     }
@@ -171,18 +212,45 @@ mod tests {
     fn conditions_translate_to_sql_treating_missing_tags_as_empty() {
         let mut table = TableSchema::new(TableId(1), DatabaseId(1), "cpu".into());
         for (name, field) in [("host", None), ("usage", Some(ColumnType::F64))] {
-            table.add(&NewColumn { name: name.into(), field }, "device_id", 10).unwrap();
+            table
+                .add(
+                    &NewColumn {
+                        name: name.into(),
+                        field,
+                    },
+                    "device_id",
+                    10,
+                )
+                .unwrap();
         }
-        let condition = |tag: &str, values: NameMatcher| TagCondition { tag: tag.to_owned(), values };
+        let condition = |tag: &str, values: NameMatcher| TagCondition {
+            tag: tag.to_owned(),
+            values,
+        };
         let is = |value: &str| NameMatcher::listed([value.to_owned()]);
-        let is_not = |value: &str| NameMatcher { negated: true, ..is(value) };
+        let is_not = |value: &str| NameMatcher {
+            negated: true,
+            ..is(value)
+        };
         let sql = |disjuncts: Vec<Vec<TagCondition>>| WhereClause(disjuncts).to_sql(&table);
         let some = |text: &str| Some(text.to_owned());
         assert_eq!(sql(vec![]), some("true"));
-        assert_eq!(sql(vec![vec![condition("host", is("it's"))]]), some(r#"((true AND (("host" = 'it''s'))))"#));
-        assert_eq!(sql(vec![vec![condition("host", is_not("a"))]]), some(r#"((true AND (NOT ("host" = 'a') OR "host" IS NULL)))"#));
-        assert_eq!(sql(vec![vec![condition("host", matching("^a"))]]), some(r#"((true AND (("host" ~ '^a'))))"#));
-        let either = vec![vec![condition("host", is("a")), condition("rack", is("b"))], vec![condition("rack", is_not("b"))]];
+        assert_eq!(
+            sql(vec![vec![condition("host", is("it's"))]]),
+            some(r#"((true AND (("host" = 'it''s'))))"#)
+        );
+        assert_eq!(
+            sql(vec![vec![condition("host", is_not("a"))]]),
+            some(r#"((true AND (NOT ("host" = 'a') OR "host" IS NULL)))"#)
+        );
+        assert_eq!(
+            sql(vec![vec![condition("host", matching("^a"))]]),
+            some(r#"((true AND (("host" ~ '^a'))))"#)
+        );
+        let either = vec![
+            vec![condition("host", is("a")), condition("rack", is("b"))],
+            vec![condition("rack", is_not("b"))],
+        ];
         assert_eq!(sql(either), some("((true))"));
         for no_tag in ["rack", "usage"] {
             assert_eq!(sql(vec![vec![condition(no_tag, is("b"))]]), None);

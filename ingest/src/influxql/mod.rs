@@ -26,4 +26,6 @@ use futures::future::BoxFuture;
 
 /// Callback that runs a query on behalf of a client. It takes `(access, database, SQL)` and returns
 /// the first result column as strings. The server supplies it at startup.
-pub type SqlRunner = Arc<dyn Fn(Access, String, String) -> BoxFuture<'static, Result<Vec<String>, String>> + Send + Sync>;
+pub type SqlRunner = Arc<
+    dyn Fn(Access, String, String) -> BoxFuture<'static, Result<Vec<String>, String>> + Send + Sync,
+>;

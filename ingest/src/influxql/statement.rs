@@ -15,11 +15,18 @@ pub(super) const MAX_PATTERNS: usize = 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Statement {
     /// `CREATE DATABASE name [WITH [DURATION d] … [NAME policy]]`
-    CreateDatabase { name: String, retention_ns: Option<i64>, policy: Option<String> },
+    CreateDatabase {
+        name: String,
+        retention_ns: Option<i64>,
+        policy: Option<String>,
+    },
     /// `SHOW DATABASES`
     ShowDatabases,
     /// A `SHOW` statement that is scoped to one database.
-    Show { database: Option<String>, show: ShowStatement },
+    Show {
+        database: Option<String>,
+        show: ShowStatement,
+    },
 }
 
 /// A database-scoped `SHOW` statement.
@@ -45,38 +52,69 @@ pub(crate) enum ShowKind {
 }
 
 /// Error message for an unsupported statement.
-pub(crate) const UNSUPPORTED_STATEMENT: &str = "unsupported InfluxQL statement. Supported statements: CREATE DATABASE, SHOW DATABASES, SHOW RETENTION POLICIES, SHOW MEASUREMENTS [WITH MEASUREMENT = m] [WHERE …], SHOW FIELD KEYS [FROM m], SHOW TAG KEYS [FROM m] [WHERE …], SHOW TAG VALUES [FROM m] WITH KEY = k [WHERE …]; with ON, LIMIT and OFFSET, with =, !=, =~ and !~ (IN for keys), and with WHERE \"tag\" = 'text' or =~ /pattern/, joined by AND and OR without parentheses. For anything else use SQL: POST /sql?db=… or /api/v3/query_sql";
+pub(crate) const UNSUPPORTED_STATEMENT: &str = "unsupported InfluxQL statement. Supported statements: CREATE DATABASE, SHOW DATABASES, SHOW \
+     RETENTION POLICIES, SHOW MEASUREMENTS [WITH MEASUREMENT = m] [WHERE …], SHOW FIELD KEYS \
+     [FROM m], SHOW TAG KEYS [FROM m] [WHERE …], SHOW TAG VALUES [FROM m] WITH KEY = k [WHERE …]; \
+     with ON, LIMIT and OFFSET, with =, !=, =~ and !~ (IN for keys), and with WHERE \"tag\" = \
+     'text' or =~ /pattern/, joined by AND and OR without parentheses. For anything else use SQL: \
+     POST /sql?db=… or /api/v3/query_sql";
 
 impl Statement {
     /// Returns the permission that the statement requires and the database it applies to.
     /// `database` is the default if the statement names none.
-    pub(crate) fn required_permission<'a>(&'a self, database: &'a str) -> Option<(Permission, &'a str)> {
+    pub(crate) fn required_permission<'a>(
+        &'a self,
+        database: &'a str,
+    ) -> Option<(Permission, &'a str)> {
         match self {
             Statement::CreateDatabase { name, .. } => Some((Permission::Write, name)),
             // Write-only clients send this too. The result is filtered by the client's access.
             Statement::ShowDatabases => None,
-            Statement::Show { database: on, .. } => Some((Permission::Read, on.as_deref().unwrap_or(database))),
+            Statement::Show { database: on, .. } => {
+                Some((Permission::Read, on.as_deref().unwrap_or(database)))
+            }
         }
     }
 
     /// Parses the semicolon-separated statements of the `q` parameter.
     pub(crate) fn parse_all(q: &str) -> Result<Vec<Statement>, String> {
         let tokens = tokenize(q)?;
-        if tokens.iter().filter(|word| matches!(word, Token::Pattern(_))).count() > MAX_PATTERNS {
+        if tokens
+            .iter()
+            .filter(|word| matches!(word, Token::Pattern(_)))
+            .count()
+            > MAX_PATTERNS
+        {
             return Err(format!(
-                "the query has more than {MAX_PATTERNS} regular expressions (limit max_patterns, fixed): send fewer at a time"
+                "the query has more than {MAX_PATTERNS} regular expressions (limit max_patterns, \
+                 fixed): send fewer at a time"
             ));
         }
         let mut statements = Vec::new();
-        for tokens in tokens.split(|w| *w == Token::Symbol(';')).filter(|w| !w.is_empty()) {
+        for tokens in tokens
+            .split(|w| *w == Token::Symbol(';'))
+            .filter(|w| !w.is_empty())
+        {
             if statements.len() == MAX_STATEMENTS {
                 return Err(format!(
-                    "the query has more than {MAX_STATEMENTS} statements (limit max_statements, fixed): send fewer at a time"
+                    "the query has more than {MAX_STATEMENTS} statements (limit max_statements, \
+                     fixed): send fewer at a time"
                 ));
             }
-            let mut parser = StatementParser { tokens, position: 0, pattern_error: None };
-            let statement = parser.statement().filter(|_| parser.position == tokens.len());
-            let reason = || parser.pattern_error.as_deref().unwrap_or(UNSUPPORTED_STATEMENT);
+            let mut parser = StatementParser {
+                tokens,
+                position: 0,
+                pattern_error: None,
+            };
+            let statement = parser
+                .statement()
+                .filter(|_| parser.position == tokens.len());
+            let reason = || {
+                parser
+                    .pattern_error
+                    .as_deref()
+                    .unwrap_or(UNSUPPORTED_STATEMENT)
+            };
             statements.push(statement.ok_or_else(|| format!("error parsing query: {}", reason()))?);
         }
         Ok(statements)
@@ -106,26 +144,39 @@ impl StatementParser<'_> {
     /// Consumes a multi-character operator.
     fn operator(&mut self, operator: &str) -> Option<()> {
         let end = self.position + operator.len();
-        let same = self.tokens.get(self.position..end)?.iter().zip(operator.chars()).all(|(word, symbol)| *word == Token::Symbol(symbol));
+        let same = self
+            .tokens
+            .get(self.position..end)?
+            .iter()
+            .zip(operator.chars())
+            .all(|(word, symbol)| *word == Token::Symbol(symbol));
         same.then(|| self.position = end)
     }
 
     fn name(&mut self) -> Option<String> {
-        let (Token::Bare(name) | Token::Quoted(name)) = self.tokens.get(self.position)? else { return None };
+        let (Token::Bare(name) | Token::Quoted(name)) = self.tokens.get(self.position)? else {
+            return None;
+        };
         self.position += 1;
         Some(name.clone())
     }
 
     fn string_literal(&mut self) -> Option<String> {
-        let Token::StringLiteral(text) = self.tokens.get(self.position)? else { return None };
+        let Token::StringLiteral(text) = self.tokens.get(self.position)? else {
+            return None;
+        };
         self.position += 1;
         Some(text.clone())
     }
 
     fn pattern(&mut self) -> Option<Pattern> {
-        let Token::Pattern(text) = self.tokens.get(self.position)? else { return None };
+        let Token::Pattern(text) = self.tokens.get(self.position)? else {
+            return None;
+        };
         self.position += 1;
-        Pattern::new(text).map_err(|reason| self.pattern_error = Some(reason)).ok()
+        Pattern::new(text)
+            .map_err(|reason| self.pattern_error = Some(reason))
+            .ok()
     }
 
     fn number(&mut self) -> Option<usize> {
@@ -136,8 +187,16 @@ impl StatementParser<'_> {
         if self.keyword("create").is_some() {
             self.keyword("database")?;
             let name = self.name()?;
-            let (retention_ns, policy) = if self.keyword("with").is_some() { self.policy()? } else { (None, None) };
-            return Some(Statement::CreateDatabase { name, retention_ns, policy });
+            let (retention_ns, policy) = if self.keyword("with").is_some() {
+                self.policy()?
+            } else {
+                (None, None)
+            };
+            return Some(Statement::CreateDatabase {
+                name,
+                retention_ns,
+                policy,
+            });
         }
         self.keyword("show")?;
         match self.keyword("databases") {
@@ -166,9 +225,15 @@ impl StatementParser<'_> {
                 }
             }
         };
-        let database = if self.keyword("on").is_some() { Some(self.name()?) } else { None };
+        let database = if self.keyword("on").is_some() {
+            Some(self.name()?)
+        } else {
+            None
+        };
         let mut tables = NameMatcher::all();
-        if !matches!(kind, ShowKind::Measurements | ShowKind::RetentionPolicies) && self.keyword("from").is_some() {
+        if !matches!(kind, ShowKind::Measurements | ShowKind::RetentionPolicies)
+            && self.keyword("from").is_some()
+        {
             tables = self.tables()?;
         }
         if kind == ShowKind::Measurements && self.keyword("with").is_some() {
@@ -189,11 +254,35 @@ impl StatementParser<'_> {
                 *tags = self.comparison(StatementParser::name)?;
             }
         }
-        let takes_conditions = matches!(kind, ShowKind::Measurements | ShowKind::TagKeys | ShowKind::TagValues(_));
-        let conditions = if takes_conditions && self.keyword("where").is_some() { self.conditions()? } else { WhereClause::default() };
-        let limit = if self.keyword("limit").is_some() { self.number()? } else { usize::MAX };
-        let offset = if self.keyword("offset").is_some() { self.number()? } else { 0 };
-        Some(Statement::Show { database, show: ShowStatement { kind, tables, conditions, limit, offset } })
+        let takes_conditions = matches!(
+            kind,
+            ShowKind::Measurements | ShowKind::TagKeys | ShowKind::TagValues(_)
+        );
+        let conditions = if takes_conditions && self.keyword("where").is_some() {
+            self.conditions()?
+        } else {
+            WhereClause::default()
+        };
+        let limit = if self.keyword("limit").is_some() {
+            self.number()?
+        } else {
+            usize::MAX
+        };
+        let offset = if self.keyword("offset").is_some() {
+            self.number()?
+        } else {
+            0
+        };
+        Some(Statement::Show {
+            database,
+            show: ShowStatement {
+                kind,
+                tables,
+                conditions,
+                limit,
+                offset,
+            },
+        })
     }
 
     /// Parses `= name`, `!= name`, `=~ /pattern/` or `!~ /pattern/`. `name` parses the literal
@@ -202,12 +291,18 @@ impl StatementParser<'_> {
         // Try the regex operators first, because `=` is a prefix of `=~`.
         for (operator, negated) in [("=~", false), ("!~", true)] {
             if self.operator(operator).is_some() {
-                return Some(NameMatcher { negated, ..NameMatcher::matching(self.pattern()?) });
+                return Some(NameMatcher {
+                    negated,
+                    ..NameMatcher::matching(self.pattern()?)
+                });
             }
         }
         for (operator, negated) in [("=", false), ("!=", true), ("<>", true)] {
             if self.operator(operator).is_some() {
-                return Some(NameMatcher { negated, ..NameMatcher::listed([name(self)?]) });
+                return Some(NameMatcher {
+                    negated,
+                    ..NameMatcher::listed([name(self)?])
+                });
             }
         }
         None
@@ -219,7 +314,10 @@ impl StatementParser<'_> {
         loop {
             if self.keyword("and").is_some() {
                 let condition = self.condition()?;
-                disjuncts.last_mut().expect("the list is never empty").push(condition);
+                disjuncts
+                    .last_mut()
+                    .expect("the list is never empty")
+                    .push(condition);
             } else if self.keyword("or").is_some() {
                 disjuncts.push(vec![self.condition()?]);
             } else {
@@ -233,7 +331,10 @@ impl StatementParser<'_> {
         if self.operator("::").is_some() {
             self.keyword("tag")?;
         }
-        Some(TagCondition { tag, values: self.comparison(StatementParser::string_literal)? })
+        Some(TagCondition {
+            tag,
+            values: self.comparison(StatementParser::string_literal)?,
+        })
     }
 
     /// Parses a list of table names and patterns. In `policy.table`, `database.policy.table` and

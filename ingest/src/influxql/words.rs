@@ -25,13 +25,19 @@ pub(super) fn tokenize(q: &str) -> Result<Vec<Token>, String> {
                 let mut text = String::new();
                 loop {
                     match chars.next() {
-                        None => return Err(format!("error parsing query: missing closing {first}")),
+                        None => {
+                            return Err(format!("error parsing query: missing closing {first}"));
+                        }
                         Some('\\') => text.extend(chars.next()),
                         Some(c) if c == first => break,
                         Some(c) => text.push(c),
                     }
                 }
-                tokens.push(if first == '"' { Token::Quoted(text) } else { Token::StringLiteral(text) });
+                tokens.push(if first == '"' {
+                    Token::Quoted(text)
+                } else {
+                    Token::StringLiteral(text)
+                });
             }
             '/' => {
                 let mut text = String::new();
@@ -53,7 +59,8 @@ pub(super) fn tokenize(q: &str) -> Result<Vec<Token>, String> {
             }
             c if c.is_alphanumeric() || c == '_' => {
                 let mut text = String::from(c);
-                while let Some(c) = chars.next_if(|c| c.is_alphanumeric() || matches!(c, '_' | '-')) {
+                while let Some(c) = chars.next_if(|c| c.is_alphanumeric() || matches!(c, '_' | '-'))
+                {
                     text.push(c);
                 }
                 tokens.push(Token::Bare(text));

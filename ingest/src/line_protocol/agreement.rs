@@ -53,21 +53,30 @@ fn line() -> impl Strategy<Value = Vec<u8>> {
     let end = prop_oneof![8 => Just("\n"), 1 => Just("\r\n"), 1 => Just("\n\n"), 1 => Just(""), 1 => Just(" \r\n"), 1 => Just("\r")];
     let corruption = prop::option::weighted(
         0.1,
-        (any::<prop::sample::Index>(), prop_oneof![any::<u8>(), prop::sample::select(&b"\\\"\n\r ,=#"[..])], 0..3u8),
+        (
+            any::<prop::sample::Index>(),
+            prop_oneof![any::<u8>(), prop::sample::select(&b"\\\"\n\r ,=#"[..])],
+            0..3u8,
+        ),
     );
-    (table, tags(), fields, time(), end, corruption).prop_map(|(table, tags, fields, time, end, corruption)| {
-        let fields: Vec<String> = fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let mut line = format!("{table}{tags} {}{time}{end}", fields.join(",")).into_bytes();
-        if let Some((at, byte, mutation)) = corruption {
-            let at = at.index(line.len());
-            match mutation {
-                0 => line[at] = byte,
-                1 => line.insert(at, byte),
-                _ => line.truncate(at),
+    (table, tags(), fields, time(), end, corruption).prop_map(
+        |(table, tags, fields, time, end, corruption)| {
+            let fields: Vec<String> = fields
+                .iter()
+                .map(|(name, value)| format!("{name}={value}"))
+                .collect();
+            let mut line = format!("{table}{tags} {}{time}{end}", fields.join(",")).into_bytes();
+            if let Some((at, byte, mutation)) = corruption {
+                let at = at.index(line.len());
+                match mutation {
+                    0 => line[at] = byte,
+                    1 => line.insert(at, byte),
+                    _ => line.truncate(at),
+                }
             }
-        }
-        line
-    })
+            line
+        },
+    )
 }
 
 /// Generates a body that often has more lines than the lookahead window.
@@ -78,7 +87,18 @@ fn body() -> impl Strategy<Value = Vec<u8>> {
 /// Generates a small, mostly valid body. It often ends in a partial line that the next body would
 /// complete.
 fn small_body() -> impl Strategy<Value = Vec<u8>> {
-    let fragments = ["m s=\"open", "closed\" 1\n", "m s=\"a\nb\"\n", "m,device_id=d\\", "m f=1", "2", "\u{feff}", "# no point", "\r", "\n"];
+    let fragments = [
+        "m s=\"open",
+        "closed\" 1\n",
+        "m s=\"a\nb\"\n",
+        "m,device_id=d\\",
+        "m f=1",
+        "2",
+        "\u{feff}",
+        "# no point",
+        "\r",
+        "\n",
+    ];
     let line = prop_oneof![
         4 => "m,device_id=d[0-9] f=[0-9]( [0-9]{1,4})?\n".prop_map(String::into_bytes),
         2 => prop::sample::select(fragments.to_vec()).prop_map(|fragment| fragment.as_bytes().to_vec()),
@@ -88,7 +108,14 @@ fn small_body() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn precision() -> impl Strategy<Value = Precision> {
-    prop::sample::select(&[Precision::Nanosecond, Precision::Auto, Precision::Millisecond, Precision::Hour][..])
+    prop::sample::select(
+        &[
+            Precision::Nanosecond,
+            Precision::Auto,
+            Precision::Millisecond,
+            Precision::Hour,
+        ][..],
+    )
 }
 
 proptest! {
@@ -163,7 +190,8 @@ proptest! {
     }
 
     #[test]
-    fn every_line_is_a_row_or_rejected(lines in prop::collection::vec("[a-z]{1,3}(,[a-z]{1,2}=[a-z]{1,2})? [a-z]{1,3}=[0-9]{1,3}[iu]?( [0-9]{1,9})?|[a-z ,=\"0-9]{0,12}|#.{0,9}", 0..20)) {
+    fn every_line_is_a_row_or_rejected(lines in prop::collection::vec("[a-z]{1,3}(,[a-z]{1,2}=[a-z]{1,2})? [a-z]{1,3}=[0-9]{1,3}[iu]?( [0-9]{1,9})?|[a-z \
+             ,=\"0-9]{0,12}|#.{0,9}", 0..20)) {
         let body = lines.iter().map(|l| l.replace('"', "'") + "\n").collect::<String>();
         let mut database = TestDatabase::default();
         let parsed = database.parse(&mut Parser::new(), body.as_bytes());

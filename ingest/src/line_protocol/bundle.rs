@@ -57,18 +57,34 @@ impl Parser {
     /// # Panics
     ///
     /// Panics if their total size exceeds [`MAX_BODY_BYTES`].
-    pub fn parse_bodies(&mut self, bodies: &[BodyInput<'_>], options: &ParseOptions<'_>) -> ParsedBodies {
+    pub fn parse_bodies(
+        &mut self,
+        bodies: &[BodyInput<'_>],
+        options: &ParseOptions<'_>,
+    ) -> ParsedBodies {
         let (text, mut ranges) = concatenate(bodies);
-        assert!(text.len() <= MAX_BODY_BYTES, "coalesced bodies of {} bytes exceed the maximum body size", text.len());
+        assert!(
+            text.len() <= MAX_BODY_BYTES,
+            "coalesced bodies of {} bytes exceed the maximum body size",
+            text.len()
+        );
         // Appended rows cannot be removed. If a body fails after its first row, parse everything
         // again without the failed bodies.
         loop {
             self.begin(0, options);
             self.available_cells = MAX_COMBINED_CELLS;
-            let (mut accepted, mut shard_indexes) = (Vec::with_capacity(bodies.len()), Vec::with_capacity(bodies.len()));
+            let (mut accepted, mut shard_indexes) = (
+                Vec::with_capacity(bodies.len()),
+                Vec::with_capacity(bodies.len()),
+            );
             for (body, range) in bodies.iter().zip(&mut ranges) {
-                let options = ParseOptions { precision: body.precision, arrival: body.arrival, ..*options };
-                let outcome = self.parse_one_body(&text, range.clone(), &options, &mut shard_indexes);
+                let options = ParseOptions {
+                    precision: body.precision,
+                    arrival: body.arrival,
+                    ..*options
+                };
+                let outcome =
+                    self.parse_one_body(&text, range.clone(), &options, &mut shard_indexes);
                 if outcome.is_none() {
                     *range = 0..0;
                 }
@@ -77,10 +93,23 @@ impl Parser {
             self.schema_changes.take();
             let parsed = self.finish();
             if self.body_error.take().is_some() {
-                return ParsedBodies { accepted: vec![None; bodies.len()], ..ParsedBodies::default() };
+                return ParsedBodies {
+                    accepted: vec![None; bodies.len()],
+                    ..ParsedBodies::default()
+                };
             }
-            if parsed.rows == accepted.iter().flatten().map(|accepted| accepted.rows.len()).sum::<usize>() {
-                return ParsedBodies { batches: parsed.batches, accepted, shard_indexes };
+            if parsed.rows
+                == accepted
+                    .iter()
+                    .flatten()
+                    .map(|accepted| accepted.rows.len())
+                    .sum::<usize>()
+            {
+                return ParsedBodies {
+                    batches: parsed.batches,
+                    accepted,
+                    shard_indexes,
+                };
             }
         }
     }
@@ -101,12 +130,17 @@ impl Parser {
         let (first_row, mut at, mut line_number) = (shard_indexes.len(), range.start, 1);
         while at < range.end && self.body_error.is_none() {
             self.last_shard_index = None;
-            let fast_path_end = if self.general_only { None } else { self.try_fast_path(text, at, line_number, options) };
+            let fast_path_end = if self.general_only {
+                None
+            } else {
+                self.try_fast_path(text, at, line_number, options)
+            };
             let (end, is_point) = match fast_path_end {
                 Some(end) => (end, true),
                 None => {
                     let end = line_end(bytes, at);
-                    let is_point = self.parse_general(bytes, Some(text), at, end, line_number, options);
+                    let is_point =
+                        self.parse_general(bytes, Some(text), at, end, line_number, options);
                     line_number += memchr::memchr_iter(b'\n', &bytes[at..end]).count();
                     (end, is_point)
                 }
@@ -116,8 +150,10 @@ impl Parser {
             }
             (at, line_number) = (end + 1, line_number + 1);
         }
-        (shard_indexes.len() > first_row)
-            .then_some(AcceptedBody { rows: first_row..shard_indexes.len(), base_timestamp: self.parsed.base_timestamp })
+        (shard_indexes.len() > first_row).then_some(AcceptedBody {
+            rows: first_row..shard_indexes.len(),
+            base_timestamp: self.parsed.base_timestamp,
+        })
     }
 }
 
@@ -127,7 +163,10 @@ fn concatenate(bodies: &[BodyInput<'_>]) -> (String, Vec<Range<usize>>) {
     let mut text = String::with_capacity(bodies.iter().map(|body| body.text.len() + 1).sum());
     let add = |body: &BodyInput<'_>| {
         let start = text.len();
-        text.push_str(std::str::from_utf8(body.text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body.text)).unwrap_or_default());
+        text.push_str(
+            std::str::from_utf8(body.text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body.text))
+                .unwrap_or_default(),
+        );
         let range = start..text.len();
         if !text.ends_with('\n') {
             text.push('\n');
@@ -146,13 +185,32 @@ mod tests {
     #[test]
     fn bodies_exceeding_the_combined_cell_limit_are_not_accepted() {
         let (mut database, mut parser) = (TestDatabase::default(), Parser::new());
-        let text: String = (0..1_000).map(|line| format!("m f{}=1 1\n", line % 60)).collect();
+        let text: String = (0..1_000)
+            .map(|line| format!("m f{}=1 1\n", line % 60))
+            .collect();
         assert_eq!(database.parse(&mut parser, text.as_bytes()).rows, 1_000);
-        let body = BodyInput { text: text.as_bytes(), precision: Precision::Nanosecond, arrival: Timestamp(0) };
+        let body = BodyInput {
+            text: text.as_bytes(),
+            precision: Precision::Nanosecond,
+            arrival: Timestamp(0),
+        };
         for (bodies, accepted) in [(3, 0), (2, 2)] {
             let parsed = parser.parse_bodies(&vec![body; bodies], &database.options());
-            assert_eq!((parsed.accepted.len(), parsed.accepted.iter().flatten().count()), (bodies, accepted));
-            assert_eq!(parsed.batches.iter().map(|parsed| parsed.batch.rows()).sum::<usize>(), accepted * 1_000);
+            assert_eq!(
+                (
+                    parsed.accepted.len(),
+                    parsed.accepted.iter().flatten().count()
+                ),
+                (bodies, accepted)
+            );
+            assert_eq!(
+                parsed
+                    .batches
+                    .iter()
+                    .map(|parsed| parsed.batch.rows())
+                    .sum::<usize>(),
+                accepted * 1_000
+            );
         }
     }
 }

@@ -76,7 +76,9 @@ impl BatchBuilder {
     #[inline]
     pub(super) fn push_series(&mut self, key: &[u8]) -> u32 {
         self.keys.extend_from_slice(key);
-        self.key_ends.push(u32::try_from(self.keys.len()).expect("the keys of one batch are far below 4 GiB"));
+        self.key_ends.push(
+            u32::try_from(self.keys.len()).expect("the keys of one batch are far below 4 GiB"),
+        );
         (self.key_ends.len() - 1) as u32
     }
 
@@ -113,7 +115,10 @@ impl BatchBuilder {
     #[inline]
     pub(super) fn put_raw(&mut self, slot: usize, bits: u64, body: &str) {
         match self.columns[slot].kind {
-            ColumnType::Str => self.put(slot, Cell::Str(&body[(bits >> 32) as usize..][..bits as u32 as usize])),
+            ColumnType::Str => self.put(
+                slot,
+                Cell::Str(&body[(bits >> 32) as usize..][..bits as u32 as usize]),
+            ),
             _ => self.put(slot, Cell::Bits(bits)),
         }
     }
@@ -158,7 +163,11 @@ impl BatchBuilder {
         let columns: usize = self
             .columns
             .iter()
-            .map(|column| capacity_bytes(&column.bits) + capacity_bytes(&column.string_data) + capacity_bytes(&column.null_ranges))
+            .map(|column| {
+                capacity_bytes(&column.bits)
+                    + capacity_bytes(&column.string_data)
+                    + capacity_bytes(&column.null_ranges)
+            })
             .sum();
         capacity_bytes(&self.keys)
             + capacity_bytes(&self.key_ends)
@@ -171,7 +180,13 @@ impl BatchBuilder {
 
 impl ColumnBuilder {
     fn new(id: ColumnId, kind: ColumnType) -> ColumnBuilder {
-        ColumnBuilder { id, kind, bits: Vec::new(), string_data: Vec::new(), null_ranges: Vec::new() }
+        ColumnBuilder {
+            id,
+            kind,
+            bits: Vec::new(),
+            string_data: Vec::new(),
+            null_ranges: Vec::new(),
+        }
     }
 
     /// Resizes the column to `rows`, by removing its last value or by appending nulls.
@@ -183,7 +198,8 @@ impl ColumnBuilder {
         // Null slots hold 0, `false` or the empty string.
         self.bits.resize(rows, self.string_data.len() as u64);
         if self.kind == ColumnType::Str {
-            self.string_data.truncate(self.bits.last().map_or(0, |&end| end as usize));
+            self.string_data
+                .truncate(self.bits.last().map_or(0, |&end| end as usize));
         }
     }
 
@@ -199,17 +215,25 @@ impl ColumnBuilder {
             ColumnType::I64 => Values::I64(map_numbers(bits, u64::cast_signed)),
             ColumnType::U64 => Values::U64(map_numbers(bits, |bits| bits)),
             ColumnType::Bool => Values::Bool(Bitmap::from_predicate(bits, |&bit| bit == 1)),
-            ColumnType::Str => {
-                Values::Str(Strings { bytes: std::mem::take(&mut self.string_data), ends: bits.iter().map(|&end| end as u32).collect() })
-            }
+            ColumnType::Str => Values::Str(Strings {
+                bytes: std::mem::take(&mut self.string_data),
+                ends: bits.iter().map(|&end| end as u32).collect(),
+            }),
         };
         let valid = (!self.null_ranges.is_empty()).then(|| {
             let mut valid = Bitmap::filled(rows, true);
-            self.null_ranges.drain(..).flatten().for_each(|row| valid.set(row as usize, false));
+            self.null_ranges
+                .drain(..)
+                .flatten()
+                .for_each(|row| valid.set(row as usize, false));
             valid
         });
         self.bits.clear();
-        FieldColumn { id: self.id, values, valid }
+        FieldColumn {
+            id: self.id,
+            values,
+            valid,
+        }
     }
 }
 
@@ -221,7 +245,10 @@ fn map_numbers<A: Copy, T: Copy + Default>(from: &[A], convert: impl Fn(A) -> T)
     if from.len() > inline.len() {
         return Numbers::from_vec(from.iter().copied().map(convert).collect());
     }
-    inline.iter_mut().zip(from).for_each(|(to, &from)| *to = convert(from));
+    inline
+        .iter_mut()
+        .zip(from)
+        .for_each(|(to, &from)| *to = convert(from));
     Numbers::from_buf_and_len(inline, from.len())
 }
 

@@ -26,7 +26,8 @@ use super::numbers::{self, NumberError};
 /// body. A comment ends at its first newline.
 pub(super) fn line_end(body: &[u8], start: usize) -> usize {
     let rest = &body[start..];
-    let first_newline = |from: usize| memchr::memchr(b'\n', &rest[from..]).map_or(rest.len(), |p| from + p);
+    let first_newline =
+        |from: usize| memchr::memchr(b'\n', &rest[from..]).map_or(rest.len(), |p| from + p);
     let mut at = rest.iter().take_while(|b| is_blank(**b)).count();
     if rest.get(at) == Some(&b'#') {
         return start + first_newline(at);
@@ -73,7 +74,11 @@ fn string_end(bytes: &[u8], mut at: usize) -> Option<usize> {
         if bytes[at] == b'"' {
             return Some(at);
         }
-        at += if matches!(bytes.get(at + 1), Some(b'"' | b'\\')) { 2 } else { 1 };
+        at += if matches!(bytes.get(at + 1), Some(b'"' | b'\\')) {
+            2
+        } else {
+            1
+        };
     }
 }
 
@@ -118,7 +123,10 @@ pub(super) struct SyntaxError {
 }
 
 fn syntax_error<T>(offset: usize, reason: impl Into<String>) -> Result<T, SyntaxError> {
-    Err(SyntaxError { offset, reason: reason.into() })
+    Err(SyntaxError {
+        offset,
+        reason: reason.into(),
+    })
 }
 
 /// The components of one line. The buffers are reused across lines.
@@ -191,7 +199,12 @@ impl ParsedLine {
                 Some(b',') => at += 1,
                 Some(b' ') => break,
                 None => return Ok(()),
-                Some(_) => return syntax_error(at, "unexpected text after a string: expected ',' or a space"),
+                Some(_) => {
+                    return syntax_error(
+                        at,
+                        "unexpected text after a string: expected ',' or a space",
+                    );
+                }
             }
         }
 
@@ -199,13 +212,27 @@ impl ParsedLine {
         if at == bytes.len() {
             return Ok(());
         }
-        let end = bytes[at..].iter().position(|&b| b == b' ').map_or(bytes.len(), |p| at + p);
+        let end = bytes[at..]
+            .iter()
+            .position(|&b| b == b' ')
+            .map_or(bytes.len(), |p| at + p);
         match numbers::parse_integer(&bytes[at..end]) {
             Ok(time) => self.time = Some(time),
             Err(NumberError::Malformed) => {
-                return syntax_error(at, format!("invalid time '{}': expected an integer", truncate(&line[at..end])));
+                return syntax_error(
+                    at,
+                    format!(
+                        "invalid time '{}': expected an integer",
+                        truncate(&line[at..end])
+                    ),
+                );
             }
-            Err(NumberError::OutOfRange) => return syntax_error(at, format!("time '{}' is out of range", truncate(&line[at..end]))),
+            Err(NumberError::OutOfRange) => {
+                return syntax_error(
+                    at,
+                    format!("time '{}' is out of range", truncate(&line[at..end])),
+                );
+            }
         }
         let after = skip_spaces(bytes, end);
         if after < bytes.len() {
@@ -216,7 +243,12 @@ impl ParsedLine {
 
     /// Parses a name or tag value from `start` up to its delimiter. Returns its span and end
     /// offset.
-    fn parse_name(&mut self, line: &str, start: usize, kind: NameKind) -> Result<(Span, usize), SyntaxError> {
+    fn parse_name(
+        &mut self,
+        line: &str,
+        start: usize,
+        kind: NameKind,
+    ) -> Result<(Span, usize), SyntaxError> {
         let bytes = line.as_bytes();
         let mut at = start;
         let mut copied = None;
@@ -225,8 +257,17 @@ impl ParsedLine {
             match bytes.get(at) {
                 None => break None,
                 Some(b'\\') => match bytes.get(at + 1) {
-                    None => return syntax_error(at, "unfinished escape: the line ends with a backslash"),
-                    Some(&next) if next == b',' || next == b' ' || (next == b'=' && kind != NameKind::Table) => {
+                    None => {
+                        return syntax_error(
+                            at,
+                            "unfinished escape: the line ends with a backslash",
+                        );
+                    }
+                    Some(&next)
+                        if next == b','
+                            || next == b' '
+                            || (next == b'=' && kind != NameKind::Table) =>
+                    {
                         copied.get_or_insert(self.unescape_buffer.len());
                         self.unescape_buffer.push_str(&line[from..at]);
                         from = at + 1;
@@ -234,7 +275,11 @@ impl ParsedLine {
                     }
                     Some(_) => at += 1,
                 },
-                Some(&delimiter) if delimiter == b',' || delimiter == b' ' || (delimiter == b'=' && kind != NameKind::Table) => {
+                Some(&delimiter)
+                    if delimiter == b','
+                        || delimiter == b' '
+                        || (delimiter == b'=' && kind != NameKind::Table) =>
+                {
                     break Some(delimiter);
                 }
                 Some(_) => at += 1,
@@ -245,13 +290,29 @@ impl ParsedLine {
             (NameKind::Table, _) if empty => return syntax_error(at, "empty table name"),
             (NameKind::TagName, _) if empty => return syntax_error(at, "empty tag name"),
             (NameKind::TagName, Some(b'=')) => {}
-            (NameKind::TagName, _) => return syntax_error(at, format!("tag '{}' has no value: expected '='", truncate(&line[start..at]))),
+            (NameKind::TagName, _) => {
+                return syntax_error(
+                    at,
+                    format!(
+                        "tag '{}' has no value: expected '='",
+                        truncate(&line[start..at])
+                    ),
+                );
+            }
             (NameKind::TagValue, _) if empty => return syntax_error(at, "empty tag value"),
-            (NameKind::TagValue, Some(b'=')) => return syntax_error(at, "unescaped '=' in a tag value: write '\\='"),
+            (NameKind::TagValue, Some(b'=')) => {
+                return syntax_error(at, "unescaped '=' in a tag value: write '\\='");
+            }
             (NameKind::FieldName, _) if empty => return syntax_error(at, "empty field name"),
             (NameKind::FieldName, Some(b'=')) => {}
             (NameKind::FieldName, _) => {
-                return syntax_error(at, format!("field '{}' has no value: expected '='", truncate(&line[start..at])));
+                return syntax_error(
+                    at,
+                    format!(
+                        "field '{}' has no value: expected '='",
+                        truncate(&line[start..at])
+                    ),
+                );
             }
             (NameKind::Table | NameKind::TagValue, _) => {}
         }
@@ -262,10 +323,18 @@ impl ParsedLine {
     /// Otherwise it is the unescape buffer from `copied`, extended with `line[from..end]`.
     fn finish_span(&mut self, line: &str, copied: Option<usize>, from: usize, end: usize) -> Span {
         match copied {
-            None => Span { start: from as u32, end: end as u32, unescaped: false },
+            None => Span {
+                start: from as u32,
+                end: end as u32,
+                unescaped: false,
+            },
             Some(start) => {
                 self.unescape_buffer.push_str(&line[from..end]);
-                Span { start: start as u32, end: self.unescape_buffer.len() as u32, unescaped: true }
+                Span {
+                    start: start as u32,
+                    end: self.unescape_buffer.len() as u32,
+                    unescaped: true,
+                }
             }
         }
     }
@@ -276,21 +345,43 @@ impl ParsedLine {
         if bytes.get(start) == Some(&b'"') {
             return self.parse_string(line, start + 1);
         }
-        let end = bytes[start..].iter().position(|&b| b == b',' || b == b' ').map_or(bytes.len(), |p| start + p);
+        let end = bytes[start..]
+            .iter()
+            .position(|&b| b == b',' || b == b' ')
+            .map_or(bytes.len(), |p| start + p);
         let token = &bytes[start..end];
         let (type_name, parsed) = match token {
             [] => return syntax_error(start, "empty field value"),
             [digits @ .., b'i'] => ("integer", numbers::parse_integer(digits).map(Value::I64)),
-            [digits @ .., b'u'] => ("unsigned integer", numbers::parse_unsigned(digits).map(Value::U64)),
+            [digits @ .., b'u'] => (
+                "unsigned integer",
+                numbers::parse_unsigned(digits).map(Value::U64),
+            ),
             b"t" | b"T" | b"true" | b"True" | b"TRUE" => ("", Ok(Value::Bool(true))),
             b"f" | b"F" | b"false" | b"False" | b"FALSE" => ("", Ok(Value::Bool(false))),
-            [b'-' | b'.' | b'+' | b'0'..=b'9', ..] => ("float", numbers::parse_float(token).map(Value::F64)),
-            _ => return syntax_error(start, format!("invalid field value '{}'", truncate(&line[start..end]))),
+            [b'-' | b'.' | b'+' | b'0'..=b'9', ..] => {
+                ("float", numbers::parse_float(token).map(Value::F64))
+            }
+            _ => {
+                return syntax_error(
+                    start,
+                    format!("invalid field value '{}'", truncate(&line[start..end])),
+                );
+            }
         };
         match parsed {
             Ok(value) => Ok((value, end)),
-            Err(NumberError::Malformed) => syntax_error(start, format!("invalid {type_name} '{}'", truncate(&line[start..end]))),
-            Err(NumberError::OutOfRange) => syntax_error(start, format!("{type_name} '{}' is out of range", truncate(&line[start..end]))),
+            Err(NumberError::Malformed) => syntax_error(
+                start,
+                format!("invalid {type_name} '{}'", truncate(&line[start..end])),
+            ),
+            Err(NumberError::OutOfRange) => syntax_error(
+                start,
+                format!(
+                    "{type_name} '{}' is out of range",
+                    truncate(&line[start..end])
+                ),
+            ),
         }
     }
 
@@ -306,7 +397,10 @@ impl ParsedLine {
                 None => {
                     return syntax_error(
                         start - 1,
-                        format!("unterminated string{}: no closing quote", consumed_lines_note(&bytes[start..])),
+                        format!(
+                            "unterminated string{}: no closing quote",
+                            consumed_lines_note(&bytes[start..])
+                        ),
                     );
                 }
                 Some(p) => at += p,
@@ -331,7 +425,12 @@ impl ParsedLine {
 /// empty string if there are none. An unterminated string consumes the rest of the body, and the
 /// client must not assume that those lines were stored.
 pub(super) fn consumed_lines_note(text: &[u8]) -> String {
-    match text.split(|b| *b == b'\n').skip(1).filter(|line| !line.trim_ascii().is_empty()).count() {
+    match text
+        .split(|b| *b == b'\n')
+        .skip(1)
+        .filter(|line| !line.trim_ascii().is_empty())
+        .count()
+    {
         0 => String::new(),
         1 => " (it includes 1 following line, which was not stored)".to_owned(),
         count => format!(" (it includes {count} following lines, which were not stored)"),

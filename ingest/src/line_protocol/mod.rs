@@ -224,7 +224,10 @@ impl Parser {
     /// Creates a parser that never uses the fast path. It is slow and serves as the reference in
     /// tests.
     pub fn without_fast_path() -> Parser {
-        Parser { general_only: true, ..Parser::default() }
+        Parser {
+            general_only: true,
+            ..Parser::default()
+        }
     }
 
     /// Parses a body.
@@ -239,11 +242,19 @@ impl Parser {
     ///
     /// Panics if the body is larger than [`MAX_BODY_BYTES`].
     pub fn parse(&mut self, body: &[u8], options: &ParseOptions<'_>) -> Result<ParsedBody, Error> {
-        assert!(body.len() <= MAX_BODY_BYTES, "a body of {} bytes should have been rejected by the HTTP layer", body.len());
+        assert!(
+            body.len() <= MAX_BODY_BYTES,
+            "a body of {} bytes should have been rejected by the HTTP layer",
+            body.len()
+        );
         self.begin(body.len(), options);
         let text = std::str::from_utf8(body).ok();
         let fast_path_text = text.filter(|_| !self.general_only);
-        let mut at = if body.starts_with(BYTE_ORDER_MARK) { BYTE_ORDER_MARK.len() } else { 0 };
+        let mut at = if body.starts_with(BYTE_ORDER_MARK) {
+            BYTE_ORDER_MARK.len()
+        } else {
+            0
+        };
         let mut line_number = 1;
         while at < body.len() && self.body_error.is_none() {
             if let Some(text) = fast_path_text
@@ -273,7 +284,8 @@ impl Parser {
         self.lookahead.clear();
         self.batch_epoch += 1;
         self.available_cells = UNMETERED_CELLS;
-        self.reservable_cells = MAX_CELLS.min(UNMETERED_CELLS + CELLS_PER_BYTE * body_bytes) - UNMETERED_CELLS;
+        self.reservable_cells =
+            MAX_CELLS.min(UNMETERED_CELLS + CELLS_PER_BYTE * body_bytes) - UNMETERED_CELLS;
         self.body_bytes = body_bytes;
     }
 
@@ -293,17 +305,22 @@ impl Parser {
     /// Returns the timestamp for a line that has none. The first call allocates one nanosecond per
     /// body byte, which is an upper limit on the number of lines.
     fn generate_timestamp(&mut self, line_number: usize, options: &ParseOptions<'_>) -> Timestamp {
-        let base_timestamp = self.parsed.base_timestamp.get_or_insert_with(|| match options.timestamps {
-            Some(timestamps) => timestamps.allocate(options.arrival, self.body_bytes),
-            None => options.arrival,
-        });
+        let base_timestamp =
+            self.parsed
+                .base_timestamp
+                .get_or_insert_with(|| match options.timestamps {
+                    Some(timestamps) => timestamps.allocate(options.arrival, self.body_bytes),
+                    None => options.arrival,
+                });
         Timestamp(base_timestamp.0.saturating_add(line_number as i64))
     }
 
     /// Moves the rows of all tables into the result.
     fn finish_batches(&mut self) {
         for table in self.touched_tables.drain(..) {
-            self.parsed.rows += self.tables.drain_batches(table as usize, &mut self.parsed.batches);
+            self.parsed.rows += self
+                .tables
+                .drain_batches(table as usize, &mut self.parsed.batches);
         }
     }
 
@@ -329,11 +346,20 @@ impl Parser {
         let result = if raw.len() > options.limits.line_bytes {
             let limit = options.limits.line_bytes;
             let (bytes, consumed_note) = (raw.len(), consumed_lines_note(raw));
-            Err(LineError::limit(format!("line of {bytes} bytes{consumed_note} is longer than {limit} bytes (setting max_line_bytes)")))
+            Err(LineError::limit(format!(
+                "line of {bytes} bytes{consumed_note} is longer than {limit} bytes (setting \
+                 max_line_bytes)"
+            )))
         } else {
-            match text.map_or_else(|| std::str::from_utf8(&body[trimmed.clone()]), |text| Ok(&text[trimmed.clone()])) {
+            match text.map_or_else(
+                || std::str::from_utf8(&body[trimmed.clone()]),
+                |text| Ok(&text[trimmed.clone()]),
+            ) {
                 Ok(line) => self.parse_and_append(line, blanks, line_number, options),
-                Err(error) => Err(LineError::parse(format!("invalid UTF-8 at column {}", blanks + error.valid_up_to() + 1))),
+                Err(error) => Err(LineError::parse(format!(
+                    "invalid UTF-8 at column {}",
+                    blanks + error.valid_up_to() + 1
+                ))),
             }
         };
         if let Err(line_error) = result {
@@ -353,12 +379,19 @@ impl Parser {
             truncated_len -= 1;
         }
         let original_line = String::from_utf8_lossy(&raw[..truncated_len]).into_owned();
-        let LineError { kind, mut reason, .. } = line_error;
+        let LineError {
+            kind, mut reason, ..
+        } = line_error;
         // A string without its closing quote ends at the next quote, which may be many lines later.
         let consumed_note = consumed_lines_note(raw);
         if kind == RejectionKind::Parse && !reason.contains(&consumed_note) {
             reason.push_str(&consumed_note);
         }
-        self.parsed.rejected.push(RejectedLine { line_number, original_line, reason, kind });
+        self.parsed.rejected.push(RejectedLine {
+            line_number,
+            original_line,
+            reason,
+            kind,
+        });
     }
 }

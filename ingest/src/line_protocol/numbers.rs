@@ -22,8 +22,10 @@ pub(super) enum NumberError {
 
 use NumberError::{Malformed, OutOfRange};
 
-const POWERS: [f64; 23] =
-    [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18, 1e19, 1e20, 1e21, 1e22];
+const POWERS: [f64; 23] = [
+    1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16,
+    1e17, 1e18, 1e19, 1e20, 1e21, 1e22,
+];
 
 /// Parses a float. Floats have no type suffix.
 pub(super) fn parse_float(token: &[u8]) -> Result<f64, NumberError> {
@@ -54,19 +56,30 @@ pub(super) fn parse_float(token: &[u8]) -> Result<f64, NumberError> {
     } else if integer_digits + fraction.len() <= 15 {
         // Up to 15 digits fit in 53 bits and 10^15 is exact, so the division is the only rounding
         // step.
-        let mantissa = digits[..integer_digits].iter().chain(fraction).fold(0u64, |m, b| m * 10 + u64::from(b - b'0'));
+        let mantissa = digits[..integer_digits]
+            .iter()
+            .chain(fraction)
+            .fold(0u64, |m, b| m * 10 + u64::from(b - b'0'));
         let value = mantissa as f64 / POWERS[fraction.len()];
         return Ok(if negative { -value } else { value });
     }
     let value: f64 = fast_float2::parse(token).map_err(|_| Malformed)?;
-    if value.is_finite() { Ok(value) } else { Err(OutOfRange) }
+    if value.is_finite() {
+        Ok(value)
+    } else {
+        Err(OutOfRange)
+    }
 }
 
 /// Parses a timestamp, or an integer without its `i` suffix.
 pub(super) fn parse_integer(token: &[u8]) -> Result<i64, NumberError> {
     let (negative, digits) = split_sign(token);
     let value = parse_unsigned(digits)?;
-    if negative { 0i64.checked_sub_unsigned(value).ok_or(OutOfRange) } else { i64::try_from(value).map_err(|_| OutOfRange) }
+    if negative {
+        0i64.checked_sub_unsigned(value).ok_or(OutOfRange)
+    } else {
+        i64::try_from(value).map_err(|_| OutOfRange)
+    }
 }
 
 /// Parses an unsigned integer without its `u` suffix.
@@ -74,7 +87,12 @@ pub(super) fn parse_unsigned(digits: &[u8]) -> Result<u64, NumberError> {
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return Err(Malformed);
     }
-    digits.iter().try_fold(0u64, |n, b| n.checked_mul(10)?.checked_add(u64::from(b - b'0'))).ok_or(OutOfRange)
+    digits
+        .iter()
+        .try_fold(0u64, |n, b| {
+            n.checked_mul(10)?.checked_add(u64::from(b - b'0'))
+        })
+        .ok_or(OutOfRange)
 }
 
 /// Loads eight bytes at `at` as a little-endian word, padded with zeros past the end.
@@ -88,7 +106,12 @@ pub(super) fn load_word(bytes: &[u8], at: usize) -> u64 {
 
 #[cold]
 fn load_partial_word(bytes: &[u8], at: usize) -> u64 {
-    bytes.iter().skip(at).take(8).rev().fold(0, |word, &b| word << 8 | u64::from(b))
+    bytes
+        .iter()
+        .skip(at)
+        .take(8)
+        .rev()
+        .fold(0, |word, &b| word << 8 | u64::from(b))
 }
 
 const ZEROS: u64 = u64::from_le_bytes([b'0'; 8]);
@@ -121,12 +144,16 @@ pub(super) fn scan_digits(bytes: &[u8], mut at: usize, mut value: u64) -> (usize
         let n = non_digit_mask(x).trailing_zeros() as usize / 8;
         // Advance by a constant so that the next load does not depend on this one.
         if n == 8 {
-            value = value.wrapping_mul(100_000_000).wrapping_add(eight_digits(x));
+            value = value
+                .wrapping_mul(100_000_000)
+                .wrapping_add(eight_digits(x));
             at += 8;
             continue;
         }
         if n > 0 {
-            value = value.wrapping_mul(POWERS[n]).wrapping_add(eight_digits(x << (64 - 8 * n)));
+            value = value
+                .wrapping_mul(POWERS[n])
+                .wrapping_add(eight_digits(x << (64 - 8 * n)));
         }
         return (at + n - start, value);
     }
@@ -147,7 +174,9 @@ fn eight_digits(x: u64) -> u64 {
 /// sign, the length or the position of the decimal point.
 #[inline]
 pub(super) fn scan_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
-    let Some(window) = bytes.get(at..).and_then(<[u8]>::first_chunk::<16>) else { return scan_wide_float(bytes, at) };
+    let Some(window) = bytes.get(at..).and_then(<[u8]>::first_chunk::<16>) else {
+        return scan_wide_float(bytes, at);
+    };
     let sign = usize::from(window[0] == b'-');
     let first = load_word(window, sign) ^ ZEROS;
     let non_digits = non_digit_mask(first);
@@ -162,7 +191,10 @@ pub(super) fn scan_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
         return scan_wide_float(bytes, at);
     }
     let value = eight_digits(x << (64 - 8 * count)) as f64 / POWERS[count - integer_digits];
-    Some((f64::from_bits(value.to_bits() | (sign as u64) << 63), at + len))
+    Some((
+        f64::from_bits(value.to_bits() | (sign as u64) << 63),
+        at + len,
+    ))
 }
 
 /// Fallback of [`scan_float`] for floats of any length.
@@ -180,7 +212,10 @@ fn scan_wide_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
         }
         end += 1 + fraction;
     }
-    if integer_digits == 0 || integer_digits + fraction > 15 || matches!(bytes.get(end), Some(b'e' | b'E')) {
+    if integer_digits == 0
+        || integer_digits + fraction > 15
+        || matches!(bytes.get(end), Some(b'e' | b'E'))
+    {
         return scan_long_float(bytes, at);
     }
     let value = mantissa as f64 / POWERS[fraction];
@@ -195,7 +230,9 @@ pub(super) fn scan_integer(bytes: &[u8], at: usize) -> Option<(i64, usize)> {
     let len = token_len(w);
     let negative = w as u8 == b'-';
     let (value, end) = if len < 8 {
-        let count = len.checked_sub(1 + usize::from(negative)).filter(|&n| n > 0)?;
+        let count = len
+            .checked_sub(1 + usize::from(negative))
+            .filter(|&n| n > 0)?;
         let x = ((w >> (8 * u32::from(negative))) ^ ZEROS) << (64 - 8 * count);
         if (w >> (8 * (len - 1))) as u8 != b'i' || non_digit_mask(x) != 0 {
             return None;
@@ -221,8 +258,13 @@ pub(super) fn low_bytes_mask(n: usize) -> u64 {
 
 #[cold]
 fn scan_long_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
-    let len = bytes[at..].iter().position(|b| matches!(b, b',' | b' ' | b'\r' | b'\n')).unwrap_or(bytes.len() - at);
-    parse_float(&bytes[at..at + len]).ok().map(|value| (value, at + len))
+    let len = bytes[at..]
+        .iter()
+        .position(|b| matches!(b, b',' | b' ' | b'\r' | b'\n'))
+        .unwrap_or(bytes.len() - at);
+    parse_float(&bytes[at..at + len])
+        .ok()
+        .map(|value| (value, at + len))
 }
 
 fn split_sign(token: &[u8]) -> (bool, &[u8]) {
@@ -260,8 +302,8 @@ mod tests {
         }
         assert!(parse_float(b"-0").unwrap().is_sign_negative());
         for text in [
-            "", "-", "+1", ".5", "5.", "-.5", "1.e3", "1e", "1e+", "1e1.5", "--1", "1-", "0x10", "1_000", "nan", "NaN", "inf", "-inf",
-            "Infinity", "1f", "1,5", "1 ", "١",
+            "", "-", "+1", ".5", "5.", "-.5", "1.e3", "1e", "1e+", "1e1.5", "--1", "1-", "0x10",
+            "1_000", "nan", "NaN", "inf", "-inf", "Infinity", "1f", "1,5", "1 ", "١",
         ] {
             assert_eq!(parse_float(text.as_bytes()), Err(Malformed), "{text}");
         }

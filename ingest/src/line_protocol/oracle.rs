@@ -36,7 +36,13 @@ fn parse_reference(body: &str) -> Vec<Option<String>> {
     parse_lines(body)
         .map(|line| {
             let line = line.ok()?;
-            let mut tags: Vec<String> = line.series.tag_set.iter().flatten().map(|(k, v)| format!("{k}={v}")).collect();
+            let mut tags: Vec<String> = line
+                .series
+                .tag_set
+                .iter()
+                .flatten()
+                .map(|(k, v)| format!("{k}={v}"))
+                .collect();
             tags.sort();
             let tags: String = tags.iter().map(|tag| format!(",{tag}")).collect();
             let mut fields: Vec<(String, String)> = Vec::new();
@@ -53,7 +59,12 @@ fn parse_reference(body: &str) -> Vec<Option<String>> {
             }
             let mut fields: Vec<String> = fields.iter().map(|(k, v)| format!("{k}={v}")).collect();
             fields.sort();
-            Some(format!("{}{tags} {} {}", line.series.measurement, fields.join(","), line.timestamp.unwrap_or(GENERATED_TIMESTAMP)))
+            Some(format!(
+                "{}{tags} {} {}",
+                line.series.measurement,
+                fields.join(","),
+                line.timestamp.unwrap_or(GENERATED_TIMESTAMP)
+            ))
         })
         .collect()
 }
@@ -71,7 +82,11 @@ fn parse_ours(line: &str) -> Option<String> {
 #[test]
 fn documented_differences_hold() {
     for (line, theirs, expected) in [
-        (r"m,t=a\\b f=1 1", Some(r"m,t=a\b f=1.0 1"), Some(r"m,t=a\\b f=1.0 1")),
+        (
+            r"m,t=a\\b f=1 1",
+            Some(r"m,t=a\b f=1.0 1"),
+            Some(r"m,t=a\\b f=1.0 1"),
+        ),
         ("m a,b=1 1", Some("m a,b=1.0 1"), None),
         ("m,a,b=1 f=1 1", Some("m,a,b=1 f=1.0 1"), None),
         ("m,t=a=b f=1 1", Some("m,t=a=b f=1.0 1"), None),
@@ -82,10 +97,18 @@ fn documented_differences_hold() {
         ("m,t=a t=1 1", Some("m,t=a t=1.0 1"), None),
         ("m time=1 1", Some("m time=1.0 1"), None),
         ("m f=1 ", None, Some("m f=1.0 1700000000000000001")),
-        ("m f=1 9223372036854775807", Some("m f=1.0 9223372036854775807"), None),
+        (
+            "m f=1 9223372036854775807",
+            Some("m f=1.0 9223372036854775807"),
+            None,
+        ),
         (r"a\=b f=1 1", Some(r"a\=b f=1.0 1"), Some(r"a\=b f=1.0 1")),
     ] {
-        assert_eq!(parse_reference(line), [theirs.map(str::to_owned)], "theirs: {line}");
+        assert_eq!(
+            parse_reference(line),
+            [theirs.map(str::to_owned)],
+            "theirs: {line}"
+        );
         assert_eq!(parse_ours(line).as_deref(), expected, "ours: {line}");
     }
 }
@@ -100,7 +123,8 @@ proptest! {
         fields in prop::collection::vec(
             (
                 "[x-z][\"x]?|x\\\\,y|x\\\\=y|x\\\\ y",
-                "-?[0-9]{1,22}(\\.[0-9]{1,22})?([eE][+-]?[0-9]{1,2})?|-?[0-9]{1,20}i|-?[0-9]{1,21}u|[tTfF]|true|True|FALSE|\"[a-c ,=\n#é]{0,6}(\\\\\"|\\\\\\\\|\\\\a)?[a-c]{0,3}\"|[a-z.+-]{0,4}",
+                "-?[0-9]{1,22}(\\.[0-9]{1,22})?([eE][+-]?[0-9]{1,2})?|-?[0-9]{1,20}i|-?[0-9]{1,21}u|[tTfF]|true|True|FALSE|\"[a-c \
+                 ,=\n#é]{0,6}(\\\\\"|\\\\\\\\|\\\\a)?[a-c]{0,3}\"|[a-z.+-]{0,4}",
             ),
             0..4,
         ),

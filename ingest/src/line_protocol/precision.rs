@@ -57,7 +57,9 @@ impl Precision {
                 _ => 1,
             },
         };
-        raw.checked_mul(unit).filter(|&ns| ns != i64::MAX).map(Timestamp)
+        raw.checked_mul(unit)
+            .filter(|&ns| ns != i64::MAX)
+            .map(Timestamp)
     }
 }
 
@@ -93,16 +95,28 @@ mod tests {
             (Precision::Nanosecond, i64::MAX - 1, Some(i64::MAX - 1)),
             (Precision::Nanosecond, i64::MAX, None),
             (Precision::Microsecond, -7, Some(-7_000)),
-            (Precision::Millisecond, 9_223_372_036_854, Some(9_223_372_036_854_000_000)),
+            (
+                Precision::Millisecond,
+                9_223_372_036_854,
+                Some(9_223_372_036_854_000_000),
+            ),
             (Precision::Millisecond, 9_223_372_036_855, None),
-            (Precision::Second, -9_223_372_036, Some(-9_223_372_036_000_000_000)),
+            (
+                Precision::Second,
+                -9_223_372_036,
+                Some(-9_223_372_036_000_000_000),
+            ),
             (Precision::Second, 9_223_372_037, None),
             (Precision::Minute, 2, Some(120_000_000_000)),
             (Precision::Hour, -1, Some(-3_600_000_000_000)),
             (Precision::Hour, i64::MAX, None),
         ];
         for (precision, raw, ns) in cases {
-            assert_eq!(precision.to_timestamp(raw).map(|t| t.0), ns, "{precision:?} {raw}");
+            assert_eq!(
+                precision.to_timestamp(raw).map(|t| t.0),
+                ns,
+                "{precision:?} {raw}"
+            );
         }
     }
 
@@ -124,7 +138,11 @@ mod tests {
             (5_000_000_000_000_000, 5_000_000_000_000_000),
             (i64::MIN, i64::MIN),
         ] {
-            assert_eq!(Precision::Auto.to_timestamp(raw).map(|t| t.0), Some(ns), "{raw}");
+            assert_eq!(
+                Precision::Auto.to_timestamp(raw).map(|t| t.0),
+                Some(ns),
+                "{raw}"
+            );
         }
     }
 }

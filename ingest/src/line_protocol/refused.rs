@@ -42,11 +42,19 @@ pub(super) struct LineError {
 
 impl LineError {
     pub(super) fn limit(reason: String) -> LineError {
-        LineError { kind: RejectionKind::Limit, reason, depends_on_schema: false }
+        LineError {
+            kind: RejectionKind::Limit,
+            reason,
+            depends_on_schema: false,
+        }
     }
 
     pub(super) fn parse(reason: String) -> LineError {
-        LineError { kind: RejectionKind::Parse, reason, depends_on_schema: false }
+        LineError {
+            kind: RejectionKind::Parse,
+            reason,
+            depends_on_schema: false,
+        }
     }
 }
 
@@ -60,14 +68,26 @@ impl From<SchemaError> for LineError {
             | SchemaError::SchemaTooLarge { .. } => RejectionKind::Limit,
             SchemaError::InvalidName { .. } => RejectionKind::Parse,
         };
-        LineError { kind, reason: error.to_string(), depends_on_schema: kind != RejectionKind::Parse }
+        LineError {
+            kind,
+            reason: error.to_string(),
+            depends_on_schema: kind != RejectionKind::Parse,
+        }
     }
 }
 
 /// Validates a table or column name.
 pub(super) fn validate_name(object_kind: &str, name: &str) -> Result<(), LineError> {
     model::schema::validate_name(object_kind, name).map_err(|error| {
-        let kind = if name.len() > MAX_NAME_BYTES { RejectionKind::Limit } else { RejectionKind::Parse };
-        LineError { kind, reason: error.to_string(), depends_on_schema: false }
+        let kind = if name.len() > MAX_NAME_BYTES {
+            RejectionKind::Limit
+        } else {
+            RejectionKind::Parse
+        };
+        LineError {
+            kind,
+            reason: error.to_string(),
+            depends_on_schema: false,
+        }
     })
 }

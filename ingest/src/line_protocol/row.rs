@@ -40,24 +40,32 @@ impl Parser {
         line_number: usize,
         options: &ParseOptions<'_>,
     ) -> Result<(), LineError> {
-        self.line.parse(line).map_err(|f| LineError::parse(format!("{} at column {}", f.reason, column + f.offset + 1)))?;
+        self.line.parse(line).map_err(|f| {
+            LineError::parse(format!("{} at column {}", f.reason, column + f.offset + 1))
+        })?;
         self.check_key(line)?;
         let time = match self.line.time {
             None => self.generate_timestamp(line_number, options),
-            Some(raw) => options
-                .precision
-                .to_timestamp(raw)
-                .ok_or_else(|| LineError::parse(format!("time {raw} is out of range of nanoseconds in 64 bits")))?,
+            Some(raw) => options.precision.to_timestamp(raw).ok_or_else(|| {
+                LineError::parse(format!(
+                    "time {raw} is out of range of nanoseconds in 64 bits"
+                ))
+            })?,
         };
         if let Some(cutoff) = options.cutoff.filter(|cutoff| time < *cutoff) {
             if self.line.time.is_none() {
                 self.body_error.get_or_insert(Error::ClockBehind);
             }
             let reason = format!(
-                "point is outside the retention period of its database: data before {} (ns since the Unix epoch) has expired",
+                "point is outside the retention period of its database: data before {} (ns since \
+                 the Unix epoch) has expired",
                 cutoff.0
             );
-            return Err(LineError { kind: RejectionKind::Retention, reason, depends_on_schema: true });
+            return Err(LineError {
+                kind: RejectionKind::Retention,
+                reason,
+                depends_on_schema: true,
+            });
         }
         match self.bind(line, options)? {
             Binding::NeedsSchemaChange => Ok(()),
@@ -77,7 +85,10 @@ impl Parser {
     /// removed on a type conflict and are overwritten otherwise.
     fn bind(&mut self, line: &str, options: &ParseOptions<'_>) -> Result<Binding, LineError> {
         match self.bind_all(line, options) {
-            Err(error) if error.kind == RejectionKind::TypeConflict && self.line.remove_overridden_fields(line) => {
+            Err(error)
+                if error.kind == RejectionKind::TypeConflict
+                    && self.line.remove_overridden_fields(line) =>
+            {
                 self.bind_all(line, options)
             }
             binding => binding,
@@ -89,8 +100,13 @@ impl Parser {
         self.bound_fields.clear();
         self.tags.clear();
         let name = self.line.text(line, self.line.table);
-        let mut table = LineTable { existing_table: self.tables.find(name), pending: self.schema_changes.find(name) };
-        let pending_before = table.pending.map_or(0, |w| self.schema_changes.get(w).len());
+        let mut table = LineTable {
+            existing_table: self.tables.find(name),
+            pending: self.schema_changes.find(name),
+        };
+        let pending_before = table
+            .pending
+            .map_or(0, |w| self.schema_changes.get(w).len());
         let mut needs_schema_change = false;
         for index in 0..self.line.tags.len() + self.line.fields.len() {
             match self.bind_column(line, index, &mut table, options) {
@@ -111,7 +127,13 @@ impl Parser {
 
     /// Resolves column `index` of the line, counting tags first and then fields. Returns whether
     /// the schema has it. If not, it is recorded as a schema change.
-    fn bind_column(&mut self, line: &str, index: usize, table: &mut LineTable, options: &ParseOptions<'_>) -> Result<bool, LineError> {
+    fn bind_column(
+        &mut self,
+        line: &str,
+        index: usize,
+        table: &mut LineTable,
+        options: &ParseOptions<'_>,
+    ) -> Result<bool, LineError> {
         let tags = self.line.tags.len();
         let (name, field) = match self.line.tags.get(index) {
             Some(&(name, _)) => (name, None),
@@ -134,7 +156,9 @@ impl Parser {
         {
             let column = &mut existing_table.columns[i];
             match (column.kind, field) {
-                (ColumnKind::Tag { .. }, None) if column.last_line == self.line_serial => return Err(duplicate_tag()),
+                (ColumnKind::Tag { .. }, None) if column.last_line == self.line_serial => {
+                    return Err(duplicate_tag());
+                }
                 (ColumnKind::Tag { position }, None) => self.tags.push((position, index as u32)),
                 (ColumnKind::Field(actual), Some(requested)) if actual == requested => {
                     self.bound_fields.push((i as u32, (index - tags) as u32))
@@ -173,10 +197,15 @@ impl Parser {
     ) -> Result<(), LineError> {
         validate_name("column", name)?;
         if name == TIME_COLUMN {
-            return Err(LineError::parse("'time' is reserved for the timestamp and cannot be a tag or field".to_owned()));
+            return Err(LineError::parse(
+                "'time' is reserved for the timestamp and cannot be a tag or field".to_owned(),
+            ));
         }
         if options.limits.is_schema_full {
-            return Err(SchemaError::SchemaTooLarge { limit: MAX_SCHEMA_BYTES }.into());
+            return Err(SchemaError::SchemaTooLarge {
+                limit: MAX_SCHEMA_BYTES,
+            }
+            .into());
         }
         let table_name = self.line.text(line, self.line.table);
         let pending = match table.pending {
@@ -185,20 +214,32 @@ impl Parser {
                 if table.existing_table.is_none() {
                     validate_name("table", table_name)?;
                     let limit = options.limits.tables_per_database;
-                    if self.tables.schema_table_count() + self.schema_changes.new_tables() >= limit {
+                    if self.tables.schema_table_count() + self.schema_changes.new_tables() >= limit
+                    {
                         let database = options.schema.map_or_else(|| "".into(), |s| s.name.clone());
                         return Err(SchemaError::TooManyTables { database, limit }.into());
                     }
                 }
-                *table.pending.insert(self.schema_changes.add(table_name, table.existing_table.is_none()))
+                *table.pending.insert(
+                    self.schema_changes
+                        .add(table_name, table.existing_table.is_none()),
+                )
             }
         };
         let limit = options.limits.columns_per_table;
-        let existing = table.existing_table.map_or(0, |k| self.tables.get(k).columns.len());
+        let existing = table
+            .existing_table
+            .map_or(0, |k| self.tables.get(k).columns.len());
         if existing + self.schema_changes.get(pending).len() >= limit {
-            return Err(SchemaError::TooManyColumns { table: table_name.into(), limit }.into());
+            return Err(SchemaError::TooManyColumns {
+                table: table_name.into(),
+                limit,
+            }
+            .into());
         }
-        self.schema_changes.get(pending).add(name, field, self.line_serial);
+        self.schema_changes
+            .get(pending)
+            .add(name, field, self.line_serial);
         Ok(())
     }
 
@@ -211,13 +252,20 @@ impl Parser {
     fn charge_row(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> bool {
         let buffer = self.buffer_of(series, table, options);
         let table = self.tables.get(table);
-        let new_columns =
-            self.bound_fields.iter().filter(|(column, _)| buffer.is_none_or(|p| !table.buffers[p].has_column(*column as usize))).count();
+        let new_columns = self
+            .bound_fields
+            .iter()
+            .filter(|(column, _)| {
+                buffer.is_none_or(|p| !table.buffers[p].has_column(*column as usize))
+            })
+            .count();
         let values = self.bound_fields.len();
-        let cells = table.cells_for_row(buffer, new_columns, values).unwrap_or_else(|| {
-            self.start_new_batches();
-            values
-        });
+        let cells = table
+            .cells_for_row(buffer, new_columns, values)
+            .unwrap_or_else(|| {
+                self.start_new_batches();
+                values
+            });
         self.consume_cells(cells, options)
     }
 
@@ -241,8 +289,12 @@ impl Parser {
     /// Tries to reserve at least `shortfall` more cells from admission control.
     #[cold]
     fn reserve_cells(&mut self, shortfall: usize, options: &ParseOptions<'_>) {
-        let additional = shortfall.max(CELL_RESERVATION_STEP).min(self.reservable_cells);
-        let reserved = options.permit.map_or(Ok(()), |permit| permit.reserve_more((additional * CELL_BYTES) as u64));
+        let additional = shortfall
+            .max(CELL_RESERVATION_STEP)
+            .min(self.reservable_cells);
+        let reserved = options.permit.map_or(Ok(()), |permit| {
+            permit.reserve_more((additional * CELL_BYTES) as u64)
+        });
         match reserved {
             Ok(()) => {
                 self.available_cells += additional;
@@ -259,12 +311,19 @@ impl Parser {
         if self.line.series_len <= MAX_SERIES_KEY_BYTES / 2 {
             return Ok(());
         }
-        let values = self.line.tags.iter().map(|&(_, value)| self.line.text(line, value).as_bytes());
-        let bytes: usize = values.map(|value| value.len() + memchr::memchr_iter(0, value).count() + 3).sum();
+        let values = self
+            .line
+            .tags
+            .iter()
+            .map(|&(_, value)| self.line.text(line, value).as_bytes());
+        let bytes: usize = values
+            .map(|value| value.len() + memchr::memchr_iter(0, value).count() + 3)
+            .sum();
         match bytes <= MAX_SERIES_KEY_BYTES {
             true => Ok(()),
             false => Err(LineError::limit(format!(
-                "series key of {bytes} bytes is longer than {MAX_SERIES_KEY_BYTES} bytes (limit max_series_key_bytes, fixed)"
+                "series key of {bytes} bytes is longer than {MAX_SERIES_KEY_BYTES} bytes (limit \
+                 max_series_key_bytes, fixed)"
             ))),
         }
     }
@@ -280,19 +339,32 @@ impl Parser {
         self.tags.sort_unstable();
         let mut position = 0;
         for &(tag, index) in &self.tags {
-            self.key.resize(self.key.len() + usize::from(tag - position), 0);
+            self.key
+                .resize(self.key.len() + usize::from(tag - position), 0);
             let (_, value) = self.line.tags[index as usize];
             write_key_component(&mut self.key, self.line.text(line, value).as_bytes());
             position = tag + 1;
         }
         let hash = routing_hash(self.tables.get(table).schema.database, &self.key);
-        self.series.add(series_text, text_hash, table, &self.key, hash)
+        self.series
+            .add(series_text, text_hash, table, &self.key, hash)
     }
 
     /// Appends the current line to the rows of its table.
-    fn append(&mut self, line: &str, series: usize, table: usize, time: Timestamp, options: &ParseOptions<'_>) {
+    fn append(
+        &mut self,
+        line: &str,
+        series: usize,
+        table: usize,
+        time: Timestamp,
+        options: &ParseOptions<'_>,
+    ) {
         let (buffer, series_index) = self.series_slot(series, table, options);
-        let CachedTable { buffers: parts, columns, .. } = self.tables.get(table);
+        let CachedTable {
+            buffers: parts,
+            columns,
+            ..
+        } = self.tables.get(table);
         let buffer = &mut parts[buffer];
         for &(column, index) in &self.bound_fields {
             let (_, value) = self.line.fields[index as usize];
@@ -306,23 +378,38 @@ impl Parser {
             let slot = buffer.slot(columns, column as usize);
             buffer.builder.put(slot, cell);
         }
-        buffer.builder.end_row(series_index, time.0, self.bound_fields.len());
+        buffer
+            .builder
+            .end_row(series_index, time.0, self.bound_fields.len());
         self.last_shard_index = Some(buffer.shard_index);
     }
 
     /// Returns the shard buffer of `table` that `series` belongs to, if it has been started.
     #[inline]
-    fn buffer_of(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> Option<usize> {
+    fn buffer_of(
+        &mut self,
+        series: usize,
+        table: usize,
+        options: &ParseOptions<'_>,
+    ) -> Option<usize> {
         match self.series.slot(series, self.batch_epoch) {
             Some((buffer, _)) => Some(buffer),
-            None => self.tables.get(table).buffer_of(options.shard_index(self.series.routing_hash(series))),
+            None => self
+                .tables
+                .get(table)
+                .buffer_of(options.shard_index(self.series.routing_hash(series))),
         }
     }
 
     /// Returns the shard buffer of a series and its index in that batch. Starts the buffer if this
     /// is its first row.
     #[inline]
-    pub(super) fn series_slot(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> (usize, u32) {
+    pub(super) fn series_slot(
+        &mut self,
+        series: usize,
+        table: usize,
+        options: &ParseOptions<'_>,
+    ) -> (usize, u32) {
         if let Some(slot) = self.series.slot(series, self.batch_epoch)
             && self.tables.get(table).buffers[slot.0].builder.rows() < MAX_ROWS
         {
@@ -331,10 +418,18 @@ impl Parser {
         self.add_series(series, table, options)
     }
 
-    fn add_series(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> (usize, u32) {
+    fn add_series(
+        &mut self,
+        series: usize,
+        table: usize,
+        options: &ParseOptions<'_>,
+    ) -> (usize, u32) {
         let shard_index = options.shard_index(self.series.routing_hash(series));
-        let is_full =
-            |table: &CachedTable| table.buffer_of(shard_index).is_some_and(|buffer| table.buffers[buffer].builder.rows() == MAX_ROWS);
+        let is_full = |table: &CachedTable| {
+            table
+                .buffer_of(shard_index)
+                .is_some_and(|buffer| table.buffers[buffer].builder.rows() == MAX_ROWS)
+        };
         if is_full(self.tables.get(table)) {
             self.start_new_batches();
         }
@@ -351,9 +446,20 @@ impl Parser {
 
     /// Adds a series to a shard buffer that is already started and has capacity for another row.
     #[inline]
-    pub(super) fn add_series_to(&mut self, buffer: usize, series: usize, table: usize, options: &ParseOptions<'_>) -> (usize, u32) {
+    pub(super) fn add_series_to(
+        &mut self,
+        buffer: usize,
+        series: usize,
+        table: usize,
+        options: &ParseOptions<'_>,
+    ) -> (usize, u32) {
         let key = self.series.key(series);
-        let slot = (buffer, self.tables.get(table).buffers[buffer].builder.push_series(key));
+        let slot = (
+            buffer,
+            self.tables.get(table).buffers[buffer]
+                .builder
+                .push_series(key),
+        );
         // Omitted tags take no space in the text but one byte each in the key.
         let cells = key.len() / CELL_BYTES;
         self.series.set_slot(series, self.batch_epoch, slot);

@@ -61,7 +61,15 @@ impl LookaheadLine {
 
     /// Creates an entry that has not been looked up yet.
     pub(super) fn new(start: usize, series_end: usize) -> LookaheadLine {
-        LookaheadLine { start, series_end, series: LookaheadLine::UNKNOWN, table: 0, routing_hash: 0, hash: 0, text: 0 }
+        LookaheadLine {
+            start,
+            series_end,
+            series: LookaheadLine::UNKNOWN,
+            table: 0,
+            routing_hash: 0,
+            hash: 0,
+            text: 0,
+        }
     }
 }
 
@@ -103,7 +111,9 @@ impl SeriesCache {
     #[inline]
     pub(super) fn find(&self, text: &[u8], hash: u64) -> Option<usize> {
         debug_assert_eq!(text.last(), Some(&b' '));
-        let hit = self.by_text.find(hash, |t| t.hash == hash && self.bytes[t.start as usize..].starts_with(text))?;
+        let hit = self.by_text.find(hash, |t| {
+            t.hash == hash && self.bytes[t.start as usize..].starts_with(text)
+        })?;
         Some(hit.series as usize)
     }
 
@@ -120,14 +130,26 @@ impl SeriesCache {
                 (line.text, line.series) = (hit.start, hit.series as usize);
             }
         }
-        for line in lines.iter_mut().filter(|line| line.series != LookaheadLine::UNKNOWN) {
+        for line in lines
+            .iter_mut()
+            .filter(|line| line.series != LookaheadLine::UNKNOWN)
+        {
             line.table = self.table(line.series);
             line.routing_hash = self.routing_hash(line.series);
         }
-        let hits = || lines.iter().filter(|line| line.series != LookaheadLine::UNKNOWN);
-        prefetch(hits().filter_map(|line| self.bytes[line.text as usize..].get(..line.series_end - line.start)));
+        let hits = || {
+            lines
+                .iter()
+                .filter(|line| line.series != LookaheadLine::UNKNOWN)
+        };
+        prefetch(hits().filter_map(|line| {
+            self.bytes[line.text as usize..].get(..line.series_end - line.start)
+        }));
         prefetch(hits().map(|line| self.key(line.series)));
-        for line in lines.iter_mut().filter(|line| line.series != LookaheadLine::UNKNOWN) {
+        for line in lines
+            .iter_mut()
+            .filter(|line| line.series != LookaheadLine::UNKNOWN)
+        {
             // On a hash collision the second text is treated as a miss.
             if !self.bytes[line.text as usize..].starts_with(&body[line.start..=line.series_end]) {
                 line.series = LookaheadLine::UNKNOWN;
@@ -137,7 +159,14 @@ impl SeriesCache {
 
     /// Inserts a raw text that is not cached yet, including its trailing space. `hash` is its keyed
     /// hash. Returns the index of its series.
-    pub(super) fn add(&mut self, text: &[u8], hash: u64, table: usize, key: &[u8], routing_hash: u64) -> usize {
+    pub(super) fn add(
+        &mut self,
+        text: &[u8],
+        hash: u64,
+        table: usize,
+        key: &[u8],
+        routing_hash: u64,
+    ) -> usize {
         let key_hash = keyed_hash(key);
         let existing = self.by_key.find(key_hash, |&i| {
             let entry = &self.entries[i as usize];
@@ -148,7 +177,8 @@ impl SeriesCache {
         self.bytes.extend_from_slice(text);
         let series = existing.unwrap_or_else(|| {
             let series = self.entries.len() as u32;
-            let (key_start, key_len, table) = (self.bytes.len() as u32, key.len() as u32, table as u32);
+            let (key_start, key_len, table) =
+                (self.bytes.len() as u32, key.len() as u32, table as u32);
             self.bytes.extend_from_slice(key);
             self.entries.push(SeriesEntry {
                 key_start,
@@ -161,11 +191,23 @@ impl SeriesCache {
                 key_hash,
             });
             let entries = &self.entries;
-            self.by_key.insert_unique(key_hash, series, |&i| entries[i as usize].key_hash);
+            self.by_key
+                .insert_unique(key_hash, series, |&i| entries[i as usize].key_hash);
             series
         });
-        assert!(u32::try_from(self.bytes.len()).is_ok(), "the texts and keys of one body fit in 4 GiB");
-        self.by_text.insert_unique(hash, TextEntry { hash, start, series }, |t| t.hash);
+        assert!(
+            u32::try_from(self.bytes.len()).is_ok(),
+            "the texts and keys of one body fit in 4 GiB"
+        );
+        self.by_text.insert_unique(
+            hash,
+            TextEntry {
+                hash,
+                start,
+                series,
+            },
+            |t| t.hash,
+        );
         series as usize
     }
 
@@ -191,9 +233,15 @@ impl SeriesCache {
 
     /// Records the shard buffer and batch index of series `i` for `batch_epoch`.
     #[inline]
-    pub(super) fn set_slot(&mut self, i: usize, batch_epoch: u64, (buffer, series_index): (usize, u32)) {
+    pub(super) fn set_slot(
+        &mut self,
+        i: usize,
+        batch_epoch: u64,
+        (buffer, series_index): (usize, u32),
+    ) {
         let entry = &mut self.entries[i];
-        (entry.batch_epoch, entry.buffer, entry.series_index) = (batch_epoch, buffer as u32, series_index);
+        (entry.batch_epoch, entry.buffer, entry.series_index) =
+            (batch_epoch, buffer as u32, series_index);
     }
 
     /// Returns the key of series `i`.
@@ -217,14 +265,19 @@ mod tests {
             // Setting two lower halves to xxh3's public secret makes the products zero, and the
             // upper halves have a constant sum.
             let mut text = [b' '; 300];
-            for (at, secret, upper) in [(0, [0xb8, 0xfe, 0x6c, 0x39], n), (64, [0x7c, 0x01, 0x81, 0x2c], n.wrapping_neg())] {
+            for (at, secret, upper) in [
+                (0, [0xb8, 0xfe, 0x6c, 0x39], n),
+                (64, [0x7c, 0x01, 0x81, 0x2c], n.wrapping_neg()),
+            ] {
                 text[at..at + 4].copy_from_slice(&secret);
                 text[at + 4..at + 8].copy_from_slice(&upper.to_le_bytes());
             }
             series.add(&text, keyed_hash(&text), 0, &text, 0);
         }
         let texts = series.by_text.iter().map(|text| (0, text.hash));
-        let hashes: HashSet<_> = texts.chain(series.entries.iter().map(|entry| (1, entry.key_hash))).collect();
+        let hashes: HashSet<_> = texts
+            .chain(series.entries.iter().map(|entry| (1, entry.key_hash)))
+            .collect();
         assert_eq!(hashes.len(), 2_000);
     }
 }

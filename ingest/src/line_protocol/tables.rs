@@ -54,22 +54,43 @@ impl FieldMatcher {
         let name = column.name.as_bytes();
         if let ColumnKind::Field(field) = column.kind
             && name.len() < 24
-            && !name.iter().any(|b| matches!(b, b',' | b'=' | b' ' | b'\\' | b'\n'))
+            && !name
+                .iter()
+                .any(|b| matches!(b, b',' | b'=' | b' ' | b'\\' | b'\n'))
         {
             let text = [name, b"="].concat();
-            words = [load_word(&text, 0), load_word(&text, 8), load_word(&text, 16)];
+            words = [
+                load_word(&text, 0),
+                load_word(&text, 8),
+                load_word(&text, 16),
+            ];
             (len, kind) = (text.len() as u8, field);
         }
-        let masks = [0, 8, 16].map(|before| low_bytes_mask(usize::from(len).saturating_sub(before)));
-        FieldMatcher { words, masks, len, kind, next }
+        let masks =
+            [0, 8, 16].map(|before| low_bytes_mask(usize::from(len).saturating_sub(before)));
+        FieldMatcher {
+            words,
+            masks,
+            len,
+            kind,
+            next,
+        }
     }
 
     /// Returns whether `bytes` contains `name=` at offset `at`.
     #[inline]
     pub(super) fn matches(&self, bytes: &[u8], at: usize) -> bool {
         let input = match bytes.get(at..).and_then(<[u8]>::first_chunk::<24>) {
-            Some(bytes) => [load_word(bytes, 0), load_word(bytes, 8), load_word(bytes, 16)],
-            None => [load_word(bytes, at), load_word(bytes, at + 8), load_word(bytes, at + 16)],
+            Some(bytes) => [
+                load_word(bytes, 0),
+                load_word(bytes, 8),
+                load_word(bytes, 16),
+            ],
+            None => [
+                load_word(bytes, at),
+                load_word(bytes, at + 8),
+                load_word(bytes, at + 16),
+            ],
         };
         let differs = |i: usize| (input[i] & self.masks[i]) ^ self.words[i];
         differs(0) | differs(1) | differs(2) == 0
@@ -102,7 +123,14 @@ impl ShardBuffer {
 
     #[inline]
     fn add_slot(&mut self, columns: &[CachedColumn], i: usize) -> usize {
-        let CachedColumn { id, kind: ColumnKind::Field(kind), .. } = columns[i] else { unreachable!("only fields have values") };
+        let CachedColumn {
+            id,
+            kind: ColumnKind::Field(kind),
+            ..
+        } = columns[i]
+        else {
+            unreachable!("only fields have values")
+        };
         let slot = self.builder.add_column(id, kind);
         self.slots[i] = slot as u32;
         slot
@@ -162,7 +190,11 @@ impl CachedTable {
             let (id, kind) = (column.id, column.kind);
             self.by_name.insert(column.name.clone(), i as u32);
             self.matchers.push(FieldMatcher::new(column, i as u32 + 1));
-            self.columns.push(CachedColumn { id, kind, last_line: 0 });
+            self.columns.push(CachedColumn {
+                id,
+                kind,
+                last_line: 0,
+            });
         }
     }
 
@@ -174,10 +206,15 @@ impl CachedTable {
     /// Returns the buffer for `shard_index`, if it has been started.
     #[inline]
     pub(super) fn buffer_of(&self, shard_index: u32) -> Option<usize> {
-        let (buffers, last) = (&self.buffers[..self.used], usize::from(self.buffer_hints[shard_index as usize % SHARD_HINT_SLOTS]));
+        let (buffers, last) = (
+            &self.buffers[..self.used],
+            usize::from(self.buffer_hints[shard_index as usize % SHARD_HINT_SLOTS]),
+        );
         match buffers.get(last) {
             Some(buffer) if buffer.shard_index == shard_index => Some(last),
-            _ => buffers.iter().position(|buffer| buffer.shard_index == shard_index),
+            _ => buffers
+                .iter()
+                .position(|buffer| buffer.shard_index == shard_index),
         }
     }
 
@@ -185,12 +222,19 @@ impl CachedTable {
     /// the table.
     pub(super) fn start_buffer(&mut self, shard_index: u32) -> (usize, bool) {
         if self.used == self.buffers.len() {
-            self.buffers.push(ShardBuffer { shard_index, slots: Vec::new(), builder: BatchBuilder::default(), retained_bytes: 0 });
+            self.buffers.push(ShardBuffer {
+                shard_index,
+                slots: Vec::new(),
+                builder: BatchBuilder::default(),
+                retained_bytes: 0,
+            });
         }
         let buffer = &mut self.buffers[self.used];
         buffer.shard_index = shard_index;
         buffer.slots.clear();
-        buffer.slots.resize(self.columns.len(), ShardBuffer::NO_SLOT);
+        buffer
+            .slots
+            .resize(self.columns.len(), ShardBuffer::NO_SLOT);
         self.buffer_hints[shard_index as usize % SHARD_HINT_SLOTS] = self.used as u8;
         self.used += 1;
         (self.used - 1, self.used == 1)
@@ -202,12 +246,20 @@ impl CachedTable {
     ///
     /// Returns `None` if the batch would become too sparse, so that the row belongs in a new batch.
     #[inline]
-    pub(super) fn cells_for_row(&self, buffer: Option<usize>, new_columns: usize, values: usize) -> Option<usize> {
-        let Some(buffer) = buffer else { return Some(new_columns) };
+    pub(super) fn cells_for_row(
+        &self,
+        buffer: Option<usize>,
+        new_columns: usize,
+        values: usize,
+    ) -> Option<usize> {
+        let Some(buffer) = buffer else {
+            return Some(new_columns);
+        };
         let builder = &self.buffers[buffer].builder;
         let (rows, columns) = (builder.rows(), builder.columns());
         let max_cells = BASE_CELLS_PER_BATCH + CELLS_PER_VALUE * (builder.values() + values);
-        ((rows + 1) * (columns + new_columns) <= max_cells).then_some(columns + new_columns * (rows + 1))
+        ((rows + 1) * (columns + new_columns) <= max_cells)
+            .then_some(columns + new_columns * (rows + 1))
     }
 
     /// Counts the fields in `cells` that are not yet in `buffer` (`None` if not started).
@@ -216,7 +268,10 @@ impl CachedTable {
         match buffer.map(|buffer| &self.buffers[buffer]) {
             None => cells.len(),
             Some(buffer) if buffer.builder.columns() == self.fields => 0,
-            Some(buffer) => cells.iter().filter(|cell| !buffer.has_column(cell.column as usize)).count(),
+            Some(buffer) => cells
+                .iter()
+                .filter(|cell| !buffer.has_column(cell.column as usize))
+                .count(),
         }
     }
 }
@@ -240,16 +295,23 @@ impl TableCache {
     pub(super) fn switch_schema(&mut self, schema: Option<&Arc<DatabaseSchema>>) -> bool {
         let is_compatible = match (&self.schema, schema) {
             (Some(old), Some(new)) if Arc::ptr_eq(old, new) => return true,
-            (Some(old), Some(new)) if old.id == new.id && self.tables.len() <= MAX_CACHED_TABLES => {
-                self.tables.iter_mut().all(|table| match new.tables.get(&table.schema.name) {
-                    Some(current) if Arc::ptr_eq(current, &table.schema) => true,
-                    Some(current) if current.id == table.schema.id && current.columns().starts_with(table.schema.columns()) => {
-                        table.schema = current.clone();
-                        table.rebuild_columns();
-                        true
-                    }
-                    _ => false,
-                })
+            (Some(old), Some(new))
+                if old.id == new.id && self.tables.len() <= MAX_CACHED_TABLES =>
+            {
+                self.tables
+                    .iter_mut()
+                    .all(|table| match new.tables.get(&table.schema.name) {
+                        Some(current) if Arc::ptr_eq(current, &table.schema) => true,
+                        Some(current)
+                            if current.id == table.schema.id
+                                && current.columns().starts_with(table.schema.columns()) =>
+                        {
+                            table.schema = current.clone();
+                            table.rebuild_columns();
+                            true
+                        }
+                        _ => false,
+                    })
             }
             _ => false,
         };
@@ -268,18 +330,37 @@ impl TableCache {
             return Some(i as usize);
         }
         let schema = self.schema.as_ref()?.tables.get(name)?;
-        self.by_name.insert(schema.name.clone(), self.tables.len() as u32);
+        self.by_name
+            .insert(schema.name.clone(), self.tables.len() as u32);
         self.tables.push(CachedTable::new(schema.clone()));
         Some(self.tables.len() - 1)
     }
 
     /// Moves the rows of table `i` into `batches`, one batch per shard, and returns the row count.
     pub(super) fn drain_batches(&mut self, i: usize, batches: &mut Vec<ParsedBatch>) -> usize {
-        let CachedTable { schema, buffers, used, .. } = &mut self.tables[i];
+        let CachedTable {
+            schema,
+            buffers,
+            used,
+            ..
+        } = &mut self.tables[i];
         let mut rows = 0;
-        for ShardBuffer { shard_index, builder, retained_bytes, .. } in &mut buffers[..std::mem::take(used)] {
+        for ShardBuffer {
+            shard_index,
+            builder,
+            retained_bytes,
+            ..
+        } in &mut buffers[..std::mem::take(used)]
+        {
             rows += builder.rows();
-            batches.extend(builder.finish(schema.id, schema.version).map(|batch| ParsedBatch { batch, shard_index: *shard_index }));
+            batches.extend(
+                builder
+                    .finish(schema.id, schema.version)
+                    .map(|batch| ParsedBatch {
+                        batch,
+                        shard_index: *shard_index,
+                    }),
+            );
             self.retained_bytes -= std::mem::replace(retained_bytes, builder.allocated_bytes());
             if self.retained_bytes + *retained_bytes > MAX_RETAINED_BYTES {
                 (*builder, *retained_bytes) = (BatchBuilder::default(), 0);
@@ -294,7 +375,9 @@ impl TableCache {
     /// are currently written. Called between bodies.
     pub(super) fn enforce_limits(&mut self) {
         if std::mem::take(&mut self.hit_memory_limit) {
-            self.tables.iter_mut().for_each(|table| table.buffers = Vec::new());
+            self.tables
+                .iter_mut()
+                .for_each(|table| table.buffers = Vec::new());
             self.retained_bytes = 0;
         }
     }
@@ -320,14 +403,28 @@ mod tests {
     #[test]
     fn retained_memory_is_bounded_and_favors_the_active_table() {
         let (mut database, mut parser) = (TestDatabase::default(), Parser::new());
-        let retained = |table: &CachedTable| table.buffers.iter().map(|buffer| buffer.builder.allocated_bytes()).sum::<usize>();
+        let retained = |table: &CachedTable| {
+            table
+                .buffers
+                .iter()
+                .map(|buffer| buffer.builder.allocated_bytes())
+                .sum::<usize>()
+        };
         for table in 0..24 {
-            let body = format!("t{table},device_id={} v=1 1", "d".repeat(MAX_RETAINED_BYTES / 20));
+            let body = format!(
+                "t{table},device_id={} v=1 1",
+                "d".repeat(MAX_RETAINED_BYTES / 20)
+            );
             for _ in 0..2 {
                 assert_eq!(database.parse(&mut parser, body.as_bytes()).rows, 1);
-                assert!(parser.tables.tables.iter().map(retained).sum::<usize>() <= MAX_RETAINED_BYTES);
+                assert!(
+                    parser.tables.tables.iter().map(retained).sum::<usize>() <= MAX_RETAINED_BYTES
+                );
             }
-            assert!(retained(parser.tables.tables.last().unwrap()) > 0, "table {table}");
+            assert!(
+                retained(parser.tables.tables.last().unwrap()) > 0,
+                "table {table}"
+            );
         }
     }
 }

@@ -46,13 +46,20 @@ impl Parser {
     /// Tries to parse and append the line at `start`. Returns its end (the offset of its newline or
     /// the end of the text), or `None` if the general parser must handle it.
     #[inline]
-    pub(super) fn try_fast_path(&mut self, text: &str, start: usize, line_number: usize, options: &ParseOptions<'_>) -> Option<usize> {
+    pub(super) fn try_fast_path(
+        &mut self,
+        text: &str,
+        start: usize,
+        line_number: usize,
+        options: &ParseOptions<'_>,
+    ) -> Option<usize> {
         let bytes = text.as_bytes();
         let line = self.lookahead_line(bytes, start)?;
         let series_end = line.series_end;
         let (series, table_index, routing_hash) = match line.series {
             LookaheadLine::UNKNOWN => {
-                let (series, table) = self.resolve_uncached_series(&text[start..=series_end], line.hash)?;
+                let (series, table) =
+                    self.resolve_uncached_series(&text[start..=series_end], line.hash)?;
                 (series, table, self.series.routing_hash(series))
             }
             series => (series, line.table, line.routing_hash),
@@ -76,7 +83,11 @@ impl Parser {
             Some(b'\r') if matches!(bytes.get(at + 1), None | Some(b'\n')) => at + 1,
             _ => return None,
         };
-        let cells = table.cells_for_row(buffer, table.count_new_columns(buffer, &self.raw_cells), self.raw_cells.len())?;
+        let cells = table.cells_for_row(
+            buffer,
+            table.count_new_columns(buffer, &self.raw_cells),
+            self.raw_cells.len(),
+        )?;
         if end - start > options.limits.line_bytes {
             return None;
         }
@@ -88,13 +99,22 @@ impl Parser {
             return None;
         }
         self.available_cells = self.available_cells.checked_sub(cells)?;
-        let slot = match buffer.filter(|&buffer| self.tables.get(table_index).buffers[buffer].builder.rows() < MAX_ROWS) {
-            Some(buffer) => {
-                self.series.slot(series, self.batch_epoch).unwrap_or_else(|| self.add_series_to(buffer, series, table_index, options))
-            }
+        let slot = match buffer.filter(|&buffer| {
+            self.tables.get(table_index).buffers[buffer].builder.rows() < MAX_ROWS
+        }) {
+            Some(buffer) => self
+                .series
+                .slot(series, self.batch_epoch)
+                .unwrap_or_else(|| self.add_series_to(buffer, series, table_index, options)),
             None => self.series_slot(series, table_index, options),
         };
-        append(self.tables.get(table_index), slot, time, &self.raw_cells, text);
+        append(
+            self.tables.get(table_index),
+            slot,
+            time,
+            &self.raw_cells,
+            text,
+        );
         self.last_shard_index = Some(shard_index);
         Some(end)
     }
@@ -111,7 +131,8 @@ impl Parser {
             return None;
         }
         // The only space in the text is its last byte.
-        let mut delimiters = memchr::memchr3_iter(b',', b'=', b'\\', bytes).chain([bytes.len() - 1]);
+        let mut delimiters =
+            memchr::memchr3_iter(b',', b'=', b'\\', bytes).chain([bytes.len() - 1]);
         let mut end = delimiters.next()?;
         let table_index = self.tables.find(&text[..end])?;
         let table = self.tables.get(table_index);
@@ -119,25 +140,41 @@ impl Parser {
         while bytes[end] == b',' {
             let (name, equals) = (end + 1, delimiters.next().filter(|&at| bytes[at] == b'=')?);
             end = delimiters.next().filter(|&at| at > equals + 1)?;
-            let ColumnKind::Tag { position } = table.columns[table.column(&text[name..equals])?].kind else { return None };
+            let ColumnKind::Tag { position } =
+                table.columns[table.column(&text[name..equals])?].kind
+            else {
+                return None;
+            };
             self.raw_tags.push((position, equals + 1..end));
         }
         if bytes[end] != b' ' {
             return None;
         }
-        self.raw_tags.sort_unstable_by_key(|(position, _)| *position);
+        self.raw_tags
+            .sort_unstable_by_key(|(position, _)| *position);
         self.key.clear();
         let mut next = 0;
         for (position, value) in &self.raw_tags {
             // The subtraction fails for a duplicate tag.
-            self.key.resize(self.key.len() + usize::from(position.checked_sub(next)?), 0);
+            self.key
+                .resize(self.key.len() + usize::from(position.checked_sub(next)?), 0);
             write_key_component(&mut self.key, &bytes[value.clone()]);
             next = position + 1;
         }
         // Leave keys with many absent tags to the general parser, which caches them only for
         // accepted lines and charges them to the cell budget.
-        (self.key.len() <= bytes.len())
-            .then(|| (self.series.add(bytes, hash, table_index, &self.key, routing_hash(table.schema.database, &self.key)), table_index))
+        (self.key.len() <= bytes.len()).then(|| {
+            (
+                self.series.add(
+                    bytes,
+                    hash,
+                    table_index,
+                    &self.key,
+                    routing_hash(table.schema.database, &self.key),
+                ),
+                table_index,
+            )
+        })
     }
 
     /// Returns the lookahead entry of the line at `start`, if that line has a series text.
@@ -157,7 +194,11 @@ impl Parser {
     /// line. Entries that turn out to be inside a string are never consumed.
     #[inline(never)]
     fn fill_lookahead(&mut self, bytes: &[u8], start: usize) {
-        let Lookahead { lines, next, scanned_until } = &mut self.lookahead;
+        let Lookahead {
+            lines,
+            next,
+            scanned_until,
+        } = &mut self.lookahead;
         lines.clear();
         (*next, *scanned_until) = (0, start);
         for _ in 0..LOOKAHEAD_LINES {
@@ -172,7 +213,8 @@ impl Parser {
             if len > 0 && bytes[series_end] == b' ' && bytes[series_end - 1] != b'\\' {
                 lines.push(LookaheadLine::new(line, series_end));
             }
-            *scanned_until = memchr::memchr(b'\n', &bytes[series_end..]).map_or(bytes.len(), |rest| series_end + rest + 1);
+            *scanned_until = memchr::memchr(b'\n', &bytes[series_end..])
+                .map_or(bytes.len(), |rest| series_end + rest + 1);
         }
         self.series.find_all(bytes, lines);
     }
@@ -180,7 +222,13 @@ impl Parser {
 
 /// Appends a row to a shard buffer, for the series with the given index in that batch.
 #[inline(never)]
-fn append(table: &mut CachedTable, (buffer, series_index): (usize, u32), time: Timestamp, cells: &[RawCell], text: &str) {
+fn append(
+    table: &mut CachedTable,
+    (buffer, series_index): (usize, u32),
+    time: Timestamp,
+    cells: &[RawCell],
+    text: &str,
+) {
     let buffer = &mut table.buffers[buffer];
     for &RawCell { column, bits } in cells {
         let slot = buffer.slot(&table.columns, column as usize);
@@ -192,7 +240,12 @@ fn append(table: &mut CachedTable, (buffer, series_index): (usize, u32), time: T
 /// Parses the fields at `at` into `cells` and returns their end offset. Not inlined, so that the
 /// loop fits in registers.
 #[inline(never)]
-fn scan_fields(table: &mut CachedTable, text: &str, mut at: usize, cells: &mut Vec<RawCell>) -> Option<usize> {
+fn scan_fields(
+    table: &mut CachedTable,
+    text: &str,
+    mut at: usize,
+    cells: &mut Vec<RawCell>,
+) -> Option<usize> {
     let bytes = text.as_bytes();
     let mut column = table.first_field;
     cells.clear();
@@ -200,7 +253,12 @@ fn scan_fields(table: &mut CachedTable, text: &str, mut at: usize, cells: &mut V
         let matcher = match table.matchers.get(column as usize) {
             Some(matcher) if matcher.matches(bytes, at) => matcher,
             _ => {
-                column = look_up_field(table, text, at, cells.last().map(|previous| previous.column))?;
+                column = look_up_field(
+                    table,
+                    text,
+                    at,
+                    cells.last().map(|previous| previous.column),
+                )?;
                 &table.matchers[column as usize]
             }
         };
@@ -215,9 +273,20 @@ fn scan_fields(table: &mut CachedTable, text: &str, mut at: usize, cells: &mut V
 
 /// Looks up a mispredicted field by name and records it as the successor of `previous`.
 #[cold]
-fn look_up_field(table: &mut CachedTable, text: &str, at: usize, previous: Option<u32>) -> Option<u32> {
-    let end = at + text.as_bytes()[at..].iter().position(|b| matches!(b, b'=' | b',' | b' ' | b'\\' | b'\n'))?;
-    let column = table.column(&text[at..end]).filter(|&column| table.matchers[column].matches(text.as_bytes(), at))? as u32;
+fn look_up_field(
+    table: &mut CachedTable,
+    text: &str,
+    at: usize,
+    previous: Option<u32>,
+) -> Option<u32> {
+    let end = at
+        + text.as_bytes()[at..]
+            .iter()
+            .position(|b| matches!(b, b'=' | b',' | b' ' | b'\\' | b'\n'))?;
+    let column = table
+        .column(&text[at..end])
+        .filter(|&column| table.matchers[column].matches(text.as_bytes(), at))?
+        as u32;
     match previous {
         None => table.first_field = column,
         Some(previous) => table.matchers[previous as usize].next = column,
@@ -240,7 +309,8 @@ fn scan_value(bytes: &[u8], at: usize, kind: ColumnType) -> Option<(u64, usize)>
         }
         ColumnType::U64 => {
             let (count, value) = numbers::scan_digits(bytes, at, 0);
-            ((1..=19).contains(&count) && bytes.get(at + count) == Some(&b'u')).then_some((value, at + count + 1))
+            ((1..=19).contains(&count) && bytes.get(at + count) == Some(&b'u'))
+                .then_some((value, at + count + 1))
         }
         ColumnType::Bool => {
             let token = load_word(bytes, at);
@@ -263,9 +333,12 @@ fn scan_value(bytes: &[u8], at: usize, kind: ColumnType) -> Option<(u64, usize)>
             if bytes.get(at) != Some(&b'"') {
                 return None;
             }
-            let len = bytes[at + 1..].iter().position(|b| matches!(b, b'"' | b'\\' | b'\n'))?;
+            let len = bytes[at + 1..]
+                .iter()
+                .position(|b| matches!(b, b'"' | b'\\' | b'\n'))?;
             let start = at + 1;
-            (bytes[start + len] == b'"').then_some(((start as u64) << 32 | len as u64, start + len + 1))
+            (bytes[start + len] == b'"')
+                .then_some(((start as u64) << 32 | len as u64, start + len + 1))
         }
     }
 }

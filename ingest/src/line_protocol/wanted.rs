@@ -42,7 +42,10 @@ impl PendingTable {
     pub(super) fn add(&mut self, name: &str, field: Option<ColumnType>, last_line: u64) {
         let name: Arc<str> = name.into();
         self.by_name.insert(name.clone(), self.columns.len() as u32);
-        self.columns.push(PendingColumn { column: NewColumn { name, field }, last_line });
+        self.columns.push(PendingColumn {
+            column: NewColumn { name, field },
+            last_line,
+        });
     }
 }
 
@@ -69,7 +72,12 @@ impl SchemaChanges {
     pub(super) fn add(&mut self, name: &str, is_new: bool) -> usize {
         let name: Arc<str> = name.into();
         self.by_name.insert(name.clone(), self.tables.len() as u32);
-        self.tables.push(PendingTable { name, columns: Vec::new(), by_name: HashMap::new(), is_new });
+        self.tables.push(PendingTable {
+            name,
+            columns: Vec::new(),
+            by_name: HashMap::new(),
+            is_new,
+        });
         self.new_tables += usize::from(is_new);
         self.tables.len() - 1
     }
@@ -87,7 +95,11 @@ impl SchemaChanges {
             table.by_name.remove(&column.column.name);
         }
         if len == 0 {
-            debug_assert_eq!(i + 1, self.tables.len(), "only the current line added columns to this table");
+            debug_assert_eq!(
+                i + 1,
+                self.tables.len(),
+                "only the current line added columns to this table"
+            );
             let table = self.tables.pop().expect("the table is the last entry");
             self.by_name.remove(&table.name);
             self.new_tables -= usize::from(table.is_new);
@@ -98,6 +110,9 @@ impl SchemaChanges {
     pub(super) fn take(&mut self) -> Vec<(Arc<str>, Vec<NewColumn>)> {
         self.by_name.clear();
         self.new_tables = 0;
-        self.tables.drain(..).map(|t| (t.name, t.columns.into_iter().map(|c| c.column).collect())).collect()
+        self.tables
+            .drain(..)
+            .map(|t| (t.name, t.columns.into_iter().map(|c| c.column).collect()))
+            .collect()
     }
 }

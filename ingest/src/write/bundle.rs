@@ -98,7 +98,10 @@ impl Ingest {
     /// Idempotency keys and traces apply to the shard writes of a single body. Under memory
     /// pressure each body must be checked individually for stalled shards.
     pub(super) fn can_coalesce(&self, body: &[u8], key: Option<&str>) -> bool {
-        body.len() <= MAX_COALESCED_BODY_BYTES && key.is_none() && cluster::trace::current().is_none() && !self.admission.is_half_full()
+        body.len() <= MAX_COALESCED_BODY_BYTES
+            && key.is_none()
+            && cluster::trace::current().is_none()
+            && !self.admission.is_half_full()
     }
 
     /// Proposes the rows of a body together with those of others. Returns `None` if nothing was
@@ -111,8 +114,21 @@ impl Ingest {
         request_permit: &mut AdmissionPermit,
     ) -> Result<Option<CoalescedOutcome>, Error> {
         let (reply, reply_rx) = oneshot::channel();
-        self.enqueue(&request.database, PendingBody { text, precision: request.precision, arrival, permit: request_permit.take(), reply });
-        let outcome_unknown = |_| cluster::Error::Unavailable("the write ended without a result and may or may not be stored".to_owned());
+        self.enqueue(
+            &request.database,
+            PendingBody {
+                text,
+                precision: request.precision,
+                arrival,
+                permit: request_permit.take(),
+                reply,
+            },
+        );
+        let outcome_unknown = |_| {
+            cluster::Error::Unavailable(
+                "the write ended without a result and may or may not be stored".to_owned(),
+            )
+        };
         let (outcome, permit) = reply_rx.await.map_err(outcome_unknown)?;
         *request_permit = permit;
         Ok(outcome)
@@ -129,7 +145,8 @@ impl Ingest {
         });
         group.bytes += body.text.len();
         group.bodies.push(body);
-        let full = (group.bytes >= MAX_GROUP_BYTES || group.bodies.len() >= MAX_GROUP_BODIES).then(|| std::mem::take(group));
+        let full = (group.bytes >= MAX_GROUP_BYTES || group.bodies.len() >= MAX_GROUP_BODIES)
+            .then(|| std::mem::take(group));
         drop(open_groups);
         if let Some(full) = full {
             tokio::spawn(self.clone().submit_group(database.to_owned(), full.bodies));
@@ -143,7 +160,12 @@ impl Ingest {
         for _ in 0..YIELDS_BEFORE_SUBMIT {
             tokio::task::yield_now().await;
         }
-        let group = self.coalescer.open_groups.lock().remove(&database).expect("only this task removes the group");
+        let group = self
+            .coalescer
+            .open_groups
+            .lock()
+            .remove(&database)
+            .expect("only this task removes the group");
         self.submit_group(database, group.bodies).await;
     }
 
@@ -151,16 +173,26 @@ impl Ingest {
     #[tracing::instrument(name = "bundle", level = "debug", skip(self, bodies), fields(bodies = bodies.len()))]
     async fn submit_group(self: Arc<Self>, database: String, mut bodies: Vec<PendingBody>) {
         bodies.retain(|body| !body.reply.is_closed());
-        let Some(arrived_at) = bodies.first().map(|body| body.arrival) else { return };
+        let Some(arrived_at) = bodies.first().map(|body| body.arrival) else {
+            return;
+        };
         let Some(database) = self.cluster.catalog().database(&database).cloned() else {
             return bodies.into_iter().for_each(|body| body.complete(None));
         };
         let map = self.cluster.shard_map();
-        let ParsedBodies { batches, accepted, shard_indexes } = self.parse_group(&database, &map, &bodies);
+        let ParsedBodies {
+            batches,
+            accepted,
+            shard_indexes,
+        } = self.parse_group(&database, &map, &bodies);
         let mut proposed = Vec::with_capacity(bodies.len());
         for (body, accepted) in bodies.into_iter().zip(accepted) {
             match accepted {
-                Some(accepted) => proposed.push(ProposedBody { body, pending_rows: accepted.rows.len(), accepted }),
+                Some(accepted) => proposed.push(ProposedBody {
+                    body,
+                    pending_rows: accepted.rows.len(),
+                    accepted,
+                }),
                 None => body.complete(None),
             }
         }
@@ -169,18 +201,48 @@ impl Ingest {
         }
         self.metrics.coalesced_bodies.observe(proposed.len() as f64);
         let write = |shard_write| {
-            let (in_flight, (shard, shard_write)) = self.prepare_shard_write(shard_write, |_| None, arrived_at);
-            let (shard_index, cluster) = (map.position(in_flight.range.start) as u32, &self.cluster);
-            async move { ShardResponse { shard_index, in_flight, result: cluster.write(shard, shard_write).await } }
+            let (in_flight, (shard, shard_write)) =
+                self.prepare_shard_write(shard_write, |_| None, arrived_at);
+            let (shard_index, cluster) =
+                (map.position(in_flight.range.start) as u32, &self.cluster);
+            async move {
+                ShardResponse {
+                    shard_index,
+                    in_flight,
+                    result: cluster.write(shard, shard_write).await,
+                }
+            }
         };
-        let shard_writes = partition_by_shard(batches, &map, database.id, &RowFilter::All).into_iter().map(write).collect();
+        let shard_writes = partition_by_shard(batches, &map, database.id, &RowFilter::All)
+            .into_iter()
+            .map(write)
+            .collect();
         complete_bodies(proposed, shard_writes, &shard_indexes, &database).await;
     }
 
-    fn parse_group(&self, database: &Arc<DatabaseSchema>, map: &ShardMap, bodies: &[PendingBody]) -> ParsedBodies {
-        let bodies: Vec<BodyInput<'_>> =
-            bodies.iter().map(|body| BodyInput { text: &body.text, precision: body.precision, arrival: body.arrival }).collect();
-        let options = self.parse_options(bodies[0].precision, database, map, Arrival { at: bodies[0].arrival, base_timestamp: None });
+    fn parse_group(
+        &self,
+        database: &Arc<DatabaseSchema>,
+        map: &ShardMap,
+        bodies: &[PendingBody],
+    ) -> ParsedBodies {
+        let bodies: Vec<BodyInput<'_>> = bodies
+            .iter()
+            .map(|body| BodyInput {
+                text: &body.text,
+                precision: body.precision,
+                arrival: body.arrival,
+            })
+            .collect();
+        let options = self.parse_options(
+            bodies[0].precision,
+            database,
+            map,
+            Arrival {
+                at: bodies[0].arrival,
+                base_timestamp: None,
+            },
+        );
         let mut parser = self.parsers.acquire(database.id);
         let parsed = parser.parse_bodies(&bodies, &options);
         self.parsers.release(database.id, parser);
@@ -197,7 +259,10 @@ async fn complete_bodies(
     database: &Arc<DatabaseSchema>,
 ) {
     let mut responses = Vec::with_capacity(shard_writes.len());
-    while let Some(waiting) = proposed.iter_mut().find(|proposed| !proposed.body.reply.is_closed()) {
+    while let Some(waiting) = proposed
+        .iter_mut()
+        .find(|proposed| !proposed.body.reply.is_closed())
+    {
         let response = tokio::select! {
             biased;
             response = shard_writes.next() => response.expect("every row belongs to a shard write"),
@@ -206,14 +271,30 @@ async fn complete_bodies(
         let shard_index = response.shard_index;
         responses.push(response);
         let is_complete = |body: &mut ProposedBody| {
-            body.pending_rows -= shard_indexes[body.accepted.rows.clone()].iter().filter(|row_shard| **row_shard == shard_index).count();
+            body.pending_rows -= shard_indexes[body.accepted.rows.clone()]
+                .iter()
+                .filter(|row_shard| **row_shard == shard_index)
+                .count();
             body.pending_rows == 0
         };
         for ProposedBody { body, accepted, .. } in proposed.extract_if(.., is_complete) {
-            let own = responses.iter().filter(|response| shard_indexes[accepted.rows.clone()].contains(&response.shard_index));
-            let stale =
-                collect_results(own.map(|own| (own.in_flight.clone(), own.result.as_ref().cloned().map_err(cluster::Error::duplicate))));
-            body.complete(Some(CoalescedOutcome { database: database.clone(), accepted, stale }));
+            let own = responses.iter().filter(|response| {
+                shard_indexes[accepted.rows.clone()].contains(&response.shard_index)
+            });
+            let stale = collect_results(own.map(|own| {
+                (
+                    own.in_flight.clone(),
+                    own.result
+                        .as_ref()
+                        .cloned()
+                        .map_err(cluster::Error::duplicate),
+                )
+            }));
+            body.complete(Some(CoalescedOutcome {
+                database: database.clone(),
+                accepted,
+                stale,
+            }));
         }
     }
 }

@@ -102,16 +102,29 @@ impl Ingest {
         let started = Instant::now();
         let arrived_at = (self.options.clock)();
         let coalesced = match self.can_coalesce(&body, key) {
-            true => self.write_coalesced(request, body.clone(), arrived_at, permit).await?,
+            true => {
+                self.write_coalesced(request, body.clone(), arrived_at, permit)
+                    .await?
+            }
             false => None,
         };
         let summary = match coalesced {
-            Some(CoalescedOutcome { stale: Ok(stale), accepted, .. }) if stale.is_empty() => {
-                WriteSummary { arrived_at, lines: accepted.rows.len() as u64, rejected_count: 0, rejected: Vec::new(), stored: true }
-            }
+            Some(CoalescedOutcome {
+                stale: Ok(stale),
+                accepted,
+                ..
+            }) if stale.is_empty() => WriteSummary {
+                arrived_at,
+                lines: accepted.rows.len() as u64,
+                rejected_count: 0,
+                rejected: Vec::new(),
+                stored: true,
+            },
             // Box this path to keep the future small for coalesced writes.
             coalesced => {
-                let summary = Box::pin(self.write_direct(request, &body, key, arrived_at, coalesced, permit)).await;
+                let summary =
+                    Box::pin(self.write_direct(request, &body, key, arrived_at, coalesced, permit))
+                        .await;
                 if !summary.as_ref().is_ok_and(|summary| summary.stored) {
                     tokio::time::sleep(EMPTY_WRITE_DELAY).await;
                 }
@@ -133,19 +146,38 @@ impl Ingest {
         coalesced: Option<CoalescedOutcome>,
         permit: &mut AdmissionPermit,
     ) -> Result<WriteSummary, Error> {
-        let mut arrival =
-            Arrival { at: arrived_at, base_timestamp: coalesced.as_ref().and_then(|coalesced| coalesced.accepted.base_timestamp) };
+        let mut arrival = Arrival {
+            at: arrived_at,
+            base_timestamp: coalesced
+                .as_ref()
+                .and_then(|coalesced| coalesced.accepted.base_timestamp),
+        };
         let producer_id = key.map(|key| keyed_producer_id(request, key, body));
         let cached = self.cluster.catalog().database(&request.database).cloned();
         let (mut filter, mut database) = match (coalesced, cached) {
             // The dropped table may belong to another body in the group. Refresh the metadata only
             // if this body's own writes fail too.
-            (Some(CoalescedOutcome { database, stale, .. }), _) => (self.rows_to_retry(&stale?, &database).await?, database),
+            (
+                Some(CoalescedOutcome {
+                    database, stale, ..
+                }),
+                _,
+            ) => (self.rows_to_retry(&stale?, &database).await?, database),
             (None, Some(database)) => (RowFilter::All, database),
             // Box this cold path to keep the write future small.
-            (None, None) => match Box::pin(self.validate_before_auto_create(request, body, &mut arrival, permit)).await? {
+            (None, None) => match Box::pin(self.validate_before_auto_create(
+                request,
+                body,
+                &mut arrival,
+                permit,
+            ))
+            .await?
+            {
                 Some(rejected) => return Ok(rejected),
-                None => (RowFilter::All, self.get_or_create_database(&request.database).await?),
+                None => (
+                    RowFilter::All,
+                    self.get_or_create_database(&request.database).await?,
+                ),
             },
         };
         // The ranges that have already stored a write under the request's idempotency key.
@@ -154,7 +186,9 @@ impl Ingest {
             let map = self.cluster.shard_map();
             let previous_id = database.id;
             let parsed;
-            (parsed, database) = self.parse_and_update_schema(request, database, &map, body, &mut arrival, permit).await?;
+            (parsed, database) = self
+                .parse_and_update_schema(request, database, &map, body, &mut arrival, permit)
+                .await?;
             if database.id != previous_id {
                 // The database was re-created: devices hash differently, and none of the rows are
                 // stored in it.
@@ -167,7 +201,9 @@ impl Ingest {
                     RowFilter::All => Ok(summary),
                     // Other shards have already stored their rows, so the response cannot claim
                     // that nothing was stored.
-                    RowFilter::InRanges { ranges, .. } => Err(Error::ShardMoving { shard: ranges[0].shard }),
+                    RowFilter::InRanges { ranges, .. } => Err(Error::ShardMoving {
+                        shard: ranges[0].shard,
+                    }),
                 };
             }
             // The sequence must not depend on the rows, because a retry may have fewer after a
@@ -178,42 +214,85 @@ impl Ingest {
                 keyed_ranges.clear();
             }
             let keyed_before = keyed_ranges.len();
-            keyed_ranges.extend(dedup_id.iter().flat_map(|_| &shard_writes).map(|shard_write| shard_write.range.clone()));
+            keyed_ranges.extend(
+                dedup_id
+                    .iter()
+                    .flat_map(|_| &shard_writes)
+                    .map(|shard_write| shard_write.range.clone()),
+            );
             // A second write to a range under the same key would be deduplicated against the first.
             let is_first = |range: &ShardRange| {
-                !keyed_ranges[..keyed_before].iter().any(|stored| stored.start <= range.last && range.start <= stored.last)
+                !keyed_ranges[..keyed_before]
+                    .iter()
+                    .any(|stored| stored.start <= range.last && range.start <= stored.last)
             };
-            let stale = self.propose(shard_writes, |range| dedup_id.filter(|_| is_first(range)), arrival.at).await?;
+            let stale = self
+                .propose(
+                    shard_writes,
+                    |range| dedup_id.filter(|_| is_first(range)),
+                    arrival.at,
+                )
+                .await?;
             if stale.is_empty() {
                 summary.stored = rows_parsed > 0;
                 return Ok(summary);
             }
             let in_flight = keyed_ranges.split_off(keyed_before);
-            keyed_ranges.extend(in_flight.into_iter().filter(|range| stale.ranges().all(|stale| stale != range)));
+            keyed_ranges.extend(
+                in_flight
+                    .into_iter()
+                    .filter(|range| stale.ranges().all(|stale| stale != range)),
+            );
             filter = self.rows_to_retry(&stale, &database).await?;
             if !stale.dropped.is_empty() {
                 // The local catalog did not reflect the drop yet.
                 Box::pin(self.cluster.refresh()).await?;
-                let previous = std::mem::replace(&mut database, self.get_or_create_database(&request.database).await?);
+                let previous = std::mem::replace(
+                    &mut database,
+                    self.get_or_create_database(&request.database).await?,
+                );
                 if previous.id != database.id {
                     filter = RowFilter::All;
                 }
             }
         }
         match filter {
-            RowFilter::InRanges { ranges, .. } => Err(Error::ShardMoving { shard: ranges[0].shard }),
-            RowFilter::All => Err(Error::SchemaChanging { database: database.name.to_string() }),
+            RowFilter::InRanges { ranges, .. } => Err(Error::ShardMoving {
+                shard: ranges[0].shard,
+            }),
+            RowFilter::All => Err(Error::SchemaChanging {
+                database: database.name.to_string(),
+            }),
         }
     }
 
     /// Waits until this node has the new shard map, and returns a filter for the rows to re-route.
     /// `database` is the schema that they were parsed with.
-    async fn rows_to_retry(&self, stale: &StaleRanges, database: &DatabaseSchema) -> Result<RowFilter, Error> {
-        if !stale.moved.is_empty() && !self.cluster.wait_for_range_change(&stale.moved, SPLIT_TIMEOUT).await {
-            return Err(Error::ShardMoving { shard: stale.moved[0].shard });
+    async fn rows_to_retry(
+        &self,
+        stale: &StaleRanges,
+        database: &DatabaseSchema,
+    ) -> Result<RowFilter, Error> {
+        if !stale.moved.is_empty()
+            && !self
+                .cluster
+                .wait_for_range_change(&stale.moved, SPLIT_TIMEOUT)
+                .await
+        {
+            return Err(Error::ShardMoving {
+                shard: stale.moved[0].shard,
+            });
         }
-        let newest_table = database.tables.values().map(|table| table.id).max().expect("the writes had at least one table");
-        Ok(RowFilter::InRanges { ranges: stale.ranges().cloned().collect(), newest_table })
+        let newest_table = database
+            .tables
+            .values()
+            .map(|table| table.id)
+            .max()
+            .expect("the writes had at least one table");
+        Ok(RowFilter::InRanges {
+            ranges: stale.ranges().cloned().collect(),
+            newest_table,
+        })
     }
 
     /// Parses a body for a database that does not exist yet. Returns a summary if nothing would be
@@ -240,8 +319,18 @@ impl Ingest {
             // freed.
             Box::pin(self.cluster.refresh()).await?;
         }
-        let parsed = self.parse(request.precision, &Arc::new(empty), &self.cluster.shard_map(), body, arrival, permit).await?;
-        let is_rejected = parsed.rejected_count > 0 && (parsed.schema_changes.is_empty() || !request.accept_partial);
+        let parsed = self
+            .parse(
+                request.precision,
+                &Arc::new(empty),
+                &self.cluster.shard_map(),
+                body,
+                arrival,
+                permit,
+            )
+            .await?;
+        let is_rejected = parsed.rejected_count > 0
+            && (parsed.schema_changes.is_empty() || !request.accept_partial);
         Ok(is_rejected.then(|| unstored_summary(arrival.at, &parsed)))
     }
 
@@ -250,11 +339,17 @@ impl Ingest {
     async fn get_or_create_database(&self, name: &str) -> Result<Arc<DatabaseSchema>, Error> {
         match self.cluster.catalog().database(name) {
             Some(database) => Ok(database.clone()),
-            None if self.can_auto_create(name) => self.cluster.create_database(name, None, None).await.map_err(|error| match error {
-                // The database was dropped again concurrently.
-                cluster::Error::DatabaseNotFound { name } => Error::SchemaChanging { database: name },
-                error => error.into(),
-            }),
+            None if self.can_auto_create(name) => self
+                .cluster
+                .create_database(name, None, None)
+                .await
+                .map_err(|error| match error {
+                    // The database was dropped again concurrently.
+                    cluster::Error::DatabaseNotFound { name } => {
+                        Error::SchemaChanging { database: name }
+                    }
+                    error => error.into(),
+                }),
             None => self.refresh_and_get_database(name).await,
         }
     }
@@ -271,12 +366,21 @@ impl Ingest {
         // Box this cold path to keep the write future small.
         Box::pin(self.cluster.refresh()).await?;
         let catalog = self.cluster.catalog();
-        catalog.database(name).cloned().ok_or_else(|| match name.rsplit_once('/') {
-            Some((database, policy)) if catalog.database(database).is_some() => {
-                Error::RetentionPolicyNotFound { database: database.to_owned(), policy: policy.to_owned() }
-            }
-            _ => cluster::Error::DatabaseNotFound { name: name.to_owned() }.into(),
-        })
+        catalog
+            .database(name)
+            .cloned()
+            .ok_or_else(|| match name.rsplit_once('/') {
+                Some((database, policy)) if catalog.database(database).is_some() => {
+                    Error::RetentionPolicyNotFound {
+                        database: database.to_owned(),
+                        policy: policy.to_owned(),
+                    }
+                }
+                _ => cluster::Error::DatabaseNotFound {
+                    name: name.to_owned(),
+                }
+                .into(),
+            })
     }
 
     /// Parses `body` and commits any new tables and columns. Also returns the schema that the
@@ -291,17 +395,24 @@ impl Ingest {
         permit: &mut AdmissionPermit,
     ) -> Result<(ParsedBody, Arc<DatabaseSchema>), Error> {
         let was_full = self.cluster.has_full_schema();
-        let mut parsed = self.parse(request.precision, &database, map, body, arrival, permit).await?;
+        let mut parsed = self
+            .parse(request.precision, &database, map, body, arrival, permit)
+            .await?;
         if parsed.has_schema_rejections {
             // Clients drop rejected lines, so first check whether the conflicting table or database
             // has been dropped on another node.
             Box::pin(self.cluster.refresh()).await?;
             let latest = self.get_or_create_database(&database.name).await?;
-            if may_accept_after_refresh((&database, was_full), (&latest, self.cluster.has_full_schema())) {
+            if may_accept_after_refresh(
+                (&database, was_full),
+                (&latest, self.cluster.has_full_schema()),
+            ) {
                 database = latest;
                 // Free the batches, because the next parse releases their reservation.
                 parsed.batches = Vec::new();
-                parsed = self.parse(request.precision, &database, map, body, arrival, permit).await?;
+                parsed = self
+                    .parse(request.precision, &database, map, body, arrival, permit)
+                    .await?;
             }
         }
         for _ in 0..MAX_SCHEMA_UPDATE_ATTEMPTS {
@@ -311,7 +422,11 @@ impl Ingest {
             }
             // Columns that cannot be added are rejected line by line in the next parse, when the
             // catalog shows the conflict.
-            let committed = match self.cluster.add_columns(&database.name, std::mem::take(&mut parsed.schema_changes)).await {
+            let committed = match self
+                .cluster
+                .add_columns(&database.name, std::mem::take(&mut parsed.schema_changes))
+                .await
+            {
                 Ok(committed) => committed.catalog.database(&database.name).cloned(),
                 // The database was dropped in the meantime. Re-create it if allowed, as for writes
                 // to existing columns.
@@ -325,9 +440,13 @@ impl Ingest {
                     self.get_or_create_database(&database.name).await?
                 }
             };
-            parsed = self.parse(request.precision, &database, map, body, arrival, permit).await?;
+            parsed = self
+                .parse(request.precision, &database, map, body, arrival, permit)
+                .await?;
         }
-        Err(Error::SchemaChanging { database: database.name.to_string() })
+        Err(Error::SchemaChanging {
+            database: database.name.to_string(),
+        })
     }
 
     async fn parse(
@@ -340,8 +459,13 @@ impl Ingest {
         permit: &mut AdmissionPermit,
     ) -> Result<ParsedBody, Error> {
         let parsed = match body.len() {
-            ..=LARGE_BODY_BYTES => self.parse_inline(precision, database, map, body, *arrival, permit)?,
-            _ => self.parse_blocking(precision, database, map, body, *arrival, permit).await?,
+            ..=LARGE_BODY_BYTES => {
+                self.parse_inline(precision, database, map, body, *arrival, permit)?
+            }
+            _ => {
+                self.parse_blocking(precision, database, map, body, *arrival, permit)
+                    .await?
+            }
         };
         arrival.base_timestamp = parsed.base_timestamp;
         Ok(parsed)
@@ -357,12 +481,14 @@ impl Ingest {
         arrival: Arrival,
         permit: &mut AdmissionPermit,
     ) -> Result<ParsedBody, Error> {
-        let (ingest, database, map, body) = (self.clone(), database.clone(), map.clone(), body.clone());
+        let (ingest, database, map, body) =
+            (self.clone(), database.clone(), map.clone(), body.clone());
         // Move the permit into the task, so that it is held until parsing ends even if the request
         // is cancelled.
         let task_permit = permit.take();
         let parsing = tokio::task::spawn_blocking(move || {
-            let parsed = ingest.parse_inline(precision, &database, &map, &body, arrival, &task_permit);
+            let parsed =
+                ingest.parse_inline(precision, &database, &map, &body, arrival, &task_permit);
             (parsed, task_permit)
         });
         let (parsed, task_permit) = parsing.await.expect("the parser does not panic");
@@ -379,7 +505,10 @@ impl Ingest {
         arrival: Arrival,
         permit: &AdmissionPermit,
     ) -> Result<ParsedBody, Error> {
-        let options = ParseOptions { permit: Some(permit), ..self.parse_options(precision, database, map, arrival) };
+        let options = ParseOptions {
+            permit: Some(permit),
+            ..self.parse_options(precision, database, map, arrival)
+        };
         let mut parser = self.parsers.acquire(database.id);
         let parsed = parser.parse(body, &options);
         self.parsers.release(database.id, parser);
@@ -423,18 +552,29 @@ impl Ingest {
         // A body holds its permit while it waits for a leader. Writes to one stalled shard must not
         // use up the capacity of all others.
         if self.admission.is_half_full()
-            && let Some(shard_write) = shard_writes.iter().find(|shard_write| self.cluster.is_stalled(shard_write.range.shard))
+            && let Some(shard_write) = shard_writes
+                .iter()
+                .find(|shard_write| self.cluster.is_stalled(shard_write.range.shard))
         {
-            return Err(Error::ShardStalled { shard: shard_write.range.shard });
+            return Err(Error::ShardStalled {
+                shard: shard_write.range.shard,
+            });
         }
         // Fast path for the common case of a single shard.
         if shard_writes.len() == 1 {
-            let (in_flight, (shard, shard_write)) = self.prepare_shard_write(shard_writes.remove(0), &dedup_id, arrived_at);
+            let (in_flight, (shard, shard_write)) =
+                self.prepare_shard_write(shard_writes.remove(0), &dedup_id, arrived_at);
             return collect_results([(in_flight, self.cluster.write(shard, shard_write).await)]);
         }
-        let (in_flight, shard_writes): (Vec<InFlightWrite>, Vec<_>) =
-            shard_writes.into_iter().map(|shard_write| self.prepare_shard_write(shard_write, &dedup_id, arrived_at)).unzip();
-        collect_results(in_flight.into_iter().zip(self.cluster.write_all(shard_writes).await))
+        let (in_flight, shard_writes): (Vec<InFlightWrite>, Vec<_>) = shard_writes
+            .into_iter()
+            .map(|shard_write| self.prepare_shard_write(shard_write, &dedup_id, arrived_at))
+            .unzip();
+        collect_results(
+            in_flight
+                .into_iter()
+                .zip(self.cluster.write_all(shard_writes).await),
+        )
     }
 
     /// Assigns a producer id and sequence to a shard write. Returns the state needed to interpret
@@ -449,18 +589,39 @@ impl Ingest {
         let dedup_id = dedup_id(&range);
         let (producer_id, sequence, retry_window) = match dedup_id {
             Some((producer_id, sequence)) => (producer_id, sequence, RetryWindow::Day),
-            None => (self.options.producer_id, self.next_sequence.fetch_add(1, Relaxed), RetryWindow::Recent),
+            None => (
+                self.options.producer_id,
+                self.next_sequence.fetch_add(1, Relaxed),
+                RetryWindow::Recent,
+            ),
         };
-        let expected_rows: usize = dedup_id.map_or(0, |_| batches.iter().map(|batch| batch.rows()).sum());
-        let shard_write = ShardWrite { producer_id, sequence, arrived_at, range_version: range.version, retry_window, batches };
+        let expected_rows: usize =
+            dedup_id.map_or(0, |_| batches.iter().map(|batch| batch.rows()).sum());
+        let shard_write = ShardWrite {
+            producer_id,
+            sequence,
+            arrived_at,
+            range_version: range.version,
+            retry_window,
+            batches,
+        };
         let shard = range.shard;
-        (InFlightWrite { range, expected_rows }, (shard, shard_write))
+        (
+            InFlightWrite {
+                range,
+                expected_rows,
+            },
+            (shard, shard_write),
+        )
     }
 }
 
 /// Returns whether lines that the old schema rejected might be accepted now. Each argument is the
 /// database schema and whether the catalog was full.
-fn may_accept_after_refresh(before: (&Arc<DatabaseSchema>, bool), latest: (&Arc<DatabaseSchema>, bool)) -> bool {
+fn may_accept_after_refresh(
+    before: (&Arc<DatabaseSchema>, bool),
+    latest: (&Arc<DatabaseSchema>, bool),
+) -> bool {
     !Arc::ptr_eq(before.0, latest.0) || (before.1 && !latest.1)
 }
 
@@ -505,7 +666,9 @@ impl StaleRanges {
 
 /// Combines the results of shard writes into the ranges to retry. If any failed, returns an error
 /// instead, preferring a retryable one.
-fn collect_results(results: impl IntoIterator<Item = (InFlightWrite, cluster::Result<ApplyResult>)>) -> Result<StaleRanges, Error> {
+fn collect_results(
+    results: impl IntoIterator<Item = (InFlightWrite, cluster::Result<ApplyResult>)>,
+) -> Result<StaleRanges, Error> {
     let mut stale = StaleRanges::default();
     let mut worst: Option<Error> = None;
     for (in_flight, result) in results {
@@ -513,7 +676,9 @@ fn collect_results(results: impl IntoIterator<Item = (InFlightWrite, cluster::Re
             Err(error) => Error::from(error),
             Ok(applied) => match applied.outcome() {
                 // For a duplicate, the shard reports how many rows the original write stored.
-                ApplyOutcome::Stored { rows } if (*rows as usize) < in_flight.expected_rows => Error::IdempotencyConflict,
+                ApplyOutcome::Stored { rows } if (*rows as usize) < in_flight.expected_rows => {
+                    Error::IdempotencyConflict
+                }
                 ApplyOutcome::Stored { .. } => continue,
                 ApplyOutcome::WrongRange { .. } => {
                     stale.moved.push(in_flight.range);
@@ -523,10 +688,15 @@ fn collect_results(results: impl IntoIterator<Item = (InFlightWrite, cluster::Re
                     stale.dropped.push(in_flight.range);
                     continue;
                 }
-                ApplyOutcome::Applied | ApplyOutcome::Ignored => unreachable!("a write is either stored or not stored at all"),
+                ApplyOutcome::Applied | ApplyOutcome::Ignored => {
+                    unreachable!("a write is either stored or not stored at all")
+                }
             },
         };
-        if worst.as_ref().is_none_or(|w| w.kind() != ErrorKind::Unavailable) {
+        if worst
+            .as_ref()
+            .is_none_or(|w| w.kind() != ErrorKind::Unavailable)
+        {
             worst = Some(error);
         }
     }
@@ -562,7 +732,13 @@ mod tests {
     fn rejected_lines_may_be_accepted_once_the_catalog_has_space() {
         let database = |id| {
             let (name, routing_tag) = (DEFAULT_DATABASE.into(), DEFAULT_ROUTING_TAG.into());
-            Arc::new(DatabaseSchema { id: DatabaseId(id), name, routing_tag, retention_ns: None, tables: BTreeMap::new() })
+            Arc::new(DatabaseSchema {
+                id: DatabaseId(id),
+                name,
+                routing_tag,
+                retention_ns: None,
+                tables: BTreeMap::new(),
+            })
         };
         let (old, new) = (database(1), database(2));
         let cases = [
@@ -573,7 +749,11 @@ mod tests {
             ((&old, true), (&new, true), true),
         ];
         for (before, latest, may_fit) in cases {
-            assert_eq!(may_accept_after_refresh(before, latest), may_fit, "{before:?} {latest:?}");
+            assert_eq!(
+                may_accept_after_refresh(before, latest),
+                may_fit,
+                "{before:?} {latest:?}"
+            );
         }
     }
 }

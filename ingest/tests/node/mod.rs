@@ -47,9 +47,18 @@ impl HttpResponse {
 
     /// Returns the error body without `errorId`, which differs for every request.
     pub(crate) fn error(&self) -> Value {
-        assert_eq!(self.header("content-type"), Some("application/json"), "{}", self.headers);
+        assert_eq!(
+            self.header("content-type"),
+            Some("application/json"),
+            "{}",
+            self.headers
+        );
         let mut body = self.json();
-        let id = body.as_object_mut().expect("an object").remove("errorId").expect("an errorId");
+        let id = body
+            .as_object_mut()
+            .expect("an object")
+            .remove("errorId")
+            .expect("an errorId");
         assert_eq!(id.as_str().map(str::len), Some(32), "{id}");
         body
     }
@@ -59,7 +68,11 @@ impl HttpResponse {
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        self.headers.lines().filter_map(|line| line.split_once(": ")).find(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+        self.headers
+            .lines()
+            .filter_map(|line| line.split_once(": "))
+            .find(|(n, _)| n.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value)
     }
 }
 
@@ -99,7 +112,10 @@ impl TestNode {
             let time = time.clone();
             Arc::new(move || Timestamp(time.load(Relaxed)))
         };
-        let mut cluster = ClusterOptions { shards: 2, ..ClusterOptions::standalone("test", dir.path().to_owned(), clock.clone(), 7) };
+        let mut cluster = ClusterOptions {
+            shards: 2,
+            ..ClusterOptions::standalone("test", dir.path().to_owned(), clock.clone(), 7)
+        };
         configure_cluster(&mut cluster);
         let cluster = Cluster::start(cluster).await.expect("the node starts");
         let mut options = IngestOptions {
@@ -116,7 +132,13 @@ impl TestNode {
         let address = listener.local_addr().expect("an address").to_string();
         let router = ingest::http::router(ingest.clone());
         tokio::spawn(async move { axum::serve(listener, router).await });
-        TestNode { ingest, cluster, clock: time, address, _dir: dir }
+        TestNode {
+            ingest,
+            cluster,
+            clock: time,
+            address,
+            _dir: dir,
+        }
     }
 
     /// Sends a request with the given header lines and body.
@@ -137,44 +159,74 @@ impl TestNode {
 
     /// Sends raw bytes and reads the complete response.
     pub(crate) async fn send_raw(&self, bytes: &[u8]) -> HttpResponse {
-        let mut stream = TcpStream::connect(&self.address).await.expect("a connection");
-        stream.write_all(bytes).await.expect("the server reads the whole request");
+        let mut stream = TcpStream::connect(&self.address)
+            .await
+            .expect("a connection");
+        stream
+            .write_all(bytes)
+            .await
+            .expect("the server reads the whole request");
         TestNode::read_response(stream).await
     }
 
     /// Sends raw bytes, half-closes the connection and reads the complete response.
     pub(crate) async fn send_truncated(&self, bytes: &[u8]) -> HttpResponse {
-        let mut stream = TcpStream::connect(&self.address).await.expect("a connection");
-        stream.write_all(bytes).await.expect("the server reads the whole request");
-        stream.shutdown().await.expect("failed to half-close the connection");
+        let mut stream = TcpStream::connect(&self.address)
+            .await
+            .expect("a connection");
+        stream
+            .write_all(bytes)
+            .await
+            .expect("the server reads the whole request");
+        stream
+            .shutdown()
+            .await
+            .expect("failed to half-close the connection");
         TestNode::read_response(stream).await
     }
 
     async fn read_response(mut stream: TcpStream) -> HttpResponse {
         let mut bytes = Vec::new();
         stream.read_to_end(&mut bytes).await.expect("a response");
-        let end = bytes.windows(4).position(|w| w == b"\r\n\r\n").expect("response headers");
+        let end = bytes
+            .windows(4)
+            .position(|w| w == b"\r\n\r\n")
+            .expect("response headers");
         let headers = String::from_utf8(bytes[..end].to_vec()).expect("headers are UTF-8");
         let status = headers[9..12].parse().expect("a status");
-        HttpResponse { status, headers, body: bytes[end + 4..].to_vec() }
+        HttpResponse {
+            status,
+            headers,
+            body: bytes[end + 4..].to_vec(),
+        }
     }
 
     pub(crate) async fn write(&self, line: &str, body: &str) -> HttpResponse {
-        self.send(&format!("POST {line}"), &[], body.as_bytes()).await
+        self.send(&format!("POST {line}"), &[], body.as_bytes())
+            .await
     }
 
     /// Calls `Ingest::write` directly, with InfluxDB 3 query `parameters`. On a single-threaded
     /// runtime, writes that are started together are coalesced.
-    pub(crate) async fn write_in_process(&self, parameters: &str, body: &str) -> Result<WriteSummary, ingest::Error> {
-        let request = WriteRequest::parse("/api/v3/write_lp", parameters).expect("a write endpoint").expect("valid parameters");
+    pub(crate) async fn write_in_process(
+        &self,
+        parameters: &str,
+        body: &str,
+    ) -> Result<WriteSummary, ingest::Error> {
+        let request = WriteRequest::parse("/api/v3/write_lp", parameters)
+            .expect("a write endpoint")
+            .expect("valid parameters");
         let mut permit = self.ingest.admission().empty_permit();
         permit.reserve(body.len() as u64)?;
-        self.ingest.write(&request, body.to_owned().into(), None, &mut permit).await
+        self.ingest
+            .write(&request, body.to_owned().into(), None, &mut permit)
+            .await
     }
 
     /// Returns the number of coalesced writes and the total number of bodies in them.
     pub(crate) fn coalescing_counts(&self) -> [usize; 2] {
-        ["count", "sum"].map(|suffix| self.metric_value(&format!("alluvium_ingest_bundle_bodies_{suffix}")))
+        ["count", "sum"]
+            .map(|suffix| self.metric_value(&format!("alluvium_ingest_bundle_bodies_{suffix}")))
     }
 
     /// Returns the number of rows applied by this node's shards, including duplicates.
@@ -187,21 +239,32 @@ impl TestNode {
         self.ingest.metrics().register(&mut registry);
         self.cluster.metrics().register(&mut registry);
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("writing to memory");
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        value.expect("the metric exists").parse::<f64>().expect("a number") as usize
+        let value = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value
+            .expect("the metric exists")
+            .parse::<f64>()
+            .expect("a number") as usize
     }
 
     /// Writes `body` and asserts that the response is 204.
     pub(crate) async fn write_ok(&self, line: &str, body: &str) {
         let response = self.write(line, body).await;
-        assert_eq!((response.status, response.text().as_str()), (204, ""), "{line}: {body}");
+        assert_eq!(
+            (response.status, response.text().as_str()),
+            (204, ""),
+            "{line}: {body}"
+        );
     }
 
     /// Returns the rows of a table as sorted lines of text. The result is empty if the table does
     /// not exist.
     pub(crate) async fn rows(&self, database: &str, table: &str) -> Vec<String> {
         let catalog = self.cluster.catalog();
-        let Some(table) = catalog.database(database).and_then(|d| d.tables.get(table)) else { return Vec::new() };
+        let Some(table) = catalog.database(database).and_then(|d| d.tables.get(table)) else {
+            return Vec::new();
+        };
         let schema = arrow_schema(table);
         let scan_column = |name: &str| match table.column(name) {
             Some(column) => ScanColumn::Column(column.id),
@@ -209,7 +272,11 @@ impl TestNode {
         };
         let request = ScanRequest {
             table: table.clone(),
-            projection: schema.fields().iter().map(|f| scan_column(f.name())).collect(),
+            projection: schema
+                .fields()
+                .iter()
+                .map(|f| scan_column(f.name()))
+                .collect(),
             times: i64::MIN..=i64::MAX,
             tags: Vec::new(),
             batch_rows: 1_000,
@@ -219,12 +286,20 @@ impl TestNode {
         for shard in self.cluster.shards() {
             let view = self.cluster.read(shard).await.expect("a view");
             for batch in view.scan(&request).expect("a scan") {
-                let text = pretty_format_batches(&[batch.expect("a batch")]).expect("a table").to_string();
+                let text = pretty_format_batches(&[batch.expect("a batch")])
+                    .expect("a table")
+                    .to_string();
                 let cells = |line: &str| {
-                    let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
+                    let cells: Vec<&str> =
+                        line.trim_matches('|').split('|').map(str::trim).collect();
                     cells.join(" ").trim_end().to_owned()
                 };
-                rows.extend(text.lines().skip(3).filter(|line| line.starts_with('|')).map(cells));
+                rows.extend(
+                    text.lines()
+                        .skip(3)
+                        .filter(|line| line.starts_with('|'))
+                        .map(cells),
+                );
             }
         }
         rows.sort();

@@ -25,17 +25,46 @@ pub(crate) struct TwoNodeCluster {
 
 impl TwoNodeCluster {
     pub(crate) async fn start() -> TwoNodeCluster {
-        let (metadata_paused, shard_1_blocked) = (watch::Sender::new(false), watch::Sender::new(false));
+        let (metadata_paused, shard_1_blocked) =
+            (watch::Sender::new(false), watch::Sender::new(false));
         let [first, second] = [listener().await, listener().await];
-        let join = vec![first.local_addr().unwrap().to_string(), second.local_addr().unwrap().to_string()];
-        let storage = start(1, "storage", first, &join, Some(1), [&metadata_paused, &shard_1_blocked]).await;
-        let ingest = start(2, "ingest", second, &join, None, [&metadata_paused, &shard_1_blocked]).await;
-        TwoNodeCluster { storage, ingest, shard_1_blocked, metadata_paused }
+        let join = vec![
+            first.local_addr().unwrap().to_string(),
+            second.local_addr().unwrap().to_string(),
+        ];
+        let storage = start(
+            1,
+            "storage",
+            first,
+            &join,
+            Some(1),
+            [&metadata_paused, &shard_1_blocked],
+        )
+        .await;
+        let ingest = start(
+            2,
+            "ingest",
+            second,
+            &join,
+            None,
+            [&metadata_paused, &shard_1_blocked],
+        )
+        .await;
+        TwoNodeCluster {
+            storage,
+            ingest,
+            shard_1_blocked,
+            metadata_paused,
+        }
     }
 
     /// Brings the ingest node's metadata up to date and then withholds further updates.
     pub(crate) async fn pause_metadata_updates(&self) {
-        self.ingest.cluster.refresh().await.expect("the metadata group has a leader");
+        self.ingest
+            .cluster
+            .refresh()
+            .await
+            .expect("the metadata group has a leader");
         self.metadata_paused.send_replace(true);
     }
 
@@ -44,11 +73,17 @@ impl TwoNodeCluster {
         let storage = &self.storage.cluster;
         let child = storage.split_shard(ShardId(1), None).await.unwrap();
         let is_split = async {
-            while !storage.operations().iter().any(|m| m.child == Some(child) && m.state == OperationState::Done) {
+            while !storage
+                .operations()
+                .iter()
+                .any(|m| m.child == Some(child) && m.state == OperationState::Done)
+            {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, is_split).await.expect("timed out waiting for the split");
+        tokio::time::timeout(TIMEOUT, is_split)
+            .await
+            .expect("timed out waiting for the split");
     }
 }
 
@@ -67,20 +102,39 @@ async fn start(
     let peer_server = PeerServer::new(PeerSecurity::default());
     let rpc = listener.local_addr().unwrap().to_string();
     let handler = {
-        let (peer_server, metadata_paused, shard_1_blocked) = (peer_server.clone(), metadata_paused.clone(), shard_1_blocked.clone());
+        let (peer_server, metadata_paused, shard_1_blocked) = (
+            peer_server.clone(),
+            metadata_paused.clone(),
+            shard_1_blocked.clone(),
+        );
         move |request: http::Request<hyper::body::Incoming>| {
-            let (peer_server, metadata_paused, shard_1_blocked) = (peer_server.clone(), metadata_paused.clone(), shard_1_blocked.clone());
+            let (peer_server, metadata_paused, shard_1_blocked) = (
+                peer_server.clone(),
+                metadata_paused.clone(),
+                shard_1_blocked.clone(),
+            );
             async move {
                 let path = request.uri().path().to_owned();
-                if matches!(&*path, "/peer/v1/metadata/read" | "/peer/v1/metadata/decide") {
+                if matches!(
+                    &*path,
+                    "/peer/v1/metadata/read" | "/peer/v1/metadata/decide"
+                ) {
                     metadata_paused.send_replace(false);
                 }
                 if path == "/peer/v1/shards/1/write" {
-                    shard_1_blocked.subscribe().wait_for(|shard_1_blocked| !shard_1_blocked).await.expect("this closure has a sender");
+                    shard_1_blocked
+                        .subscribe()
+                        .wait_for(|shard_1_blocked| !shard_1_blocked)
+                        .await
+                        .expect("this closure has a sender");
                 }
                 let response = peer_server.handle(request).await;
                 if path.starts_with("/peer/v1/metadata/after/") {
-                    metadata_paused.subscribe().wait_for(|metadata_paused| !metadata_paused).await.expect("this closure has a sender");
+                    metadata_paused
+                        .subscribe()
+                        .wait_for(|metadata_paused| !metadata_paused)
+                        .await
+                        .expect("this closure has a sender");
                 }
                 response
             }

@@ -28,8 +28,16 @@ impl Bitmap {
 
     /// Creates a bitmap with one bit per item, set where `is_set` returns true.
     pub fn from_predicate<T>(items: &[T], is_set: impl Fn(&T) -> bool) -> Bitmap {
-        let word = |chunk: &[T]| chunk.iter().rev().fold(0, |word, item| word << 1 | u64::from(is_set(item)));
-        Bitmap { words: items.chunks(64).map(word).collect(), len: items.len() }
+        let word = |chunk: &[T]| {
+            chunk
+                .iter()
+                .rev()
+                .fold(0, |word, item| word << 1 | u64::from(is_set(item)))
+        };
+        Bitmap {
+            words: items.chunks(64).map(word).collect(),
+            len: items.len(),
+        }
     }
 
     /// Returns the number of bits.
@@ -81,7 +89,10 @@ impl Bitmap {
             self.push(value);
             remaining -= 1;
         }
-        self.words.resize(self.words.len() + remaining.div_ceil(64), if value { u64::MAX } else { 0 });
+        self.words.resize(
+            self.words.len() + remaining.div_ceil(64),
+            if value { u64::MAX } else { 0 },
+        );
         self.len += remaining;
         self.clear_unused_bits();
     }
@@ -158,7 +169,8 @@ impl Strings {
     /// Returns the string of row `i`.
     pub fn get(&self, i: usize) -> &str {
         let start = if i == 0 { 0 } else { self.ends[i - 1] as usize };
-        std::str::from_utf8(&self.bytes[start..self.ends[i] as usize]).expect("strings are validated on insertion")
+        std::str::from_utf8(&self.bytes[start..self.ends[i] as usize])
+            .expect("strings are validated on insertion")
     }
 
     /// Appends a string.
@@ -195,8 +207,14 @@ impl Values {
             ColumnType::F64 => Values::F64(Numbers::with_capacity(rows)),
             ColumnType::I64 => Values::I64(Numbers::with_capacity(rows)),
             ColumnType::U64 => Values::U64(Numbers::with_capacity(rows)),
-            ColumnType::Bool => Values::Bool(Bitmap { words: Words::with_capacity(rows.div_ceil(64)), len: 0 }),
-            ColumnType::Str => Values::Str(Strings { bytes: Vec::new(), ends: Vec::with_capacity(rows) }),
+            ColumnType::Bool => Values::Bool(Bitmap {
+                words: Words::with_capacity(rows.div_ceil(64)),
+                len: 0,
+            }),
+            ColumnType::Str => Values::Str(Strings {
+                bytes: Vec::new(),
+                ends: Vec::with_capacity(rows),
+            }),
         }
     }
 
@@ -255,7 +273,10 @@ impl Values {
             }
             (Values::Str(to), Values::Str(from)) if start < end => {
                 let first = if start == 0 { 0 } else { from.ends[start - 1] };
-                let (bytes, ends) = (&from.bytes[first as usize..from.ends[end - 1] as usize], &from.ends[start..end]);
+                let (bytes, ends) = (
+                    &from.bytes[first as usize..from.ends[end - 1] as usize],
+                    &from.ends[start..end],
+                );
                 let base = to.bytes.len() as u32;
                 to.bytes.extend_from_slice(bytes);
                 to.ends.extend(ends.iter().map(|end| end - first + base));
@@ -269,15 +290,28 @@ impl Values {
     /// Appends the rows of `from` at the indices `rows`. Both columns must have the same type.
     pub fn extend_from(&mut self, from: &Values, rows: &[u32]) {
         match (self, from) {
-            (Values::F64(to), Values::F64(from)) => to.extend(rows.iter().map(|&r| from[r as usize])),
-            (Values::I64(to), Values::I64(from)) => to.extend(rows.iter().map(|&r| from[r as usize])),
-            (Values::U64(to), Values::U64(from)) => to.extend(rows.iter().map(|&r| from[r as usize])),
-            (Values::Bool(to), Values::Bool(from)) => rows.iter().for_each(|&r| to.push(from.get(r as usize))),
+            (Values::F64(to), Values::F64(from)) => {
+                to.extend(rows.iter().map(|&r| from[r as usize]))
+            }
+            (Values::I64(to), Values::I64(from)) => {
+                to.extend(rows.iter().map(|&r| from[r as usize]))
+            }
+            (Values::U64(to), Values::U64(from)) => {
+                to.extend(rows.iter().map(|&r| from[r as usize]))
+            }
+            (Values::Bool(to), Values::Bool(from)) => {
+                rows.iter().for_each(|&r| to.push(from.get(r as usize)))
+            }
             (Values::Str(to), Values::Str(from)) => {
                 for &row in rows {
                     let row = row as usize;
-                    let start = if row == 0 { 0 } else { from.ends[row - 1] as usize };
-                    to.bytes.extend_from_slice(&from.bytes[start..from.ends[row] as usize]);
+                    let start = if row == 0 {
+                        0
+                    } else {
+                        from.ends[row - 1] as usize
+                    };
+                    to.bytes
+                        .extend_from_slice(&from.bytes[start..from.ends[row] as usize]);
                     to.ends.push(to.bytes.len() as u32);
                 }
             }

@@ -29,15 +29,27 @@ impl PointBatch {
         let rows = self.rows();
         debug_assert!(rows > 0 && rows <= MAX_ROWS && self.row_series.len() == rows);
         out.reserve(self.encoded_len_bound());
-        let identity = self.series() == rows && self.row_series.iter().enumerate().all(|(i, &s)| s as usize == i);
+        let identity = self.series() == rows
+            && self
+                .row_series
+                .iter()
+                .enumerate()
+                .all(|(i, &s)| s as usize == i);
         let series_width: u8 = match self.series() {
             _ if identity => 0,
             n if n <= 1 << 8 => 1,
             n if n <= 1 << 16 => 2,
             _ => 4,
         };
-        let (min, max) = self.times.iter().fold((i64::MAX, i64::MIN), |(lo, hi), &t| (lo.min(t), hi.max(t)));
-        let time_width: u8 = if max.wrapping_sub(min) as u64 <= u64::from(u32::MAX) { 4 } else { 8 };
+        let (min, max) = self
+            .times
+            .iter()
+            .fold((i64::MAX, i64::MIN), |(lo, hi), &t| (lo.min(t), hi.max(t)));
+        let time_width: u8 = if max.wrapping_sub(min) as u64 <= u64::from(u32::MAX) {
+            4
+        } else {
+            8
+        };
         put_u32(out, self.table.0);
         put_u32(out, self.schema_version);
         put_u32(out, rows as u32);
@@ -56,9 +68,13 @@ impl PointBatch {
         }
         out.extend_from_slice(&min.to_le_bytes());
         if time_width == 4 {
-            put_fixed(out, &self.times, |t| (t.wrapping_sub(min) as u32).to_le_bytes());
+            put_fixed(out, &self.times, |t| {
+                (t.wrapping_sub(min) as u32).to_le_bytes()
+            });
         } else {
-            put_fixed(out, &self.times, |t| (t.wrapping_sub(min) as u64).to_le_bytes());
+            put_fixed(out, &self.times, |t| {
+                (t.wrapping_sub(min) as u64).to_le_bytes()
+            });
         }
         for column in &self.columns {
             debug_assert_eq!(column.values.len(), rows);
@@ -74,7 +90,9 @@ impl PointBatch {
                 Values::I64(v) => {
                     let min = v.iter().copied().min().unwrap_or(0);
                     let max = v.iter().copied().max().unwrap_or(0);
-                    put_narrow_integers(out, min as u64, max.wrapping_sub(min) as u64, v, |x| x.wrapping_sub(min) as u64);
+                    put_narrow_integers(out, min as u64, max.wrapping_sub(min) as u64, v, |x| {
+                        x.wrapping_sub(min) as u64
+                    });
                 }
                 Values::U64(v) => {
                     let min = v.iter().copied().min().unwrap_or(0);
@@ -112,13 +130,22 @@ impl PointBatch {
         let key_bytes = r.u32("key bytes")? as usize;
         let key_ends: Numbers<u32> = r.u32s(series, "key ends")?;
         let keys = r.take(key_bytes, "keys")?.to_vec();
-        if key_ends.windows(2).any(|w| w[0] > w[1]) || key_ends.last() != Some(&(key_bytes as u32)) {
+        if key_ends.windows(2).any(|w| w[0] > w[1]) || key_ends.last() != Some(&(key_bytes as u32))
+        {
             return Err(r.error("key ends"));
         }
         let row_series: Numbers<u32> = match series_width {
             0 if series == rows => (0..rows as u32).collect(),
-            1 => r.take(rows, "row series")?.iter().map(|&b| u32::from(b)).collect(),
-            2 => r.take(rows * 2, "row series")?.chunks_exact(2).map(|c| u32::from(u16::from_le_bytes([c[0], c[1]]))).collect(),
+            1 => r
+                .take(rows, "row series")?
+                .iter()
+                .map(|&b| u32::from(b))
+                .collect(),
+            2 => r
+                .take(rows * 2, "row series")?
+                .chunks_exact(2)
+                .map(|c| u32::from(u16::from_le_bytes([c[0], c[1]])))
+                .collect(),
             4 => r.u32s(rows, "row series")?,
             _ => return Err(r.error("series width")),
         };
@@ -127,12 +154,27 @@ impl PointBatch {
         }
         let min = r.u64("time")? as i64;
         let times: Numbers<i64> = match time_width {
-            4 => r.take(rows * 4, "times")?.chunks_exact(4).map(|c| min.wrapping_add(i64::from(le_u32(c)))).collect(),
-            8 => r.take(rows * 8, "times")?.chunks_exact(8).map(|c| min.wrapping_add(le_u64(c) as i64)).collect(),
+            4 => r
+                .take(rows * 4, "times")?
+                .chunks_exact(4)
+                .map(|c| min.wrapping_add(i64::from(le_u32(c))))
+                .collect(),
+            8 => r
+                .take(rows * 8, "times")?
+                .chunks_exact(8)
+                .map(|c| min.wrapping_add(le_u64(c) as i64))
+                .collect(),
             _ => return Err(r.error("time width")),
         };
-        let mut batch =
-            PointBatch { table, schema_version, keys, key_ends, row_series, times, columns: Vec::with_capacity(columns.min(1024)) };
+        let mut batch = PointBatch {
+            table,
+            schema_version,
+            keys,
+            key_ends,
+            row_series,
+            times,
+            columns: Vec::with_capacity(columns.min(1024)),
+        };
         for _ in 0..columns {
             let column = r.column(rows)?;
             batch.columns.push(column);
@@ -148,11 +190,18 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn error(&self, what: &'static str) -> DecodeError {
-        DecodeError { element: what, offset: self.offset }
+        DecodeError {
+            element: what,
+            offset: self.offset,
+        }
     }
 
     fn take(&mut self, n: usize, what: &'static str) -> Result<&'a [u8], DecodeError> {
-        let bytes = self.offset.checked_add(n).and_then(|end| self.bytes.get(self.offset..end)).ok_or(self.error(what))?;
+        let bytes = self
+            .offset
+            .checked_add(n)
+            .and_then(|end| self.bytes.get(self.offset..end))
+            .ok_or(self.error(what))?;
         self.offset += n;
         Ok(bytes)
     }
@@ -174,13 +223,21 @@ impl<'a> Reader<'a> {
         Ok(le_u64(self.take(8, what)?))
     }
 
-    fn u32s<C: FromIterator<u32>>(&mut self, n: usize, what: &'static str) -> Result<C, DecodeError> {
+    fn u32s<C: FromIterator<u32>>(
+        &mut self,
+        n: usize,
+        what: &'static str,
+    ) -> Result<C, DecodeError> {
         let bytes = self.take(n.checked_mul(4).ok_or(self.error(what))?, what)?;
         Ok(bytes.chunks_exact(4).map(le_u32).collect())
     }
 
     fn bitmap(&mut self, rows: usize, what: &'static str) -> Result<Bitmap, DecodeError> {
-        let words = self.take(rows.div_ceil(64) * 8, what)?.chunks_exact(8).map(le_u64).collect();
+        let words = self
+            .take(rows.div_ceil(64) * 8, what)?
+            .chunks_exact(8)
+            .map(le_u64)
+            .collect();
         Ok(Bitmap::from_words(words, rows))
     }
 
@@ -189,10 +246,22 @@ impl<'a> Reader<'a> {
         let min = self.u64("integer minimum")?;
         let bytes = self.take(rows * width.min(8), "integers")?;
         Ok(match width {
-            1 => bytes.iter().map(|&b| min.wrapping_add(u64::from(b))).collect(),
-            2 => bytes.chunks_exact(2).map(|c| min.wrapping_add(u64::from(u16::from_le_bytes([c[0], c[1]])))).collect(),
-            4 => bytes.chunks_exact(4).map(|c| min.wrapping_add(u64::from(le_u32(c)))).collect(),
-            8 => bytes.chunks_exact(8).map(|c| min.wrapping_add(le_u64(c))).collect(),
+            1 => bytes
+                .iter()
+                .map(|&b| min.wrapping_add(u64::from(b)))
+                .collect(),
+            2 => bytes
+                .chunks_exact(2)
+                .map(|c| min.wrapping_add(u64::from(u16::from_le_bytes([c[0], c[1]]))))
+                .collect(),
+            4 => bytes
+                .chunks_exact(4)
+                .map(|c| min.wrapping_add(u64::from(le_u32(c))))
+                .collect(),
+            8 => bytes
+                .chunks_exact(8)
+                .map(|c| min.wrapping_add(le_u64(c)))
+                .collect(),
             _ => return Err(self.error("integer width")),
         })
     }
@@ -209,9 +278,19 @@ impl<'a> Reader<'a> {
         let values = match kind {
             ColumnType::F64 => {
                 let bytes = self.take(rows * 8, "floats")?;
-                Values::F64(bytes.chunks_exact(8).map(|c| f64::from_bits(le_u64(c))).collect())
+                Values::F64(
+                    bytes
+                        .chunks_exact(8)
+                        .map(|c| f64::from_bits(le_u64(c)))
+                        .collect(),
+                )
             }
-            ColumnType::I64 => Values::I64(self.narrow_integers(rows)?.into_iter().map(|v| v as i64).collect()),
+            ColumnType::I64 => Values::I64(
+                self.narrow_integers(rows)?
+                    .into_iter()
+                    .map(|v| v as i64)
+                    .collect(),
+            ),
             ColumnType::U64 => Values::U64(self.narrow_integers(rows)?),
             ColumnType::Bool => Values::Bool(self.bitmap(rows, "booleans")?),
             ColumnType::Str => {
@@ -219,11 +298,15 @@ impl<'a> Reader<'a> {
                 let ends: Vec<u32> = self.u32s(rows, "text ends")?;
                 let bytes = self.take(total, "text")?;
                 let text = std::str::from_utf8(bytes).map_err(|_| self.error("text"))?;
-                let ends_are_valid = ends.windows(2).all(|w| w[0] <= w[1]) && ends.last() == Some(&(total as u32));
+                let ends_are_valid =
+                    ends.windows(2).all(|w| w[0] <= w[1]) && ends.last() == Some(&(total as u32));
                 if !ends_are_valid || !ends.iter().all(|&e| text.is_char_boundary(e as usize)) {
                     return Err(self.error("text ends"));
                 }
-                Values::Str(Strings { bytes: bytes.to_vec(), ends })
+                Values::Str(Strings {
+                    bytes: bytes.to_vec(),
+                    ends,
+                })
             }
         };
         Ok(FieldColumn { id, values, valid })
@@ -245,11 +328,21 @@ fn put_u32(out: &mut Vec<u8>, value: u32) {
 /// Appends each value as `N` bytes. The length is known, so `out` reserves once and the loop
 /// compiles to plain stores.
 #[inline]
-fn put_fixed<T: Copy, const N: usize>(out: &mut Vec<u8>, values: &[T], bytes: impl Fn(T) -> [u8; N]) {
+fn put_fixed<T: Copy, const N: usize>(
+    out: &mut Vec<u8>,
+    values: &[T],
+    bytes: impl Fn(T) -> [u8; N],
+) {
     out.extend(values.iter().flat_map(|&value| bytes(value)));
 }
 
-fn put_narrow_integers<T: Copy>(out: &mut Vec<u8>, min: u64, span: u64, values: &[T], delta: impl Fn(T) -> u64) {
+fn put_narrow_integers<T: Copy>(
+    out: &mut Vec<u8>,
+    min: u64,
+    span: u64,
+    values: &[T],
+    delta: impl Fn(T) -> u64,
+) {
     let width: u8 = match span {
         0..=0xff => 1,
         0x100..=0xffff => 2,

@@ -82,7 +82,11 @@ impl PointBatch {
     /// Returns the key of series `i`.
     #[inline]
     pub fn key(&self, i: usize) -> &[u8] {
-        let start = if i == 0 { 0 } else { self.key_ends[i - 1] as usize };
+        let start = if i == 0 {
+            0
+        } else {
+            self.key_ends[i - 1] as usize
+        };
         &self.keys[start..self.key_ends[i] as usize]
     }
 
@@ -90,7 +94,9 @@ impl PointBatch {
     /// unique.
     pub fn push_series(&mut self, key: &[u8]) -> u32 {
         self.keys.extend_from_slice(key);
-        self.key_ends.push(u32::try_from(self.keys.len()).expect("the keys of one batch are far below 4 GiB"));
+        self.key_ends.push(
+            u32::try_from(self.keys.len()).expect("the keys of one batch are far below 4 GiB"),
+        );
         (self.key_ends.len() - 1) as u32
     }
 
@@ -107,11 +113,16 @@ impl PointBatch {
         }
         let matches_schema = |column: &FieldColumn| {
             // A column that is missing from the schema is newer than the schema.
-            table.column_by_id(column.id).is_none_or(|existing| existing.kind == ColumnKind::Field(column.values.kind()))
+            table
+                .column_by_id(column.id)
+                .is_none_or(|existing| existing.kind == ColumnKind::Field(column.values.kind()))
         };
         match self.columns.iter().all(matches_schema) {
             true => Ok(()),
-            false => Err(DecodeError { element: "column (type does not match the table schema)", offset: 0 }),
+            false => Err(DecodeError {
+                element: "column (type does not match the table schema)",
+                offset: 0,
+            }),
         }
     }
 
@@ -145,16 +156,27 @@ impl PointBatch {
             if *part_index == UNASSIGNED {
                 let owner = owners[series as usize];
                 *part_index = *part_of_owner.entry(owner).or_insert_with(|| {
-                    parts.push((owner, PointBatch::new(self.table, self.schema_version), Vec::new()));
+                    parts.push((
+                        owner,
+                        PointBatch::new(self.table, self.schema_version),
+                        Vec::new(),
+                    ));
                     parts.len() as u32 - 1
                 });
-                *series_index = parts[*part_index as usize].1.push_series(self.key(series as usize));
+                *series_index = parts[*part_index as usize]
+                    .1
+                    .push_series(self.key(series as usize));
             }
             let (_, part, rows) = &mut parts[*part_index as usize];
             part.row_series.push(*series_index);
             rows.push(row as u32);
         }
-        parts.into_iter().filter_map(|(owner, part, rows)| self.copy_rows_into(part, &rows).map(|part| (owner, part))).collect()
+        parts
+            .into_iter()
+            .filter_map(|(owner, part, rows)| {
+                self.copy_rows_into(part, &rows).map(|part| (owner, part))
+            })
+            .collect()
     }
 
     fn copy_rows_into(&self, mut part: PointBatch, rows: &[u32]) -> Option<PointBatch> {
@@ -174,7 +196,11 @@ impl PointBatch {
             }
             let mut values = Values::new(column.values.kind());
             values.extend_from(&column.values, rows);
-            part.columns.push(FieldColumn { id: column.id, values, valid: valid.filter(|_| present < rows.len()) });
+            part.columns.push(FieldColumn {
+                id: column.id,
+                values,
+                valid: valid.filter(|_| present < rows.len()),
+            });
         }
         Some(part)
     }

@@ -30,28 +30,48 @@ fn any_values(rows: usize) -> impl Strategy<Value = Values> {
 fn any_batch() -> impl Strategy<Value = PointBatch> {
     (1usize..200, 1usize..40).prop_flat_map(|(rows, series)| {
         let series = series.min(rows);
-        let columns = prop::collection::vec((any_values(rows), prop::option::of(prop::collection::vec(any::<bool>(), rows))), 0..5);
-        let times = prop_oneof![prop::collection::vec(any::<i64>(), rows), prop::collection::vec(0i64..1_000_000, rows)];
-        (times, prop::collection::vec(0..series as u32, rows), columns).prop_map(move |(times, mut row_series, columns)| {
-            let mut batch = PointBatch::new(TableId(3), 9);
-            if series == rows {
-                row_series = (0..rows as u32).collect();
-            }
-            for s in 0..series {
-                batch.push_series(SeriesKey::new([Some(format!("device-{s}").as_str())]).as_bytes());
-            }
-            batch.times = times.into();
-            batch.row_series = row_series.into();
-            for (i, (values, valid)) in columns.into_iter().enumerate() {
-                let valid = valid.map(|bits| {
-                    let mut bitmap = Bitmap::default();
-                    bits.into_iter().for_each(|b| bitmap.push(b));
-                    bitmap
-                });
-                batch.columns.push(FieldColumn { id: ColumnId(i as u16 + 1), values, valid });
-            }
-            batch
-        })
+        let columns = prop::collection::vec(
+            (
+                any_values(rows),
+                prop::option::of(prop::collection::vec(any::<bool>(), rows)),
+            ),
+            0..5,
+        );
+        let times = prop_oneof![
+            prop::collection::vec(any::<i64>(), rows),
+            prop::collection::vec(0i64..1_000_000, rows)
+        ];
+        (
+            times,
+            prop::collection::vec(0..series as u32, rows),
+            columns,
+        )
+            .prop_map(move |(times, mut row_series, columns)| {
+                let mut batch = PointBatch::new(TableId(3), 9);
+                if series == rows {
+                    row_series = (0..rows as u32).collect();
+                }
+                for s in 0..series {
+                    batch.push_series(
+                        SeriesKey::new([Some(format!("device-{s}").as_str())]).as_bytes(),
+                    );
+                }
+                batch.times = times.into();
+                batch.row_series = row_series.into();
+                for (i, (values, valid)) in columns.into_iter().enumerate() {
+                    let valid = valid.map(|bits| {
+                        let mut bitmap = Bitmap::default();
+                        bits.into_iter().for_each(|b| bitmap.push(b));
+                        bitmap
+                    });
+                    batch.columns.push(FieldColumn {
+                        id: ColumnId(i as u16 + 1),
+                        values,
+                        valid,
+                    });
+                }
+                batch
+            })
     })
 }
 
@@ -123,13 +143,30 @@ proptest! {
 #[test]
 fn validation_rejects_bad_keys_and_column_types() {
     let mut table = TableSchema::new(TableId(3), DatabaseId(1), "phone".into());
-    table.add(&NewColumn { name: "battery".into(), field: Some(ColumnType::F64) }, "device_id", 10).unwrap();
+    table
+        .add(
+            &NewColumn {
+                name: "battery".into(),
+                field: Some(ColumnType::F64),
+            },
+            "device_id",
+            10,
+        )
+        .unwrap();
     let mut batch = PointBatch::new(TableId(3), 2);
     batch.push_series(SeriesKey::new([Some("p1")]).as_bytes());
     (batch.row_series, batch.times) = (vec![0].into(), vec![1].into());
-    batch.columns.push(FieldColumn { id: ColumnId(1), values: Values::F64([0.5].into_iter().collect()), valid: None });
+    batch.columns.push(FieldColumn {
+        id: ColumnId(1),
+        values: Values::F64([0.5].into_iter().collect()),
+        valid: None,
+    });
     // A column that is not yet in this node's schema.
-    batch.columns.push(FieldColumn { id: ColumnId(2), values: Values::I64([1].into_iter().collect()), valid: None });
+    batch.columns.push(FieldColumn {
+        id: ColumnId(2),
+        values: Values::I64([1].into_iter().collect()),
+        valid: None,
+    });
     assert_eq!(batch.validate(&table), Ok(()));
     let mut truncated = batch.clone();
     truncated.keys.pop();

@@ -33,22 +33,39 @@ pub(crate) async fn execute_command(
             }
             Ok("compacted".to_owned())
         }
-        Command::CreateDatabase { name, if_not_exists, routing_tag, retention_ns } => {
+        Command::CreateDatabase {
+            name,
+            if_not_exists,
+            routing_tag,
+            retention_ns,
+        } => {
             if cluster.catalog().database(&name).is_some() {
                 return match if_not_exists {
                     true => Ok(format!("database {name} already exists")),
-                    false => Err(Error::sql(format!("database {name} already exists: use CREATE DATABASE IF NOT EXISTS to ignore this"))),
+                    false => Err(Error::sql(format!(
+                        "database {name} already exists: use CREATE DATABASE IF NOT EXISTS to \
+                         ignore this"
+                    ))),
                 };
             }
-            match cluster.create_database(&name, routing_tag.as_deref(), retention_ns).await {
+            match cluster
+                .create_database(&name, routing_tag.as_deref(), retention_ns)
+                .await
+            {
                 // Another node created it concurrently.
-                Err(cluster::Error::DatabaseExists { .. }) if if_not_exists => Ok(format!("database {name} already exists")),
-                result => result.map(|_| format!("created database {name}")).map_err(Error::from),
+                Err(cluster::Error::DatabaseExists { .. }) if if_not_exists => {
+                    Ok(format!("database {name} already exists"))
+                }
+                result => result
+                    .map(|_| format!("created database {name}"))
+                    .map_err(Error::from),
             }
         }
         Command::DropDatabase { name, if_exists } => {
             match find_database(engine, &name).await {
-                Err(Error::DatabaseNotFound { .. }) if if_exists => return Ok(format!("database {name} does not exist")),
+                Err(Error::DatabaseNotFound { .. }) if if_exists => {
+                    return Ok(format!("database {name} does not exist"));
+                }
                 lookup => lookup?,
             };
             cluster.drop_database(&name).await?;
@@ -65,7 +82,10 @@ pub(crate) async fn execute_command(
             cluster.drop_table(table_database, &name.table).await?;
             Ok(format!("dropped table {}", name.table))
         }
-        Command::SetRetention { database, retention_ns } => {
+        Command::SetRetention {
+            database,
+            retention_ns,
+        } => {
             find_database(engine, &database).await?;
             cluster.set_retention(&database, retention_ns).await?;
             Ok(format!("set retention of database {database}"))
@@ -100,7 +120,12 @@ async fn resolve_tables(
             }
             vec![None]
         }
-        (None, Some(only_database)) => find_database(engine, only_database).await?.tables.values().map(|table| Some(table.id)).collect(),
+        (None, Some(only_database)) => find_database(engine, only_database)
+            .await?
+            .tables
+            .values()
+            .map(|table| Some(table.id))
+            .collect(),
     })
 }
 
@@ -110,7 +135,14 @@ async fn find_database(engine: &EngineState, name: &str) -> Result<Arc<DatabaseS
     if engine.cluster.catalog().database(name).is_none() && engine.cluster.peers().is_some() {
         engine.cluster.refresh().await?;
     }
-    engine.cluster.catalog().database(name).cloned().ok_or_else(|| Error::DatabaseNotFound { name: name.to_owned() })
+    engine
+        .cluster
+        .catalog()
+        .database(name)
+        .cloned()
+        .ok_or_else(|| Error::DatabaseNotFound {
+            name: name.to_owned(),
+        })
 }
 
 /// Looks up a table. Refreshes the catalog on a miss.
@@ -122,6 +154,9 @@ async fn find_table(engine: &EngineState, database: &str, name: &TableName) -> R
     }
     match database.tables.get(&*name.table) {
         Some(table) => Ok(table.id),
-        None => Err(Error::sql(format!("table '{}.{}' not found", database.name, name.table))),
+        None => Err(Error::sql(format!(
+            "table '{}.{}' not found",
+            database.name, name.table
+        ))),
     }
 }

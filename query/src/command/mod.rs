@@ -85,7 +85,9 @@ impl ShowTarget {
         let has_table = |table: &str| match database.as_str() {
             SYSTEM => system_tables::NAMES.contains(&table),
             INFORMATION_SCHEMA => INFORMATION_SCHEMA_TABLES.contains(&table),
-            _ => catalog.database(database).is_some_and(|database| database.tables.contains_key(table)),
+            _ => catalog
+                .database(database)
+                .is_some_and(|database| database.tables.contains_key(table)),
         };
         if let Some(table) = table
             && !has_table(table)
@@ -94,7 +96,9 @@ impl ShowTarget {
         }
         match is_readable(catalog, database) {
             true => Ok(()),
-            false => Err(Error::DatabaseNotFound { name: database.clone() }),
+            false => Err(Error::DatabaseNotFound {
+                name: database.clone(),
+            }),
         }
     }
 }
@@ -107,15 +111,22 @@ impl Command {
     /// Commands that remove rows need admin permission. `only_database` is set if the token is
     /// restricted to one database; `FLUSH` and `COMPACT` without a table apply to that database
     /// unless the request names another.
-    pub(crate) fn required_permission<'a>(&'a self, database: &'a str, only_database: Option<&'a str>) -> (Permission, Option<&'a str>) {
+    pub(crate) fn required_permission<'a>(
+        &'a self,
+        database: &'a str,
+        only_database: Option<&'a str>,
+    ) -> (Permission, Option<&'a str>) {
         let database_of = |table: &'a TableName| table.database.as_deref().unwrap_or(database);
         match self {
-            Command::Flush { table: None } | Command::Compact { table: None } if database == DEFAULT_DATABASE => {
+            Command::Flush { table: None } | Command::Compact { table: None }
+                if database == DEFAULT_DATABASE =>
+            {
                 (Permission::Write, Some(only_database.unwrap_or(database)))
             }
-            Command::Flush { table } | Command::Compact { table } => {
-                (Permission::Write, Some(table.as_ref().map_or(database, database_of)))
-            }
+            Command::Flush { table } | Command::Compact { table } => (
+                Permission::Write,
+                Some(table.as_ref().map_or(database, database_of)),
+            ),
             Command::CreateDatabase { name, .. } => (Permission::Write, Some(name)),
             Command::DropDatabase { name, .. } => (Permission::Admin, Some(name)),
             Command::DropTable { name, .. } => (Permission::Admin, Some(database_of(name))),
@@ -143,48 +154,86 @@ impl Command {
 /// Returns whether `sql` starts with `FLUSH` or `COMPACT`, whose duration depends on the amount of
 /// pending work.
 pub(crate) fn is_maintenance(sql: &str) -> bool {
-    let word = sql.trim_start().split(|c: char| !c.is_ascii_alphabetic()).next().unwrap_or_default();
-    ["FLUSH", "COMPACT"].iter().any(|name| word.eq_ignore_ascii_case(name))
+    let word = sql
+        .trim_start()
+        .split(|c: char| !c.is_ascii_alphabetic())
+        .next()
+        .unwrap_or_default();
+    ["FLUSH", "COMPACT"]
+        .iter()
+        .any(|name| word.eq_ignore_ascii_case(name))
 }
 
 /// Returns whether `sql` starts with `SHOW QUERIES` or `KILL QUERY`. Administrators need both when
 /// the concurrency limit is reached.
 pub(crate) fn is_query_management(sql: &str) -> bool {
-    let mut words = sql.split_ascii_whitespace().map(|word| word.trim_end_matches(';'));
+    let mut words = sql
+        .split_ascii_whitespace()
+        .map(|word| word.trim_end_matches(';'));
     let leading_words = [words.next(), words.next()].map(Option::unwrap_or_default);
     [["SHOW", "QUERIES"], ["KILL", "QUERY"]]
         .iter()
-        .any(|keywords| keywords.iter().zip(leading_words).all(|(word, actual)| actual.eq_ignore_ascii_case(word)))
+        .any(|keywords| {
+            keywords
+                .iter()
+                .zip(leading_words)
+                .all(|(word, actual)| actual.eq_ignore_ascii_case(word))
+        })
 }
 
 /// Parses `tokens` as an administrative statement. Returns `None` if the statement is for
 /// DataFusion.
 pub(crate) fn parse(tokens: &[TokenWithSpan], database: &str) -> Result<Option<Command>> {
-    let mut cursor = TokenCursor { tokens, position: 0 };
-    let Some(first) = cursor.next_word() else { return Ok(None) };
+    let mut cursor = TokenCursor {
+        tokens,
+        position: 0,
+    };
+    let Some(first) = cursor.next_word() else {
+        return Ok(None);
+    };
     let command = match first.as_str() {
-        "FLUSH" => Command::Flush { table: cursor.parse_optional_table()? },
-        "COMPACT" => Command::Compact { table: cursor.parse_optional_table()? },
+        "FLUSH" => Command::Flush {
+            table: cursor.parse_optional_table()?,
+        },
+        "COMPACT" => Command::Compact {
+            table: cursor.parse_optional_table()?,
+        },
         "CREATE" if cursor.consume_keyword("DATABASE") => {
-            let if_not_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("NOT")? && cursor.expect_keyword("EXISTS")?;
+            let if_not_exists = cursor.consume_keyword("IF")
+                && cursor.expect_keyword("NOT")?
+                && cursor.expect_keyword("EXISTS")?;
             let name = cursor.parse_identifier("a database name")?;
             let (routing_tag, retention_ns) = cursor.parse_database_options()?;
-            Command::CreateDatabase { name, if_not_exists, routing_tag, retention_ns }
+            Command::CreateDatabase {
+                name,
+                if_not_exists,
+                routing_tag,
+                retention_ns,
+            }
         }
         "DROP" if cursor.consume_keyword("DATABASE") => {
             let if_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("EXISTS")?;
-            Command::DropDatabase { name: cursor.parse_identifier("a database name")?, if_exists }
+            Command::DropDatabase {
+                name: cursor.parse_identifier("a database name")?,
+                if_exists,
+            }
         }
         "DROP" if cursor.consume_keyword("TABLE") => {
             let if_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("EXISTS")?;
-            Command::DropTable { name: cursor.parse_table_name()?, if_exists }
+            Command::DropTable {
+                name: cursor.parse_table_name()?,
+                if_exists,
+            }
         }
         "ALTER" if cursor.consume_keyword("DATABASE") => {
             let database = cursor.parse_identifier("a database name")?;
             cursor.expect_keyword("SET")?;
             cursor.expect_keyword("RETENTION")?;
             cursor.expect_token(&Token::Eq)?;
-            Command::SetRetention { database, retention_ns: cursor.parse_retention()? }
+            Command::SetRetention {
+                database,
+                retention_ns: cursor.parse_retention()?,
+            }
         }
         "KILL" => {
             cursor.expect_keyword("QUERY")?;
@@ -195,10 +244,17 @@ pub(crate) fn parse(tokens: &[TokenWithSpan], database: &str) -> Result<Option<C
             };
             Command::KillQuery { id }
         }
-        "SHOW" if cursor.consume_keyword("DATABASES") => show("SELECT database FROM system.databases ORDER BY database".to_owned(), None),
-        "SHOW" if cursor.consume_keyword("QUERIES") => show("SELECT * FROM system.queries ORDER BY query_id".to_owned(), None),
+        "SHOW" if cursor.consume_keyword("DATABASES") => show(
+            "SELECT database FROM system.databases ORDER BY database".to_owned(),
+            None,
+        ),
+        "SHOW" if cursor.consume_keyword("QUERIES") => show(
+            "SELECT * FROM system.queries ORDER BY query_id".to_owned(),
+            None,
+        ),
         "SHOW" if cursor.consume_keyword("TABLES") => {
-            let target_database = if cursor.consume_keyword("FROM") || cursor.consume_keyword("IN") {
+            let target_database = if cursor.consume_keyword("FROM") || cursor.consume_keyword("IN")
+            {
                 cursor.parse_identifier("a database name")?
             } else {
                 database.to_owned()
@@ -206,12 +262,22 @@ pub(crate) fn parse(tokens: &[TokenWithSpan], database: &str) -> Result<Option<C
             let sql = match target_database.as_str() {
                 SYSTEM | INFORMATION_SCHEMA => {
                     format!(
-                        "SELECT table_name AS \"table\" FROM information_schema.tables WHERE table_schema = '{target_database}' ORDER BY 1"
+                        "SELECT table_name AS \"table\" FROM information_schema.tables WHERE \
+                         table_schema = '{target_database}' ORDER BY 1"
                     )
                 }
-                _ => format!("SELECT \"table\" FROM system.tables WHERE database = {} ORDER BY \"table\"", quote_string(&target_database)),
+                _ => format!(
+                    "SELECT \"table\" FROM system.tables WHERE database = {} ORDER BY \"table\"",
+                    quote_string(&target_database)
+                ),
             };
-            show(sql, Some(ShowTarget { database: target_database, table: None }))
+            show(
+                sql,
+                Some(ShowTarget {
+                    database: target_database,
+                    table: None,
+                }),
+            )
         }
         "SHOW" if cursor.consume_keyword("COLUMNS") => {
             if !cursor.consume_keyword("FROM") {
@@ -222,33 +288,64 @@ pub(crate) fn parse(tokens: &[TokenWithSpan], database: &str) -> Result<Option<C
             let table = quote_string(&name.table);
             let sql = match target_database.as_str() {
                 // `information_schema` does not list its own columns.
-                INFORMATION_SCHEMA => format!("DESCRIBE information_schema.\"{}\"", name.table.replace('"', "\"\"")),
+                INFORMATION_SCHEMA => format!(
+                    "DESCRIBE information_schema.\"{}\"",
+                    name.table.replace('"', "\"\"")
+                ),
                 SYSTEM => format!(
-                    "SELECT column_name AS \"column\", 'field' AS kind, data_type AS type FROM information_schema.columns \
-                     WHERE table_schema = 'system' AND table_name = {table} ORDER BY ordinal_position"
+                    "SELECT column_name AS \"column\", 'field' AS kind, data_type AS type FROM \
+                     information_schema.columns WHERE table_schema = 'system' AND table_name = \
+                     {table} ORDER BY ordinal_position"
                 ),
                 _ => format!(
-                    "SELECT \"column\", kind, type FROM system.columns WHERE database = {} AND \"table\" = {table} ORDER BY position",
+                    "SELECT \"column\", kind, type FROM system.columns WHERE database = {} AND \
+                     \"table\" = {table} ORDER BY position",
                     quote_string(&target_database)
                 ),
             };
-            show(sql, Some(ShowTarget { database: target_database, table: Some(name.table) }))
+            show(
+                sql,
+                Some(ShowTarget {
+                    database: target_database,
+                    table: Some(name.table),
+                }),
+            )
         }
         "EXPLAIN" => {
             let _ = cursor.consume_keyword("ANALYZE");
             let _ = cursor.consume_keyword("VERBOSE");
             // DataFusion's error would list the objects that MySQL can flush.
-            return match ["FLUSH", "COMPACT", "KILL"].into_iter().find(|command| cursor.peek_keyword(command)) {
-                Some(command) => Err(cursor.expected_error(&format!("a query ({command} has no plan)"))),
+            return match ["FLUSH", "COMPACT", "KILL"]
+                .into_iter()
+                .find(|command| cursor.peek_keyword(command))
+            {
+                Some(command) => {
+                    Err(cursor.expected_error(&format!("a query ({command} has no plan)")))
+                }
                 None => Ok(None),
             };
         }
-        "DELETE" => return Err(Error::NotImplemented { feature: "DELETE".to_owned() }),
-        "ERASE" => return Err(Error::NotImplemented { feature: "ERASE DEVICE".to_owned() }),
-        "ALTER" if cursor.consume_keyword("TABLE") => return Err(Error::NotImplemented { feature: "ALTER TABLE".to_owned() }),
-        "CREATE" | "DROP" | "ALTER" | "INSERT" | "UPDATE" | "MERGE" | "REPLACE" | "TRUNCATE" | "COPY" | "SET" | "RESET" | "PREPARE"
-        | "EXECUTE" | "DEALLOCATE" | "BEGIN" | "START" | "COMMIT" | "ROLLBACK" | "GRANT" | "REVOKE" | "USE" | "LOAD" | "ATTACH"
-        | "VACUUM" | "ANALYZE" | "CALL" | "IMPORT" | "EXPORT" | "LOCK" | "UNLOAD" | "DECLARE" => return Err(not_allowed_error(&first)),
+        "DELETE" => {
+            return Err(Error::NotImplemented {
+                feature: "DELETE".to_owned(),
+            });
+        }
+        "ERASE" => {
+            return Err(Error::NotImplemented {
+                feature: "ERASE DEVICE".to_owned(),
+            });
+        }
+        "ALTER" if cursor.consume_keyword("TABLE") => {
+            return Err(Error::NotImplemented {
+                feature: "ALTER TABLE".to_owned(),
+            });
+        }
+        "CREATE" | "DROP" | "ALTER" | "INSERT" | "UPDATE" | "MERGE" | "REPLACE" | "TRUNCATE"
+        | "COPY" | "SET" | "RESET" | "PREPARE" | "EXECUTE" | "DEALLOCATE" | "BEGIN" | "START"
+        | "COMMIT" | "ROLLBACK" | "GRANT" | "REVOKE" | "USE" | "LOAD" | "ATTACH" | "VACUUM"
+        | "ANALYZE" | "CALL" | "IMPORT" | "EXPORT" | "LOCK" | "UNLOAD" | "DECLARE" => {
+            return Err(not_allowed_error(&first));
+        }
         _ => return Ok(None),
     };
     cursor.expect_end()?;
@@ -271,7 +368,10 @@ struct TokenCursor<'a> {
 
 impl TokenCursor<'_> {
     fn peek(&self) -> Option<&Token> {
-        self.tokens.get(self.position).map(|t| &t.token).filter(|t| **t != Token::EOF)
+        self.tokens
+            .get(self.position)
+            .map(|t| &t.token)
+            .filter(|t| **t != Token::EOF)
     }
 
     /// Consumes the next token if it is an unquoted word, and returns it in upper case.
@@ -331,8 +431,14 @@ impl TokenCursor<'_> {
     fn parse_table_name(&mut self) -> Result<TableName> {
         let first = self.parse_identifier("a table name")?;
         match self.consume_token(&Token::Period) {
-            true => Ok(TableName { database: Some(first), table: self.parse_identifier("a table name")? }),
-            false => Ok(TableName { database: None, table: first }),
+            true => Ok(TableName {
+                database: Some(first),
+                table: self.parse_identifier("a table name")?,
+            }),
+            false => Ok(TableName {
+                database: None,
+                table: first,
+            }),
         }
     }
 
@@ -364,7 +470,12 @@ impl TokenCursor<'_> {
             let option = self.parse_identifier("routing_tag or retention")?;
             self.expect_token(&Token::Eq)?;
             match option.to_ascii_lowercase().as_str() {
-                "routing_tag" => routing_tag = Some(self.parse_literal().ok_or_else(|| self.expected_error("a tag name as a string"))?),
+                "routing_tag" => {
+                    routing_tag = Some(
+                        self.parse_literal()
+                            .ok_or_else(|| self.expected_error("a tag name as a string"))?,
+                    )
+                }
                 "retention" => retention = self.parse_retention()?,
                 _ => {
                     self.position -= 2;
@@ -385,8 +496,13 @@ impl TokenCursor<'_> {
         if self.consume_keyword("none") || self.consume_keyword("null") {
             return Ok(None);
         }
-        let text = self.parse_literal().ok_or_else(|| self.expected_error(EXPECTED))?;
-        if matches!(text.to_ascii_lowercase().as_str(), "none" | "inf" | "infinite") {
+        let text = self
+            .parse_literal()
+            .ok_or_else(|| self.expected_error(EXPECTED))?;
+        if matches!(
+            text.to_ascii_lowercase().as_str(),
+            "none" | "inf" | "infinite"
+        ) {
             return Ok(None);
         }
         let duration_ns = crate::functions::time_bucket::parse_duration_nanos(&text);
@@ -405,10 +521,22 @@ impl TokenCursor<'_> {
     }
 
     fn expected_error(&self, expected: &str) -> Error {
-        let found = self.peek().map_or("the end".to_owned(), ToString::to_string);
-        let location = self.tokens.get(self.position).map(|t| t.span.start).or(self.tokens.last().map(|t| t.span.end));
-        let position = location.map(|at| SqlPosition { line: at.line, column: at.column });
-        Error::Sql { message: format!("expected {expected}, found {found}"), position }
+        let found = self
+            .peek()
+            .map_or("the end".to_owned(), ToString::to_string);
+        let location = self
+            .tokens
+            .get(self.position)
+            .map(|t| t.span.start)
+            .or(self.tokens.last().map(|t| t.span.end));
+        let position = location.map(|at| SqlPosition {
+            line: at.line,
+            column: at.column,
+        });
+        Error::Sql {
+            message: format!("expected {expected}, found {found}"),
+            position,
+        }
     }
 }
 
@@ -424,7 +552,10 @@ mod tests {
     }
 
     fn table(database: Option<&str>, table: &str) -> TableName {
-        TableName { database: database.map(str::to_owned), table: table.to_owned() }
+        TableName {
+            database: database.map(str::to_owned),
+            table: table.to_owned(),
+        }
     }
 
     #[test]
@@ -437,15 +568,55 @@ mod tests {
         };
         for (sql, command) in [
             ("flush", Command::Flush { table: None }),
-            ("FLUSH TABLE Phone;", Command::Flush { table: Some(table(None, "Phone")) }),
-            ("compact table a.\"b c\"", Command::Compact { table: Some(table(Some("a"), "b c")) }),
+            (
+                "FLUSH TABLE Phone;",
+                Command::Flush {
+                    table: Some(table(None, "Phone")),
+                },
+            ),
+            (
+                "compact table a.\"b c\"",
+                Command::Compact {
+                    table: Some(table(Some("a"), "b c")),
+                },
+            ),
             ("CREATE DATABASE Home", create(false, None, None)),
-            ("create database if not exists \"Home\"", create(true, None, None)),
-            ("CREATE DATABASE Home WITH (routing_tag = 'car', retention='90d')", create(false, Some("car"), Some(90 * DAY))),
-            ("DROP DATABASE IF EXISTS x", Command::DropDatabase { name: "x".to_owned(), if_exists: true }),
-            ("DROP TABLE x.y", Command::DropTable { name: table(Some("x"), "y"), if_exists: false }),
-            ("ALTER DATABASE x SET retention = '2w'", Command::SetRetention { database: "x".to_owned(), retention_ns: Some(14 * DAY) }),
-            ("ALTER DATABASE x SET retention = none", Command::SetRetention { database: "x".to_owned(), retention_ns: None }),
+            (
+                "create database if not exists \"Home\"",
+                create(true, None, None),
+            ),
+            (
+                "CREATE DATABASE Home WITH (routing_tag = 'car', retention='90d')",
+                create(false, Some("car"), Some(90 * DAY)),
+            ),
+            (
+                "DROP DATABASE IF EXISTS x",
+                Command::DropDatabase {
+                    name: "x".to_owned(),
+                    if_exists: true,
+                },
+            ),
+            (
+                "DROP TABLE x.y",
+                Command::DropTable {
+                    name: table(Some("x"), "y"),
+                    if_exists: false,
+                },
+            ),
+            (
+                "ALTER DATABASE x SET retention = '2w'",
+                Command::SetRetention {
+                    database: "x".to_owned(),
+                    retention_ns: Some(14 * DAY),
+                },
+            ),
+            (
+                "ALTER DATABASE x SET retention = none",
+                Command::SetRetention {
+                    database: "x".to_owned(),
+                    retention_ns: None,
+                },
+            ),
             ("-- a remark\nKILL QUERY 7", Command::KillQuery { id: 7 }),
         ] {
             assert_eq!(parse_sql(sql).unwrap(), Some(command), "{sql}");
@@ -459,11 +630,25 @@ mod tests {
             ("COMPACT", DEFAULT_DATABASE, Some("home"), "home"),
             ("FLUSH", DEFAULT_DATABASE, None, DEFAULT_DATABASE),
             ("FLUSH", "other", Some("home"), "other"),
-            ("FLUSH TABLE t", DEFAULT_DATABASE, Some("home"), DEFAULT_DATABASE),
-            ("COMPACT TABLE other.t", DEFAULT_DATABASE, Some("home"), "other"),
+            (
+                "FLUSH TABLE t",
+                DEFAULT_DATABASE,
+                Some("home"),
+                DEFAULT_DATABASE,
+            ),
+            (
+                "COMPACT TABLE other.t",
+                DEFAULT_DATABASE,
+                Some("home"),
+                "other",
+            ),
         ] {
             let command = parse_sql(sql).unwrap().unwrap();
-            assert_eq!(command.required_permission(database, only_database), (Permission::Write, Some(expected)), "{sql} in {database}");
+            assert_eq!(
+                command.required_permission(database, only_database),
+                (Permission::Write, Some(expected)),
+                "{sql} in {database}"
+            );
         }
     }
 
@@ -472,7 +657,13 @@ mod tests {
         for sql in ["SHOW QUERIES", "show queries;", " kill\nquery 7"] {
             assert!(is_query_management(sql), "{sql}");
         }
-        for sql in ["", "KILL", "SHOW TABLES", "SELECT * FROM system.queries", "QUERY KILL"] {
+        for sql in [
+            "",
+            "KILL",
+            "SHOW TABLES",
+            "SELECT * FROM system.queries",
+            "QUERY KILL",
+        ] {
             assert!(!is_query_management(sql), "{sql}");
         }
     }
@@ -510,14 +701,25 @@ mod tests {
         ] {
             let error = parse_sql(sql).unwrap_err();
             let position = error.position().unwrap_or_else(|| panic!("{sql}: {error}"));
-            assert_eq!((position.line, position.column), (1, column), "{sql}: {error}");
+            assert_eq!(
+                (position.line, position.column),
+                (1, column),
+                "{sql}: {error}"
+            );
         }
     }
 
     #[test]
     fn unimplemented_and_disallowed_statements_fail_differently() {
-        for sql in ["DELETE FROM t WHERE device_id = 'x'", "ERASE DEVICE 'x'", "ALTER TABLE t DROP COLUMN c"] {
-            assert!(matches!(parse_sql(sql), Err(Error::NotImplemented { .. })), "{sql}");
+        for sql in [
+            "DELETE FROM t WHERE device_id = 'x'",
+            "ERASE DEVICE 'x'",
+            "ALTER TABLE t DROP COLUMN c",
+        ] {
+            assert!(
+                matches!(parse_sql(sql), Err(Error::NotImplemented { .. })),
+                "{sql}"
+            );
         }
         for sql in [
             "COPY t TO '/tmp/x'",
@@ -531,7 +733,10 @@ mod tests {
             "TRUNCATE TABLE t",
             "DROP VIEW v",
         ] {
-            assert!(matches!(parse_sql(sql), Err(Error::NotAllowed { .. })), "{sql}");
+            assert!(
+                matches!(parse_sql(sql), Err(Error::NotAllowed { .. })),
+                "{sql}"
+            );
         }
     }
 
@@ -583,12 +788,16 @@ mod tests {
         ];
         let mut state = 1u64;
         let mut random_below = |n: usize| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) as usize % n
         };
         let (mut commands, mut rejected) = (0, 0);
         for _ in 0..50_000 {
-            let fragments: Vec<&str> = (0..1 + random_below(9)).map(|_| FRAGMENTS[random_below(FRAGMENTS.len())]).collect();
+            let fragments: Vec<&str> = (0..1 + random_below(9))
+                .map(|_| FRAGMENTS[random_below(FRAGMENTS.len())])
+                .collect();
             let text = fragments.join([" ", "", "\n"][random_below(3)]);
             let Ok(tokens) = crate::limits::tokenize(&text, 1 << 20) else {
                 rejected += 1;
@@ -596,7 +805,10 @@ mod tests {
             };
             match parse(&tokens, "it's \"mine\"") {
                 Ok(Some(Command::Show { sql, .. })) => {
-                    assert!(crate::limits::tokenize(&sql, 1 << 20).is_ok(), "{text:?}: {sql}");
+                    assert!(
+                        crate::limits::tokenize(&sql, 1 << 20).is_ok(),
+                        "{text:?}: {sql}"
+                    );
                     commands += 1;
                 }
                 Ok(Some(_)) => commands += 1,
@@ -607,6 +819,9 @@ mod tests {
                 }
             }
         }
-        assert!(commands > 100 && rejected > 1_000, "{commands} commands, {rejected} rejected");
+        assert!(
+            commands > 100 && rejected > 1_000,
+            "{commands} commands, {rejected} rejected"
+        );
     }
 }

@@ -23,10 +23,12 @@ use std::sync::Arc;
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
 use datafusion::common::{Column, DFSchemaRef, Dependency, FunctionalDependencies, Result};
-use datafusion::logical_expr::planner::{PlannedRelation, RelationPlanner, RelationPlannerContext, RelationPlanning};
+use datafusion::logical_expr::planner::{
+    PlannedRelation, RelationPlanner, RelationPlannerContext, RelationPlanning,
+};
 use datafusion::logical_expr::{
-    Aggregate, Distinct, DistinctOn, Expr, Filter, Join, Limit, LogicalPlan, Projection, RecursiveQuery, Sort, Subquery, SubqueryAlias,
-    Union, Unnest, Window,
+    Aggregate, Distinct, DistinctOn, Expr, Filter, Join, Limit, LogicalPlan, Projection,
+    RecursiveQuery, Sort, Subquery, SubqueryAlias, Union, Unnest, Window,
 };
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig};
 use datafusion::sql::sqlparser::ast::TableFactor;
@@ -55,14 +57,26 @@ thread_local! {
 }
 
 impl RelationPlanner for RemoveInvalidKeys {
-    fn plan_relation(&self, table: TableFactor, context: &mut dyn RelationPlannerContext) -> Result<RelationPlanning> {
-        if IS_REENTRANT_CALL.take() || !matches!(table, TableFactor::Derived { .. } | TableFactor::Table { .. }) {
+    fn plan_relation(
+        &self,
+        table: TableFactor,
+        context: &mut dyn RelationPlannerContext,
+    ) -> Result<RelationPlanning> {
+        if IS_REENTRANT_CALL.take()
+            || !matches!(
+                table,
+                TableFactor::Derived { .. } | TableFactor::Table { .. }
+            )
+        {
             return Ok(RelationPlanning::Original(Box::new(table)));
         }
         IS_REENTRANT_CALL.set(true);
         let plan = context.plan(table);
         IS_REENTRANT_CALL.set(false);
-        Ok(RelationPlanning::Planned(Box::new(PlannedRelation::new(without_keys(plan?)?, None))))
+        Ok(RelationPlanning::Planned(Box::new(PlannedRelation::new(
+            without_keys(plan?)?,
+            None,
+        ))))
     }
 }
 
@@ -92,13 +106,19 @@ pub(super) fn rewrite_without_dependencies(
             LogicalPlan::Aggregate(Aggregate { input, .. })
             | LogicalPlan::Distinct(Distinct::All(input))
             | LogicalPlan::Sort(Sort { input, .. }) => clear_keys(input)?,
-            LogicalPlan::Join(Join { left, right, .. }) => [left, right].into_iter().try_for_each(clear_keys)?,
+            LogicalPlan::Join(Join { left, right, .. }) => {
+                [left, right].into_iter().try_for_each(clear_keys)?
+            }
             _ => {}
         }
         Ok(Transformed::no(plan_node))
     };
     // A rule without an apply order traverses the whole plan itself.
-    let plan = if rule.apply_order().is_some() { clear_inputs(plan)? } else { plan.transform_down_with_subqueries(clear_inputs)? };
+    let plan = if rule.apply_order().is_some() {
+        clear_inputs(plan)?
+    } else {
+        plan.transform_down_with_subqueries(clear_inputs)?
+    };
     rule.rewrite(plan.data, config)
 }
 
@@ -122,50 +142,78 @@ fn clear_keys(relation: &mut Arc<LogicalPlan>) -> Result<()> {
         | LogicalPlan::Filter(Filter { input, .. })
         | LogicalPlan::Limit(Limit { input, .. })
         | LogicalPlan::Sort(Sort { input, .. })
-        | LogicalPlan::Subquery(Subquery { subquery: input, .. }) => clear_keys(input)?,
+        | LogicalPlan::Subquery(Subquery {
+            subquery: input, ..
+        }) => clear_keys(input)?,
         _ => {}
     }
     Ok(())
 }
 
 fn schema_without_keys(relation: &LogicalPlan) -> Result<DFSchemaRef> {
-    Ok(Arc::new(relation.schema().as_ref().clone().with_functional_dependencies(FunctionalDependencies::empty())?))
+    Ok(Arc::new(
+        relation
+            .schema()
+            .as_ref()
+            .clone()
+            .with_functional_dependencies(FunctionalDependencies::empty())?,
+    ))
 }
 
 fn hide_invalid_keys(plan: LogicalPlan) -> Result<LogicalPlan> {
     let mut is_changed = false;
     let plan = plan.transform_up_with_subqueries(|mut plan_node| {
         let suspect_input = match &mut plan_node {
-            LogicalPlan::Unnest(unnest) => {
-                Some(&mut unnest.input).filter(|relation| !relation.schema().functional_dependencies().is_empty())
-            }
+            LogicalPlan::Unnest(unnest) => Some(&mut unnest.input)
+                .filter(|relation| !relation.schema().functional_dependencies().is_empty()),
             LogicalPlan::Aggregate(Aggregate { input, .. })
-            | LogicalPlan::Distinct(Distinct::All(input) | Distinct::On(DistinctOn { input, .. })) => {
-                Some(input).filter(|relation| relation.schema().functional_dependencies().iter().any(|key| key.mode == Dependency::Multi))
-            }
+            | LogicalPlan::Distinct(
+                Distinct::All(input) | Distinct::On(DistinctOn { input, .. }),
+            ) => Some(input).filter(|relation| {
+                relation
+                    .schema()
+                    .functional_dependencies()
+                    .iter()
+                    .any(|key| key.mode == Dependency::Multi)
+            }),
             _ => None,
         };
         // A correlated predicate is pulled up later together with its columns, which would then
         // appear twice.
-        if let Some(relation) = suspect_input.filter(|relation| relation.all_out_ref_exprs().is_empty()) {
+        if let Some(relation) =
+            suspect_input.filter(|relation| relation.all_out_ref_exprs().is_empty())
+        {
             *relation = Arc::new(project_opaque_keys(relation.clone())?);
             is_changed = true;
         }
         // Each node stores its own copy of the dependencies in its schema.
-        let is_schema_stale = is_changed && !plan_node.inputs().is_empty() && !plan_node.schema().functional_dependencies().is_empty();
-        if is_schema_stale { plan_node.recompute_schema().map(Transformed::yes) } else { Ok(Transformed::no(plan_node)) }
+        let is_schema_stale = is_changed
+            && !plan_node.inputs().is_empty()
+            && !plan_node.schema().functional_dependencies().is_empty();
+        if is_schema_stale {
+            plan_node.recompute_schema().map(Transformed::yes)
+        } else {
+            Ok(Transformed::no(plan_node))
+        }
     })?;
     Ok(plan.data)
 }
 
 fn project_opaque_keys(relation: Arc<LogicalPlan>) -> Result<LogicalPlan> {
     let keys = relation.schema().functional_dependencies();
-    let columns = relation.schema().iter().enumerate().map(|(index, (table, field))| {
-        let column = Expr::Column(Column::new(table.cloned(), field.name()));
-        match keys.iter().any(|key| key.source_indices.contains(&index)) {
-            true => make_opaque(column).alias_qualified(table.cloned(), field.name()),
-            false => column,
-        }
-    });
-    Ok(LogicalPlan::Projection(Projection::try_new(columns.collect(), relation.clone())?))
+    let columns = relation
+        .schema()
+        .iter()
+        .enumerate()
+        .map(|(index, (table, field))| {
+            let column = Expr::Column(Column::new(table.cloned(), field.name()));
+            match keys.iter().any(|key| key.source_indices.contains(&index)) {
+                true => make_opaque(column).alias_qualified(table.cloned(), field.name()),
+                false => column,
+            }
+        });
+    Ok(LogicalPlan::Projection(Projection::try_new(
+        columns.collect(),
+        relation.clone(),
+    )?))
 }

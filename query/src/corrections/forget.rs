@@ -34,8 +34,8 @@ use datafusion::physical_plan::joins::{HashJoinExec, NestedLoopJoinExec, SortMer
 use datafusion::physical_plan::statistics::{ChildStats, StatisticsArgs};
 use datafusion::physical_plan::union::UnionExec;
 use datafusion::physical_plan::{
-    ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, ExecutionPlanProperties, Partitioning, PlanProperties,
-    ReplaceChildrenOptions,
+    ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, ExecutionPlanProperties,
+    Partitioning, PlanProperties, ReplaceChildrenOptions,
 };
 
 /// Physical optimizer rule that inserts [`ResetPropertiesExec`]. Must run first, because the other
@@ -44,22 +44,44 @@ use datafusion::physical_plan::{
 pub(crate) struct ResetProperties;
 
 impl PhysicalOptimizerRule for ResetProperties {
-    fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        _config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = plan.transform_up(|operator| {
-            let has_grouping_sets = operator.downcast_ref::<AggregateExec>().is_some_and(|aggregate| !aggregate.group_expr().is_single());
+            let has_grouping_sets = operator
+                .downcast_ref::<AggregateExec>()
+                .is_some_and(|aggregate| !aggregate.group_expr().is_single());
             if has_grouping_sets || (operator.is::<UnionExec>() && union_needs_reset(&operator)) {
-                return Ok(Transformed::yes(Arc::new(ResetPropertiesExec::new(operator)) as Arc<dyn ExecutionPlan>));
+                return Ok(Transformed::yes(
+                    Arc::new(ResetPropertiesExec::new(operator)) as Arc<dyn ExecutionPlan>,
+                ));
             }
-            let Some(null_padded) = null_padded_sides(&operator) else { return Ok(Transformed::no(operator)) };
+            let Some(null_padded) = null_padded_sides(&operator) else {
+                return Ok(Transformed::no(operator));
+            };
             let inputs = operator.children().into_iter().zip(null_padded);
-            let inputs: Vec<_> = inputs.map(|(input, null_padded)| (input.clone(), join_input_needs_reset(input, null_padded))).collect();
+            let inputs: Vec<_> = inputs
+                .map(|(input, null_padded)| {
+                    (input.clone(), join_input_needs_reset(input, null_padded))
+                })
+                .collect();
             if !inputs.iter().any(|(_, needs_reset)| *needs_reset) {
                 return Ok(Transformed::no(operator));
             }
-            let new_inputs =
-                inputs.into_iter().map(|(input, needs_reset)| if needs_reset { Arc::new(ResetPropertiesExec::new(input)) } else { input });
+            let new_inputs = inputs.into_iter().map(|(input, needs_reset)| {
+                if needs_reset {
+                    Arc::new(ResetPropertiesExec::new(input))
+                } else {
+                    input
+                }
+            });
             let options = ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute);
-            operator.clone().replace_children(new_inputs.collect(), options).map(Transformed::yes)
+            operator
+                .clone()
+                .replace_children(new_inputs.collect(), options)
+                .map(Transformed::yes)
         })?;
         Ok(plan.data)
     }
@@ -75,12 +97,18 @@ impl PhysicalOptimizerRule for ResetProperties {
 
 fn union_needs_reset(union: &Arc<dyn ExecutionPlan>) -> bool {
     let constants = union.equivalence_properties().constants();
-    constants.iter().any(|constant| constant.across_partitions == AcrossPartitions::Heterogeneous)
+    constants
+        .iter()
+        .any(|constant| constant.across_partitions == AcrossPartitions::Heterogeneous)
         || union.children().into_iter().any(has_equal_columns)
 }
 
 fn has_equal_columns(input: &Arc<dyn ExecutionPlan>) -> bool {
-    input.equivalence_properties().eq_group().iter().any(|class| class.iter().filter(|value| value.is::<Column>()).count() > 1)
+    input
+        .equivalence_properties()
+        .eq_group()
+        .iter()
+        .any(|class| class.iter().filter(|value| value.is::<Column>()).count() > 1)
 }
 
 /// Returns, for each input of a join, whether it may be padded with NULLs. Returns `None` for other
@@ -106,7 +134,9 @@ fn null_padded_sides(operator: &Arc<dyn ExecutionPlan>) -> Option<[bool; 2]> {
 fn join_input_needs_reset(input: &Arc<dyn ExecutionPlan>, is_null_padded: bool) -> bool {
     let equivalences = input.equivalence_properties();
     equivalences.eq_group().iter().any(|class| {
-        let is_constant = class.iter().any(|value| equivalences.is_expr_constant(value).is_some());
+        let is_constant = class
+            .iter()
+            .any(|value| equivalences.is_expr_constant(value).is_some());
         is_null_padded || (is_constant && !class.iter().any(|value| value.is::<Literal>()))
     })
 }
@@ -127,7 +157,10 @@ impl ResetPropertiesExec {
             input.pipeline_behavior(),
             input.boundedness(),
         );
-        ResetPropertiesExec { input, properties: Arc::new(properties) }
+        ResetPropertiesExec {
+            input,
+            properties: Arc::new(properties),
+        }
     }
 }
 
@@ -154,7 +187,10 @@ impl ExecutionPlan for ResetPropertiesExec {
         vec![false]
     }
 
-    fn apply_expressions(&self, _f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>) -> Result<TreeNodeRecursion> {
+    fn apply_expressions(
+        &self,
+        _f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
+    ) -> Result<TreeNodeRecursion> {
         Ok(TreeNodeRecursion::Continue)
     }
 
@@ -167,21 +203,38 @@ impl ExecutionPlan for ResetPropertiesExec {
     }
 
     #[allow(deprecated)] // Still required by the trait; DataFusion calls `replace_children`.
-    fn with_new_children(self: Arc<Self>, children: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
-        self.replace_children(children, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))
+    fn with_new_children(
+        self: Arc<Self>,
+        children: Vec<Arc<dyn ExecutionPlan>>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        self.replace_children(
+            children,
+            ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
+        )
     }
 
     fn child_stats_requests(&self, partition: Option<usize>) -> Vec<ChildStats> {
         vec![ChildStats::At(partition)]
     }
 
-    fn statistics_from_inputs(&self, inputs: &[Arc<Statistics>], _args: &StatisticsArgs) -> Result<Arc<Statistics>> {
+    fn statistics_from_inputs(
+        &self,
+        inputs: &[Arc<Statistics>],
+        _args: &StatisticsArgs,
+    ) -> Result<Arc<Statistics>> {
         // Drop the column statistics: from equal minimum and maximum a filter would infer the
         // constant again.
-        Ok(Arc::new(Statistics { column_statistics: Statistics::unknown_column(&self.schema()), ..Statistics::clone(&inputs[0]) }))
+        Ok(Arc::new(Statistics {
+            column_statistics: Statistics::unknown_column(&self.schema()),
+            ..Statistics::clone(&inputs[0])
+        }))
     }
 
-    fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
+    fn execute(
+        &self,
+        partition: usize,
+        context: Arc<TaskContext>,
+    ) -> Result<SendableRecordBatchStream> {
         self.input.execute(partition, context)
     }
 }

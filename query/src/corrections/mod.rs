@@ -45,7 +45,9 @@ use datafusion::logical_expr::expr::{Between, InList};
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
 use datafusion::optimizer::{Analyzer, AnalyzerRule, OptimizerRule};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
-use datafusion::sql::sqlparser::ast::{self, FunctionArg, FunctionArgExpr, FunctionArgumentList, FunctionArguments, Ident, ObjectName};
+use datafusion::sql::sqlparser::ast::{
+    self, FunctionArg, FunctionArgExpr, FunctionArgumentList, FunctionArguments, Ident, ObjectName,
+};
 
 /// Registers the replacement and helper functions of the workarounds.
 pub(crate) fn register(session: &mut SessionState) {
@@ -112,11 +114,20 @@ pub(crate) fn optimizer_rules() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
 /// Returns DataFusion's physical optimizer rules, with the workarounds inserted.
 pub(crate) fn physical_rules() -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Sync>> {
     let mut rules = plans::physical_rules();
-    let index = rules.iter().position(|r| r.name() == "OutputRequirements").expect("built-in optimizer rule should exist");
+    let index = rules
+        .iter()
+        .position(|r| r.name() == "OutputRequirements")
+        .expect("built-in optimizer rule should exist");
     rules.insert(index + 1, Arc::new(orders::skipped::PreserveOffsetSort));
-    let index = rules.iter().position(|r| r.name() == "EnsureRequirements").expect("built-in optimizer rule should exist");
+    let index = rules
+        .iter()
+        .position(|r| r.name() == "EnsureRequirements")
+        .expect("built-in optimizer rule should exist");
     rules.insert(index + 1, Arc::new(orders::finer_merges::RefineMergeKeys));
-    rules.insert(index, Arc::new(orders::false_orders::DiscardInvalidOrderings));
+    rules.insert(
+        index,
+        Arc::new(orders::false_orders::DiscardInvalidOrderings),
+    );
     rules.insert(0, Arc::new(windows::window_limits::KeepLimitAboveWindow));
     rules.insert(0, Arc::new(forget::ResetProperties));
     rules.push(Arc::new(windows::null_keys::BufferNullableRangeWindows));
@@ -129,11 +140,19 @@ pub(crate) fn physical_rules() -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Syn
 fn comparison_operands(sub_expr: &mut Expr) -> Vec<&mut Expr> {
     use Operator::{Eq, Gt, GtEq, IsDistinctFrom, IsNotDistinctFrom, Lt, LtEq, NotEq};
     match sub_expr {
-        Expr::BinaryExpr(BinaryExpr { left, op: Eq | NotEq | Lt | LtEq | Gt | GtEq | IsDistinctFrom | IsNotDistinctFrom, right }) => {
+        Expr::BinaryExpr(BinaryExpr {
+            left,
+            op: Eq | NotEq | Lt | LtEq | Gt | GtEq | IsDistinctFrom | IsNotDistinctFrom,
+            right,
+        }) => {
             vec![left, right]
         }
-        Expr::Between(Between { expr, low, high, .. }) => vec![expr, low, high],
-        Expr::InList(InList { expr, list, .. }) => std::iter::once(expr.as_mut()).chain(list).collect(),
+        Expr::Between(Between {
+            expr, low, high, ..
+        }) => vec![expr, low, high],
+        Expr::InList(InList { expr, list, .. }) => {
+            std::iter::once(expr.as_mut()).chain(list).collect()
+        }
         _ => Vec::new(),
     }
 }
@@ -145,12 +164,18 @@ fn passes_filter(filter: Option<&BooleanArray>, row: usize) -> bool {
 
 /// Builds the AST of a function call with two arguments.
 pub(crate) fn function_call(name: &str, values: [ast::Expr; 2]) -> ast::Expr {
-    let args = values.map(|value| FunctionArg::Unnamed(FunctionArgExpr::Expr(value))).into();
+    let args = values
+        .map(|value| FunctionArg::Unnamed(FunctionArgExpr::Expr(value)))
+        .into();
     ast::Expr::Function(ast::Function {
         name: ObjectName::from(Ident::new(name)),
         uses_odbc_syntax: false,
         parameters: FunctionArguments::None,
-        args: FunctionArguments::List(FunctionArgumentList { duplicate_treatment: None, args, clauses: Vec::new() }),
+        args: FunctionArguments::List(FunctionArgumentList {
+            duplicate_treatment: None,
+            args,
+            clauses: Vec::new(),
+        }),
         filter: None,
         null_treatment: None,
         over: None,

@@ -8,7 +8,9 @@
 
 use std::ops::ControlFlow;
 
-use datafusion::sql::sqlparser::ast::{CharacterLength, DataType, Expr, Statement, Value, VisitMut, VisitorMut};
+use datafusion::sql::sqlparser::ast::{
+    CharacterLength, DataType, Expr, Statement, Value, VisitMut, VisitorMut,
+};
 
 use super::function_call;
 
@@ -23,7 +25,10 @@ impl VisitorMut for VarcharCastRewriter {
     type Break = ();
 
     fn post_visit_expr(&mut self, expression: &mut Expr) -> ControlFlow<()> {
-        if let Expr::Cast { data_type: DataType::Varchar(length) | DataType::Char(length), .. } = expression
+        if let Expr::Cast {
+            data_type: DataType::Varchar(length) | DataType::Char(length),
+            ..
+        } = expression
             && let Some(CharacterLength::IntegerLength { length, .. }) = length.take()
         {
             let length = Expr::value(Value::Number(length.to_string(), false));

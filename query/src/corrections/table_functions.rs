@@ -10,7 +10,9 @@
 
 use datafusion::common::tree_node::TreeNode;
 use datafusion::common::{DFSchema, Result, TableReference, plan_err};
-use datafusion::logical_expr::planner::{PlannedRelation, RelationPlanner, RelationPlannerContext, RelationPlanning};
+use datafusion::logical_expr::planner::{
+    PlannedRelation, RelationPlanner, RelationPlannerContext, RelationPlanning,
+};
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
 use datafusion::sql::sqlparser::ast::{self, FunctionArg, FunctionArgExpr, Ident, TableFactor};
 use datafusion::sql::sqlparser::dialect::GenericDialect;
@@ -24,28 +26,53 @@ use super::times::{short_times, zones};
 pub(crate) struct TableFunctionPlanner;
 
 impl RelationPlanner for TableFunctionPlanner {
-    fn plan_relation(&self, table: TableFactor, context: &mut dyn RelationPlannerContext) -> Result<RelationPlanning> {
+    fn plan_relation(
+        &self,
+        table: TableFactor,
+        context: &mut dyn RelationPlannerContext,
+    ) -> Result<RelationPlanning> {
         let (name, raw_args, alias, relation_name) = match &table {
-            TableFactor::Table { name, alias, args: Some(raw_args), .. } => (name.to_string(), &raw_args.args, alias, format!("{name}()")),
+            TableFactor::Table {
+                name,
+                alias,
+                args: Some(raw_args),
+                ..
+            } => (name.to_string(), &raw_args.args, alias, format!("{name}()")),
             // A function after `LATERAL`.
-            TableFactor::Function { name, args, alias, .. } => {
-                let name = context.object_name_to_table_reference(name.clone())?.table().to_ascii_lowercase();
+            TableFactor::Function {
+                name, args, alias, ..
+            } => {
+                let name = context
+                    .object_name_to_table_reference(name.clone())?
+                    .table()
+                    .to_ascii_lowercase();
                 (name.clone(), args, alias, name)
             }
             _ => return Ok(RelationPlanning::Original(Box::new(table))),
         };
-        if let [FunctionArg::Unnamed(FunctionArgExpr::Expr(ast::Expr::Identifier(table_name)))] = &raw_args[..]
+        if let [FunctionArg::Unnamed(FunctionArgExpr::Expr(ast::Expr::Identifier(table_name)))] =
+            &raw_args[..]
             && name.eq_ignore_ascii_case("latest")
             && is_cte(table_name, context)
         {
             return plan_err!(
-                "latest() requires a table, but {table_name} is a CTE; use SELECT DISTINCT ON (device_id) * FROM {table_name} ORDER BY device_id, time DESC"
+                "latest() requires a table, but {table_name} is a CTE; use SELECT DISTINCT ON \
+                 (device_id) * FROM {table_name} ORDER BY device_id, time DESC"
             );
         }
-        let arguments = raw_args.iter().map(|argument| plan_argument(argument, context)).collect::<Result<_>>()?;
-        let source = context.context_provider().get_table_function_source(&name.to_ascii_lowercase(), arguments)?;
-        let plan = LogicalPlanBuilder::scan(TableReference::bare(relation_name), source, None)?.build()?;
-        Ok(RelationPlanning::Planned(Box::new(PlannedRelation::new(plan, alias.clone()))))
+        let arguments = raw_args
+            .iter()
+            .map(|argument| plan_argument(argument, context))
+            .collect::<Result<_>>()?;
+        let source = context
+            .context_provider()
+            .get_table_function_source(&name.to_ascii_lowercase(), arguments)?;
+        let plan =
+            LogicalPlanBuilder::scan(TableReference::bare(relation_name), source, None)?.build()?;
+        Ok(RelationPlanning::Planned(Box::new(PlannedRelation::new(
+            plan,
+            alias.clone(),
+        ))))
     }
 }
 
@@ -55,11 +82,17 @@ fn plan_argument(argument: &FunctionArg, context: &mut dyn RelationPlannerContex
     };
     let empty_schema = DFSchema::empty();
     let value = context.sql_expr_to_logical_expr(value.clone(), &empty_schema)?;
-    Ok(value.transform_up(|expr| zones::cast_via_utc(expr, &empty_schema)?.transform_data(short_times::complete_literal))?.data)
+    Ok(value
+        .transform_up(|expr| {
+            zones::cast_via_utc(expr, &empty_schema)?.transform_data(short_times::complete_literal)
+        })?
+        .data)
 }
 
 /// Returns whether `name` would resolve to a CTE if it appeared in `FROM`.
 fn is_cte(name: &Ident, context: &mut dyn RelationPlannerContext) -> bool {
-    let parsed = Parser::new(&GenericDialect).try_with_sql(&name.to_string()).and_then(|mut parser| parser.parse_table_factor());
+    let parsed = Parser::new(&GenericDialect)
+        .try_with_sql(&name.to_string())
+        .and_then(|mut parser| parser.parse_table_factor());
     parsed.is_ok_and(|table| matches!(context.plan(table), Ok(LogicalPlan::SubqueryAlias(_))))
 }

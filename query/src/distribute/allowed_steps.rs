@@ -59,11 +59,16 @@ pub(crate) fn ensure_allowed(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
         // `SortExec(TopK)` counts as `SortExec`.
         let name = operator.name().split('(').next().unwrap_or_default();
         // In-memory rows embedded in the plan are allowed.
-        let is_inline_data =
-            operator.downcast_ref::<DataSourceExec>().is_some_and(|s| s.data_source().downcast_ref::<MemorySourceConfig>().is_some());
+        let is_inline_data = operator.downcast_ref::<DataSourceExec>().is_some_and(|s| {
+            s.data_source()
+                .downcast_ref::<MemorySourceConfig>()
+                .is_some()
+        });
         match ALLOWED_OPERATORS.contains(&name) || is_inline_data {
             true => Ok(TreeNodeRecursion::Continue),
-            false => Err(DataFusionError::Plan(format!("operator {name} is not allowed in a plan from a peer"))),
+            false => Err(DataFusionError::Plan(format!(
+                "operator {name} is not allowed in a plan from a peer"
+            ))),
         }
     })
     .map(|_| ())
@@ -87,8 +92,15 @@ mod tests {
         let files: Arc<dyn ExecutionPlan> = DataSourceExec::from_data_source(files);
         assert!(ensure_allowed(&files).is_err());
         let nested: Arc<dyn ExecutionPlan> = Arc::new(CoalescePartitionsExec::new(files));
-        assert!(ensure_allowed(&nested).unwrap_err().to_string().contains("DataSourceExec"));
-        let allowed: Arc<dyn ExecutionPlan> = Arc::new(CoalescePartitionsExec::new(Arc::new(EmptyExec::new(schema))));
+        assert!(
+            ensure_allowed(&nested)
+                .unwrap_err()
+                .to_string()
+                .contains("DataSourceExec")
+        );
+        let allowed: Arc<dyn ExecutionPlan> = Arc::new(CoalescePartitionsExec::new(Arc::new(
+            EmptyExec::new(schema),
+        )));
         assert!(ensure_allowed(&allowed).is_ok());
     }
 }

@@ -40,8 +40,9 @@ use tracing::Instrument;
 use crate::Result;
 use crate::answer::AbortOnDrop;
 use crate::distribute::calls::{
-    KILL_PATH, LAG_HEADER, PIN_CONTEXT_PATH, QUERIES_PATH, REJECTED_LINES_PATH, ROWS_SCANNED_HEADER, RUN_PATH, RunRequest, SCAN_PATH,
-    SUPPORTS_TASKS_PATH, TASK_PATH, UNKNOWN_PATH_BODY,
+    KILL_PATH, LAG_HEADER, PIN_CONTEXT_PATH, QUERIES_PATH, REJECTED_LINES_PATH,
+    ROWS_SCANNED_HEADER, RUN_PATH, RunRequest, SCAN_PATH, SUPPORTS_TASKS_PATH, TASK_PATH,
+    UNKNOWN_PATH_BODY,
 };
 use crate::distribute::channels::COORDINATOR_CHANNEL_PATH;
 use crate::distribute::head::QueryHeaders;
@@ -62,7 +63,8 @@ const WORKER_SERVICE_PREFIX: &str = "/worker.WorkerService/";
 /// values.
 const MAX_BODY_BYTES: usize = 64 << 20;
 
-type WorkerService = BoxCloneSyncService<Request<Incoming>, Response<tonic::body::Body>, Infallible>;
+type WorkerService =
+    BoxCloneSyncService<Request<Incoming>, Response<tonic::body::Body>, Infallible>;
 
 /// Handles query RPCs from other nodes. Cheap to clone.
 #[derive(Clone)]
@@ -80,7 +82,10 @@ impl fmt::Debug for PeerService {
 impl PeerService {
     pub(crate) fn new(engine: Arc<Engine>) -> PeerService {
         let worker = engine.inner().worker.clone();
-        PeerService { engine, worker_service: BoxCloneSyncService::new(worker.into_worker_server()) }
+        PeerService {
+            engine,
+            worker_service: BoxCloneSyncService::new(worker.into_worker_server()),
+        }
     }
 
     /// Returns whether this service handles `path`.
@@ -96,23 +101,42 @@ impl PeerService {
 
     async fn route(&self, request: Request<Incoming>) -> Response<PeerBody> {
         match request.uri().path() {
-            QUERIES_PATH => return Response::new(full_body(serde_json::to_vec(&self.inner().registry.list()).expect("writing to memory"))),
+            QUERIES_PATH => {
+                return Response::new(full_body(
+                    serde_json::to_vec(&self.inner().registry.list()).expect("writing to memory"),
+                ));
+            }
             SUPPORTS_TASKS_PATH => return Response::new(full_body("")),
-            KILL_PATH => return self.handle_kill(request.into_body()).await.unwrap_or_else(|e| error_response(&e)),
-            REJECTED_LINES_PATH => return self.handle_rejected_lines(request.into_body()).await.unwrap_or_else(|e| error_response(&e)),
+            KILL_PATH => {
+                return self
+                    .handle_kill(request.into_body())
+                    .await
+                    .unwrap_or_else(|e| error_response(&e));
+            }
+            REJECTED_LINES_PATH => {
+                return self
+                    .handle_rejected_lines(request.into_body())
+                    .await
+                    .unwrap_or_else(|e| error_response(&e));
+            }
             _ => {}
         }
         let this = self.clone();
         let handler = async move {
             match request.uri().path().starts_with(WORKER_SERVICE_PREFIX) {
                 true => this.handle_stage(request).await,
-                false => this.dispatch(request).await.unwrap_or_else(|e| error_response(&e)),
+                false => this
+                    .dispatch(request)
+                    .await
+                    .unwrap_or_else(|e| error_response(&e)),
             }
         };
         // Run the handler on the query runtime, so that the tasks it spawns run there too. It is
         // aborted if the peer disconnects.
         let mut handler = AbortOnDrop(self.engine.handle().spawn(handler.in_current_span()));
-        (&mut handler.0).await.unwrap_or_else(|_| error_response(&Error::ShuttingDown))
+        (&mut handler.0)
+            .await
+            .unwrap_or_else(|_| error_response(&Error::ShuttingDown))
     }
 
     fn inner(&self) -> &Arc<EngineState> {
@@ -130,10 +154,14 @@ impl PeerService {
             Err(e) => {
                 return tonic::Status::internal(WireError::from_error(&e).encode())
                     .into_http()
-                    .map(|body: tonic::body::Body| guard_response_body(body, None, PanicGuard::new(None)));
+                    .map(|body: tonic::body::Body| {
+                        guard_response_body(body, None, PanicGuard::new(None))
+                    });
             }
         };
-        let attempt_id = QueryHeaders::from_headers(request.headers()).ok().map(|query_headers| query_headers.attempt_id);
+        let attempt_id = QueryHeaders::from_headers(request.headers())
+            .ok()
+            .map(|query_headers| query_headers.attempt_id);
         let panic_guard = PanicGuard::new(attempt_id.clone());
         let handler = self.worker_service.clone().oneshot(request);
         let Ok(response) = match attempt_id {
@@ -144,20 +172,43 @@ impl PeerService {
     }
 
     async fn attach_context(&self, headers: &HeaderMap) -> Result<RemoteContextGuard> {
-        let query_ctx = self.inner().remote_contexts.get_or_create(self.inner(), QueryHeaders::from_headers(headers)?).await?;
+        let query_ctx = self
+            .inner()
+            .remote_contexts
+            .get_or_create(self.inner(), QueryHeaders::from_headers(headers)?)
+            .await?;
         query_ctx.add_user();
-        Ok(RemoteContextGuard { engine: self.inner().clone(), query_ctx })
+        Ok(RemoteContextGuard {
+            engine: self.inner().clone(),
+            query_ctx,
+        })
     }
 
     async fn dispatch(&self, request: Request<Incoming>) -> Result<Response<PeerBody>> {
         let (request_parts, body) = request.into_parts();
         match request_parts.uri.path() {
-            RUN_PATH => self.handle_run(QueryHeaders::from_headers(&request_parts.headers)?, read_json(body).await?).await,
+            RUN_PATH => {
+                self.handle_run(
+                    QueryHeaders::from_headers(&request_parts.headers)?,
+                    read_json(body).await?,
+                )
+                .await
+            }
             TASK_PATH => {
                 let guard = self.attach_context(&request_parts.headers).await?;
-                panics::with_query_key(guard.query_ctx.attempt_id.clone(), self.task(guard, read_bytes(body).await?)).await
+                panics::with_query_key(
+                    guard.query_ctx.attempt_id.clone(),
+                    self.task(guard, read_bytes(body).await?),
+                )
+                .await
             }
-            SCAN_PATH => self.handle_scan(self.attach_context(&request_parts.headers).await?, read_json(body).await?).await,
+            SCAN_PATH => {
+                self.handle_scan(
+                    self.attach_context(&request_parts.headers).await?,
+                    read_json(body).await?,
+                )
+                .await
+            }
             PIN_CONTEXT_PATH => {
                 let guard = self.attach_context(&request_parts.headers).await?;
                 let open_body = futures::stream::poll_fn(move |_| {
@@ -166,25 +217,41 @@ impl PeerService {
                 });
                 Ok(Response::new(StreamBody::new(open_body).boxed_unsync()))
             }
-            _ => {
-                Ok(Response::builder().status(StatusCode::NOT_FOUND).body(full_body(UNKNOWN_PATH_BODY)).expect("status and body are valid"))
-            }
+            _ => Ok(Response::builder()
+                .status(StatusCode::NOT_FOUND)
+                .body(full_body(UNKNOWN_PATH_BODY))
+                .expect("status and body are valid")),
         }
     }
 
     async fn handle_kill(&self, id: Incoming) -> Result<Response<PeerBody>> {
         let id: u64 = read_json(id).await?;
-        Ok(Response::new(full_body(if self.inner().registry.kill(id).is_ok() { "killed" } else { "" })))
+        Ok(Response::new(full_body(
+            if self.inner().registry.kill(id).is_ok() {
+                "killed"
+            } else {
+                ""
+            },
+        )))
     }
 
     async fn handle_rejected_lines(&self, limit: Incoming) -> Result<Response<PeerBody>> {
         let limit: usize = read_json(limit).await?;
         let lines = (self.inner().sources.rejected_lines)();
-        Ok(Response::new(full_body(serde_json::to_vec(&lines[lines.len().saturating_sub(limit)..]).expect("writing to memory"))))
+        Ok(Response::new(full_body(
+            serde_json::to_vec(&lines[lines.len().saturating_sub(limit)..])
+                .expect("writing to memory"),
+        )))
     }
 
-    async fn handle_run(&self, query_headers: QueryHeaders, statement: RunRequest) -> Result<Response<PeerBody>> {
-        query_headers.wait_for_catalog(&self.inner().cluster).await?;
+    async fn handle_run(
+        &self,
+        query_headers: QueryHeaders,
+        statement: RunRequest,
+    ) -> Result<Response<PeerBody>> {
+        query_headers
+            .wait_for_catalog(&self.inner().cluster)
+            .await?;
         let options = RunOptions {
             timeout: Some(query_headers.time_remaining),
             parameters: statement.parameters,
@@ -194,18 +261,39 @@ impl PeerService {
             access_mode: AccessMode::ReadOnly,
             ..RunOptions::default()
         };
-        let results = self.engine.run_forwarded(&query_headers.database, &statement.sql, options, query_headers.now).await?;
+        let results = self
+            .engine
+            .run_forwarded(
+                &query_headers.database,
+                &statement.sql,
+                options,
+                query_headers.now,
+            )
+            .await?;
         let schema = results.schema().clone();
         let query_ctx = results.query_ctx().clone();
-        let batches = futures::stream::unfold(results, async |mut results| results.next().await.map(|batch| (batch, results)));
-        rows::response_body(self.engine.handle(), &schema, Box::pin(batches), 1, move || stream_stats(&query_ctx)).await.map(Response::new)
+        let batches = futures::stream::unfold(results, async |mut results| {
+            results.next().await.map(|batch| (batch, results))
+        });
+        rows::response_body(
+            self.engine.handle(),
+            &schema,
+            Box::pin(batches),
+            1,
+            move || stream_stats(&query_ctx),
+        )
+        .await
+        .map(Response::new)
     }
 
     async fn task(&self, guard: RemoteContextGuard, task: Bytes) -> Result<Response<PeerBody>> {
         let query_ctx = guard.query_ctx.clone();
         let panic_guard = PanicGuard::new(Some(query_ctx.attempt_id.clone()));
         let context = self.inner().sessions.task_context(&query_ctx);
-        let task = PlanCodec { query_ctx: query_ctx.clone() }.decode(&task, &context)?;
+        let task = PlanCodec {
+            query_ctx: query_ctx.clone(),
+        }
+        .decode(&task, &context)?;
         if query_ctx.consistency == Consistency::Stale {
             for scan_config in stage::scan_configs(&task) {
                 acquire_read_views(&query_ctx, &scan_config).await?;
@@ -216,25 +304,57 @@ impl PeerService {
         let rows_scanned_before = stream_stats(&query_ctx).rows_scanned;
         let task_stats = move |query_ctx: &QueryContext| {
             let total = stream_stats(query_ctx);
-            StreamStats { rows_scanned: total.rows_scanned - rows_scanned_before, ..total }
+            StreamStats {
+                rows_scanned: total.rows_scanned - rows_scanned_before,
+                ..total
+            }
         };
-        let panic_check = futures::stream::poll_fn(move |_| Poll::Ready(panic_guard.check().err().map(Err)));
-        let rows = Box::pin(execute_stream(task.clone(), context)?.map_err(Error::from).chain(panic_check));
+        let panic_check =
+            futures::stream::poll_fn(move |_| Poll::Ready(panic_guard.check().err().map(Err)));
+        let rows = Box::pin(
+            execute_stream(task.clone(), context)?
+                .map_err(Error::from)
+                .chain(panic_check),
+        );
         let final_stats = move || task_stats(&guard.query_ctx);
         let mut response = Response::new(
-            rows::response_body(self.engine.handle(), &task.schema(), rows, stage::input_partition_count(&task), final_stats).await?,
+            rows::response_body(
+                self.engine.handle(),
+                &task.schema(),
+                rows,
+                stage::input_partition_count(&task),
+                final_stats,
+            )
+            .await?,
         );
         let initial_stats = task_stats(&query_ctx);
-        response.headers_mut().insert(ROWS_SCANNED_HEADER, initial_stats.rows_scanned.into());
-        response.headers_mut().extend(initial_stats.lag_ms.map(|lag_ms| (LAG_HEADER, lag_ms.into())));
+        response
+            .headers_mut()
+            .insert(ROWS_SCANNED_HEADER, initial_stats.rows_scanned.into());
+        response.headers_mut().extend(
+            initial_stats
+                .lag_ms
+                .map(|lag_ms| (LAG_HEADER, lag_ms.into())),
+        );
         Ok(response)
     }
 
-    async fn handle_scan(&self, guard: RemoteContextGuard, spec: ScanSpec) -> Result<Response<PeerBody>> {
+    async fn handle_scan(
+        &self,
+        guard: RemoteContextGuard,
+        spec: ScanSpec,
+    ) -> Result<Response<PeerBody>> {
         let scan_config = spec.resolve(&guard.query_ctx, DynamicTimeFilter::default())?;
         let local_node = self.inner().cluster.node_id();
-        if let Some((shard, node)) = scan_config.nodes.iter().find(|(_, node)| **node != local_node) {
-            return Err(Error::ShardMoved { shard: *shard, reason: format!("scan of shard {shard} was sent to a node other than {node}") });
+        if let Some((shard, node)) = scan_config
+            .nodes
+            .iter()
+            .find(|(_, node)| **node != local_node)
+        {
+            return Err(Error::ShardMoved {
+                shard: *shard,
+                reason: format!("scan of shard {shard} was sent to a node other than {node}"),
+            });
         }
         if guard.query_ctx.consistency == Consistency::Stale {
             acquire_read_views(&guard.query_ctx, &scan_config).await?;
@@ -244,8 +364,12 @@ impl PeerService {
         let schema = scan.config().schema.clone();
         let rows = scan.execute(0, self.inner().sessions.execution_context(&guard.query_ctx))?;
         let final_stats = move || stream_stats(&guard.query_ctx);
-        let mut response =
-            Response::new(rows::streaming_body(self.engine.handle(), &schema, Box::pin(rows.map_err(Error::from)), final_stats)?);
+        let mut response = Response::new(rows::streaming_body(
+            self.engine.handle(),
+            &schema,
+            Box::pin(rows.map_err(Error::from)),
+            final_stats,
+        )?);
         if let Some(lag_ms) = lag_ms {
             response.headers_mut().insert(LAG_HEADER, lag_ms.into());
         }
@@ -257,7 +381,9 @@ impl PeerService {
 /// response headers.
 async fn acquire_read_views(query_ctx: &QueryContext, scan_config: &ScanConfig) -> Result<()> {
     for &shard in &scan_config.shards {
-        query_ctx.shard_read(shard, scan_config.versions.get(&shard).copied()).await?;
+        query_ctx
+            .shard_read(shard, scan_config.versions.get(&shard).copied())
+            .await?;
     }
     Ok(())
 }
@@ -287,12 +413,19 @@ impl Drop for RemoteContextGuard {
 
 /// Forwards a gRPC response body, but replaces its trailers with an error if a panic may have
 /// truncated the rows.
-fn guard_response_body(body: tonic::body::Body, guard: Option<RemoteContextGuard>, panic_guard: PanicGuard) -> PeerBody {
+fn guard_response_body(
+    body: tonic::body::Body,
+    guard: Option<RemoteContextGuard>,
+    panic_guard: PanicGuard,
+) -> PeerBody {
     let frames = BodyStream::new(body.map_err(io::Error::other)).map(move |frame| {
         let _guard = &guard;
         match frame {
             // Only the trailers mark a response as complete.
-            Ok(frame) if frame.is_trailers() => panic_guard.check().map(|()| frame).map_err(io::Error::other),
+            Ok(frame) if frame.is_trailers() => panic_guard
+                .check()
+                .map(|()| frame)
+                .map_err(io::Error::other),
             other => other,
         }
     });
@@ -304,14 +437,21 @@ async fn read_json<T: DeserializeOwned>(body: Incoming) -> Result<T> {
 }
 
 async fn read_bytes(body: Incoming) -> Result<Bytes> {
-    read_to_end(body, MAX_BODY_BYTES).await.map_err(|e| invalid_request(&e))
+    read_to_end(body, MAX_BODY_BYTES)
+        .await
+        .map_err(|e| invalid_request(&e))
 }
 
 fn invalid_request(reason: &dyn fmt::Display) -> Error {
-    Error::Internal { message: format!("invalid request from peer: {reason}") }
+    Error::Internal {
+        message: format!("invalid request from peer: {reason}"),
+    }
 }
 
 fn error_response(e: &Error) -> Response<PeerBody> {
     let body = serde_json::to_vec(&WireError::from_error(e)).expect("writing to memory");
-    Response::builder().status(StatusCode::SERVICE_UNAVAILABLE).body(full_body(body)).expect("status and body are valid")
+    Response::builder()
+        .status(StatusCode::SERVICE_UNAVAILABLE)
+        .body(full_body(body))
+        .expect("status and body are valid")
 }

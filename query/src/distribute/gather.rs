@@ -24,10 +24,12 @@ use datafusion::physical_plan::repartition::RepartitionExec;
 use datafusion::physical_plan::sorts::sort_preserving_merge::SortPreservingMergeExec;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::{
-    ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, ExecutionPlanProperties, PlanProperties, ReplaceChildrenOptions,
+    ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, ExecutionPlanProperties,
+    PlanProperties, ReplaceChildrenOptions,
 };
 use datafusion_distributed::{
-    DistributedExec, DistributedLeafExec, NetworkBoundary, NetworkBoundaryExt, NetworkCoalesceExec, NetworkShuffleExec, Stage,
+    DistributedExec, DistributedLeafExec, NetworkBoundary, NetworkBoundaryExt, NetworkCoalesceExec,
+    NetworkShuffleExec, Stage,
 };
 use futures::future::join_all;
 use futures::{TryStreamExt, stream};
@@ -51,14 +53,28 @@ pub(crate) struct PeerCapabilities(Mutex<HashMap<NodeId, (u64, bool)>>);
 impl PeerCapabilities {
     /// Returns whether all `nodes` support single-request tasks. A node is probed once per
     /// incarnation; one that does not respond counts as unsupported.
-    pub(super) async fn all_support_tasks(&self, query_ctx: &QueryContext, nodes: &[NodeId]) -> bool {
-        let others = nodes.iter().filter(|node| **node != query_ctx.placement().local_node());
-        join_all(others.map(|node| self.supports_tasks(query_ctx, *node))).await.into_iter().all(|supported| supported == Some(true))
+    pub(super) async fn all_support_tasks(
+        &self,
+        query_ctx: &QueryContext,
+        nodes: &[NodeId],
+    ) -> bool {
+        let others = nodes
+            .iter()
+            .filter(|node| **node != query_ctx.placement().local_node());
+        join_all(others.map(|node| self.supports_tasks(query_ctx, *node)))
+            .await
+            .into_iter()
+            .all(|supported| supported == Some(true))
     }
 
     async fn supports_tasks(&self, query_ctx: &QueryContext, node: NodeId) -> Option<bool> {
         let incarnation = query_ctx.cluster.node(node)?.incarnation;
-        if let Some((_, supported)) = self.0.lock().get(&node).filter(|(probed_incarnation, _)| *probed_incarnation == incarnation) {
+        if let Some((_, supported)) = self
+            .0
+            .lock()
+            .get(&node)
+            .filter(|(probed_incarnation, _)| *probed_incarnation == incarnation)
+        {
             return Some(*supported);
         }
         let supported = calls::supports_tasks(query_ctx, node).await?;
@@ -83,15 +99,27 @@ pub(super) fn with_one_partition_per_node(staged: &Plan, nodes: usize) -> Result
             [input] if operator.is::<NetworkShuffleExec>() && input.is::<RepartitionExec>() => {
                 let rows = coalescing_boundary(&operator, input.children()[0].clone(), None)?;
                 is_eligible = sends_one_partition(&rows);
-                Arc::new(RepartitionExec::try_new(rows, operator.output_partitioning().clone())?)
+                Arc::new(RepartitionExec::try_new(
+                    rows,
+                    operator.output_partitioning().clone(),
+                )?)
             }
-            [input] if operator.is::<CoalescePartitionsExec>() && input.is::<NetworkCoalesceExec>() => {
-                let rows = coalescing_boundary(input, input.children()[0].clone(), operator.fetch())?;
+            [input]
+                if operator.is::<CoalescePartitionsExec>() && input.is::<NetworkCoalesceExec>() =>
+            {
+                let rows =
+                    coalescing_boundary(input, input.children()[0].clone(), operator.fetch())?;
                 is_eligible = sends_one_partition(&rows);
-                operator.replace_children(vec![rows], ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))?
+                operator.replace_children(
+                    vec![rows],
+                    ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
+                )?
             }
             // Each node already merges its own partitions.
-            [input] if operator.is::<SortPreservingMergeExec>() && input.is::<NetworkCoalesceExec>() => {
+            [input]
+                if operator.is::<SortPreservingMergeExec>()
+                    && input.is::<NetworkCoalesceExec>() =>
+            {
                 is_eligible = sends_one_partition(input);
                 return Ok(Transformed::no(operator));
             }
@@ -108,11 +136,20 @@ fn has_single_stage(staged: &Plan, nodes: usize) -> Result<bool> {
     staged.apply(|operator| {
         // A consumer that stops reading a long response early never receives its scanned-row count.
         is_eligible &= operator.fetch().is_none_or(|rows| rows <= BATCH_ROWS);
-        is_eligible &= !operator.is::<ShardScanExec>() && !operator.is::<DistributedLeafExec>() && !operator.is::<RecursiveQueryExec>();
-        let Some(boundary) = operator.as_network_boundary() else { return Ok(TreeNodeRecursion::Continue) };
+        is_eligible &= !operator.is::<ShardScanExec>()
+            && !operator.is::<DistributedLeafExec>()
+            && !operator.is::<RecursiveQueryExec>();
+        let Some(boundary) = operator.as_network_boundary() else {
+            return Ok(TreeNodeRecursion::Continue);
+        };
         stages += 1;
         is_eligible &= match boundary.input_stage() {
-            Stage::Local(stage) => stage.tasks == nodes && !stage.plan.exists(|operator| Ok(operator.is_network_boundary()))?,
+            Stage::Local(stage) => {
+                stage.tasks == nodes
+                    && !stage
+                        .plan
+                        .exists(|operator| Ok(operator.is_network_boundary()))?
+            }
             Stage::Remote(_) => false,
         };
         Ok(TreeNodeRecursion::Jump)
@@ -123,11 +160,17 @@ fn has_single_stage(staged: &Plan, nodes: usize) -> Result<bool> {
 /// Returns a network boundary whose stage coalesces `rows` into one partition of at most `fetch`
 /// rows.
 fn coalescing_boundary(boundary: &Plan, rows: Plan, fetch: Option<usize>) -> Result<Plan> {
-    let Some(Stage::Local(mut stage)) = boundary.as_network_boundary().map(|boundary| boundary.input_stage().clone()) else {
+    let Some(Stage::Local(mut stage)) = boundary
+        .as_network_boundary()
+        .map(|boundary| boundary.input_stage().clone())
+    else {
         unreachable!("stages are local until the plan runs")
     };
     stage.plan = Arc::new(CoalescePartitionsExec::new(rows).with_fetch(fetch));
-    Ok(NetworkCoalesceExec::try_new(stage.plan.clone(), stage.tasks, 1)?.with_input_stage(Stage::Local(stage))?)
+    Ok(
+        NetworkCoalesceExec::try_new(stage.plan.clone(), stage.tasks, 1)?
+            .with_input_stage(Stage::Local(stage))?,
+    )
 }
 
 /// Returns whether the boundary's stage ends by combining several partitions into one.
@@ -141,7 +184,11 @@ fn sends_one_partition(boundary: &Plan) -> bool {
 
 /// Replaces the network boundary in the result of [`with_one_partition_per_node`] with a
 /// [`GatherExec`]. Task `i` runs on node `i`.
-pub(super) fn with_gather_exec(staged: Plan, nodes: &[NodeId], query_ctx: &Arc<QueryContext>) -> Result<Plan> {
+pub(super) fn with_gather_exec(
+    staged: Plan,
+    nodes: &[NodeId],
+    query_ctx: &Arc<QueryContext>,
+) -> Result<Plan> {
     // Under `EXPLAIN ANALYZE`, `DistributedExec` is not the root.
     if !staged.is::<DistributedExec>() {
         return Ok(staged);
@@ -157,11 +204,20 @@ pub(super) fn with_gather_exec(staged: Plan, nodes: &[NodeId], query_ctx: &Arc<Q
             Ok(if node == query_ctx.placement().local_node() {
                 GatherTask::Local(task)
             } else {
-                GatherTask::Remote(node, PlanCodec { query_ctx: query_ctx.clone() }.encode(task)?)
+                GatherTask::Remote(
+                    node,
+                    PlanCodec {
+                        query_ctx: query_ctx.clone(),
+                    }
+                    .encode(task)?,
+                )
             })
         };
         let tasks = nodes.iter().enumerate().map(task).collect::<Result<_>>()?;
-        Ok(Transformed::yes(Arc::new(GatherExec { tasks, properties: operator.properties().clone() }) as Plan))
+        Ok(Transformed::yes(Arc::new(GatherExec {
+            tasks,
+            properties: operator.properties().clone(),
+        }) as Plan))
     })?;
     Ok(root.data)
 }
@@ -200,7 +256,10 @@ impl ExecutionPlan for GatherExec {
         Vec::new()
     }
 
-    fn apply_expressions(&self, _f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>) -> Result<TreeNodeRecursion> {
+    fn apply_expressions(
+        &self,
+        _f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
+    ) -> Result<TreeNodeRecursion> {
         Ok(TreeNodeRecursion::Continue)
     }
 
@@ -208,13 +267,22 @@ impl ExecutionPlan for GatherExec {
         Ok(self)
     }
 
-    fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
+    fn execute(
+        &self,
+        partition: usize,
+        context: Arc<TaskContext>,
+    ) -> Result<SendableRecordBatchStream> {
         let query_ctx = QueryContext::from_config(context.session_config())?;
         match &self.tasks[partition] {
-            GatherTask::Local(task) => stage::prepare(task.clone(), &query_ctx, context.memory_pool())?.execute(0, context),
+            GatherTask::Local(task) => {
+                stage::prepare(task.clone(), &query_ctx, context.memory_pool())?.execute(0, context)
+            }
             GatherTask::Remote(node, task) => {
                 let rows = stream::once(calls::task(query_ctx, *node, task.clone())).try_flatten();
-                Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), rows.map_err(Error::into_datafusion))))
+                Ok(Box::pin(RecordBatchStreamAdapter::new(
+                    self.schema(),
+                    rows.map_err(Error::into_datafusion),
+                )))
             }
         }
     }

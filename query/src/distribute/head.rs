@@ -61,7 +61,9 @@ impl QueryHeaders {
             database: query_ctx.database.clone(),
             optimizations: query_ctx.optimizations,
             consistency: query_ctx.consistency,
-            max_lag: query_ctx.max_lag.min(Duration::from_millis(i64::MAX as u64)),
+            max_lag: query_ctx
+                .max_lag
+                .min(Duration::from_millis(i64::MAX as u64)),
             time_remaining: query_ctx.cancellation.time_remaining() + DEADLINE_GRACE,
             catalog_version: query_ctx.catalog.version,
             now: query_ctx.now,
@@ -74,19 +76,45 @@ impl QueryHeaders {
         let mut headers = HeaderMap::new();
         let mut put = |name: HeaderName, value: &str| {
             let value = form_urlencoded::byte_serialize(value.as_bytes()).collect::<String>();
-            headers.insert(name, HeaderValue::from_str(&value).expect("percent-encoded text is a valid header value"));
+            headers.insert(
+                name,
+                HeaderValue::from_str(&value)
+                    .expect("percent-encoded text is a valid header value"),
+            );
         };
         put(QUERY, &self.attempt_id);
         put(DATABASE, &self.database);
-        put(OPTIMIZATIONS, if self.optimizations == Optimizations::On { "on" } else { "off" });
-        put(CONSISTENCY, if self.consistency == Consistency::Stale { "stale" } else { "linearizable" });
+        put(
+            OPTIMIZATIONS,
+            if self.optimizations == Optimizations::On {
+                "on"
+            } else {
+                "off"
+            },
+        );
+        put(
+            CONSISTENCY,
+            if self.consistency == Consistency::Stale {
+                "stale"
+            } else {
+                "linearizable"
+            },
+        );
         put(MAX_LAG, &self.max_lag.as_millis().to_string());
         put(TIME_REMAINING, &self.time_remaining.as_millis().to_string());
         put(CATALOG, &self.catalog_version.to_string());
         put(NOW, &self.now.0.to_string());
         put(BATCH_ROWS, &self.batch_rows.to_string());
         if !self.pinned_nodes.is_empty() {
-            put(PINNED_NODES, &self.pinned_nodes.iter().map(|node| node.0.to_string()).collect::<Vec<_>>().join("."));
+            put(
+                PINNED_NODES,
+                &self
+                    .pinned_nodes
+                    .iter()
+                    .map(|node| node.0.to_string())
+                    .collect::<Vec<_>>()
+                    .join("."),
+            );
         }
         if let Some(trace) = &self.trace {
             headers.insert(trace::TRACEPARENT, trace.clone());
@@ -97,15 +125,27 @@ impl QueryHeaders {
     pub(crate) fn from_headers(headers: &HeaderMap) -> Result<QueryHeaders> {
         let text = |name: &HeaderName| {
             let value = headers.get(name).ok_or_else(|| invalid_header(name))?;
-            form_urlencoded::parse(value.as_bytes()).next().map(|(text, _)| text.into_owned()).ok_or_else(|| invalid_header(name))
+            form_urlencoded::parse(value.as_bytes())
+                .next()
+                .map(|(text, _)| text.into_owned())
+                .ok_or_else(|| invalid_header(name))
         };
-        let number = |name: &HeaderName| text(name)?.parse::<i64>().map_err(|_| invalid_header(name));
+        let number =
+            |name: &HeaderName| text(name)?.parse::<i64>().map_err(|_| invalid_header(name));
         Ok(QueryHeaders {
             attempt_id: text(&QUERY)?.into(),
             trace: headers.get(trace::TRACEPARENT).cloned(),
             database: text(&DATABASE)?.into(),
-            optimizations: if text(&OPTIMIZATIONS)? == "on" { Optimizations::On } else { Optimizations::Off },
-            consistency: if text(&CONSISTENCY)? == "stale" { Consistency::Stale } else { Consistency::Linearizable },
+            optimizations: if text(&OPTIMIZATIONS)? == "on" {
+                Optimizations::On
+            } else {
+                Optimizations::Off
+            },
+            consistency: if text(&CONSISTENCY)? == "stale" {
+                Consistency::Stale
+            } else {
+                Consistency::Linearizable
+            },
             // Older versions do not send this header.
             max_lag: match headers.contains_key(&MAX_LAG) {
                 true => Duration::from_millis(number(&MAX_LAG)?.unsigned_abs()),
@@ -121,7 +161,11 @@ impl QueryHeaders {
             pinned_nodes: match headers.contains_key(&PINNED_NODES) {
                 true => text(&PINNED_NODES)?
                     .split('.')
-                    .map(|node| node.parse().map(NodeId).map_err(|_| invalid_header(&PINNED_NODES)))
+                    .map(|node| {
+                        node.parse()
+                            .map(NodeId)
+                            .map_err(|_| invalid_header(&PINNED_NODES))
+                    })
                     .collect::<Result<_>>()?,
                 false => Vec::new(),
             },
@@ -139,7 +183,9 @@ impl QueryHeaders {
 }
 
 fn invalid_header(name: &HeaderName) -> Error {
-    Error::Internal { message: format!("invalid request from peer: header {name} is missing or malformed") }
+    Error::Internal {
+        message: format!("invalid request from peer: header {name} is missing or malformed"),
+    }
 }
 
 #[cfg(test)]
@@ -150,7 +196,9 @@ mod tests {
     fn query_headers_round_trip() {
         let query_headers = QueryHeaders {
             attempt_id: "1-2-3".into(),
-            trace: Some(HeaderValue::from_static("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01")),
+            trace: Some(HeaderValue::from_static(
+                "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
+            )),
             database: "häuser & gärten=1".into(),
             optimizations: Optimizations::Off,
             consistency: Consistency::Stale,
@@ -161,7 +209,10 @@ mod tests {
             batch_rows: 100,
             pinned_nodes: vec![NodeId(3), NodeId(u64::MAX)],
         };
-        assert_eq!(QueryHeaders::from_headers(&query_headers.to_headers()).unwrap(), query_headers);
+        assert_eq!(
+            QueryHeaders::from_headers(&query_headers.to_headers()).unwrap(),
+            query_headers
+        );
         assert!(QueryHeaders::from_headers(&HeaderMap::new()).is_err());
     }
 }

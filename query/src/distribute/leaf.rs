@@ -14,9 +14,12 @@ use datafusion::arrow::datatypes::Schema;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::TaskContext;
 use datafusion::physical_plan::ExecutionPlan;
-use datafusion_proto::bytes::{physical_plan_from_bytes_with_proto_converter, physical_plan_to_bytes_with_proto_converter};
+use datafusion_proto::bytes::{
+    physical_plan_from_bytes_with_proto_converter, physical_plan_to_bytes_with_proto_converter,
+};
 use datafusion_proto::physical_plan::{
-    DeduplicatingProtoConverter, PhysicalExtensionCodec, PhysicalPlanDecodeContext, PhysicalProtoConverterExtension,
+    DeduplicatingProtoConverter, PhysicalExtensionCodec, PhysicalPlanDecodeContext,
+    PhysicalProtoConverterExtension,
 };
 use datafusion_proto::protobuf::PhysicalExprNode;
 use model::{ColumnId, ColumnKind, Epoch, NodeId, ShardId, TableId};
@@ -71,24 +74,49 @@ impl ScanSpec {
             tag_columns: request.table.tags().len(),
             latest: scan_config.kind == ScanKind::Latest,
             at_least_latest: scan_config.kind == ScanKind::LatestIfCached,
-            columns: request.projection.iter().map(|c| if let ScanColumn::Column(id) = c { Some(*id) } else { None }).collect(),
+            columns: request
+                .projection
+                .iter()
+                .map(|c| {
+                    if let ScanColumn::Column(id) = c {
+                        Some(*id)
+                    } else {
+                        None
+                    }
+                })
+                .collect(),
             times: (*request.times.start(), *request.times.end()),
-            tags: request.tags.iter().map(|t| (t.column, t.values.clone())).collect(),
+            tags: request
+                .tags
+                .iter()
+                .map(|t| (t.column, t.values.clone()))
+                .collect(),
             batch_rows: request.batch_rows,
             shards: scan_config.shards.clone(),
-            versions: scan_config.shards.iter().filter_map(|shard| Some((*shard, *scan_config.versions.get(shard)?))).collect(),
+            versions: scan_config
+                .shards
+                .iter()
+                .filter_map(|shard| Some((*shard, *scan_config.versions.get(shard)?)))
+                .collect(),
             partitions: scan_config.partitions,
             nodes: scan_config.nodes.clone(),
             limit: scan_config.limit,
             ordered: scan_config.ordered,
-            newest_first: scan_config.time_order.map(|sweep| sweep == ScanDirection::Newest),
+            newest_first: scan_config
+                .time_order
+                .map(|sweep| sweep == ScanDirection::Newest),
         }
     }
 
     /// Returns the scan restricted to one shard, to be sent to `node`, which holds that shard.
     pub(crate) fn for_shard(scan_config: &ScanConfig, shard: ShardId, node: NodeId) -> ScanSpec {
         // Dynamic filters are not sent, so a time-ordered scan could not stop early.
-        let versions = scan_config.versions.get(&shard).map(|version| (shard, *version)).into_iter().collect();
+        let versions = scan_config
+            .versions
+            .get(&shard)
+            .map(|version| (shard, *version))
+            .into_iter()
+            .collect();
         ScanSpec {
             shards: vec![shard],
             versions,
@@ -100,33 +128,64 @@ impl ScanSpec {
     }
 
     /// Resolves the scan against the local catalog.
-    pub(crate) fn resolve(self, query_ctx: &QueryContext, time_filter: DynamicTimeFilter) -> std::result::Result<ScanConfig, Error> {
+    pub(crate) fn resolve(
+        self,
+        query_ctx: &QueryContext,
+        time_filter: DynamicTimeFilter,
+    ) -> std::result::Result<ScanConfig, Error> {
         let catalog = query_ctx.cluster.catalog();
         let table = catalog.table(self.table).map(|(_, table)| table);
         let stale_schema = |reason: &str| Error::StaleSchema {
-            message: format!("table {} was planned with schema version {}, {reason}", self.name, self.schema_version),
+            message: format!(
+                "table {} was planned with schema version {}, {reason}",
+                self.name, self.schema_version
+            ),
         };
-        let mut table = table.ok_or_else(|| stale_schema("but the reading node does not know the table"))?.clone();
+        let mut table = table
+            .ok_or_else(|| stale_schema("but the reading node does not know the table"))?
+            .clone();
         if table.version < self.schema_version {
-            return Err(stale_schema(&format!("but the reading node only has version {}", table.version)));
+            return Err(stale_schema(&format!(
+                "but the reading node only has version {}",
+                table.version
+            )));
         }
         if table.tags().len() != self.tag_columns {
-            return Err(stale_schema(&format!("but the reading node has version {}, with additional tags", table.version)));
+            return Err(stale_schema(&format!(
+                "but the reading node has version {}, with additional tags",
+                table.version
+            )));
         }
         // A field that only this node knows is not projected. The shard itself checks that no row
         // has it.
         if table.version > self.schema_version {
             Arc::make_mut(&mut table).version = self.schema_version;
         }
-        let projection: Vec<ScanColumn> = self.columns.into_iter().map(|c| c.map_or(ScanColumn::Time, ScanColumn::Column)).collect();
-        let schema = projected_schema(&table, &projection)
-            .ok_or_else(|| Error::Internal { message: format!("invalid scan from peer: unknown column of table {}", self.name) })?;
-        let is_tag = |id: &ColumnId| table.column_by_id(*id).is_some_and(|column| matches!(column.kind, ColumnKind::Tag { .. }));
+        let projection: Vec<ScanColumn> = self
+            .columns
+            .into_iter()
+            .map(|c| c.map_or(ScanColumn::Time, ScanColumn::Column))
+            .collect();
+        let schema = projected_schema(&table, &projection).ok_or_else(|| Error::Internal {
+            message: format!(
+                "invalid scan from peer: unknown column of table {}",
+                self.name
+            ),
+        })?;
+        let is_tag = |id: &ColumnId| {
+            table
+                .column_by_id(*id)
+                .is_some_and(|column| matches!(column.kind, ColumnKind::Tag { .. }))
+        };
         if !self.tags.iter().all(|(column, _)| is_tag(column)) {
-            return Err(Error::Internal { message: format!("invalid scan from peer: unknown tag of table {}", self.name) });
+            return Err(Error::Internal {
+                message: format!("invalid scan from peer: unknown tag of table {}", self.name),
+            });
         }
         if self.partitions < self.shards.len() {
-            return Err(Error::Internal { message: "invalid scan from peer: more shards than partitions".to_owned() });
+            return Err(Error::Internal {
+                message: "invalid scan from peer: more shards than partitions".to_owned(),
+            });
         }
         Ok(ScanConfig {
             name: self.name,
@@ -139,7 +198,11 @@ impl ScanSpec {
                 table,
                 projection,
                 times: self.times.0..=self.times.1,
-                tags: self.tags.into_iter().map(|(column, values)| TagFilter { column, values }).collect(),
+                tags: self
+                    .tags
+                    .into_iter()
+                    .map(|(column, values)| TagFilter { column, values })
+                    .collect(),
                 batch_rows: self.batch_rows,
                 cancelled: Arc::default(),
             },
@@ -151,7 +214,13 @@ impl ScanSpec {
             row_estimates: Vec::new(),
             limit: self.limit,
             ordered: self.ordered,
-            time_order: self.newest_first.map(|newest| if newest { ScanDirection::Newest } else { ScanDirection::Oldest }),
+            time_order: self.newest_first.map(|newest| {
+                if newest {
+                    ScanDirection::Newest
+                } else {
+                    ScanDirection::Oldest
+                }
+            }),
             time_filter,
         })
     }
@@ -175,12 +244,25 @@ pub(crate) struct PlanCodec {
 impl PlanCodec {
     /// Serializes a plan.
     pub(super) fn encode(&self, plan: Arc<dyn ExecutionPlan>) -> Result<Bytes> {
-        physical_plan_to_bytes_with_proto_converter(plan, self, &DeduplicatingProtoConverter::default())
+        physical_plan_to_bytes_with_proto_converter(
+            plan,
+            self,
+            &DeduplicatingProtoConverter::default(),
+        )
     }
 
     /// Deserializes a plan. `context` provides the functions that it calls.
-    pub(super) fn decode(&self, bytes: &[u8], context: &TaskContext) -> Result<Arc<dyn ExecutionPlan>> {
-        physical_plan_from_bytes_with_proto_converter(bytes, context, self, &DeduplicatingProtoConverter::default())
+    pub(super) fn decode(
+        &self,
+        bytes: &[u8],
+        context: &TaskContext,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        physical_plan_from_bytes_with_proto_converter(
+            bytes,
+            context,
+            self,
+            &DeduplicatingProtoConverter::default(),
+        )
     }
 }
 
@@ -195,15 +277,28 @@ impl PhysicalExtensionCodec for PlanCodec {
         if let [input] = inputs {
             return Ok(Arc::new(ResetPropertiesExec::new(input.clone())));
         }
-        let decode_error = |e: &dyn std::fmt::Display| DataFusionError::Internal(format!("failed to decode a scan in a peer's plan: {e}"));
+        let decode_error = |e: &dyn std::fmt::Display| {
+            DataFusionError::Internal(format!("failed to decode a scan in a peer's plan: {e}"))
+        };
         let proto = ScanProto::decode(bytes).map_err(|e| decode_error(&e))?;
         let spec: ScanSpec = serde_json::from_slice(&proto.spec).map_err(|e| decode_error(&e))?;
-        let scan_config = spec.resolve(&self.query_ctx, DynamicTimeFilter::default()).map_err(|e| self.query_ctx.wrap_error(e))?;
+        let scan_config = spec
+            .resolve(&self.query_ctx, DynamicTimeFilter::default())
+            .map_err(|e| self.query_ctx.wrap_error(e))?;
         let schema: &Schema = &scan_config.schema;
         let decode = PhysicalPlanDecodeContext::new(context, self);
-        let dynamic_filters = proto.dynamic_filters.iter().map(|filter| converter.proto_to_physical_expr(filter, schema, &decode));
+        let dynamic_filters = proto
+            .dynamic_filters
+            .iter()
+            .map(|filter| converter.proto_to_physical_expr(filter, schema, &decode));
         let time_filter = DynamicTimeFilter::new(dynamic_filters.collect::<Result<Vec<_>>>()?);
-        Ok(Arc::new(ShardScanExec::new(ScanConfig { time_filter, ..scan_config }, self.query_ctx.cluster.clone())))
+        Ok(Arc::new(ShardScanExec::new(
+            ScanConfig {
+                time_filter,
+                ..scan_config
+            },
+            self.query_ctx.cluster.clone(),
+        )))
     }
 
     fn try_encode(
@@ -217,13 +312,25 @@ impl PhysicalExtensionCodec for PlanCodec {
             return Ok(());
         }
         let Some(scan) = operator.downcast_ref::<ShardScanExec>() else {
-            return Err(DataFusionError::NotImplemented(format!("{} cannot be sent to another node", operator.name())));
+            return Err(DataFusionError::NotImplemented(format!(
+                "{} cannot be sent to another node",
+                operator.name()
+            )));
         };
-        let spec = serde_json::to_vec(&ScanSpec::from_config(scan.config())).expect("writing to memory");
-        let dynamic_filters = scan.config().time_filter.filters().iter().map(|filter| converter.physical_expr_to_proto(filter, self));
-        ScanProto { spec, dynamic_filters: dynamic_filters.collect::<Result<_>>()? }
-            .encode(bytes)
-            .expect("encoding into a Vec cannot fail");
+        let spec =
+            serde_json::to_vec(&ScanSpec::from_config(scan.config())).expect("writing to memory");
+        let dynamic_filters = scan
+            .config()
+            .time_filter
+            .filters()
+            .iter()
+            .map(|filter| converter.physical_expr_to_proto(filter, self));
+        ScanProto {
+            spec,
+            dynamic_filters: dynamic_filters.collect::<Result<_>>()?,
+        }
+        .encode(bytes)
+        .expect("encoding into a Vec cannot fail");
         Ok(())
     }
 }

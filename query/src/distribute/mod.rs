@@ -40,4 +40,6 @@ pub(crate) use datafusion_distributed::Worker;
 pub use door::PeerService;
 pub(crate) use gather::PeerCapabilities;
 pub(crate) use placement::{Exclusions, ExecutionMode, Placement};
-pub(crate) use spread::{PlanPurpose, collect_remote_stats, distribute_plan, explain_distributed, new_worker};
+pub(crate) use spread::{
+    PlanPurpose, collect_remote_stats, distribute_plan, explain_distributed, new_worker,
+};

@@ -54,7 +54,10 @@ pub(crate) type BatchStream = Pin<Box<dyn Stream<Item = Result<RecordBatch>> + S
 fn encode_trailer(name: HeaderName, value: &impl Serialize) -> HeaderMap {
     let text = serde_json::to_string(value).expect("writing to memory");
     let value = form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
-    HeaderMap::from_iter([(name, HeaderValue::from_str(&value).expect("percent-encoded text is a valid header value"))])
+    HeaderMap::from_iter([(
+        name,
+        HeaderValue::from_str(&value).expect("percent-encoded text is a valid header value"),
+    )])
 }
 
 fn read_trailer<T: for<'a> Deserialize<'a>>(trailers: &HeaderMap, name: &HeaderName) -> Option<T> {
@@ -86,8 +89,13 @@ pub(crate) async fn response_body(
     let mut rows = rows.map_ok(compact_batch).fuse();
     let (mut buffered, mut bytes) = (Vec::new(), 0);
     let is_small = loop {
-        let Some(batch) = rows.next().await else { break true };
-        bytes += batch.as_ref().map_or(COMPRESSION_THRESHOLD_BYTES, RecordBatch::get_array_memory_size);
+        let Some(batch) = rows.next().await else {
+            break true;
+        };
+        bytes += batch.as_ref().map_or(
+            COMPRESSION_THRESHOLD_BYTES,
+            RecordBatch::get_array_memory_size,
+        );
         buffered.push(batch);
         if buffered.len() > max_batches || bytes >= COMPRESSION_THRESHOLD_BYTES {
             break false;
@@ -118,12 +126,27 @@ struct BatchEncoder<F> {
 }
 
 impl<F: FnOnce() -> StreamStats + Send + 'static> BatchEncoder<F> {
-    fn new(schema: &SchemaRef, rows: BatchStream, final_stats: F, compress: bool) -> Result<BatchEncoder<F>> {
-        let encode_error = |e: arrow::error::ArrowError| Error::Internal { message: format!("failed to encode rows for a peer: {e}") };
+    fn new(
+        schema: &SchemaRef,
+        rows: BatchStream,
+        final_stats: F,
+        compress: bool,
+    ) -> Result<BatchEncoder<F>> {
+        let encode_error = |e: arrow::error::ArrowError| Error::Internal {
+            message: format!("failed to encode rows for a peer: {e}"),
+        };
         let compression = compress.then_some(CompressionType::LZ4_FRAME);
-        let options = IpcWriteOptions::default().try_with_compression(compression).map_err(encode_error)?;
-        let writer = StreamWriter::try_new_with_options(Vec::new(), schema, options).map_err(encode_error)?;
-        Ok(BatchEncoder { writer, rows, final_stats: Some(final_stats), trailers: None })
+        let options = IpcWriteOptions::default()
+            .try_with_compression(compression)
+            .map_err(encode_error)?;
+        let writer = StreamWriter::try_new_with_options(Vec::new(), schema, options)
+            .map_err(encode_error)?;
+        Ok(BatchEncoder {
+            writer,
+            rows,
+            final_stats: Some(final_stats),
+            trailers: None,
+        })
     }
 
     /// Spawns a task that encodes the batches, and returns the body that it feeds.
@@ -137,11 +160,15 @@ impl<F: FnOnce() -> StreamStats + Send + 'static> BatchEncoder<F> {
                     return;
                 }
             }
-            let _ = frames.send(Frame::trailers(self.trailers.take().unwrap_or_default())).await; // The peer may have disconnected.
+            let _ = frames
+                .send(Frame::trailers(self.trailers.take().unwrap_or_default()))
+                .await; // The peer may have disconnected.
         }));
         let frames = stream::poll_fn(move |context| {
             let _running = &task;
-            receiver.poll_recv(context).map(|frame| frame.map(Ok::<_, io::Error>))
+            receiver
+                .poll_recv(context)
+                .map(|frame| frame.map(Ok::<_, io::Error>))
         });
         StreamBody::new(frames).boxed_unsync()
     }
@@ -161,7 +188,12 @@ impl<F: FnOnce() -> StreamStats + Send + 'static> BatchEncoder<F> {
             }
         };
         if let Err(e) = written {
-            self.trailers = Some(encode_trailer(ERROR_TRAILER, &WireError::from_error(&Error::Internal { message: e.to_string() })));
+            self.trailers = Some(encode_trailer(
+                ERROR_TRAILER,
+                &WireError::from_error(&Error::Internal {
+                    message: e.to_string(),
+                }),
+            ));
         }
         std::mem::take(self.writer.get_mut()).into()
     }
@@ -234,8 +266,9 @@ impl BatchDecoder {
     async fn decode_next(&mut self) -> Result<Option<RecordBatch>> {
         while !self.buffer.is_empty() {
             let decoded = self.decoder.decode(&mut self.buffer);
-            let decoded =
-                decoded.map_err(|e| Error::Internal { message: format!("failed to decode rows from {}: {e}", self.node_name) })?;
+            let decoded = decoded.map_err(|e| Error::Internal {
+                message: format!("failed to decode rows from {}: {e}", self.node_name),
+            })?;
             if decoded.is_some() {
                 return Ok(decoded);
             }
@@ -268,19 +301,27 @@ impl BatchDecoder {
     }
 
     fn node_lost_error(&self, reason: &str) -> Error {
-        Error::NodeLost { node: Some(self.node_id), reason: format!("{} is unreachable: {reason}", self.node_name) }
+        Error::NodeLost {
+            node: Some(self.node_id),
+            reason: format!("{} is unreachable: {reason}", self.node_name),
+        }
     }
 }
 
 impl std::fmt::Debug for BatchDecoder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BatchDecoder").field("node", &self.node_name).finish_non_exhaustive()
+        f.debug_struct("BatchDecoder")
+            .field("node", &self.node_name)
+            .finish_non_exhaustive()
     }
 }
 
 /// Converts `decoder` into a stream of its remaining batches. `on_end` receives the final
 /// statistics.
-pub(crate) fn into_stream(decoder: BatchDecoder, on_end: Arc<dyn Fn(&StreamStats) + Send + Sync>) -> BatchStream {
+pub(crate) fn into_stream(
+    decoder: BatchDecoder,
+    on_end: Arc<dyn Fn(&StreamStats) + Send + Sync>,
+) -> BatchStream {
     Box::pin(stream::try_unfold(decoder, move |mut decoder| {
         let on_end = on_end.clone();
         async move {

@@ -19,9 +19,14 @@ use crate::wide_rows;
 
 /// Returns the plan of task `task_index` of `stage`, whose scans read the shards of that task's
 /// node.
-pub(super) fn task_plan(stage: &Arc<dyn ExecutionPlan>, task_index: usize) -> Result<Arc<dyn ExecutionPlan>> {
+pub(super) fn task_plan(
+    stage: &Arc<dyn ExecutionPlan>,
+    task_index: usize,
+) -> Result<Arc<dyn ExecutionPlan>> {
     let task = stage.clone().transform_up(|operator| {
-        let variant = operator.downcast_ref::<DistributedLeafExec>().map(|leaf| leaf.variants()[task_index].clone());
+        let variant = operator
+            .downcast_ref::<DistributedLeafExec>()
+            .map(|leaf| leaf.variants()[task_index].clone());
         Ok(variant.map_or_else(|| Transformed::no(operator), Transformed::yes))
     })?;
     Ok(task.data)
@@ -36,20 +41,32 @@ pub(super) fn prepare(
 ) -> Result<Arc<dyn ExecutionPlan>> {
     allowed_steps::ensure_allowed(&task)?;
     let task = with_cancellable_join_filters(task, &query_ctx.cancellation)?;
-    let task = if query_ctx.optimizations == Optimizations::On { with_run_aggregates(task)? } else { task };
-    wide_rows::apply_batch_limits(task, query_ctx.batch_rows, pool).map_err(|e| query_ctx.wrap_error(e.into()))
+    let task = if query_ctx.optimizations == Optimizations::On {
+        with_run_aggregates(task)?
+    } else {
+        task
+    };
+    wide_rows::apply_batch_limits(task, query_ctx.batch_rows, pool)
+        .map_err(|e| query_ctx.wrap_error(e.into()))
 }
 
 /// Returns the number of input partitions of the task's root operator.
 pub(super) fn input_partition_count(task: &Arc<dyn ExecutionPlan>) -> usize {
-    task.children().into_iter().map(|input| input.output_partitioning().partition_count()).sum()
+    task.children()
+        .into_iter()
+        .map(|input| input.output_partitioning().partition_count())
+        .sum()
 }
 
 /// Returns the configuration of every scan in a task.
 pub(super) fn scan_configs(task: &Arc<dyn ExecutionPlan>) -> Vec<ScanConfig> {
     let mut scans = Vec::new();
     let result = task.apply(|operator| {
-        scans.extend(operator.downcast_ref::<ShardScanExec>().map(|scan| scan.config().clone()));
+        scans.extend(
+            operator
+                .downcast_ref::<ShardScanExec>()
+                .map(|scan| scan.config().clone()),
+        );
         Ok(TreeNodeRecursion::Continue)
     });
     result.expect("the visitor is infallible");

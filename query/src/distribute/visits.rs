@@ -37,22 +37,38 @@ impl RemoteContexts {
 
     /// Returns the context of an attempt, creating it for the attempt's first task on this node.
     /// Fails if the context was pinned here and has since been released.
-    pub(crate) async fn get_or_create(&self, engine: &EngineState, query_headers: QueryHeaders) -> Result<Arc<QueryContext>> {
+    pub(crate) async fn get_or_create(
+        &self,
+        engine: &EngineState,
+        query_headers: QueryHeaders,
+    ) -> Result<Arc<QueryContext>> {
         query_headers.wait_for_catalog(&engine.cluster).await?;
         let mut contexts = self.contexts.lock();
-        if let Some(query_ctx) = contexts.get(&query_headers.attempt_id).and_then(Weak::upgrade) {
+        if let Some(query_ctx) = contexts
+            .get(&query_headers.attempt_id)
+            .and_then(Weak::upgrade)
+        {
             return Ok(query_ctx);
         }
         let local_node = engine.cluster.node_id();
         if query_headers.pinned_nodes.contains(&local_node) {
             // New read views would contain rows that the attempt's earlier scans did not see.
-            return Err(node_lost_error(&engine.cluster, local_node, &"a connection broke and the query's read views on it were released"));
+            return Err(node_lost_error(
+                &engine.cluster,
+                local_node,
+                &"a connection broke and the query's read views on it were released",
+            ));
         }
         contexts.retain(|_, query_ctx| query_ctx.strong_count() > 0);
         if contexts.len() >= MAX_CONTEXTS {
-            return Err(Error::TooManyQueries { limit: MAX_CONTEXTS });
+            return Err(Error::TooManyQueries {
+                limit: MAX_CONTEXTS,
+            });
         }
-        let query_ctx = Arc::new(QueryContext::new_remote(engine.cluster.clone(), &query_headers));
+        let query_ctx = Arc::new(QueryContext::new_remote(
+            engine.cluster.clone(),
+            &query_headers,
+        ));
         contexts.insert(query_headers.attempt_id, Arc::downgrade(&query_ctx));
         Ok(query_ctx)
     }

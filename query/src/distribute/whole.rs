@@ -40,7 +40,12 @@ impl RouteCache {
 
     /// Predicts the shard that a statement reads, if its fingerprint has exactly one candidate
     /// literal.
-    pub(crate) fn predict_shard(&self, query_ctx: &QueryContext, fingerprint: &Fingerprint, values: &LiteralValues) -> Option<ShardId> {
+    pub(crate) fn predict_shard(
+        &self,
+        query_ctx: &QueryContext,
+        fingerprint: &Fingerprint,
+        values: &LiteralValues,
+    ) -> Option<ShardId> {
         let position = match self.routes.lock().get(fingerprint)?.as_slice() {
             [position] => *position,
             _ => return None,
@@ -50,7 +55,13 @@ impl RouteCache {
 
     /// Records the outcome of planning: the single shard for which the statement is forwarded, or
     /// `None` if it is not forwarded.
-    pub(crate) fn record(&self, query_ctx: &QueryContext, fingerprint: Fingerprint, values: &LiteralValues, shard: Option<ShardId>) {
+    pub(crate) fn record(
+        &self,
+        query_ctx: &QueryContext,
+        fingerprint: Fingerprint,
+        values: &LiteralValues,
+        shard: Option<ShardId>,
+    ) {
         let mut routes = self.routes.lock();
         let Some(shard) = shard else {
             routes.remove(&fingerprint);
@@ -61,12 +72,23 @@ impl RouteCache {
         }
         let maps_to_shard = |value: &LiteralValue| shard_of(query_ctx, value) == Some(shard);
         let all_positions = || (0..values.len()).collect();
-        routes.entry(fingerprint).or_insert_with(all_positions).retain(|position| values.get(*position).is_some_and(maps_to_shard));
+        routes
+            .entry(fingerprint)
+            .or_insert_with(all_positions)
+            .retain(|position| values.get(*position).is_some_and(maps_to_shard));
     }
 }
 
 fn shard_of(query_ctx: &QueryContext, device: &LiteralValue) -> Option<ShardId> {
-    let LiteralValue::Tag(device) = device else { return None };
+    let LiteralValue::Tag(device) = device else {
+        return None;
+    };
     let database = query_ctx.catalog.database(&query_ctx.database)?;
-    Some(query_ctx.cluster.shard_map().range_of(routing_hash_of_tag(database.id, device)).shard)
+    Some(
+        query_ctx
+            .cluster
+            .shard_map()
+            .range_of(routing_hash_of_tag(database.id, device))
+            .shard,
+    )
 }

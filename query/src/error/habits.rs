@@ -6,7 +6,14 @@
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
 /// InfluxQL duration units and their SQL names.
-const UNITS: [(&str, &str); 6] = [("ms", "millisecond"), ("s", "second"), ("m", "minute"), ("h", "hour"), ("d", "day"), ("w", "week")];
+const UNITS: [(&str, &str); 6] = [
+    ("ms", "millisecond"),
+    ("s", "second"),
+    ("m", "minute"),
+    ("h", "hour"),
+    ("d", "day"),
+    ("w", "week"),
+];
 
 /// Returns a hint to append to the error `message` if `tokens` contain InfluxQL or Flux syntax that
 /// explains it.
@@ -16,19 +23,32 @@ pub(super) fn hint(message: &str, tokens: &[TokenWithSpan]) -> Option<String> {
     statement_hint(&tokens).map(str::to_owned).or_else(|| {
         (0..tokens.len()).find_map(|index| match tokens[index..] {
             [previous, time, Token::LParen, ..]
-                if is_parse_error && is_word(time, "time") && (is_word(previous, "by") || *previous == Token::Comma) =>
+                if is_parse_error
+                    && is_word(time, "time")
+                    && (is_word(previous, "by") || *previous == Token::Comma) =>
             {
-                Some("in SQL, use time_bucket(INTERVAL '1 minute', time) instead of time(1m)".to_owned())
+                Some(
+                    "in SQL, use time_bucket(INTERVAL '1 minute', time) instead of time(1m)"
+                        .to_owned(),
+                )
             }
-            [Token::Plus | Token::Minus, Token::Number(count, _), unit, ..] if is_parse_error && count.len() < 20 => {
+            [
+                Token::Plus | Token::Minus,
+                Token::Number(count, _),
+                unit,
+                ..,
+            ] if is_parse_error && count.len() < 20 => {
                 let (short, unit) = UNITS.iter().find(|(short, _)| is_word(unit, short))?;
-                Some(format!("in SQL, use INTERVAL '{count} {unit}' instead of {count}{short}"))
+                Some(format!(
+                    "in SQL, use INTERVAL '{count} {unit}' instead of {count}{short}"
+                ))
             }
             [Token::Tilde | Token::ExclamationMarkTilde, Token::Div, ..] if is_parse_error => {
                 Some("in SQL, use tag ~ 'pattern' instead of tag =~ /pattern/".to_owned())
             }
             [Token::Eq | Token::Neq, Token::Word(word), ..]
-                if word.quote_style == Some('"') && message.starts_with(&format!("column '{}' not found", word.value)) =>
+                if word.quote_style == Some('"')
+                    && message.starts_with(&format!("column '{}' not found", word.value)) =>
             {
                 Some("use single quotes for strings and double quotes for identifiers".to_owned())
             }
@@ -39,10 +59,18 @@ pub(super) fn hint(message: &str, tokens: &[TokenWithSpan]) -> Option<String> {
 
 fn statement_hint(tokens: &[&Token]) -> Option<&'static str> {
     match tokens {
-        [from, Token::LParen, _, Token::Colon, ..] if is_word(from, "from") => Some("this looks like Flux, but alluvium expects SQL"),
-        [show, object, ..] if is_word(show, "show") && is_word(object, "measurements") => Some("in SQL, use SHOW TABLES"),
-        [show, _, object, ..] if is_word(show, "show") && is_word(object, "keys") => Some("in SQL, use SHOW COLUMNS FROM t"),
-        [show, _, object, ..] if is_word(show, "show") && is_word(object, "values") => Some("in SQL, use SELECT DISTINCT tag FROM t"),
+        [from, Token::LParen, _, Token::Colon, ..] if is_word(from, "from") => {
+            Some("this looks like Flux, but alluvium expects SQL")
+        }
+        [show, object, ..] if is_word(show, "show") && is_word(object, "measurements") => {
+            Some("in SQL, use SHOW TABLES")
+        }
+        [show, _, object, ..] if is_word(show, "show") && is_word(object, "keys") => {
+            Some("in SQL, use SHOW COLUMNS FROM t")
+        }
+        [show, _, object, ..] if is_word(show, "show") && is_word(object, "values") => {
+            Some("in SQL, use SELECT DISTINCT tag FROM t")
+        }
         _ => None,
     }
 }

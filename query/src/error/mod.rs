@@ -77,7 +77,9 @@ pub enum Error {
         id: u64,
     },
     /// The query exceeded its deadline.
-    #[error("query timed out after {timeout:?}: narrow the query, or raise the limit with ?timeout=")]
+    #[error(
+        "query timed out after {timeout:?}: narrow the query, or raise the limit with ?timeout="
+    )]
     DeadlineExceeded {
         /// The query's timeout.
         timeout: Duration,
@@ -89,13 +91,19 @@ pub enum Error {
         id: u64,
     },
     /// The node's concurrency limit is reached.
-    #[error("too many concurrent queries, the limit is {limit}: try again (setting query_max_concurrent)")]
+    #[error(
+        "too many concurrent queries, the limit is {limit}: try again (setting \
+         query_max_concurrent)"
+    )]
     TooManyQueries {
         /// Maximum number of concurrent queries.
         limit: usize,
     },
     /// The token's concurrency limit is reached.
-    #[error("too many concurrent queries for token '{token}', the limit is {limit}: try again (setting query_max_concurrent_per_token)")]
+    #[error(
+        "too many concurrent queries for token '{token}', the limit is {limit}: try again \
+         (setting query_max_concurrent_per_token)"
+    )]
     TooManyQueriesForToken {
         /// Name of the token.
         token: String,
@@ -112,7 +120,10 @@ pub enum Error {
         message: String,
     },
     /// A row is too wide for the query's batch size. A retry with smaller batches may succeed.
-    #[error("query memory limit exceeded: a row of {row_bytes} bytes may be repeated many times in one batch")]
+    #[error(
+        "query memory limit exceeded: a row of {row_bytes} bytes may be repeated many times in \
+         one batch"
+    )]
     RowTooWide {
         /// Size of the row in bytes.
         row_bytes: u64,
@@ -193,8 +204,10 @@ impl Error {
     /// Creates an [`Error::ReplicaTooStale`] for a replica whose staleness `age` exceeds `limit`.
     pub(crate) fn replica_too_stale(shard: ShardId, age: Duration, limit: Duration) -> Error {
         let (age, limit) = (age.as_secs_f64(), limit.as_secs_f64());
-        let reason =
-            format!("replica of shard {shard} is {age:.1} s behind, more than max_lag={limit}s allows: try again, or raise max_lag");
+        let reason = format!(
+            "replica of shard {shard} is {age:.1} s behind, more than max_lag={limit}s allows: \
+             try again, or raise max_lag"
+        );
         Error::ReplicaTooStale { shard, reason }
     }
 
@@ -202,7 +215,11 @@ impl Error {
     pub(crate) fn from_scan_error(shard: ShardId, e: storage::Error) -> Error {
         match e {
             storage::Error::Corrupt { .. } | storage::Error::Repairing { .. } => {
-                Error::Corruption { shard, reason: e.to_string(), is_repairing: e.kind() == ErrorKind::Unavailable }
+                Error::Corruption {
+                    shard,
+                    reason: e.to_string(),
+                    is_repairing: e.kind() == ErrorKind::Unavailable,
+                }
             }
             other => other.into(),
         }
@@ -228,7 +245,9 @@ impl Error {
             | Error::TooManyQueriesForToken { .. }
             | Error::ShardMoved { .. }
             | Error::ReplicaTooStale { .. }
-            | Error::Corruption { is_repairing: true, .. }
+            | Error::Corruption {
+                is_repairing: true, ..
+            }
             | Error::Unavailable { .. }
             | Error::NodeLost { .. }
             | Error::StaleSchema { .. }
@@ -236,7 +255,11 @@ impl Error {
             | Error::ShuttingDown => ErrorKind::Unavailable,
             Error::Cluster(e) => e.kind(),
             Error::Storage(e) => e.kind(),
-            Error::Corruption { is_repairing: false, .. } | Error::Internal { .. } => ErrorKind::Internal,
+            Error::Corruption {
+                is_repairing: false,
+                ..
+            }
+            | Error::Internal { .. } => ErrorKind::Internal,
         }
     }
 
@@ -252,29 +275,49 @@ impl Error {
     pub(crate) fn is_not_found(&self) -> bool {
         match self {
             Error::DatabaseNotFound { .. } => true,
-            Error::Sql { message, .. } => message.contains("' not found") || message.contains("No field named"),
+            Error::Sql { message, .. } => {
+                message.contains("' not found") || message.contains("No field named")
+            }
             _ => false,
         }
     }
 
     /// Creates an [`Error::Sql`] without a position.
     pub(crate) fn sql(message: impl Into<String>) -> Error {
-        Error::Sql { message: message.into(), position: None }
+        Error::Sql {
+            message: message.into(),
+            position: None,
+        }
     }
 
     /// Creates an [`Error::Sql`] at `location`.
     pub(crate) fn sql_at(message: impl Into<String>, location: Location) -> Error {
-        Error::Sql { message: message.into(), position: Some(SqlPosition { line: location.line, column: location.column }) }
+        Error::Sql {
+            message: message.into(),
+            position: Some(SqlPosition {
+                line: location.line,
+                column: location.column,
+            }),
+        }
     }
 
     /// Adds the position to an unexpected-end-of-input error, for which the parser reports none.
     pub(crate) fn with_eof_position(self, sql: &str) -> Error {
         match self {
-            Error::Sql { message, position: None } if message.ends_with("found: EOF") => {
+            Error::Sql {
+                message,
+                position: None,
+            } if message.ends_with("found: EOF") => {
                 let sql = sql.trim_end();
                 let last_line = sql.rsplit('\n').next().unwrap_or_default();
-                let position = SqlPosition { line: 1 + sql.matches('\n').count() as u64, column: 1 + last_line.chars().count() as u64 };
-                Error::Sql { message, position: Some(position) }
+                let position = SqlPosition {
+                    line: 1 + sql.matches('\n').count() as u64,
+                    column: 1 + last_line.chars().count() as u64,
+                };
+                Error::Sql {
+                    message,
+                    position: Some(position),
+                }
             }
             other => other,
         }
@@ -283,9 +326,17 @@ impl Error {
     /// Adds a hint, derived from the statement's `tokens` or from the `catalog` as the client may
     /// see it.
     pub(crate) fn with_hint(self, tokens: &[TokenWithSpan], catalog: &Catalog) -> Error {
-        let Error::Sql { message, position } = self else { return self };
-        let append_hint = || habits::hint(&message, tokens).map(|hint| format!("{message} ({hint})"));
-        Error::Sql { message: names::table_not_found(&message, catalog).or_else(append_hint).unwrap_or(message), position }
+        let Error::Sql { message, position } = self else {
+            return self;
+        };
+        let append_hint =
+            || habits::hint(&message, tokens).map(|hint| format!("{message} ({hint})"));
+        Error::Sql {
+            message: names::table_not_found(&message, catalog)
+                .or_else(append_hint)
+                .unwrap_or(message),
+            position,
+        }
     }
 
     /// Wraps the error in a [`DataFusionError`]. The [`From`] conversion unwraps it again.

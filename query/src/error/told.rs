@@ -59,21 +59,39 @@ impl WireError {
     pub(crate) fn from_error(e: &Error) -> WireError {
         let (kind, shard) = match e {
             Error::DatabaseNotFound { .. } => (WireErrorKind::DatabaseNotFound, None),
-            Error::MemoryLimitExceeded { .. } | Error::RowTooWide { .. } => (WireErrorKind::MemoryLimitExceeded, None),
-            Error::DeadlineExceeded { .. } | Error::Killed { .. } => (WireErrorKind::Cancelled, None),
-            Error::ShardMoved { shard, .. } => (WireErrorKind::ShardMoved, Some(*shard)),
-            Error::Cluster(cluster::Error::NotLeader { shard, .. } | cluster::Error::NoLeader { shard }) => {
-                (WireErrorKind::ShardMoved, Some(*shard))
+            Error::MemoryLimitExceeded { .. } | Error::RowTooWide { .. } => {
+                (WireErrorKind::MemoryLimitExceeded, None)
             }
-            Error::Cluster(cluster::Error::RangeChanged { shard }) => (WireErrorKind::RangeChanged, Some(*shard)),
+            Error::DeadlineExceeded { .. } | Error::Killed { .. } => {
+                (WireErrorKind::Cancelled, None)
+            }
+            Error::ShardMoved { shard, .. } => (WireErrorKind::ShardMoved, Some(*shard)),
+            Error::Cluster(
+                cluster::Error::NotLeader { shard, .. } | cluster::Error::NoLeader { shard },
+            ) => (WireErrorKind::ShardMoved, Some(*shard)),
+            Error::Cluster(cluster::Error::RangeChanged { shard }) => {
+                (WireErrorKind::RangeChanged, Some(*shard))
+            }
             Error::ReplicaTooStale { shard, .. } => (WireErrorKind::ReplicaTooStale, Some(*shard)),
             // Older versions treat these as generic errors of the same kind.
-            Error::Corruption { shard, is_repairing: true, .. } => (WireErrorKind::Unavailable, Some(*shard)),
-            Error::Corruption { shard, is_repairing: false, .. } => (WireErrorKind::Internal, Some(*shard)),
-            Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => (WireErrorKind::StaleSchema, None),
+            Error::Corruption {
+                shard,
+                is_repairing: true,
+                ..
+            } => (WireErrorKind::Unavailable, Some(*shard)),
+            Error::Corruption {
+                shard,
+                is_repairing: false,
+                ..
+            } => (WireErrorKind::Internal, Some(*shard)),
+            Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => {
+                (WireErrorKind::StaleSchema, None)
+            }
             // To the coordinator, a node that shuts down is a lost node. So is one that considers
             // the coordinator disconnected.
-            Error::NodeLost { .. } | Error::Abandoned | Error::ShuttingDown => (WireErrorKind::NodeLost, None),
+            Error::NodeLost { .. } | Error::Abandoned | Error::ShuttingDown => {
+                (WireErrorKind::NodeLost, None)
+            }
             other => match other.kind() {
                 ErrorKind::InvalidRequest => (WireErrorKind::InvalidRequest, None),
                 ErrorKind::Unavailable => (WireErrorKind::Unavailable, None),
@@ -82,16 +100,42 @@ impl WireError {
         };
         let message = match e {
             Error::DatabaseNotFound { name } => name.clone(),
-            Error::MemoryLimitExceeded { message } | Error::Internal { message } | Error::Corruption { reason: message, .. } => {
-                message.clone()
-            }
+            Error::MemoryLimitExceeded { message }
+            | Error::Internal { message }
+            | Error::Corruption {
+                reason: message, ..
+            } => message.clone(),
             other => other.to_string(),
         };
-        let node = if let Error::NodeLost { node, .. } = e { *node } else { None };
-        let row_bytes = if let Error::RowTooWide { row_bytes } = e { Some(*row_bytes) } else { None };
-        let max_queries = if let Error::TooManyQueries { limit } = e { Some(*limit) } else { None };
-        let killed = if let Error::Killed { id } = e { Some(*id) } else { None };
-        WireError { kind, message, shard, node, row_bytes, max_queries, killed }
+        let node = if let Error::NodeLost { node, .. } = e {
+            *node
+        } else {
+            None
+        };
+        let row_bytes = if let Error::RowTooWide { row_bytes } = e {
+            Some(*row_bytes)
+        } else {
+            None
+        };
+        let max_queries = if let Error::TooManyQueries { limit } = e {
+            Some(*limit)
+        } else {
+            None
+        };
+        let killed = if let Error::Killed { id } = e {
+            Some(*id)
+        } else {
+            None
+        };
+        WireError {
+            kind,
+            message,
+            shard,
+            node,
+            row_bytes,
+            max_queries,
+            killed,
+        }
     }
 
     /// Converts back to an [`Error`] on the receiving node.
@@ -105,19 +149,39 @@ impl WireError {
                 None => Error::MemoryLimitExceeded { message },
             },
             WireErrorKind::Unavailable => match (self.shard, self.max_queries) {
-                (Some(shard), _) => Error::Corruption { shard, reason: message, is_repairing: true },
+                (Some(shard), _) => Error::Corruption {
+                    shard,
+                    reason: message,
+                    is_repairing: true,
+                },
                 (None, Some(limit)) => Error::TooManyQueries { limit },
                 (None, None) => Error::Unavailable { reason: message },
             },
             WireErrorKind::Internal => match self.shard {
-                Some(shard) => Error::Corruption { shard, reason: message, is_repairing: false },
+                Some(shard) => Error::Corruption {
+                    shard,
+                    reason: message,
+                    is_repairing: false,
+                },
                 None => Error::Internal { message },
             },
-            WireErrorKind::ShardMoved => Error::ShardMoved { shard: self.shard.unwrap_or(ShardId(0)), reason: message },
-            WireErrorKind::ReplicaTooStale => Error::ReplicaTooStale { shard: self.shard.unwrap_or(ShardId(0)), reason: message },
-            WireErrorKind::RangeChanged => cluster::Error::RangeChanged { shard: self.shard.unwrap_or(ShardId(0)) }.into(),
+            WireErrorKind::ShardMoved => Error::ShardMoved {
+                shard: self.shard.unwrap_or(ShardId(0)),
+                reason: message,
+            },
+            WireErrorKind::ReplicaTooStale => Error::ReplicaTooStale {
+                shard: self.shard.unwrap_or(ShardId(0)),
+                reason: message,
+            },
+            WireErrorKind::RangeChanged => cluster::Error::RangeChanged {
+                shard: self.shard.unwrap_or(ShardId(0)),
+            }
+            .into(),
             WireErrorKind::StaleSchema => Error::StaleSchema { message },
-            WireErrorKind::NodeLost => Error::NodeLost { node: self.node, reason: message },
+            WireErrorKind::NodeLost => Error::NodeLost {
+                node: self.node,
+                reason: message,
+            },
             WireErrorKind::Cancelled => match self.killed {
                 Some(id) => Error::Killed { id },
                 None => Error::RemoteCancelled { reason: message },
@@ -129,14 +193,20 @@ impl WireError {
     /// message.
     pub(crate) fn encode(&self) -> String {
         let json = serde_json::to_vec(self).expect("writing to memory");
-        format!("{MARKER}{}", form_urlencoded::byte_serialize(&json).collect::<String>())
+        format!(
+            "{MARKER}{}",
+            form_urlencoded::byte_serialize(&json).collect::<String>()
+        )
     }
 
     /// Extracts an encoded error from `text`.
     pub(crate) fn find(text: &str) -> Option<WireError> {
         let (_, rest) = text.split_once(MARKER)?;
-        let is_delimiter = |c: char| !(c.is_ascii_alphanumeric() || matches!(c, '%' | '+' | '*' | '-' | '.' | '_'));
-        let (json, _) = form_urlencoded::parse(rest.split(is_delimiter).next()?.as_bytes()).next()?;
+        let is_delimiter = |c: char| {
+            !(c.is_ascii_alphanumeric() || matches!(c, '%' | '+' | '*' | '-' | '.' | '_'))
+        };
+        let (json, _) =
+            form_urlencoded::parse(rest.split(is_delimiter).next()?.as_bytes()).next()?;
         serde_json::from_str(&json).ok()
     }
 }
@@ -150,24 +220,51 @@ mod tests {
     #[test]
     fn errors_round_trip_through_text() {
         for e in [
-            Error::DatabaseNotFound { name: "x \"y\"".to_owned() },
-            Error::ShardMoved { shard: ShardId(7), reason: "led by another".to_owned() },
+            Error::DatabaseNotFound {
+                name: "x \"y\"".to_owned(),
+            },
+            Error::ShardMoved {
+                shard: ShardId(7),
+                reason: "led by another".to_owned(),
+            },
             Error::replica_too_stale(ShardId(7), Duration::from_secs(75), Duration::from_secs(10)),
-            Error::StaleSchema { message: "old".to_owned() },
+            Error::StaleSchema {
+                message: "old".to_owned(),
+            },
             cluster::Error::RangeChanged { shard: ShardId(4) }.into(),
-            Error::NodeLost { node: Some(NodeId(3)), reason: "node s1 was lost".to_owned() },
+            Error::NodeLost {
+                node: Some(NodeId(3)),
+                reason: "node s1 was lost".to_owned(),
+            },
             Error::sql("no such column"),
             Error::RowTooWide { row_bytes: 160_000 },
-            Error::Unavailable { reason: "full".to_owned() },
+            Error::Unavailable {
+                reason: "full".to_owned(),
+            },
             Error::TooManyQueries { limit: 256 },
-            Error::Corruption { shard: ShardId(7), reason: "a file is damaged".to_owned(), is_repairing: true },
-            Error::Corruption { shard: ShardId(7), reason: "a file is damaged".to_owned(), is_repairing: false },
+            Error::Corruption {
+                shard: ShardId(7),
+                reason: "a file is damaged".to_owned(),
+                is_repairing: true,
+            },
+            Error::Corruption {
+                shard: ShardId(7),
+                reason: "a file is damaged".to_owned(),
+                is_repairing: false,
+            },
             Error::Killed { id: 7 },
         ] {
             let wire_error = WireError::from_error(&e);
-            let text = format!("status {:?}", format!("Execution error: {}, backtrace {{", wire_error.encode()));
+            let text = format!(
+                "status {:?}",
+                format!("Execution error: {}, backtrace {{", wire_error.encode())
+            );
             assert_eq!(WireError::find(&text).as_ref(), Some(&wire_error));
-            assert_eq!(WireError::from_error(&wire_error.clone().into_error()), wire_error, "{e:?}");
+            assert_eq!(
+                WireError::from_error(&wire_error.clone().into_error()),
+                wire_error,
+                "{e:?}"
+            );
         }
         assert_eq!(WireError::find("nothing here"), None);
     }

@@ -6,7 +6,14 @@
 use super::Format;
 
 /// Candidates for a wildcard, in order of preference.
-const FORMATS: [Format; 6] = [Format::Json, Format::JsonLines, Format::Csv, Format::Table, Format::Arrow, Format::Parquet];
+const FORMATS: [Format; 6] = [
+    Format::Json,
+    Format::JsonLines,
+    Format::Csv,
+    Format::Table,
+    Format::Arrow,
+    Format::Parquet,
+];
 /// Quality 1.0, in thousandths. Quality values have at most three decimal places.
 const MAX_QUALITY: u16 = 1_000;
 
@@ -20,11 +27,18 @@ impl MediaRange {
     fn parse(text: &str) -> MediaRange {
         let mut parts = text.split(';').map(str::trim);
         let media_type = parts.next().unwrap_or_default().to_ascii_lowercase();
-        let quality = parts.filter_map(|part| part.split_once('=')).find(|(name, _)| name.trim().eq_ignore_ascii_case("q"));
+        let quality = parts
+            .filter_map(|part| part.split_once('='))
+            .find(|(name, _)| name.trim().eq_ignore_ascii_case("q"));
         let quality = quality
             .and_then(|(_, value)| value.trim().parse::<f32>().ok())
-            .map_or(MAX_QUALITY, |q| (q.clamp(0.0, 1.0) * f32::from(MAX_QUALITY)) as u16);
-        MediaRange { media_type, quality }
+            .map_or(MAX_QUALITY, |q| {
+                (q.clamp(0.0, 1.0) * f32::from(MAX_QUALITY)) as u16
+            });
+        MediaRange {
+            media_type,
+            quality,
+        }
     }
 
     /// Returns how specifically this range matches `format` (higher is more specific), or `None` if
@@ -35,7 +49,14 @@ impl MediaRange {
         }
         match self.media_type.split_once('/')? {
             ("*", "*") => Some(0),
-            (kind, "*") if format.media_type().split_once('/').is_some_and(|(format_kind, _)| format_kind == kind) => Some(1),
+            (kind, "*")
+                if format
+                    .media_type()
+                    .split_once('/')
+                    .is_some_and(|(format_kind, _)| format_kind == kind) =>
+            {
+                Some(1)
+            }
             _ => None,
         }
     }
@@ -47,17 +68,33 @@ pub(crate) fn negotiate_format(accept: &str) -> Format {
     let ranges: Vec<MediaRange> = accept.split(',').map(MediaRange::parse).collect();
     // If several ranges match a format, the most specific one applies, and of those the first.
     let best_match = |format: Format| {
-        let matching = ranges.iter().enumerate().filter_map(|(index, range)| Some((range.specificity(format)?, index)));
+        let matching = ranges
+            .iter()
+            .enumerate()
+            .filter_map(|(index, range)| Some((range.specificity(format)?, index)));
         matching.min_by_key(|(specificity, index)| (std::cmp::Reverse(*specificity), *index))
     };
-    let candidates = FORMATS
-        .into_iter()
-        .filter_map(|format| best_match(format).map(|(specificity, index)| (format, ranges[index].quality, specificity, index)));
+    let candidates = FORMATS.into_iter().filter_map(|format| {
+        best_match(format)
+            .map(|(specificity, index)| (format, ranges[index].quality, specificity, index))
+    });
     let best = candidates
         .filter(|(_, quality, ..)| *quality > 0)
-        .min_by_key(|(_, quality, specificity, index)| (std::cmp::Reverse(*quality), std::cmp::Reverse(*specificity), *index));
-    let first_unmentioned = || FORMATS.into_iter().find(|format| best_match(*format).is_none());
-    best.map(|(format, ..)| format).or_else(first_unmentioned).unwrap_or_default()
+        .min_by_key(|(_, quality, specificity, index)| {
+            (
+                std::cmp::Reverse(*quality),
+                std::cmp::Reverse(*specificity),
+                *index,
+            )
+        });
+    let first_unmentioned = || {
+        FORMATS
+            .into_iter()
+            .find(|format| best_match(*format).is_none())
+    };
+    best.map(|(format, ..)| format)
+        .or_else(first_unmentioned)
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -74,7 +111,10 @@ mod tests {
             ("application/json;q=0.2, text/csv;q=0.9", Format::Csv),
             ("application/json;q=0.9, text/csv;q=0.2", Format::Json),
             ("text/csv, application/json", Format::Csv),
-            ("application/x-ndjson;q=0.501, text/csv;q=0.5", Format::JsonLines),
+            (
+                "application/x-ndjson;q=0.501, text/csv;q=0.5",
+                Format::JsonLines,
+            ),
             ("*/*, text/csv", Format::Csv),
             ("text/csv;q=0.5, */*", Format::Json),
             ("text/html, application/xml;q=0.9, */*;q=0.8", Format::Json),

@@ -50,19 +50,24 @@ pub(super) struct ArrowEncoder {
 impl ArrowEncoder {
     pub(super) fn new(schema: &SchemaRef) -> Result<ArrowEncoder> {
         let buffer = SharedBuffer::default();
-        let writer = StreamWriter::try_new(buffer.clone(), schema).map_err(|e| encode_error("Arrow", &e))?;
+        let writer =
+            StreamWriter::try_new(buffer.clone(), schema).map_err(|e| encode_error("Arrow", &e))?;
         Ok(ArrowEncoder { buffer, writer })
     }
 }
 
 impl Encoder for ArrowEncoder {
     fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
-        self.writer.write(&compact_batch(batch.clone())).map_err(|e| encode_error("Arrow", &e))?;
+        self.writer
+            .write(&compact_batch(batch.clone()))
+            .map_err(|e| encode_error("Arrow", &e))?;
         Ok(self.buffer.take())
     }
 
     fn finish(&mut self) -> Result<Vec<u8>> {
-        self.writer.finish().map_err(|e| encode_error("Arrow", &e))?;
+        self.writer
+            .finish()
+            .map_err(|e| encode_error("Arrow", &e))?;
         Ok(self.buffer.take())
     }
 }
@@ -78,7 +83,9 @@ pub(super) struct ParquetEncoder {
 /// plain integers.
 fn to_parquet_field(field: &FieldRef) -> FieldRef {
     let data_type = match field.data_type() {
-        DataType::Timestamp(TimeUnit::Second, zone) => DataType::Timestamp(TimeUnit::Millisecond, zone.clone()),
+        DataType::Timestamp(TimeUnit::Second, zone) => {
+            DataType::Timestamp(TimeUnit::Millisecond, zone.clone())
+        }
         DataType::Time32(TimeUnit::Second) => DataType::Time32(TimeUnit::Millisecond),
         DataType::List(item) => DataType::List(to_parquet_field(item)),
         DataType::Struct(fields) => DataType::Struct(fields.iter().map(to_parquet_field).collect()),
@@ -91,35 +98,58 @@ impl ParquetEncoder {
     pub(super) fn new(schema: &SchemaRef) -> Result<ParquetEncoder> {
         let buffer = SharedBuffer::default();
         let schema = Arc::new(Schema::new_with_metadata(
-            schema.fields().iter().map(to_parquet_field).collect::<Fields>(),
+            schema
+                .fields()
+                .iter()
+                .map(to_parquet_field)
+                .collect::<Fields>(),
             schema.metadata().clone(),
         ));
         let properties = WriterProperties::builder()
             .set_compression(Compression::ZSTD(Default::default()))
             .set_max_row_group_row_count(Some(ROW_GROUP_ROWS))
             .build();
-        let writer = ArrowWriter::try_new(buffer.clone(), schema.clone(), Some(properties)).map_err(|e| encode_error("Parquet", &e))?;
-        Ok(ParquetEncoder { buffer, writer, schema })
+        let writer = ArrowWriter::try_new(buffer.clone(), schema.clone(), Some(properties))
+            .map_err(|e| encode_error("Parquet", &e))?;
+        Ok(ParquetEncoder {
+            buffer,
+            writer,
+            schema,
+        })
     }
 }
 
 impl Encoder for ParquetEncoder {
     fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
-        let strict = CastOptions { safe: false, ..CastOptions::default() };
-        let columns =
-            batch.columns().iter().zip(self.schema.fields()).map(|(column, field)| cast_with_options(column, field.data_type(), &strict));
+        let strict = CastOptions {
+            safe: false,
+            ..CastOptions::default()
+        };
+        let columns = batch
+            .columns()
+            .iter()
+            .zip(self.schema.fields())
+            .map(|(column, field)| cast_with_options(column, field.data_type(), &strict));
         let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
-        let batch =
-            columns.collect::<Result<_, _>>().and_then(|columns| RecordBatch::try_new_with_options(self.schema.clone(), columns, &options));
-        batch.map_err(ParquetError::from).and_then(|batch| self.writer.write(&batch)).map_err(|e| encode_error("Parquet", &e))?;
+        let batch = columns.collect::<Result<_, _>>().and_then(|columns| {
+            RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)
+        });
+        batch
+            .map_err(ParquetError::from)
+            .and_then(|batch| self.writer.write(&batch))
+            .map_err(|e| encode_error("Parquet", &e))?;
         if self.writer.memory_size() > ROW_GROUP_BYTES {
-            self.writer.flush().map_err(|e| encode_error("Parquet", &e))?;
+            self.writer
+                .flush()
+                .map_err(|e| encode_error("Parquet", &e))?;
         }
         Ok(self.buffer.take())
     }
 
     fn finish(&mut self) -> Result<Vec<u8>> {
-        self.writer.finish().map_err(|e| encode_error("Parquet", &e))?;
+        self.writer
+            .finish()
+            .map_err(|e| encode_error("Parquet", &e))?;
         Ok(self.buffer.take())
     }
 }

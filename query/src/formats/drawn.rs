@@ -39,8 +39,16 @@ pub(super) struct TableEncoder {
 
 impl TableEncoder {
     pub(super) fn new(schema: &SchemaRef) -> TableEncoder {
-        let names: Vec<String> = schema.fields().iter().map(|f| escape_control_chars(f.name().clone())).collect();
-        let align_right = schema.fields().iter().map(|f| f.data_type().is_numeric() && !matches!(f.data_type(), DataType::Null)).collect();
+        let names: Vec<String> = schema
+            .fields()
+            .iter()
+            .map(|f| escape_control_chars(f.name().clone()))
+            .collect();
+        let align_right = schema
+            .fields()
+            .iter()
+            .map(|f| f.data_type().is_numeric() && !matches!(f.data_type(), DataType::Null))
+            .collect();
         TableEncoder {
             widths: names.iter().map(|n| width(n)).collect(),
             names,
@@ -52,12 +60,19 @@ impl TableEncoder {
     }
 
     fn write_header(&mut self, out: &mut String) {
-        for line in self.buffered.iter().flat_map(|row| row.iter().enumerate()).flat_map(|(i, cell)| cell.lines().map(move |l| (i, l))) {
+        for line in self
+            .buffered
+            .iter()
+            .flat_map(|row| row.iter().enumerate())
+            .flat_map(|(i, cell)| cell.lines().map(move |l| (i, l)))
+        {
             self.widths[line.0] = self.widths[line.0].max(width(line.1));
         }
         if self.widths.iter().sum::<usize>() > MAX_LINE_WIDTH {
             let max_width = MAX_LINE_WIDTH / self.widths.len();
-            self.widths.iter_mut().for_each(|width| *width = max_width.min(*width));
+            self.widths
+                .iter_mut()
+                .for_each(|width| *width = max_width.min(*width));
         }
         self.header_written = true;
         self.write_border(out, ['┌', '┬', '┐']);
@@ -83,14 +98,25 @@ impl TableEncoder {
 
     /// Writes one row. A value with line breaks takes several lines.
     fn write_row(&self, out: &mut String, row: &[String]) {
-        let height = row.iter().map(|cell| cell.lines().count()).max().unwrap_or(1).max(1);
+        let height = row
+            .iter()
+            .map(|cell| cell.lines().count())
+            .max()
+            .unwrap_or(1)
+            .max(1);
         let mut cells: Vec<_> = row.iter().map(|cell| cell.lines()).collect();
         for _ in 0..height {
             out.push('│');
-            for ((lines, column_width), align_right) in cells.iter_mut().zip(&self.widths).zip(&self.align_right) {
+            for ((lines, column_width), align_right) in
+                cells.iter_mut().zip(&self.widths).zip(&self.align_right)
+            {
                 let text = lines.next().unwrap_or("");
                 let padding = column_width.saturating_sub(width(text));
-                let (before, after) = if *align_right { (padding, 0) } else { (0, padding) };
+                let (before, after) = if *align_right {
+                    (padding, 0)
+                } else {
+                    (0, padding)
+                };
                 out.push(' ');
                 out.extend(std::iter::repeat_n(' ', before));
                 out.push_str(text);
@@ -108,7 +134,15 @@ fn escape_control_chars(text: String) -> String {
     if !text.contains(needs_escape) {
         return text;
     }
-    text.chars().flat_map(|c| if needs_escape(c) { c.escape_default().collect::<Vec<_>>() } else { vec![c] }).collect()
+    text.chars()
+        .flat_map(|c| {
+            if needs_escape(c) {
+                c.escape_default().collect::<Vec<_>>()
+            } else {
+                vec![c]
+            }
+        })
+        .collect()
 }
 
 fn width(text: &str) -> usize {
@@ -127,7 +161,10 @@ impl Encoder for TableEncoder {
             .map_err(|e| encode_error("a table", &e))?;
         let mut out = String::new();
         for i in 0..batch.num_rows() {
-            let row: Vec<String> = columns.iter().map(|c| escape_control_chars(c.value(i).to_string())).collect();
+            let row: Vec<String> = columns
+                .iter()
+                .map(|c| escape_control_chars(c.value(i).to_string()))
+                .collect();
             if self.header_written {
                 self.write_row(&mut out, &row);
             } else {

@@ -55,7 +55,9 @@ impl Format {
     pub fn from_media_type(media_type: &str) -> Option<Format> {
         Some(match media_type {
             "application/json" => Format::Json,
-            "application/jsonl" | "application/x-ndjson" | "application/ndjson" => Format::JsonLines,
+            "application/jsonl" | "application/x-ndjson" | "application/ndjson" => {
+                Format::JsonLines
+            }
             "text/csv" => Format::Csv,
             "application/vnd.apache.parquet" => Format::Parquet,
             "application/vnd.apache.arrow.stream" => Format::Arrow,
@@ -96,14 +98,24 @@ impl Format {
     /// JSON and Parquet identify columns by name, so duplicate names are rejected: a reader would
     /// lose one of the columns. The other formats are positional.
     pub(crate) fn encoder(self, schema: &SchemaRef) -> Result<Box<dyn Encoder>> {
-        if let (Format::Json | Format::JsonLines | Format::Parquet, Some(name)) = (self, duplicate_column_name(schema)) {
+        if let (Format::Json | Format::JsonLines | Format::Parquet, Some(name)) =
+            (self, duplicate_column_name(schema))
+        {
             return Err(Error::sql(format!(
-                "the result has two columns called '{name}': list the columns explicitly and rename one of them with AS"
+                "the result has two columns called '{name}': list the columns explicitly and \
+                 rename one of them with AS"
             )));
         }
         // Encoders recurse once per level, on whichever thread sends the response.
-        if let Some(too_deep) = schema.fields().iter().find(|field| exceeds_depth(field.data_type(), MAX_TYPE_DEPTH)) {
-            return Err(Error::sql(format!("column '{}' is nested too deeply, the limit is {MAX_TYPE_DEPTH}", too_deep.name())));
+        if let Some(too_deep) = schema
+            .fields()
+            .iter()
+            .find(|field| exceeds_depth(field.data_type(), MAX_TYPE_DEPTH))
+        {
+            return Err(Error::sql(format!(
+                "column '{}' is nested too deeply, the limit is {MAX_TYPE_DEPTH}",
+                too_deep.name()
+            )));
         }
         Ok(match self {
             Format::Json => Box::new(text::JsonEncoder::array()),
@@ -119,19 +131,27 @@ impl Format {
 /// Returns whether `data_type` has more than `levels` levels of lists and structs.
 fn exceeds_depth(data_type: &DataType, levels: usize) -> bool {
     let inner = match data_type {
-        DataType::List(field) | DataType::LargeList(field) | DataType::FixedSizeList(field, _) | DataType::Map(field, _) => {
-            std::slice::from_ref(field)
-        }
+        DataType::List(field)
+        | DataType::LargeList(field)
+        | DataType::FixedSizeList(field, _)
+        | DataType::Map(field, _) => std::slice::from_ref(field),
         DataType::Struct(fields) => fields,
         _ => return false,
     };
-    levels == 0 || inner.iter().any(|field| exceeds_depth(field.data_type(), levels - 1))
+    levels == 0
+        || inner
+            .iter()
+            .any(|field| exceeds_depth(field.data_type(), levels - 1))
 }
 
 /// Returns a column name that occurs more than once.
 fn duplicate_column_name(schema: &SchemaRef) -> Option<&str> {
     let mut seen = HashSet::new();
-    schema.fields().iter().map(|field| field.name().as_str()).find(|name| !seen.insert(*name))
+    schema
+        .fields()
+        .iter()
+        .map(|field| field.name().as_str())
+        .find(|name| !seen.insert(*name))
 }
 
 /// Incrementally encodes record batches.
@@ -143,7 +163,9 @@ pub(crate) trait Encoder: Send {
 }
 
 fn encode_error(format: &str, e: &dyn std::fmt::Display) -> Error {
-    Error::sql(format!("cannot encode the result as {format}: {e}; choose another format or cast the column"))
+    Error::sql(format!(
+        "cannot encode the result as {format}: {e}; choose another format or cast the column"
+    ))
 }
 
 #[cfg(test)]

@@ -10,10 +10,14 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, AsArray, RecordBatch, StringViewArray};
 use datafusion::arrow::compute::cast;
-use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Fields, Schema, SchemaRef, TimeUnit};
+use datafusion::arrow::datatypes::{
+    DataType, Field, FieldRef, Fields, Schema, SchemaRef, TimeUnit,
+};
 use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::json::writer::{JsonArray, LineDelimited, WriterBuilder};
-use datafusion::arrow::util::display::{ArrayFormatter, ArrayFormatterFactory, DisplayIndex, FormatOptions, FormatResult};
+use datafusion::arrow::util::display::{
+    ArrayFormatter, ArrayFormatterFactory, DisplayIndex, FormatOptions, FormatResult,
+};
 
 use super::{Encoder, encode_error};
 use crate::Result;
@@ -29,16 +33,25 @@ pub(super) struct JsonEncoder {
 
 impl JsonEncoder {
     pub(super) fn array() -> JsonEncoder {
-        JsonEncoder { line_delimited: false, started: false }
+        JsonEncoder {
+            line_delimited: false,
+            started: false,
+        }
     }
 
     pub(super) fn lines() -> JsonEncoder {
-        JsonEncoder { line_delimited: true, started: false }
+        JsonEncoder {
+            line_delimited: true,
+            started: false,
+        }
     }
 
     fn builder() -> WriterBuilder {
         let format = || TIME_FORMAT.to_owned();
-        WriterBuilder::new().with_explicit_nulls(true).with_timestamp_format(format()).with_timestamp_tz_format(format())
+        WriterBuilder::new()
+            .with_explicit_nulls(true)
+            .with_timestamp_format(format())
+            .with_timestamp_tz_format(format())
     }
 }
 
@@ -62,7 +75,10 @@ impl Encoder for JsonEncoder {
         writer.write(batch).map_err(|e| encode_error("JSON", &e))?;
         writer.finish().map_err(|e| encode_error("JSON", &e))?;
         drop(writer);
-        assert!(bytes.first() == Some(&b'[') && bytes.last() == Some(&b']'), "a JSON array has brackets");
+        assert!(
+            bytes.first() == Some(&b'[') && bytes.last() == Some(&b']'),
+            "a JSON array has brackets"
+        );
         bytes.pop();
         bytes[0] = if self.started { b',' } else { b'[' };
         self.started = true;
@@ -97,7 +113,10 @@ impl CsvEncoder {
         if !header.is_empty() {
             header.push(b'\n');
         }
-        CsvEncoder { header: Some(header), cell: String::new() }
+        CsvEncoder {
+            header: Some(header),
+            cell: String::new(),
+        }
     }
 }
 
@@ -106,12 +125,24 @@ impl Encoder for CsvEncoder {
         let mut bytes = self.header.take().unwrap_or_default();
         let batch = &to_utc(batch, "CSV")?;
         ensure_times_in_range(batch)?;
-        let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT)).with_timestamp_tz_format(Some(TIME_FORMAT));
-        let nested = options.clone().with_formatter_factory(Some(&JsonStringFormatterFactory)).with_null("null");
+        let options = FormatOptions::default()
+            .with_timestamp_format(Some(TIME_FORMAT))
+            .with_timestamp_tz_format(Some(TIME_FORMAT));
+        let nested = options
+            .clone()
+            .with_formatter_factory(Some(&JsonStringFormatterFactory))
+            .with_null("null");
         let mut columns = Vec::with_capacity(batch.num_columns());
         for column in batch.columns() {
-            let options = if column.data_type().is_nested() { &nested } else { &options };
-            columns.push((column.logical_nulls(), ArrayFormatter::try_new(column, options).map_err(|e| encode_error("CSV", &e))?));
+            let options = if column.data_type().is_nested() {
+                &nested
+            } else {
+                &options
+            };
+            columns.push((
+                column.logical_nulls(),
+                ArrayFormatter::try_new(column, options).map_err(|e| encode_error("CSV", &e))?,
+            ));
         }
         for row in 0..batch.num_rows() {
             for (i, (nulls, values)) in columns.iter().enumerate() {
@@ -122,7 +153,10 @@ impl Encoder for CsvEncoder {
                     continue;
                 }
                 self.cell.clear();
-                values.value(row).write(&mut self.cell).map_err(|e| encode_error("CSV", &e))?;
+                values
+                    .value(row)
+                    .write(&mut self.cell)
+                    .map_err(|e| encode_error("CSV", &e))?;
                 write_csv_field(&mut bytes, &self.cell);
             }
             bytes.push(b'\n');
@@ -147,12 +181,19 @@ impl ArrayFormatterFactory for JsonStringFormatterFactory {
         _: &FormatOptions<'a>,
         _: Option<&'a Field>,
     ) -> std::result::Result<Option<ArrayFormatter<'a>>, ArrowError> {
-        let data_type = if let DataType::Dictionary(_, data_type) = values.data_type() { data_type } else { values.data_type() };
+        let data_type = if let DataType::Dictionary(_, data_type) = values.data_type() {
+            data_type
+        } else {
+            values.data_type()
+        };
         if !data_type.is_string() {
             return Ok(None);
         }
         let strings = cast(values, &DataType::Utf8View)?.as_string_view().clone();
-        Ok(Some(ArrayFormatter::new(Box::new(JsonStringFormatter(strings)), false)))
+        Ok(Some(ArrayFormatter::new(
+            Box::new(JsonStringFormatter(strings)),
+            false,
+        )))
     }
 }
 
@@ -160,13 +201,21 @@ struct JsonStringFormatter(StringViewArray);
 
 impl DisplayIndex for JsonStringFormatter {
     fn write(&self, row: usize, out: &mut dyn fmt::Write) -> FormatResult {
-        Ok(write!(out, "{}", serde_json::Value::from(self.0.is_valid(row).then(|| self.0.value(row))))?)
+        Ok(write!(
+            out,
+            "{}",
+            serde_json::Value::from(self.0.is_valid(row).then(|| self.0.value(row)))
+        )?)
     }
 }
 
 /// Writes a non-null CSV field, quoted if it is empty or contains a special character.
 fn write_csv_field(out: &mut Vec<u8>, text: &str) {
-    if !text.is_empty() && !text.bytes().any(|byte| matches!(byte, b',' | b'"' | b'\n' | b'\r')) {
+    if !text.is_empty()
+        && !text
+            .bytes()
+            .any(|byte| matches!(byte, b',' | b'"' | b'\n' | b'\r'))
+    {
         return out.extend_from_slice(text.as_bytes());
     }
     out.push(b'"');
@@ -183,11 +232,19 @@ fn write_csv_field(out: &mut Vec<u8>, text: &str) {
 /// error message as the value.
 pub(super) fn ensure_times_in_range(batch: &RecordBatch) -> Result<()> {
     let strict = FormatOptions::default().with_display_error(false);
-    for (column, field) in batch.columns().iter().zip(batch.schema().fields()).filter(|(column, _)| may_be_out_of_range(column.data_type()))
+    for (column, field) in batch
+        .columns()
+        .iter()
+        .zip(batch.schema().fields())
+        .filter(|(column, _)| may_be_out_of_range(column.data_type()))
     {
-        let values = ArrayFormatter::try_new(column, &strict).map_err(|e| encode_error("text", &e))?;
+        let values =
+            ArrayFormatter::try_new(column, &strict).map_err(|e| encode_error("text", &e))?;
         if (0..column.len()).any(|row| values.value(row).try_to_string().is_err()) {
-            return Err(Error::sql(format!("column '{}' has a date or time that is out of range: cast it to a number", field.name())));
+            return Err(Error::sql(format!(
+                "column '{}' has a date or time that is out of range: cast it to a number",
+                field.name()
+            )));
         }
     }
     Ok(())
@@ -198,10 +255,13 @@ pub(super) fn ensure_times_in_range(batch: &RecordBatch) -> Result<()> {
 fn may_be_out_of_range(data_type: &DataType) -> bool {
     match data_type {
         DataType::Timestamp(TimeUnit::Nanosecond, _) => false,
-        DataType::List(field) | DataType::LargeList(field) | DataType::FixedSizeList(field, _) | DataType::Map(field, _) => {
-            may_be_out_of_range(field.data_type())
-        }
-        DataType::Struct(fields) => fields.iter().any(|field| may_be_out_of_range(field.data_type())),
+        DataType::List(field)
+        | DataType::LargeList(field)
+        | DataType::FixedSizeList(field, _)
+        | DataType::Map(field, _) => may_be_out_of_range(field.data_type()),
+        DataType::Struct(fields) => fields
+            .iter()
+            .any(|field| may_be_out_of_range(field.data_type())),
         data_type => data_type.is_temporal(),
     }
 }
@@ -209,7 +269,11 @@ fn may_be_out_of_range(data_type: &DataType) -> bool {
 /// Converts all zoned timestamps in `batch` to UTC.
 fn to_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
     let schema = batch.schema();
-    let types: Vec<Option<DataType>> = schema.fields().iter().map(|field| utc_type(field.data_type())).collect();
+    let types: Vec<Option<DataType>> = schema
+        .fields()
+        .iter()
+        .map(|field| utc_type(field.data_type()))
+        .collect();
     if types.iter().all(Option::is_none) {
         return Ok(batch.clone());
     }
@@ -226,20 +290,31 @@ fn to_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
             }
         }
     }
-    RecordBatch::try_new(Arc::new(Schema::new(fields)), columns).map_err(|e| encode_error(format, &e))
+    RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)
+        .map_err(|e| encode_error(format, &e))
 }
 
 /// Returns the type with every time zone replaced by UTC, or `None` if nothing changes.
 fn utc_type(data_type: &DataType) -> Option<DataType> {
-    let inner = |field: &FieldRef| utc_type(field.data_type()).map(|data_type| Arc::new(field.as_ref().clone().with_data_type(data_type)));
+    let inner = |field: &FieldRef| {
+        utc_type(field.data_type())
+            .map(|data_type| Arc::new(field.as_ref().clone().with_data_type(data_type)))
+    };
     Some(match data_type {
-        DataType::Timestamp(unit, Some(zone)) if &**zone != "+00:00" => DataType::Timestamp(*unit, Some("+00:00".into())),
+        DataType::Timestamp(unit, Some(zone)) if &**zone != "+00:00" => {
+            DataType::Timestamp(*unit, Some("+00:00".into()))
+        }
         DataType::List(field) => DataType::List(inner(field)?),
         DataType::LargeList(field) => DataType::LargeList(inner(field)?),
         DataType::FixedSizeList(field, length) => DataType::FixedSizeList(inner(field)?, *length),
         DataType::Map(entries, is_sorted) => DataType::Map(inner(entries)?, *is_sorted),
         DataType::Struct(fields) if fields.iter().any(|field| inner(field).is_some()) => {
-            DataType::Struct(fields.iter().map(|field| inner(field).unwrap_or_else(|| field.clone())).collect::<Fields>())
+            DataType::Struct(
+                fields
+                    .iter()
+                    .map(|field| inner(field).unwrap_or_else(|| field.clone()))
+                    .collect::<Fields>(),
+            )
         }
         _ => return None,
     })

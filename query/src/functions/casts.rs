@@ -12,7 +12,8 @@ use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::simplify::{ExprSimplifyResult, SimplifyContext};
 use datafusion::logical_expr::{
-    ColumnarValue, Documentation, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
+    ColumnarValue, Documentation, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF,
+    ScalarUDFImpl, Signature,
 };
 
 /// Maximum nesting depth of a type.
@@ -23,8 +24,12 @@ const MAX_FIXED_BYTES: usize = 16 << 10;
 /// Replaces DataFusion's cast functions with checked versions.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["arrow_cast", "arrow_try_cast"] {
-        let inner = session.udf(name).expect("built-in function should be registered");
-        session.register_udf(Arc::new(ScalarUDF::new_from_impl(LimitedCastUdf { inner }))).expect("registering a function cannot fail");
+        let inner = session
+            .udf(name)
+            .expect("built-in function should be registered");
+        session
+            .register_udf(Arc::new(ScalarUDF::new_from_impl(LimitedCastUdf { inner })))
+            .expect("registering a function cannot fail");
     }
 }
 
@@ -69,16 +74,23 @@ impl ScalarUDFImpl for LimitedCastUdf {
 /// Rejects a type string that is too deeply nested, too wide or unsupported. Invalid strings are
 /// left to the wrapped function.
 fn validate_type(text: Option<&ScalarValue>) -> Result<()> {
-    let Some(text) = text.and_then(ScalarValue::try_as_str).flatten() else { return Ok(()) };
+    let Some(text) = text.and_then(ScalarValue::try_as_str).flatten() else {
+        return Ok(());
+    };
     if nesting_depth(text) > MAX_TYPE_DEPTH {
         return plan_err!("cast target type is nested too deeply, the limit is {MAX_TYPE_DEPTH}");
     }
     match text.parse::<DataType>() {
         Ok(ref data_type) if let Some(unsupported) = find_unsupported_type(data_type) => {
-            plan_err!("cast to {unsupported} is not supported; use a scalar type, a list, a struct or a dictionary of Utf8")
+            plan_err!(
+                "cast to {unsupported} is not supported; use a scalar type, a list, a struct or \
+                 a dictionary of Utf8"
+            )
         }
         Ok(data_type) if fixed_bytes(&data_type) > MAX_FIXED_BYTES => {
-            plan_err!("type {data_type} is too large: each value takes more than {MAX_FIXED_BYTES} bytes")
+            plan_err!(
+                "type {data_type} is too large: each value takes more than {MAX_FIXED_BYTES} bytes"
+            )
         }
         _ => Ok(()),
     }
@@ -90,11 +102,27 @@ fn find_unsupported_type(data_type: &DataType) -> Option<&DataType> {
     use DataType as T;
     match data_type {
         T::FixedSizeBinary(..=0) | T::FixedSizeList(_, ..=0) => Some(data_type),
-        T::Decimal32(_, ..0) | T::Decimal64(_, ..0) | T::Decimal128(_, ..0) | T::Decimal256(_, ..0) => Some(data_type),
-        T::List(field) | T::LargeList(field) | T::FixedSizeList(field, _) => find_unsupported_type(field.data_type()),
-        T::Struct(fields) => fields.iter().find_map(|field| find_unsupported_type(field.data_type())),
-        T::Dictionary(key, value) if key.is_dictionary_key_type() && matches!(**value, T::Utf8 | T::LargeUtf8) => None,
-        T::Dictionary(..) | T::Map(..) | T::Union(..) | T::RunEndEncoded(..) | T::ListView(_) | T::LargeListView(_) => Some(data_type),
+        T::Decimal32(_, ..0)
+        | T::Decimal64(_, ..0)
+        | T::Decimal128(_, ..0)
+        | T::Decimal256(_, ..0) => Some(data_type),
+        T::List(field) | T::LargeList(field) | T::FixedSizeList(field, _) => {
+            find_unsupported_type(field.data_type())
+        }
+        T::Struct(fields) => fields
+            .iter()
+            .find_map(|field| find_unsupported_type(field.data_type())),
+        T::Dictionary(key, value)
+            if key.is_dictionary_key_type() && matches!(**value, T::Utf8 | T::LargeUtf8) =>
+        {
+            None
+        }
+        T::Dictionary(..)
+        | T::Map(..)
+        | T::Union(..)
+        | T::RunEndEncoded(..)
+        | T::ListView(_)
+        | T::LargeListView(_) => Some(data_type),
         _ => None,
     }
 }
@@ -116,8 +144,12 @@ fn nesting_depth(text: &str) -> usize {
 fn fixed_bytes(data_type: &DataType) -> usize {
     match data_type {
         DataType::FixedSizeBinary(bytes) => *bytes as usize,
-        DataType::FixedSizeList(field, length) => fixed_bytes(field.data_type()).max(1).saturating_mul(*length as usize),
-        DataType::Struct(fields) => fields.iter().fold(0, |sum, field| sum.saturating_add(fixed_bytes(field.data_type()))),
+        DataType::FixedSizeList(field, length) => fixed_bytes(field.data_type())
+            .max(1)
+            .saturating_mul(*length as usize),
+        DataType::Struct(fields) => fields.iter().fold(0, |sum, field| {
+            sum.saturating_add(fixed_bytes(field.data_type()))
+        }),
         // A NULL list has no elements, but assume one.
         DataType::List(field) | DataType::LargeList(field) => fixed_bytes(field.data_type()),
         data_type => data_type.primitive_width().unwrap_or(size_of::<u128>()),

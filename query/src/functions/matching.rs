@@ -13,7 +13,9 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use datafusion::arrow::array::{Array, ArrayRef, UInt32Array};
-use datafusion::arrow::compute::{SortColumn, concat, lexsort_to_indices, partition, sort_to_indices, take};
+use datafusion::arrow::compute::{
+    SortColumn, concat, lexsort_to_indices, partition, sort_to_indices, take,
+};
 use datafusion::common::{DataFusionError, Result};
 use datafusion::logical_expr::{ColumnarValue, ScalarFunctionArgs, ScalarUDF};
 
@@ -31,7 +33,9 @@ const MAX_CALL_DURATION: Duration = Duration::from_secs(60);
 
 /// Returns whether `flags` may contain the global flag `g`.
 pub(crate) fn may_be_global(flags: Option<&ColumnarValue>) -> bool {
-    flags.is_some_and(|flags| !matches!(flags, ColumnarValue::Scalar(flags) if !flags.to_string().contains('g')))
+    flags.is_some_and(
+        |flags| !matches!(flags, ColumnarValue::Scalar(flags) if !flags.to_string().contains('g')),
+    )
 }
 
 fn finds_all_matches(function: &str, args: &[ColumnarValue]) -> bool {
@@ -51,15 +55,23 @@ fn pattern_columns(function: &str, args: &[ColumnarValue]) -> Vec<SortColumn> {
         "regexp_instr" => 4,
         _ => 3,
     };
-    let columns = [1, flags_index].into_iter().filter_map(|index| match args.get(index) {
-        Some(ColumnarValue::Array(values)) => Some(SortColumn { values: values.clone(), options: None }),
-        _ => None,
-    });
+    let columns = [1, flags_index]
+        .into_iter()
+        .filter_map(|index| match args.get(index) {
+            Some(ColumnarValue::Array(values)) => Some(SortColumn {
+                values: values.clone(),
+                options: None,
+            }),
+            _ => None,
+        });
     columns.collect()
 }
 
 /// Invokes a regular expression function chunk by chunk.
-pub(crate) fn invoke_in_chunks(function: &ScalarUDF, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
+pub(crate) fn invoke_in_chunks(
+    function: &ScalarUDF,
+    args: ScalarFunctionArgs,
+) -> Result<ColumnarValue> {
     let patterns = pattern_columns(function.name(), &args.args);
     if patterns.is_empty() {
         return invoke_chunks(function, args, &[]);
@@ -73,28 +85,64 @@ pub(crate) fn invoke_in_chunks(function: &ScalarUDF, args: ScalarFunctionArgs) -
         constant => Ok(constant.clone()),
     });
     let sorted = sorted.collect::<Result<Vec<ColumnarValue>>>()?;
-    let results = invoke_chunks(function, ScalarFunctionArgs { args: sorted, ..args }, &boundaries)?.into_array(order.len())?;
-    Ok(ColumnarValue::Array(take(&results, &sort_to_indices(&order, None, None)?, None)?))
+    let results = invoke_chunks(
+        function,
+        ScalarFunctionArgs {
+            args: sorted,
+            ..args
+        },
+        &boundaries,
+    )?
+    .into_array(order.len())?;
+    Ok(ColumnarValue::Array(take(
+        &results,
+        &sort_to_indices(&order, None, None)?,
+        None,
+    )?))
 }
 
 /// Returns a permutation that groups rows by pattern, so that each pattern is compiled once, and
 /// the positions in it at which a chunk reaches its pattern limit.
 fn sort_by_pattern(patterns: &[SortColumn]) -> Result<(UInt32Array, Vec<usize>)> {
     let order = lexsort_to_indices(patterns, None)?;
-    let sorted = patterns.iter().map(|column| Ok(take(&column.values, &order, None)?)).collect::<Result<Vec<ArrayRef>>>()?;
-    let boundaries = partition(&sorted)?.ranges().iter().step_by(MAX_CHUNK_PATTERNS).skip(1).map(|rows| rows.start).collect();
+    let sorted = patterns
+        .iter()
+        .map(|column| Ok(take(&column.values, &order, None)?))
+        .collect::<Result<Vec<ArrayRef>>>()?;
+    let boundaries = partition(&sorted)?
+        .ranges()
+        .iter()
+        .step_by(MAX_CHUNK_PATTERNS)
+        .skip(1)
+        .map(|rows| rows.start)
+        .collect();
     Ok((order, boundaries))
 }
 
 /// Invokes the function on the rows in their current order. A new chunk starts at least at each of
 /// `boundaries`.
-fn invoke_chunks(function: &ScalarUDF, args: ScalarFunctionArgs, boundaries: &[usize]) -> Result<ColumnarValue> {
-    let is_constant = args.args.iter().all(|arg| matches!(arg, ColumnarValue::Scalar(_)));
+fn invoke_chunks(
+    function: &ScalarUDF,
+    args: ScalarFunctionArgs,
+    boundaries: &[usize],
+) -> Result<ColumnarValue> {
+    let is_constant = args
+        .args
+        .iter()
+        .all(|arg| matches!(arg, ColumnarValue::Scalar(_)));
     let rows = if is_constant { 1 } else { args.number_rows };
-    let string_lengths = if finds_all_matches(function.name(), &args.args) { value_sizes(&args.args[0], rows)? } else { vec![0; rows] };
-    if let Some(bytes) = string_lengths.iter().find(|bytes| **bytes > MAX_STRING_BYTES) {
+    let string_lengths = if finds_all_matches(function.name(), &args.args) {
+        value_sizes(&args.args[0], rows)?
+    } else {
+        vec![0; rows]
+    };
+    if let Some(bytes) = string_lengths
+        .iter()
+        .find(|bytes| **bytes > MAX_STRING_BYTES)
+    {
         let message = format!(
-            "string too long: {} finds all matches only in strings of up to {MAX_STRING_BYTES} bytes, got {bytes}",
+            "string too long: {} finds all matches only in strings of up to {MAX_STRING_BYTES} \
+             bytes, got {bytes}",
             function.name()
         );
         return Err(DataFusionError::Execution(message));
@@ -109,11 +157,16 @@ fn invoke_chunks(function: &ScalarUDF, args: ScalarFunctionArgs, boundaries: &[u
         if started.elapsed() > MAX_CALL_DURATION {
             let (name, seconds) = (function.name(), MAX_CALL_DURATION.as_secs());
             let message = format!(
-                "a call of {name} took longer than {seconds} s; use fewer distinct patterns or a pattern that does not rescan the string"
+                "a call of {name} took longer than {seconds} s; use fewer distinct patterns or a \
+                 pattern that does not rescan the string"
             );
             return Err(DataFusionError::Execution(message));
         }
-        results.push(function.invoke_with_args(slice_args(&args, chunk.clone()))?.into_array(chunk.len())?);
+        results.push(
+            function
+                .invoke_with_args(slice_args(&args, chunk.clone()))?
+                .into_array(chunk.len())?,
+        );
     }
     let results: Vec<&dyn Array> = results.iter().map(|array| array.as_ref()).collect();
     Ok(ColumnarValue::Array(concat(&results)?))
@@ -125,7 +178,11 @@ pub(crate) fn slice_args(args: &ScalarFunctionArgs, rows: Range<usize>) -> Scala
         ColumnarValue::Array(values) => ColumnarValue::Array(values.slice(rows.start, rows.len())),
         constant => constant.clone(),
     };
-    ScalarFunctionArgs { args: args.args.iter().map(slice).collect(), number_rows: rows.len(), ..args.clone() }
+    ScalarFunctionArgs {
+        args: args.args.iter().map(slice).collect(),
+        number_rows: rows.len(),
+        ..args.clone()
+    }
 }
 
 /// Splits rows with the given string lengths into chunks.
@@ -133,7 +190,9 @@ fn split_into_chunks(string_lengths: &[u64], boundaries: &[usize]) -> Vec<Range<
     let mut chunks = Vec::new();
     let (mut first, mut cost) = (0, 0);
     for (row, bytes) in string_lengths.iter().enumerate() {
-        if row > first && (cost + bytes * bytes > MAX_CHUNK_COST || boundaries.binary_search(&row).is_ok()) {
+        if row > first
+            && (cost + bytes * bytes > MAX_CHUNK_COST || boundaries.binary_search(&row).is_ok())
+        {
             chunks.push(first..row);
             (first, cost) = (row, 0);
         }
@@ -153,17 +212,35 @@ mod tests {
 
     #[test]
     fn chunk_holds_few_long_strings_or_many_short_ones() {
-        assert_eq!(split_into_chunks(&[1, 50_000, 90_000, 60_000, 1], &[]), [0..2, 2..3, 3..5]);
+        assert_eq!(
+            split_into_chunks(&[1, 50_000, 90_000, 60_000, 1], &[]),
+            [0..2, 2..3, 3..5]
+        );
         assert_eq!(split_into_chunks(&[1_000; 8_192], &[]).len(), 1);
         assert_eq!(split_into_chunks(&[], &[]).len(), 1);
     }
 
     #[test]
     fn chunk_holds_few_patterns_with_all_their_rows() {
-        let patterns = StringArray::from_iter_values((0..400).map(|row| (100 + row % 40).to_string()));
-        let (order, boundaries) = sort_by_pattern(&[SortColumn { values: Arc::new(patterns), options: None }]).unwrap();
+        let patterns =
+            StringArray::from_iter_values((0..400).map(|row| (100 + row % 40).to_string()));
+        let (order, boundaries) = sort_by_pattern(&[SortColumn {
+            values: Arc::new(patterns),
+            options: None,
+        }])
+        .unwrap();
         assert_eq!(boundaries, [160, 320]);
-        assert!(order.values().iter().enumerate().all(|(index, row)| *row as usize % 40 == index / 10), "{order:?}");
-        assert_eq!(split_into_chunks(&[0; 400], &boundaries), [0..160, 160..320, 320..400]);
+        assert!(
+            order
+                .values()
+                .iter()
+                .enumerate()
+                .all(|(index, row)| *row as usize % 40 == index / 10),
+            "{order:?}"
+        );
+        assert_eq!(
+            split_into_chunks(&[0; 400], &boundaries),
+            [0..160, 160..320, 320..400]
+        );
     }
 }

@@ -39,7 +39,8 @@ use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::simplify::{ExprSimplifyResult, SimplifyContext};
 use datafusion::logical_expr::{
-    ColumnarValue, Documentation, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
+    ColumnarValue, Documentation, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF,
+    ScalarUDFImpl, Signature,
 };
 
 use self::operators::CONCAT_NAME;
@@ -70,7 +71,13 @@ const MAX_LITERAL_BYTES: u64 = 64;
 /// Maximum number of fields and lists in the type of one value.
 const MAX_FIELDS: usize = 500;
 /// Removed functions, which telemetry queries do not need.
-const REMOVED_FUNCTIONS: [&str; 5] = ["range", "generate_series", "array_repeat", "array_resize", "arrays_zip"];
+const REMOVED_FUNCTIONS: [&str; 5] = [
+    "range",
+    "generate_series",
+    "array_repeat",
+    "array_resize",
+    "arrays_zip",
+];
 
 /// Registers alluvium's functions, and removes or limits DataFusion's.
 pub(crate) fn register(session: &mut SessionState) {
@@ -81,11 +88,17 @@ pub(crate) fn register(session: &mut SessionState) {
     wide_rows::calls::register(session);
     corrections::register(session);
     for name in REMOVED_FUNCTIONS {
-        session.deregister_udf(name).expect("deregistering a function cannot fail");
+        session
+            .deregister_udf(name)
+            .expect("deregistering a function cannot fail");
     }
     for (name, cost_model) in LIMITED_FUNCTIONS {
-        let Ok(inner) = session.udf(name) else { continue };
-        session.register_udf(limited_udf(inner, cost_model)).expect("registering a function cannot fail");
+        let Ok(inner) = session.udf(name) else {
+            continue;
+        };
+        session
+            .register_udf(limited_udf(inner, cost_model))
+            .expect("registering a function cannot fail");
     }
 }
 
@@ -171,9 +184,18 @@ fn limited_udf(inner: Arc<ScalarUDF>, cost_model: CostModel) -> Arc<ScalarUDF> {
 /// Wraps the called function in [`LimitedUdf`] if it has a cost model and is not wrapped yet.
 pub(crate) fn limit_call(call: ScalarFunction) -> Transformed<Expr> {
     let is_limited = (call.func.inner().as_ref() as &dyn Any).is::<LimitedUdf>();
-    let cost_model = LIMITED_FUNCTIONS.iter().find(|(name, _)| !is_limited && *name == call.func.name()).map(|(_, cost_model)| *cost_model);
-    let func = cost_model.map_or_else(|| call.func.clone(), |cost_model| limited_udf(call.func.clone(), cost_model));
-    Transformed::new_transformed(Expr::ScalarFunction(ScalarFunction { func, ..call }), cost_model.is_some())
+    let cost_model = LIMITED_FUNCTIONS
+        .iter()
+        .find(|(name, _)| !is_limited && *name == call.func.name())
+        .map(|(_, cost_model)| *cost_model);
+    let func = cost_model.map_or_else(
+        || call.func.clone(),
+        |cost_model| limited_udf(call.func.clone(), cost_model),
+    );
+    Transformed::new_transformed(
+        Expr::ScalarFunction(ScalarFunction { func, ..call }),
+        cost_model.is_some(),
+    )
 }
 
 /// Wraps a function and rejects calls whose estimated cost exceeds the limit.
@@ -189,13 +211,19 @@ impl LimitedUdf {
     fn invoke_in_halves(&self, args: &ScalarFunctionArgs) -> Result<ColumnarValue> {
         let invoke = |rows| self.invoke_with_args(matching::slice_args(args, rows));
         let (half, num_rows) = (args.number_rows / 2, args.number_rows);
-        Ok(ColumnarValue::Array(concat(&[&invoke(0..half)?.into_array(half)?, &invoke(half..num_rows)?.into_array(num_rows - half)?])?))
+        Ok(ColumnarValue::Array(concat(&[
+            &invoke(0..half)?.into_array(half)?,
+            &invoke(half..num_rows)?.into_array(num_rows - half)?,
+        ])?))
     }
 
     /// Returns an upper bound on the cost of a call and the applicable limit, both in bytes or
     /// compared pairs.
     fn estimate_cost(&self, args: &ScalarFunctionArgs) -> Result<(u64, u64)> {
-        let is_constant = args.args.iter().all(|arg| matches!(arg, ColumnarValue::Scalar(_)));
+        let is_constant = args
+            .args
+            .iter()
+            .all(|arg| matches!(arg, ColumnarValue::Scalar(_)));
         let rows = if is_constant { 1 } else { args.number_rows };
         let limit = match (is_constant, self.cost_model) {
             (_, CostModel::Quadratic) => MAX_PAIRS,
@@ -206,54 +234,102 @@ impl LimitedUdf {
         };
         let literal_threshold = if is_constant { MAX_LITERAL_BYTES } else { 0 };
         let total_size = |args: &[ColumnarValue]| -> Result<u64> {
-            let arg_sizes = args.iter().map(|arg| Ok(saturating_sum(value_sizes(arg, rows)?)));
-            Ok(saturating_sum(arg_sizes.collect::<Result<Vec<u64>>>()?.into_iter().filter(|bytes| *bytes > literal_threshold)))
+            let arg_sizes = args
+                .iter()
+                .map(|arg| Ok(saturating_sum(value_sizes(arg, rows)?)));
+            Ok(saturating_sum(
+                arg_sizes
+                    .collect::<Result<Vec<u64>>>()?
+                    .into_iter()
+                    .filter(|bytes| *bytes > literal_threshold),
+            ))
         };
         let cost = match (self.cost_model, args.args.as_slice()) {
             (CostModel::Repeat, [text, count, ..]) => {
                 let (texts, counts) = (value_sizes(text, rows)?, non_negative_values(count, rows)?);
-                texts.iter().zip(&counts).map(|(text, count)| text.saturating_mul(*count)).fold(0, u64::saturating_add)
+                texts
+                    .iter()
+                    .zip(&counts)
+                    .map(|(text, count)| text.saturating_mul(*count))
+                    .fold(0, u64::saturating_add)
             }
-            (CostModel::Quadratic | CostModel::WorstCaseQuadratic, [a, b, ..]) => {
-                saturating_sum(element_counts(a, rows)?.iter().zip(element_counts(b, rows)?).map(|(a, b)| a.saturating_mul(b)))
-            }
-            (CostModel::Pad, [_, count, ..]) => {
-                non_negative_values(count, rows)?.iter().map(|count| count.saturating_mul(CHARACTER_BYTES)).fold(0, u64::saturating_add)
-            }
+            (CostModel::Quadratic | CostModel::WorstCaseQuadratic, [a, b, ..]) => saturating_sum(
+                element_counts(a, rows)?
+                    .iter()
+                    .zip(element_counts(b, rows)?)
+                    .map(|(a, b)| a.saturating_mul(b)),
+            ),
+            (CostModel::Pad, [_, count, ..]) => non_negative_values(count, rows)?
+                .iter()
+                .map(|count| count.saturating_mul(CHARACTER_BYTES))
+                .fold(0, u64::saturating_add),
             (CostModel::Replace, [text, pattern, replacement, ..]) => {
-                let (texts, patterns, replacements) = (text.to_array(rows)?, pattern.to_array(rows)?, value_sizes(replacement, rows)?);
-                let (texts, patterns) = (cast(&texts, &DataType::LargeUtf8)?, cast(&patterns, &DataType::LargeUtf8)?);
-                let inputs = || texts.as_string::<i64>().iter().zip(patterns.as_string::<i64>().iter()).zip(&replacements);
+                let (texts, patterns, replacements) = (
+                    text.to_array(rows)?,
+                    pattern.to_array(rows)?,
+                    value_sizes(replacement, rows)?,
+                );
+                let (texts, patterns) = (
+                    cast(&texts, &DataType::LargeUtf8)?,
+                    cast(&patterns, &DataType::LargeUtf8)?,
+                );
+                let inputs = || {
+                    texts
+                        .as_string::<i64>()
+                        .iter()
+                        .zip(patterns.as_string::<i64>().iter())
+                        .zip(&replacements)
+                };
                 let upper_bound = inputs()
-                    .map(|((text, pattern), replacement)| replaced_size(text, pattern, *replacement, max_occurrences))
+                    .map(|((text, pattern), replacement)| {
+                        replaced_size(text, pattern, *replacement, max_occurrences)
+                    })
                     .fold(0, u64::saturating_add);
                 match upper_bound <= limit {
                     true => upper_bound,
                     false => inputs()
-                        .map(|((text, pattern), replacement)| replaced_size(text, pattern, *replacement, count_occurrences))
+                        .map(|((text, pattern), replacement)| {
+                            replaced_size(text, pattern, *replacement, count_occurrences)
+                        })
                         .fold(0, u64::saturating_add),
                 }
             }
             (CostModel::RegexReplace, [text, _, replacement, rest @ ..]) => {
                 let is_global = matching::may_be_global(rest.first());
-                let (texts, replacements) = (value_sizes(text, rows)?, value_sizes(replacement, rows)?);
+                let (texts, replacements) =
+                    (value_sizes(text, rows)?, value_sizes(replacement, rows)?);
                 // A backreference takes at least two characters and expands to at most the match.
-                let has_backreference =
-                    !matches!(replacement, ColumnarValue::Scalar(replacement) if !replacement.to_string().contains(['\\', '$']));
+                let has_backreference = !matches!(replacement, ColumnarValue::Scalar(replacement) if !replacement.to_string().contains(['\\', '$']));
                 let row_cost = |(text, replacement): (&u64, &u64)| {
                     let matches = if is_global { text + 1 } else { 1 };
-                    let matched = if has_backreference { text.saturating_mul(replacement / 2) } else { 0 };
-                    text.saturating_add(matches.saturating_mul(*replacement)).saturating_add(matched)
+                    let matched = if has_backreference {
+                        text.saturating_mul(replacement / 2)
+                    } else {
+                        0
+                    };
+                    text.saturating_add(matches.saturating_mul(*replacement))
+                        .saturating_add(matched)
                 };
-                texts.iter().zip(&replacements).map(row_cost).fold(0, u64::saturating_add)
+                texts
+                    .iter()
+                    .zip(&replacements)
+                    .map(row_cost)
+                    .fold(0, u64::saturating_add)
             }
             (CostModel::Linear(factor), args) => total_size(args)?.saturating_mul(factor),
             (CostModel::Separator, [separator, others @ ..]) => total_size(args.args.as_slice())?
-                .saturating_add(saturating_sum(value_sizes(separator, rows)?).saturating_mul(others.len() as u64)),
+                .saturating_add(
+                    saturating_sum(value_sizes(separator, rows)?)
+                        .saturating_mul(others.len() as u64),
+                ),
             (CostModel::PerElement, [list, others @ ..]) => {
-                let upper_bound = others.iter().map(|other| Ok(value_sizes(other, rows)?.into_iter().max().unwrap_or(0)));
-                let (list, upper_bound) =
-                    (saturating_sum(value_sizes(list, rows)?), saturating_sum(upper_bound.collect::<Result<Vec<u64>>>()?));
+                let upper_bound = others
+                    .iter()
+                    .map(|other| Ok(value_sizes(other, rows)?.into_iter().max().unwrap_or(0)));
+                let (list, upper_bound) = (
+                    saturating_sum(value_sizes(list, rows)?),
+                    saturating_sum(upper_bound.collect::<Result<Vec<u64>>>()?),
+                );
                 list.saturating_add((list / LIST_SLOT_BYTES).saturating_mul(upper_bound))
             }
             _ => 0,
@@ -266,9 +342,13 @@ impl LimitedUdf {
 fn count_fields(data_type: &DataType, limit: usize) -> usize {
     let count_nested = |field: &FieldRef, limit| 1 + count_fields(field.data_type(), limit);
     match data_type {
-        DataType::Struct(fields) => {
-            fields.iter().fold(0, |sum, field| if sum > limit { sum } else { sum + count_nested(field, limit - sum) })
-        }
+        DataType::Struct(fields) => fields.iter().fold(0, |sum, field| {
+            if sum > limit {
+                sum
+            } else {
+                sum + count_nested(field, limit - sum)
+            }
+        }),
         DataType::List(field) | DataType::Map(field, _) => count_nested(field, limit),
         _ => 0,
     }
@@ -282,7 +362,13 @@ fn saturating_sum(bytes: impl IntoIterator<Item = u64>) -> u64 {
 pub(crate) fn value_sizes(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
     match values {
         ColumnarValue::Array(array) => array_value_sizes(array),
-        ColumnarValue::Scalar(_) => Ok(vec![array_value_sizes(&values.to_array(1)?)?.first().copied().unwrap_or(0); rows]),
+        ColumnarValue::Scalar(_) => Ok(vec![
+            array_value_sizes(&values.to_array(1)?)?
+                .first()
+                .copied()
+                .unwrap_or(0);
+            rows
+        ]),
     }
 }
 
@@ -291,29 +377,51 @@ pub(crate) fn value_sizes(values: &ColumnarValue, rows: usize) -> Result<Vec<u64
 fn array_value_sizes(array: &ArrayRef) -> Result<Vec<u64>> {
     if let Some(texts) = array.as_string_view_opt() {
         // The low 32 bits of a view hold the string length.
-        return Ok(texts.views().iter().map(|&view| (view as u32).into()).collect());
+        return Ok(texts
+            .views()
+            .iter()
+            .map(|&view| (view as u32).into())
+            .collect());
     }
     let string_sizes = |array: &ArrayRef| -> Result<Vec<u64>> {
         let lengths = cast(&length(array)?, &DataType::Int64)?;
-        Ok(lengths.as_primitive::<Int64Type>().iter().map(|length| length.unwrap_or(0).unsigned_abs()).collect())
+        Ok(lengths
+            .as_primitive::<Int64Type>()
+            .iter()
+            .map(|length| length.unwrap_or(0).unsigned_abs())
+            .collect())
     };
     let children = match array.data_type() {
-        DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View | DataType::Binary | DataType::LargeBinary | DataType::BinaryView => {
+        DataType::Utf8
+        | DataType::LargeUtf8
+        | DataType::Utf8View
+        | DataType::Binary
+        | DataType::LargeBinary
+        | DataType::BinaryView => {
             return string_sizes(array);
         }
         DataType::Dictionary(_, data_type) => return array_value_sizes(&cast(array, data_type)?),
         DataType::List(_) => {
             let list = array.as_list::<i32>();
-            let (first, last) = (list.offsets()[0] as usize, list.offsets()[list.len()] as usize);
+            let (first, last) = (
+                list.offsets()[0] as usize,
+                list.offsets()[list.len()] as usize,
+            );
             vec![list.values().slice(first, last - first)]
         }
-        data_type if data_type.is_nested() => array.to_data().child_data().iter().map(|child| make_array(child.clone())).collect(),
+        data_type if data_type.is_nested() => array
+            .to_data()
+            .child_data()
+            .iter()
+            .map(|child| make_array(child.clone()))
+            .collect(),
         _ => return Ok(vec![VALUE_BYTES; array.len()]),
     };
     let mut sizes = vec![0; array.len()];
     if let Some(first) = sizes.first_mut() {
         for values in &children {
-            *first += saturating_sum(array_value_sizes(values)?) + LIST_SLOT_BYTES * values.len() as u64;
+            *first +=
+                saturating_sum(array_value_sizes(values)?) + LIST_SLOT_BYTES * values.len() as u64;
         }
     }
     Ok(sizes)
@@ -322,8 +430,16 @@ fn array_value_sizes(array: &ArrayRef) -> Result<Vec<u64>> {
 /// Returns the string length or the number of list elements of each row.
 fn element_counts(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
     match values {
-        ColumnarValue::Scalar(value) => Ok(vec![saturating_sum(element_counts(&ColumnarValue::Array(value.to_array()?), 1)?); rows]),
-        ColumnarValue::Array(lists) if lists.data_type().is_list() => non_negative_values(&ColumnarValue::Array(length(lists)?), rows),
+        ColumnarValue::Scalar(value) => Ok(vec![
+            saturating_sum(element_counts(
+                &ColumnarValue::Array(value.to_array()?),
+                1
+            )?);
+            rows
+        ]),
+        ColumnarValue::Array(lists) if lists.data_type().is_list() => {
+            non_negative_values(&ColumnarValue::Array(length(lists)?), rows)
+        }
         ColumnarValue::Array(texts) => array_value_sizes(texts),
     }
 }
@@ -331,14 +447,22 @@ fn element_counts(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
 /// Returns each row's integer value, treating NULL and negative values as zero.
 fn non_negative_values(values: &ColumnarValue, rows: usize) -> Result<Vec<u64>> {
     let numbers = cast(&values.to_array(rows)?, &DataType::Int64)?;
-    Ok(numbers.as_primitive::<Int64Type>().iter().map(|n| n.unwrap_or(0).max(0).unsigned_abs()).collect())
+    Ok(numbers
+        .as_primitive::<Int64Type>()
+        .iter()
+        .map(|n| n.unwrap_or(0).max(0).unsigned_abs())
+        .collect())
 }
 
 /// Clamps negative counts to zero, for functions that would read them as huge unsigned values.
 fn clamp_negative(count: &ColumnarValue) -> ColumnarValue {
     match count {
-        ColumnarValue::Scalar(ScalarValue::Int64(Some(count))) => ColumnarValue::Scalar(ScalarValue::Int64(Some(0.max(*count)))),
-        ColumnarValue::Array(counts) if let Some(counts) = counts.as_primitive_opt::<Int64Type>() => {
+        ColumnarValue::Scalar(ScalarValue::Int64(Some(count))) => {
+            ColumnarValue::Scalar(ScalarValue::Int64(Some(0.max(*count))))
+        }
+        ColumnarValue::Array(counts)
+            if let Some(counts) = counts.as_primitive_opt::<Int64Type>() =>
+        {
             ColumnarValue::Array(Arc::new(counts.unary::<_, Int64Type>(|count| count.max(0))))
         }
         other => other.clone(),
@@ -346,11 +470,15 @@ fn clamp_negative(count: &ColumnarValue) -> ColumnarValue {
 }
 
 /// Returns the size of `text` after `count_matches` replacements of `replacement` bytes each.
-fn replaced_size(text: Option<&str>, pattern: Option<&str>, replacement: u64, count_matches: impl Fn(&str, &str) -> u64) -> u64 {
+fn replaced_size(
+    text: Option<&str>,
+    pattern: Option<&str>,
+    replacement: u64,
+    count_matches: impl Fn(&str, &str) -> u64,
+) -> u64 {
     match (text, pattern) {
-        (Some(text), Some(pattern)) if !pattern.is_empty() => {
-            (text.len() as u64).saturating_add(count_matches(text, pattern).saturating_mul(replacement))
-        }
+        (Some(text), Some(pattern)) if !pattern.is_empty() => (text.len() as u64)
+            .saturating_add(count_matches(text, pattern).saturating_mul(replacement)),
         (Some(text), _) => text.len() as u64,
         (None, _) => 0,
     }
@@ -384,10 +512,12 @@ impl ScalarUDFImpl for LimitedUdf {
     fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
         let field = self.inner.return_field_from_args(args)?;
         match count_fields(field.data_type(), MAX_FIELDS) > MAX_FIELDS {
-            true => {
-                Err(Error::TooLarge { description: "a value has too many fields".to_owned(), limit: MAX_FIELDS, setting: "" }
-                    .into_datafusion())
+            true => Err(Error::TooLarge {
+                description: "a value has too many fields".to_owned(),
+                limit: MAX_FIELDS,
+                setting: "",
             }
+            .into_datafusion()),
             false => Ok(field),
         }
     }
@@ -408,15 +538,28 @@ impl ScalarUDFImpl for LimitedUdf {
         // Many calls can add up within one batch or during constant folding.
         stop::check_current()?;
         let (cost, limit) = self.estimate_cost(&args)?;
-        if cost > limit && self.cost_model == CostModel::WorstCaseQuadratic && args.number_rows > 1 {
+        if cost > limit && self.cost_model == CostModel::WorstCaseQuadratic && args.number_rows > 1
+        {
             return self.invoke_in_halves(&args);
         }
-        if cost > limit && matches!(self.cost_model, CostModel::Quadratic | CostModel::WorstCaseQuadratic) {
-            let message = format!("a call of {} could compare {cost} pairs of characters or values, the limit is {limit}", self.name());
+        if cost > limit
+            && matches!(
+                self.cost_model,
+                CostModel::Quadratic | CostModel::WorstCaseQuadratic
+            )
+        {
+            let message = format!(
+                "a call of {} could compare {cost} pairs of characters or values, the limit is \
+                 {limit}",
+                self.name()
+            );
             return Err(DataFusionError::Execution(message));
         }
         if cost > limit {
-            let message = format!("a call of {} could return {cost} bytes, the limit is {limit}", self.name());
+            let message = format!(
+                "a call of {} could return {cost} bytes, the limit is {limit}",
+                self.name()
+            );
             // This variant keeps its meaning when the error is sent to another node.
             return Err(DataFusionError::ResourcesExhausted(message));
         }
@@ -424,7 +567,9 @@ impl ScalarUDFImpl for LimitedUdf {
             args.args[1] = clamp_negative(&args.args[1]);
         }
         match self.cost_model {
-            CostModel::RegexReplace | CostModel::RegexSearch => matching::invoke_in_chunks(&self.inner, args),
+            CostModel::RegexReplace | CostModel::RegexSearch => {
+                matching::invoke_in_chunks(&self.inner, args)
+            }
             _ => self.inner.invoke_with_args(args),
         }
     }

@@ -21,8 +21,8 @@ use datafusion::functions_nested::planner::NestedFunctionPlanner;
 use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawDictionaryExpr};
 use datafusion::logical_expr::{
-    BinaryExpr, ColumnarValue, Expr, LogicalPlan, Operator, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
-    Volatility, lit, not,
+    BinaryExpr, ColumnarValue, Expr, LogicalPlan, Operator, ReturnFieldArgs, ScalarFunctionArgs,
+    ScalarUDF, ScalarUDFImpl, Signature, Volatility, lit, not,
 };
 use datafusion::optimizer::AnalyzerRule;
 
@@ -42,35 +42,62 @@ impl AnalyzerRule for LimitOperators {
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         rewrite_all_exprs(plan, |expr| match expr {
             Expr::ScalarFunction(call) => limit_call(call),
-            Expr::BinaryExpr(BinaryExpr { left, op: Operator::StringConcat, right }) => {
-                limit_call(ScalarFunction::new_udf(Arc::new(ScalarUDF::new_from_impl(ConcatUdf::new())), vec![*left, *right]))
-            }
+            Expr::BinaryExpr(BinaryExpr {
+                left,
+                op: Operator::StringConcat,
+                right,
+            }) => limit_call(ScalarFunction::new_udf(
+                Arc::new(ScalarUDF::new_from_impl(ConcatUdf::new())),
+                vec![*left, *right],
+            )),
             other => Transformed::no(other),
         })
     }
 }
 
 impl ExprPlanner for LimitOperators {
-    fn plan_array_literal(&self, values: Vec<Expr>, schema: &DFSchema) -> Result<PlannerResult<Vec<Expr>>> {
-        NestedFunctionPlanner.plan_array_literal(values, schema).map(limit_planned_call)
+    fn plan_array_literal(
+        &self,
+        values: Vec<Expr>,
+        schema: &DFSchema,
+    ) -> Result<PlannerResult<Vec<Expr>>> {
+        NestedFunctionPlanner
+            .plan_array_literal(values, schema)
+            .map(limit_planned_call)
     }
 
     fn plan_make_map(&self, pairs: Vec<Expr>) -> Result<PlannerResult<Vec<Expr>>> {
-        NestedFunctionPlanner.plan_make_map(pairs).map(limit_planned_call)
+        NestedFunctionPlanner
+            .plan_make_map(pairs)
+            .map(limit_planned_call)
     }
 
-    fn plan_dictionary_literal(&self, pairs: RawDictionaryExpr, schema: &DFSchema) -> Result<PlannerResult<RawDictionaryExpr>> {
-        CoreFunctionPlanner::default().plan_dictionary_literal(pairs, schema).map(limit_planned_call)
+    fn plan_dictionary_literal(
+        &self,
+        pairs: RawDictionaryExpr,
+        schema: &DFSchema,
+    ) -> Result<PlannerResult<RawDictionaryExpr>> {
+        CoreFunctionPlanner::default()
+            .plan_dictionary_literal(pairs, schema)
+            .map(limit_planned_call)
     }
 
-    fn plan_struct_literal(&self, values: Vec<Expr>, is_named: bool) -> Result<PlannerResult<Vec<Expr>>> {
-        CoreFunctionPlanner::default().plan_struct_literal(values, is_named).map(limit_planned_call)
+    fn plan_struct_literal(
+        &self,
+        values: Vec<Expr>,
+        is_named: bool,
+    ) -> Result<PlannerResult<Vec<Expr>>> {
+        CoreFunctionPlanner::default()
+            .plan_struct_literal(values, is_named)
+            .map(limit_planned_call)
     }
 }
 
 fn limit_planned_call<T>(result: PlannerResult<T>) -> PlannerResult<T> {
     match result {
-        PlannerResult::Planned(Expr::ScalarFunction(call)) => PlannerResult::Planned(limit_call(call).data),
+        PlannerResult::Planned(Expr::ScalarFunction(call)) => {
+            PlannerResult::Planned(limit_call(call).data)
+        }
         other => other,
     }
 }
@@ -96,16 +123,24 @@ pub(crate) fn limit_regex_operators(plan: LogicalPlan) -> Result<LogicalPlan> {
 
 fn has_dynamic_pattern(op: Operator, pattern: &Expr) -> bool {
     use Operator::{RegexIMatch, RegexMatch, RegexNotIMatch, RegexNotMatch};
-    matches!(op, RegexMatch | RegexIMatch | RegexNotMatch | RegexNotIMatch) && pattern.as_literal().is_none()
+    matches!(
+        op,
+        RegexMatch | RegexIMatch | RegexNotMatch | RegexNotIMatch
+    ) && pattern.as_literal().is_none()
 }
 
 fn to_regexp_like(expr: Expr) -> Transformed<Expr> {
     match expr {
         Expr::BinaryExpr(BinaryExpr { left, op, right }) if has_dynamic_pattern(op, &right) => {
-            let flags = matches!(op, Operator::RegexIMatch | Operator::RegexNotIMatch).then(|| lit("i"));
+            let flags =
+                matches!(op, Operator::RegexIMatch | Operator::RegexNotIMatch).then(|| lit("i"));
             let args = [*left, *right].into_iter().chain(flags).collect();
             let like = limit_call(ScalarFunction::new_udf(regexp_like(), args));
-            if matches!(op, Operator::RegexNotMatch | Operator::RegexNotIMatch) { like.update_data(not) } else { like }
+            if matches!(op, Operator::RegexNotMatch | Operator::RegexNotIMatch) {
+                like.update_data(not)
+            } else {
+                like
+            }
         }
         other => Transformed::no(other),
     }
@@ -113,7 +148,9 @@ fn to_regexp_like(expr: Expr) -> Transformed<Expr> {
 
 /// Registers the concatenation function that [`LimitOperators`] inserts.
 pub(crate) fn register(session: &mut SessionState) {
-    session.register_udf(Arc::new(ScalarUDF::new_from_impl(ConcatUdf::new()))).expect("registering a function cannot fail");
+    session
+        .register_udf(Arc::new(ScalarUDF::new_from_impl(ConcatUdf::new())))
+        .expect("registering a function cannot fail");
 }
 
 /// Name of [`ConcatUdf`].
@@ -127,7 +164,9 @@ struct ConcatUdf {
 
 impl ConcatUdf {
     fn new() -> ConcatUdf {
-        ConcatUdf { signature: Signature::any(2, Volatility::Immutable) }
+        ConcatUdf {
+            signature: Signature::any(2, Volatility::Immutable),
+        }
     }
 }
 
@@ -142,7 +181,9 @@ impl ScalarUDFImpl for ConcatUdf {
 
     fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
         Ok(match (&arg_types[0], &arg_types[1]) {
-            (DataType::FixedSizeBinary(a), DataType::FixedSizeBinary(b)) => DataType::FixedSizeBinary(a + b),
+            (DataType::FixedSizeBinary(a), DataType::FixedSizeBinary(b)) => {
+                DataType::FixedSizeBinary(a + b)
+            }
             (common_type, _) => common_type.clone(),
         })
     }
@@ -150,10 +191,17 @@ impl ScalarUDFImpl for ConcatUdf {
     fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
         let [a, b] = [0, 1].map(|i| &args.arg_fields[i]);
         let data_type = self.return_type(&[a.data_type().clone(), b.data_type().clone()])?;
-        Ok(Arc::new(Field::new(CONCAT_NAME, data_type, a.is_nullable() || b.is_nullable())))
+        Ok(Arc::new(Field::new(
+            CONCAT_NAME,
+            data_type,
+            a.is_nullable() || b.is_nullable(),
+        )))
     }
 
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        make_scalar_function(|arrays| Ok(concat_elements_dyn(&arrays[0], &arrays[1])?), vec![])(&args.args)
+        make_scalar_function(
+            |arrays| Ok(concat_elements_dyn(&arrays[0], &arrays[1])?),
+            vec![],
+        )(&args.args)
     }
 }

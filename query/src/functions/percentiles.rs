@@ -12,21 +12,33 @@ use datafusion::common::{DataFusionError, Result, ScalarValue};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
-use datafusion::logical_expr::{Accumulator, AggregateUDF, AggregateUDFImpl, ColumnarValue, Documentation, Signature};
+use datafusion::logical_expr::{
+    Accumulator, AggregateUDF, AggregateUDFImpl, ColumnarValue, Documentation, Signature,
+};
 use datafusion::physical_expr::PhysicalExpr;
 
 /// Maximum number of centroids per digest. A typical digest has 100.
 const MAX_CENTROIDS: u64 = 10_000;
 
 /// The limited functions, each with the index of its centroid count argument.
-const LIMITED_FUNCTIONS: [(&str, usize); 2] = [("approx_percentile_cont", 2), ("approx_percentile_cont_with_weight", 3)];
+const LIMITED_FUNCTIONS: [(&str, usize); 2] = [
+    ("approx_percentile_cont", 2),
+    ("approx_percentile_cont_with_weight", 3),
+];
 
 /// Replaces DataFusion's approximate percentile functions with limited versions.
 pub(crate) fn register(session: &mut SessionState) {
     for (name, centroids_index) in LIMITED_FUNCTIONS {
-        let inner = session.udaf(name).expect("built-in function should be registered");
-        let limited = AggregateUDF::new_from_impl(LimitedPercentileUdaf { inner, centroids_index });
-        session.register_udaf(Arc::new(limited)).expect("registering a function cannot fail");
+        let inner = session
+            .udaf(name)
+            .expect("built-in function should be registered");
+        let limited = AggregateUDF::new_from_impl(LimitedPercentileUdaf {
+            inner,
+            centroids_index,
+        });
+        session
+            .register_udaf(Arc::new(limited))
+            .expect("registering a function cannot fail");
     }
 }
 
@@ -39,7 +51,9 @@ struct LimitedPercentileUdaf {
 /// Evaluates a constant argument to an unsigned integer.
 fn constant_u64(argument: &Arc<dyn PhysicalExpr>) -> Option<u64> {
     let empty_batch = RecordBatch::new_empty(Arc::new(Schema::empty()));
-    let ColumnarValue::Scalar(value) = argument.evaluate(&empty_batch).ok()? else { return None };
+    let ColumnarValue::Scalar(value) = argument.evaluate(&empty_batch).ok()? else {
+        return None;
+    };
     match value.cast_to(&DataType::UInt64).ok()? {
         ScalarValue::UInt64(number) => number,
         _ => None,
@@ -67,7 +81,10 @@ impl AggregateUDFImpl for LimitedPercentileUdaf {
         // DataFusion itself rejects an argument that is not a constant integer.
         match args.exprs.get(self.centroids_index).and_then(constant_u64) {
             Some(centroids) if centroids > MAX_CENTROIDS => {
-                let message = format!("too many centroids: {} requested {centroids}, the limit is {MAX_CENTROIDS}", self.name());
+                let message = format!(
+                    "too many centroids: {} requested {centroids}, the limit is {MAX_CENTROIDS}",
+                    self.name()
+                );
                 Err(DataFusionError::Execution(message))
             }
             _ => self.inner.accumulator(args),

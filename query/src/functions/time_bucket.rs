@@ -6,13 +6,17 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, TimestampNanosecondArray};
 use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
-use datafusion::arrow::datatypes::{DataType, IntervalMonthDayNano, IntervalUnit, TimeUnit, TimestampNanosecondType};
+use datafusion::arrow::datatypes::{
+    DataType, IntervalMonthDayNano, IntervalUnit, TimeUnit, TimestampNanosecondType,
+};
 use datafusion::common::{Result, ScalarValue, exec_err, plan_err};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::functions::datetime::date_bin;
 use datafusion::logical_expr::sort_properties::{ExprProperties, SortProperties};
-use datafusion::logical_expr::{ColumnarValue, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility};
+use datafusion::logical_expr::{
+    ColumnarValue, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility,
+};
 use model::Timestamp;
 
 /// The `time_bucket` scalar function.
@@ -24,14 +28,19 @@ pub(crate) struct TimeBucket {
 
 impl TimeBucket {
     pub(crate) fn new() -> TimeBucket {
-        TimeBucket { signature: Signature::user_defined(Volatility::Immutable), date_bin: date_bin() }
+        TimeBucket {
+            signature: Signature::user_defined(Volatility::Immutable),
+            date_bin: date_bin(),
+        }
     }
 }
 
 /// Registers `time_bucket`.
 pub(crate) fn register(session: &mut SessionState) {
     let bucket = Arc::new(ScalarUDF::new_from_impl(TimeBucket::new()));
-    session.register_udf(bucket).expect("registering a function cannot fail");
+    session
+        .register_udf(bucket)
+        .expect("registering a function cannot fail");
 }
 
 const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
@@ -47,28 +56,44 @@ impl ScalarUDFImpl for TimeBucket {
 
     fn coerce_types(&self, arg_types: &[DataType]) -> Result<Vec<DataType>> {
         if !(2..=3).contains(&arg_types.len()) {
-            return plan_err!("time_bucket requires an interval, a timestamp and an optional origin, as in time_bucket('5m', time)");
+            return plan_err!(
+                "time_bucket requires an interval, a timestamp and an optional origin, as in \
+                 time_bucket('5m', time)"
+            );
         }
         let interval = match &arg_types[0] {
             // A query parameter has no type yet during planning.
-            DataType::Utf8 | DataType::Utf8View | DataType::LargeUtf8 | DataType::Null => DataType::Utf8,
+            DataType::Utf8 | DataType::Utf8View | DataType::LargeUtf8 | DataType::Null => {
+                DataType::Utf8
+            }
             DataType::Interval(_) => INTERVAL,
             other => {
                 return plan_err!(
-                    "the first argument of time_bucket must be an interval, such as '5m' or INTERVAL '5 minutes', got {other}"
+                    "the first argument of time_bucket must be an interval, such as '5m' or \
+                     INTERVAL '5 minutes', got {other}"
                 );
             }
         };
         let time = match &arg_types[1] {
             DataType::Timestamp(_, _) => arg_types[1].clone(),
-            DataType::Date32 | DataType::Date64 | DataType::Utf8 | DataType::Utf8View | DataType::LargeUtf8 | DataType::Null => {
-                DataType::Timestamp(TimeUnit::Nanosecond, None)
+            DataType::Date32
+            | DataType::Date64
+            | DataType::Utf8
+            | DataType::Utf8View
+            | DataType::LargeUtf8
+            | DataType::Null => DataType::Timestamp(TimeUnit::Nanosecond, None),
+            other => {
+                return plan_err!(
+                    "the second argument of time_bucket must be a timestamp, got {other}"
+                );
             }
-            other => return plan_err!("the second argument of time_bucket must be a timestamp, got {other}"),
         };
         // The origin is an absolute point in time, regardless of the zone of the time argument.
         let origin = DataType::Timestamp(TimeUnit::Nanosecond, None);
-        Ok([interval, time, origin].into_iter().take(arg_types.len()).collect())
+        Ok([interval, time, origin]
+            .into_iter()
+            .take(arg_types.len())
+            .collect())
     }
 
     fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
@@ -77,15 +102,28 @@ impl ScalarUDFImpl for TimeBucket {
 
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let interval = match &args.args[0] {
-            ColumnarValue::Scalar(ScalarValue::Utf8(Some(text))) => ScalarValue::IntervalMonthDayNano(Some(parse_interval(text)?)),
-            ColumnarValue::Scalar(ScalarValue::IntervalMonthDayNano(Some(interval))) if !is_positive(*interval) => {
+            ColumnarValue::Scalar(ScalarValue::Utf8(Some(text))) => {
+                ScalarValue::IntervalMonthDayNano(Some(parse_interval(text)?))
+            }
+            ColumnarValue::Scalar(ScalarValue::IntervalMonthDayNano(Some(interval)))
+                if !is_positive(*interval) =>
+            {
                 return exec_err!("the interval of time_bucket must be positive");
             }
-            ColumnarValue::Scalar(interval @ ScalarValue::IntervalMonthDayNano(Some(_))) => interval.clone(),
-            ColumnarValue::Scalar(_) => return Ok(ColumnarValue::Scalar(ScalarValue::try_from(args.return_field.data_type())?)),
-            ColumnarValue::Array(_) => return plan_err!("the interval of time_bucket must be a constant"),
+            ColumnarValue::Scalar(interval @ ScalarValue::IntervalMonthDayNano(Some(_))) => {
+                interval.clone()
+            }
+            ColumnarValue::Scalar(_) => {
+                return Ok(ColumnarValue::Scalar(ScalarValue::try_from(
+                    args.return_field.data_type(),
+                )?));
+            }
+            ColumnarValue::Array(_) => {
+                return plan_err!("the interval of time_bucket must be a constant");
+            }
         };
-        if let (ScalarValue::IntervalMonthDayNano(Some(interval)), [_, ColumnarValue::Array(times)]) = (&interval, &args.args[..])
+        if let (ScalarValue::IntervalMonthDayNano(Some(interval)), [_, ColumnarValue::Array(times)]) =
+            (&interval, &args.args[..])
             && let Some(buckets) = compute_buckets(*interval, times)
         {
             return Ok(ColumnarValue::Array(buckets));
@@ -105,7 +143,9 @@ impl ScalarUDFImpl for TimeBucket {
     // The function is monotonic in time, so `GROUP BY` on time-ordered input needs neither a sort
     // nor a hash table.
     fn output_ordering(&self, input: &[ExprProperties]) -> Result<SortProperties> {
-        let is_constant = |p: Option<&ExprProperties>| p.is_none_or(|p| p.sort_properties == SortProperties::Singleton);
+        let is_constant = |p: Option<&ExprProperties>| {
+            p.is_none_or(|p| p.sort_properties == SortProperties::Singleton)
+        };
         match is_constant(input.first()) && is_constant(input.get(2)) {
             true => Ok(input[1].sort_properties),
             false => Ok(SortProperties::Unordered),
@@ -121,7 +161,9 @@ impl ScalarUDFImpl for TimeBucket {
 fn compute_buckets(interval: IntervalMonthDayNano, times: &ArrayRef) -> Option<ArrayRef> {
     let times = times.as_primitive_opt::<TimestampNanosecondType>()?;
     let days = i64::from(interval.days).checked_mul(Timestamp::DAY)?;
-    let width = days.checked_add(interval.nanoseconds).filter(|&width| interval.months == 0 && width > 0)?;
+    let width = days
+        .checked_add(interval.nanoseconds)
+        .filter(|&width| interval.months == 0 && width > 0)?;
     let mut bucket = 0..0;
     let mut starts = Vec::with_capacity(times.len());
     for time in times.values() {
@@ -143,7 +185,8 @@ fn null_count(values: &ColumnarValue) -> usize {
 }
 
 fn is_positive(interval: IntervalMonthDayNano) -> bool {
-    let nanoseconds = i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds);
+    let nanoseconds =
+        i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds);
     interval.months >= 0 && nanoseconds >= 0 && (interval.months, nanoseconds) != (0, 0)
 }
 
@@ -152,10 +195,16 @@ fn parse_interval(text: &str) -> Result<IntervalMonthDayNano> {
     // Reject a number without a unit, which PostgreSQL reads as seconds and Arrow as months. Also
     // reject fractional months, which have no fixed length and which Arrow would read as minutes.
     let is_bare_number = text.trim().trim_end_matches('M').parse::<f64>().is_ok();
-    let months = text.trim().strip_suffix('M').and_then(|number| number.parse().ok());
+    let months = text
+        .trim()
+        .strip_suffix('M')
+        .and_then(|number| number.parse().ok());
     let months = months.map(|months| IntervalMonthDayNano::new(months, 0, 0));
-    let parsed =
-        months.or_else(|| parse_compact_interval(text)).or_else(|| parse_interval_month_day_nano(text).ok().filter(|_| !is_bare_number));
+    let parsed = months.or_else(|| parse_compact_interval(text)).or_else(|| {
+        parse_interval_month_day_nano(text)
+            .ok()
+            .filter(|_| !is_bare_number)
+    });
     match parsed {
         Some(i) if !is_positive(i) => {
             exec_err!("interval '{text}' must be positive")
@@ -174,7 +223,10 @@ fn parse_compact_interval(text: &str) -> Option<IntervalMonthDayNano> {
     let mut rest = text.trim();
     let mut nanoseconds: i128 = 0;
     while !rest.is_empty() {
-        let number_len = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
+        let number_len = rest.len()
+            - rest
+                .trim_start_matches(|c: char| c.is_ascii_digit() || c == '.')
+                .len();
         let (digits, tail) = rest.split_at(number_len);
         let unit_len = tail.len() - tail.trim_start_matches(char::is_alphabetic).len();
         let (unit, tail) = tail.split_at(unit_len);
@@ -190,17 +242,23 @@ fn parse_compact_interval(text: &str) -> Option<IntervalMonthDayNano> {
             _ => return None,
         };
         let (integer, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-        if integer.is_empty() || integer.len() > 18 || fraction.len() > 18 || fraction.contains('.') {
+        if integer.is_empty() || integer.len() > 18 || fraction.len() > 18 || fraction.contains('.')
+        {
             return None;
         }
         nanoseconds += integer.parse::<i128>().ok()? * unit;
         if !fraction.is_empty() {
-            nanoseconds += fraction.parse::<i128>().ok()? * unit / 10i128.pow(fraction.len() as u32);
+            nanoseconds +=
+                fraction.parse::<i128>().ok()? * unit / 10i128.pow(fraction.len() as u32);
         }
         rest = tail;
     }
     (nanoseconds > 0).then_some(())?;
-    Some(IntervalMonthDayNano::new(0, 0, i64::try_from(nanoseconds).ok()?))
+    Some(IntervalMonthDayNano::new(
+        0,
+        0,
+        i64::try_from(nanoseconds).ok()?,
+    ))
 }
 
 #[cfg(test)]
@@ -212,26 +270,56 @@ mod tests {
     use super::*;
 
     /// Invokes `function` with the interval `every` on `times`.
-    fn invoke(function: &dyn ScalarUDFImpl, every: IntervalMonthDayNano, times: &ArrayRef) -> ArrayRef {
+    fn invoke(
+        function: &dyn ScalarUDFImpl,
+        every: IntervalMonthDayNano,
+        times: &ArrayRef,
+    ) -> ArrayRef {
         let every = ScalarValue::IntervalMonthDayNano(Some(every));
-        let field = |name: &str, data_type: &DataType| Arc::new(Field::new(name, data_type.clone(), true));
+        let field =
+            |name: &str, data_type: &DataType| Arc::new(Field::new(name, data_type.clone(), true));
         let args = ScalarFunctionArgs {
-            arg_fields: vec![field("every", &every.data_type()), field("time", times.data_type())],
-            args: vec![ColumnarValue::Scalar(every), ColumnarValue::Array(times.clone())],
+            arg_fields: vec![
+                field("every", &every.data_type()),
+                field("time", times.data_type()),
+            ],
+            args: vec![
+                ColumnarValue::Scalar(every),
+                ColumnarValue::Array(times.clone()),
+            ],
             number_rows: times.len(),
             return_field: field("bucket", times.data_type()),
             config_options: Arc::new(ConfigOptions::default()),
         };
-        function.invoke_with_args(args).unwrap().into_array(times.len()).unwrap()
+        function
+            .invoke_with_args(args)
+            .unwrap()
+            .into_array(times.len())
+            .unwrap()
     }
 
     /// Generates runs of nearby timestamps, including ones at both ends of the range.
     fn any_times() -> impl Strategy<Value = Vec<Option<i64>>> {
-        let from = prop_oneof![Just(i64::MIN), Just(-50i64), Just(0i64), Just(i64::MAX - 100), any::<i64>()];
-        let run = (from, prop::collection::vec(prop::option::weighted(0.9, 0i64..100), 0..30));
+        let from = prop_oneof![
+            Just(i64::MIN),
+            Just(-50i64),
+            Just(0i64),
+            Just(i64::MAX - 100),
+            any::<i64>()
+        ];
+        let run = (
+            from,
+            prop::collection::vec(prop::option::weighted(0.9, 0i64..100), 0..30),
+        );
         let runs = prop::collection::vec(run, 0..4);
         runs.prop_map(|all| {
-            all.into_iter().flat_map(|(from, offsets)| offsets.into_iter().map(move |s| Some(from.saturating_add(s?)))).collect()
+            all.into_iter()
+                .flat_map(|(from, offsets)| {
+                    offsets
+                        .into_iter()
+                        .map(move |s| Some(from.saturating_add(s?)))
+                })
+                .collect()
         })
     }
 
@@ -265,16 +353,37 @@ mod tests {
             ("2w", 14 * 86_400 * second),
             ("5 minutes", 300 * second),
         ] {
-            assert_eq!(parse_interval(text).unwrap(), IntervalMonthDayNano::new(0, 0, nanoseconds), "{text}");
+            assert_eq!(
+                parse_interval(text).unwrap(),
+                IntervalMonthDayNano::new(0, 0, nanoseconds),
+                "{text}"
+            );
         }
-        assert_eq!(parse_interval("1 month").unwrap(), IntervalMonthDayNano::new(1, 0, 0));
+        assert_eq!(
+            parse_interval("1 month").unwrap(),
+            IntervalMonthDayNano::new(1, 0, 0)
+        );
     }
 
     #[test]
     fn invalid_interval_error_shows_valid_formats() {
-        for text in ["", "m", "5", "5x", "-5m", "1..5s", "0s", "99999999999999999999s"] {
+        for text in [
+            "",
+            "m",
+            "5",
+            "5x",
+            "-5m",
+            "1..5s",
+            "0s",
+            "99999999999999999999s",
+        ] {
             assert!(parse_interval(text).is_err(), "{text}");
         }
-        assert!(parse_interval("five").unwrap_err().to_string().contains("write it as"));
+        assert!(
+            parse_interval("five")
+                .unwrap_err()
+                .to_string()
+                .contains("write it as")
+        );
     }
 }

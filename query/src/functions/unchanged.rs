@@ -9,10 +9,15 @@ use datafusion::arrow::datatypes::{DataType, FieldRef};
 use datafusion::common::Result;
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
-use datafusion::logical_expr::{ColumnarValue, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility};
+use datafusion::logical_expr::{
+    ColumnarValue, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
+    Volatility,
+};
 
 /// A scalar function that returns its argument unchanged.
-pub(crate) trait IdentityFunction: Debug + Eq + Hash + Send + Sync + Sized + 'static {
+pub(crate) trait IdentityFunction:
+    Debug + Eq + Hash + Send + Sync + Sized + 'static
+{
     /// Name in plans. It cannot be written in SQL without quotes.
     const NAME: &str;
 
@@ -23,7 +28,9 @@ pub(crate) trait IdentityFunction: Debug + Eq + Hash + Send + Sync + Sized + 'st
 
     /// Registers the function in a session.
     fn register(self, session: &mut SessionState) {
-        session.register_udf(Arc::new(to_udf(self))).expect("registering a function cannot fail");
+        session
+            .register_udf(Arc::new(to_udf(self)))
+            .expect("registering a function cannot fail");
     }
 
     /// Wraps `value` in a call of the function.
@@ -33,7 +40,10 @@ pub(crate) trait IdentityFunction: Debug + Eq + Hash + Send + Sync + Sized + 'st
 }
 
 fn to_udf(inner: impl IdentityFunction) -> ScalarUDF {
-    ScalarUDF::new_from_impl(IdentityUdf { inner, signature: Signature::any(1, Volatility::Immutable) })
+    ScalarUDF::new_from_impl(IdentityUdf {
+        inner,
+        signature: Signature::any(1, Volatility::Immutable),
+    })
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]

@@ -29,20 +29,41 @@ const KILLED: u16 = 499;
 /// Returns the router for the SQL endpoints.
 pub fn router(engine: Arc<Engine>) -> Router {
     Router::new()
-        .route("/sql", get(handle_sql).post(handle_sql).fallback(method_not_allowed))
-        .route("/api/v3/query_sql", get(handle_query_sql).post(handle_query_sql).fallback(method_not_allowed))
+        .route(
+            "/sql",
+            get(handle_sql)
+                .post(handle_sql)
+                .fallback(method_not_allowed),
+        )
+        .route(
+            "/api/v3/query_sql",
+            get(handle_query_sql)
+                .post(handle_query_sql)
+                .fallback(method_not_allowed),
+        )
         .with_state(engine)
 }
 
 async fn method_not_allowed(headers: HeaderMap) -> Response {
     let message = "method not allowed: use POST for any statement, or GET for a read-only query";
-    let mut response = error_response(StatusCode::METHOD_NOT_ALLOWED, message, None, request_id(&headers));
-    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, POST"));
+    let mut response = error_response(
+        StatusCode::METHOD_NOT_ALLOWED,
+        message,
+        None,
+        request_id(&headers),
+    );
+    response
+        .headers_mut()
+        .insert(ALLOW, HeaderValue::from_static("GET, POST"));
     response
 }
 
 /// Handles `GET /sql?q=` and `POST /sql`. The body is the statement, whatever its content type.
-async fn handle_sql(State(engine): State<Arc<Engine>>, RawQuery(query): RawQuery, request: Request) -> Response {
+async fn handle_sql(
+    State(engine): State<Arc<Engine>>,
+    RawQuery(query): RawQuery,
+    request: Request,
+) -> Response {
     let (request_parts, body) = request.into_parts();
     let params = async {
         let mut params = SqlParams::default();
@@ -62,14 +83,24 @@ async fn handle_sql(State(engine): State<Arc<Engine>>, RawQuery(query): RawQuery
 
 /// Handles InfluxDB 3's endpoint, which takes parameters in the query string, a JSON body or a
 /// form.
-async fn handle_query_sql(State(engine): State<Arc<Engine>>, RawQuery(query): RawQuery, request: Request) -> Response {
+async fn handle_query_sql(
+    State(engine): State<Arc<Engine>>,
+    RawQuery(query): RawQuery,
+    request: Request,
+) -> Response {
     let (request_parts, body) = request.into_parts();
     let params = async {
         let mut params = SqlParams::default();
         params.parse_form(query.unwrap_or_default().as_bytes())?;
         let body = read_body(&engine, &request_parts.headers, body).await?;
-        let content_type = request_parts.headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or("");
-        if content_type.starts_with("application/x-www-form-urlencoded") && !body.trim_ascii_start().starts_with(b"{") {
+        let content_type = request_parts
+            .headers
+            .get(CONTENT_TYPE)
+            .and_then(|v| v.to_str().ok())
+            .unwrap_or("");
+        if content_type.starts_with("application/x-www-form-urlencoded")
+            && !body.trim_ascii_start().starts_with(b"{")
+        {
             params.parse_form(&body)?;
         } else if !body.is_empty() {
             params.parse_json(&body)?;
@@ -81,16 +112,25 @@ async fn handle_query_sql(State(engine): State<Arc<Engine>>, RawQuery(query): Ra
 
 /// Returns the request id that the listener assigned, or an empty string.
 fn request_id(headers: &HeaderMap) -> &str {
-    headers.get("x-request-id").and_then(|v| v.to_str().ok()).unwrap_or_default()
+    headers
+        .get("x-request-id")
+        .and_then(|v| v.to_str().ok())
+        .unwrap_or_default()
 }
 
 /// Runs the query and returns the response, or an error response if it fails before the first
 /// bytes.
-async fn respond(engine: &Engine, request_parts: &http::request::Parts, params: Result<SqlParams, RequestError>) -> Response {
+async fn respond(
+    engine: &Engine,
+    request_parts: &http::request::Parts,
+    params: Result<SqlParams, RequestError>,
+) -> Response {
     let error_id = request_id(&request_parts.headers);
     match run_query(engine, request_parts, params).await {
         Ok(response) => response,
-        Err(HandlerError::Request(RequestError(status, message))) => error_response(status, &message, None, error_id),
+        Err(HandlerError::Request(RequestError(status, message))) => {
+            error_response(status, &message, None, error_id)
+        }
         Err(HandlerError::Query(e)) => query_error(&e, error_id),
     }
 }
@@ -120,7 +160,10 @@ async fn run_query(
     let params = params?;
     let format = params.format(&request_parts.headers)?;
     let access = request_parts.extensions.get().cloned().unwrap_or_default();
-    let options = RunOptions { access, ..params.run_options(&request_parts.method)? };
+    let options = RunOptions {
+        access,
+        ..params.run_options(&request_parts.method)?
+    };
     let database = params.database.as_deref().unwrap_or(DEFAULT_DATABASE);
     let Some(sql) = &params.sql else {
         let message = "missing statement: POST it as the body of /sql, or pass it as ?q=";
@@ -141,15 +184,20 @@ async fn run_query(
 
 fn query_error(e: &Error, error_id: &str) -> Response {
     let status = match e {
-        Error::DatabaseNotFound { .. } | Error::Cluster(cluster::Error::DatabaseNotFound { .. }) => StatusCode::NOT_FOUND,
+        Error::DatabaseNotFound { .. }
+        | Error::Cluster(cluster::Error::DatabaseNotFound { .. }) => StatusCode::NOT_FOUND,
         Error::QueryNotFound { .. } => StatusCode::NOT_FOUND,
         Error::ReadOnly { .. } => StatusCode::METHOD_NOT_ALLOWED,
         Error::NotImplemented { .. } => StatusCode::NOT_IMPLEMENTED,
         Error::DeadlineExceeded { .. } => StatusCode::REQUEST_TIMEOUT,
         Error::Killed { .. } => StatusCode::from_u16(KILLED).expect("499 is a valid status code"),
         Error::Forbidden(_) => StatusCode::FORBIDDEN,
-        Error::TooManyQueries { .. } | Error::TooManyQueriesForToken { .. } => StatusCode::TOO_MANY_REQUESTS,
-        Error::MemoryLimitExceeded { .. } | Error::RowTooWide { .. } => StatusCode::INSUFFICIENT_STORAGE,
+        Error::TooManyQueries { .. } | Error::TooManyQueriesForToken { .. } => {
+            StatusCode::TOO_MANY_REQUESTS
+        }
+        Error::MemoryLimitExceeded { .. } | Error::RowTooWide { .. } => {
+            StatusCode::INSUFFICIENT_STORAGE
+        }
         _ => match e.kind() {
             ErrorKind::InvalidRequest => StatusCode::BAD_REQUEST,
             ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
@@ -158,12 +206,19 @@ fn query_error(e: &Error, error_id: &str) -> Response {
     };
     let mut response = error_response(status, &e.to_string(), e.position(), error_id);
     if status == StatusCode::METHOD_NOT_ALLOWED {
-        response.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
+        response
+            .headers_mut()
+            .insert(ALLOW, HeaderValue::from_static("POST"));
     }
     response
 }
 
-fn error_response(status: StatusCode, message: &str, position: Option<crate::error::SqlPosition>, error_id: &str) -> Response {
+fn error_response(
+    status: StatusCode,
+    message: &str,
+    position: Option<crate::error::SqlPosition>,
+    error_id: &str,
+) -> Response {
     let code = match status {
         StatusCode::FORBIDDEN => "forbidden",
         StatusCode::NOT_FOUND => "not found",
@@ -191,9 +246,19 @@ fn error_response(status: StatusCode, message: &str, position: Option<crate::err
     if let Some(position) = position {
         body["column"] = position.column.into();
     }
-    let mut response = (status, [(CONTENT_TYPE, "application/json")], body.to_string()).into_response();
-    if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
-        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    let mut response = (
+        status,
+        [(CONTENT_TYPE, "application/json")],
+        body.to_string(),
+    )
+        .into_response();
+    if matches!(
+        status,
+        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+    ) {
+        response
+            .headers_mut()
+            .insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
     response
 }

@@ -40,10 +40,14 @@ const ELAPSED: HeaderName = HeaderName::from_static("alluvium-elapsed-us");
 const PARTIAL: HeaderName = HeaderName::from_static("alluvium-partial");
 const LAG: HeaderName = HeaderName::from_static("alluvium-lag");
 /// Value of the `Trailer` header. The connection only sends trailers that are declared there.
-const TRAILER_NAMES: &str = "alluvium-rows, alluvium-rows-scanned, alluvium-shards, alluvium-elapsed-us, alluvium-partial, alluvium-lag";
+const TRAILER_NAMES: &str = "alluvium-rows, alluvium-rows-scanned, alluvium-shards, alluvium-elapsed-us, \
+     alluvium-partial, alluvium-lag";
 
 /// Encodes a small, already complete result on the current thread.
-pub(super) async fn small_response(mut results: ResultStream, mut encoder: Box<dyn Encoder>) -> Result<Response, Error> {
+pub(super) async fn small_response(
+    mut results: ResultStream,
+    mut encoder: Box<dyn Encoder>,
+) -> Result<Response, Error> {
     let mut bytes = Vec::new();
     while let Some(batch) = results.next().await {
         for rows in wide_rows::split_batch(batch?) {
@@ -57,10 +61,18 @@ pub(super) async fn small_response(mut results: ResultStream, mut encoder: Box<d
 }
 
 /// Encodes a result on the query runtime, and streams it if it is large.
-pub(super) async fn large_response(engine: &Engine, results: ResultStream, encoder: Box<dyn Encoder>) -> Result<Response, Error> {
+pub(super) async fn large_response(
+    engine: &Engine,
+    results: ResultStream,
+    encoder: Box<dyn Encoder>,
+) -> Result<Response, Error> {
     let (sender, mut receiver) = mpsc::channel(CHUNK_CHANNEL_CAPACITY);
     let query_ctx = results.query_ctx().clone();
-    let writer = AbortOnDrop(engine.handle().spawn(encode_results(results, encoder, sender)));
+    let writer = AbortOnDrop(
+        engine
+            .handle()
+            .spawn(encode_results(results, encoder, sender)),
+    );
     let mut first = Vec::new();
     loop {
         match receiver.recv().await {
@@ -81,7 +93,11 @@ pub(super) async fn large_response(engine: &Engine, results: ResultStream, encod
                 return Ok(response);
             }
             Some(Chunk::Failed(e)) => return Err(e),
-            None => return Err(Error::Internal { message: "the result stream ended unexpectedly".to_owned() }),
+            None => {
+                return Err(Error::Internal {
+                    message: "the result stream ended unexpectedly".to_owned(),
+                });
+            }
         }
     }
 }
@@ -95,7 +111,11 @@ enum Chunk {
 
 /// Encodes a result on the query runtime. A slow client is waited for until the query times out or
 /// is killed.
-async fn encode_results(mut results: ResultStream, mut encoder: Box<dyn Encoder>, sender: mpsc::Sender<Chunk>) {
+async fn encode_results(
+    mut results: ResultStream,
+    mut encoder: Box<dyn Encoder>,
+    sender: mpsc::Sender<Chunk>,
+) {
     let (query_ctx, mut killed) = (results.query_ctx().clone(), results.killed.clone());
     let mut send = async |chunk: Chunk| {
         tokio::select! {
@@ -127,7 +147,8 @@ async fn encode_results(mut results: ResultStream, mut encoder: Box<dyn Encoder>
                 Err(e) => break 'rows Chunk::Failed(e),
             }
             has_started |= buffer.len() >= CHUNK_BYTES;
-            if buffer.len() >= CHUNK_BYTES && !send(Chunk::Bytes(std::mem::take(&mut buffer))).await {
+            if buffer.len() >= CHUNK_BYTES && !send(Chunk::Bytes(std::mem::take(&mut buffer))).await
+            {
                 return;
             }
         }
@@ -136,31 +157,44 @@ async fn encode_results(mut results: ResultStream, mut encoder: Box<dyn Encoder>
 }
 
 /// Returns a streaming body that ends in an error if the query fails.
-fn streaming_body(first: Vec<u8>, receiver: mpsc::Receiver<Chunk>, writer: AbortOnDrop<()>) -> Body {
-    let frames = futures::stream::unfold((Some(first), receiver, Some(writer)), |(first, mut receiver, writer)| async move {
-        if let Some(first) = first {
-            return Some((Ok(Frame::data(Bytes::from(first))), (None, receiver, writer)));
-        }
-        writer.as_ref()?;
-        let body_error = |message: String| Some(Err(std::io::Error::other(message)));
-        let (frame, rest) = match receiver.recv().await {
-            Some(Chunk::Bytes(bytes)) => (Some(Ok(Frame::data(Bytes::from(bytes)))), writer),
-            Some(Chunk::End(summary)) => {
-                let mut trailers = HeaderMap::new();
-                insert_stats(&summary, &mut trailers);
-                (Some(Ok(Frame::trailers(trailers))), None)
+fn streaming_body(
+    first: Vec<u8>,
+    receiver: mpsc::Receiver<Chunk>,
+    writer: AbortOnDrop<()>,
+) -> Body {
+    let frames = futures::stream::unfold(
+        (Some(first), receiver, Some(writer)),
+        |(first, mut receiver, writer)| async move {
+            if let Some(first) = first {
+                return Some((
+                    Ok(Frame::data(Bytes::from(first))),
+                    (None, receiver, writer),
+                ));
             }
-            Some(Chunk::Failed(e)) => {
-                yield_to_flush().await;
-                (body_error(e.to_string()), None)
-            }
-            None => {
-                yield_to_flush().await;
-                (body_error("the result stream ended unexpectedly".to_owned()), None)
-            }
-        };
-        frame.map(|frame| (frame, (None, receiver, rest)))
-    });
+            writer.as_ref()?;
+            let body_error = |message: String| Some(Err(std::io::Error::other(message)));
+            let (frame, rest) = match receiver.recv().await {
+                Some(Chunk::Bytes(bytes)) => (Some(Ok(Frame::data(Bytes::from(bytes)))), writer),
+                Some(Chunk::End(summary)) => {
+                    let mut trailers = HeaderMap::new();
+                    insert_stats(&summary, &mut trailers);
+                    (Some(Ok(Frame::trailers(trailers))), None)
+                }
+                Some(Chunk::Failed(e)) => {
+                    yield_to_flush().await;
+                    (body_error(e.to_string()), None)
+                }
+                None => {
+                    yield_to_flush().await;
+                    (
+                        body_error("the result stream ended unexpectedly".to_owned()),
+                        None,
+                    )
+                }
+            };
+            frame.map(|frame| (frame, (None, receiver, rest)))
+        },
+    );
     Body::new(StreamBody::new(frames))
 }
 
@@ -183,7 +217,8 @@ fn insert_stats(summary: &QuerySummary, headers: &mut HeaderMap) {
 fn insert_lag(lag: Option<Lag>, headers: &mut HeaderMap) {
     let value = match lag {
         None => return,
-        Some(Lag::Known(lag)) => HeaderValue::try_from(lag.as_secs_f64().to_string()).expect("a number is a valid header value"),
+        Some(Lag::Known(lag)) => HeaderValue::try_from(lag.as_secs_f64().to_string())
+            .expect("a number is a valid header value"),
         Some(Lag::Unknown) => HeaderValue::from_static("unknown"),
     };
     headers.insert(LAG, value);
@@ -195,5 +230,9 @@ fn insert_missing_shards(missing: &[ShardId], headers: &mut HeaderMap) {
         return;
     }
     let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
-    headers.insert(PARTIAL, HeaderValue::try_from(missing.join(",")).expect("digits and commas are a valid header value"));
+    headers.insert(
+        PARTIAL,
+        HeaderValue::try_from(missing.join(","))
+            .expect("digits and commas are a valid header value"),
+    );
 }

@@ -24,20 +24,34 @@ struct ExpandedSizes(HashMap<String, usize>);
 impl ExpandedSizes {
     /// Checks `node` and its inputs, and returns the sizes of its output columns.
     fn from_plan(node: &LogicalPlan) -> Result<ExpandedSizes> {
-        node.apply_subqueries(|subquery| ExpandedSizes::from_plan(subquery).map(|_| TreeNodeRecursion::Continue))?;
-        let names = || node.schema().fields().iter().map(|field| field.name().clone());
+        node.apply_subqueries(|subquery| {
+            ExpandedSizes::from_plan(subquery).map(|_| TreeNodeRecursion::Continue)
+        })?;
+        let names = || {
+            node.schema()
+                .fields()
+                .iter()
+                .map(|field| field.name().clone())
+        };
         let mut inputs = ExpandedSizes::default();
         for input in node.inputs() {
             let input_sizes = ExpandedSizes::from_plan(input)?;
             match node {
-                LogicalPlan::Union(_) => {
-                    inputs.add(names().zip(input.schema().fields().iter().map(|field| input_sizes.column_bytes(field.name()))))
-                }
+                LogicalPlan::Union(_) => inputs.add(
+                    names().zip(
+                        input
+                            .schema()
+                            .fields()
+                            .iter()
+                            .map(|field| input_sizes.column_bytes(field.name())),
+                    ),
+                ),
                 _ => inputs.add(input_sizes.0),
             }
         }
         if inputs.pushed_down_bytes(node)? > MAX_COPIED_BYTES {
-            let description = "filters, sort keys and group keys expand computed columns to too many bytes (reference each less often)";
+            let description = "filters, sort keys and group keys expand computed columns to too many bytes \
+                 (reference each less often)";
             return Err(too_large(description, MAX_COPIED_BYTES, "").into_datafusion());
         }
         let values = match node {
@@ -58,16 +72,24 @@ impl ExpandedSizes {
     }
 
     fn column_bytes(&self, name: &str) -> usize {
-        self.0.get(name).copied().unwrap_or(EXPR_NODE_BYTES + name.len())
+        self.0
+            .get(name)
+            .copied()
+            .unwrap_or(EXPR_NODE_BYTES + name.len())
     }
 
     fn pushed_down_bytes(&self, node: &LogicalPlan) -> Result<usize> {
-        let sum = |values: &mut dyn Iterator<Item = &Expr>| values.map(|value| self.expanded_bytes(value)).fold(0, usize::saturating_add);
+        let sum = |values: &mut dyn Iterator<Item = &Expr>| {
+            values
+                .map(|value| self.expanded_bytes(value))
+                .fold(0, usize::saturating_add)
+        };
         Ok(match node {
             LogicalPlan::Projection(_) | LogicalPlan::Values(_) => 0,
             // Each column becomes an aggregate with a copy of the full ordering.
             LogicalPlan::Distinct(Distinct::On(first)) => {
-                sum(&mut first.sort_expr.iter().flatten().map(|key| &key.expr)).saturating_mul(first.select_expr.len())
+                sum(&mut first.sort_expr.iter().flatten().map(|key| &key.expr))
+                    .saturating_mul(first.select_expr.len())
             }
             _ => {
                 let mut bytes = 0_usize;

@@ -27,8 +27,9 @@ use std::ops::ControlFlow;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::LogicalPlan;
 use datafusion::sql::sqlparser::ast::{
-    Expr, Function, FunctionArg, FunctionArgExpr, FunctionArgumentClause, FunctionArguments, GroupByExpr, NamedWindowExpr, OrderBy,
-    OrderByExpr, OrderByKind, Query, Select, Statement, Visit, Visitor, WindowSpec, WindowType,
+    Expr, Function, FunctionArg, FunctionArgExpr, FunctionArgumentClause, FunctionArguments,
+    GroupByExpr, NamedWindowExpr, OrderBy, OrderByExpr, OrderByKind, Query, Select, Statement,
+    Visit, Visitor, WindowSpec, WindowType,
 };
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
@@ -96,7 +97,11 @@ struct NestingLevel {
 
 impl NestingLevel {
     fn new(open: usize) -> NestingLevel {
-        NestingLevel { open, sets: 1, ..NestingLevel::default() }
+        NestingLevel {
+            open,
+            sets: 1,
+            ..NestingLevel::default()
+        }
     }
 
     /// Returns the length of the current chain, including everything that may belong to it.
@@ -122,7 +127,11 @@ impl NestingLevel {
 /// Tokenizes `sql`, removes whitespace and checks the token-level limits.
 pub(crate) fn tokenize(sql: &str, max_bytes: usize) -> Result<Vec<TokenWithSpan>> {
     if sql.len() > max_bytes {
-        return Err(too_large("the statement has too many bytes", max_bytes, " (setting query_max_sql_bytes)"));
+        return Err(too_large(
+            "the statement has too many bytes",
+            max_bytes,
+            " (setting query_max_sql_bytes)",
+        ));
     }
     let tokens = Tokenizer::new(&AlluviumDialect::default(), sql).tokenize_with_location();
     let mut tokens = tokens.map_err(|e| Error::sql_at(e.message, e.location))?;
@@ -138,13 +147,20 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
     let (mut relations, mut words, mut types) = (0, 0, 0);
     for (index, token) in tokens.iter().enumerate() {
         let outermost = levels.len() == 1;
-        let level = levels.last_mut().expect("the outermost level is never closed");
+        let level = levels
+            .last_mut()
+            .expect("the outermost level is never closed");
         let next_is = |any_of: &[Keyword]| matches!(tokens.get(index + 1).map(|next| &next.token), Some(Token::Word(w)) if any_of.contains(&w.keyword));
-        words = if matches!(token.token, Token::Word(_)) { words + 1 } else { 0 };
+        words = if matches!(token.token, Token::Word(_)) {
+            words + 1
+        } else {
+            0
+        };
         // A string literal never references a CTE: `workarounds::unsupported_syntax` rejects that.
         if !cte_sizes.is_empty()
             && matches!(token.token, Token::Word(_))
-            && let Some(cte_references) = identifier_of(&token.token).and_then(|name| cte_sizes.get(&name))
+            && let Some(cte_references) =
+                identifier_of(&token.token).and_then(|name| cte_sizes.get(&name))
         {
             level.cte_references = level.cte_references.saturating_add(*cte_references);
         }
@@ -156,7 +172,12 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
             }
             Token::RParen | Token::RBracket | Token::RBrace if !outermost => {
                 level.end_chain();
-                let (start, cte_references, longest, operators) = (level.open, level.cte_references, level.longest, level.operators);
+                let (start, cte_references, longest, operators) = (
+                    level.open,
+                    level.cte_references,
+                    level.longest,
+                    level.operators,
+                );
                 let sets = grouping_sets(&tokens[..start], level);
                 levels.pop();
                 opened_at[index] = start;
@@ -164,7 +185,9 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
                     let largest = cte_sizes.entry(name).or_default();
                     *largest = cte_references.saturating_add(1).max(*largest);
                 }
-                let outer = levels.last_mut().expect("the outermost level is never closed");
+                let outer = levels
+                    .last_mut()
+                    .expect("the outermost level is never closed");
                 outer.cte_references = outer.cte_references.saturating_add(cte_references);
                 outer.nested_chain_len = outer.nested_chain_len.max(longest);
                 outer.operators += operators;
@@ -177,9 +200,14 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
             Token::Word(word) => match word.keyword {
                 Keyword::AND | Keyword::OR => {
                     level.operators += level.other_operators.max(1);
-                    (level.logical_operators, level.other_operators) = (level.logical_operators + 1, 0);
+                    (level.logical_operators, level.other_operators) =
+                        (level.logical_operators + 1, 0);
                 }
-                Keyword::JOIN | Keyword::APPLY | Keyword::PIVOT | Keyword::UNPIVOT | Keyword::MATCH_RECOGNIZE => relations += 1,
+                Keyword::JOIN
+                | Keyword::APPLY
+                | Keyword::PIVOT
+                | Keyword::UNPIVOT
+                | Keyword::MATCH_RECOGNIZE => relations += 1,
                 Keyword::UNION | Keyword::INTERSECT | Keyword::EXCEPT | Keyword::MINUS => {
                     relations += 1;
                     // A column name in the middle of a chain is never followed by another word.
@@ -187,14 +215,30 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
                         level.end_chain();
                     }
                 }
-                Keyword::STRUCT | Keyword::ARRAY if tokens.get(index + 1).is_some_and(|next| next.token == Token::Lt) => types += 1,
+                Keyword::STRUCT | Keyword::ARRAY
+                    if tokens
+                        .get(index + 1)
+                        .is_some_and(|next| next.token == Token::Lt) =>
+                {
+                    types += 1
+                }
                 Keyword::FROM if is_distinct_from(&tokens[..index]) => {}
                 Keyword::SELECT | Keyword::FROM | Keyword::WHERE => level.end_clause(),
                 Keyword::GROUP if next_is(&[Keyword::BY]) => level.sets = 1,
-                Keyword::IS | Keyword::NOTNULL | Keyword::NOT | Keyword::IN | Keyword::BETWEEN => level.other_operators += 1,
-                Keyword::LIKE | Keyword::ILIKE | Keyword::RLIKE | Keyword::REGEXP | Keyword::SIMILAR => level.other_operators += 1,
-                Keyword::MATCH | Keyword::MEMBER | Keyword::OVERLAPS | Keyword::OPERATOR => level.other_operators += 1,
-                Keyword::XOR | Keyword::DIV | Keyword::COLLATE | Keyword::AT => level.other_operators += 1,
+                Keyword::IS | Keyword::NOTNULL | Keyword::NOT | Keyword::IN | Keyword::BETWEEN => {
+                    level.other_operators += 1
+                }
+                Keyword::LIKE
+                | Keyword::ILIKE
+                | Keyword::RLIKE
+                | Keyword::REGEXP
+                | Keyword::SIMILAR => level.other_operators += 1,
+                Keyword::MATCH | Keyword::MEMBER | Keyword::OVERLAPS | Keyword::OPERATOR => {
+                    level.other_operators += 1
+                }
+                Keyword::XOR | Keyword::DIV | Keyword::COLLATE | Keyword::AT => {
+                    level.other_operators += 1
+                }
                 _ => {}
             },
             Token::Number(..) | Token::SingleQuotedString(_) | Token::Placeholder(_) => {}
@@ -204,26 +248,54 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
         let depth = levels.len();
         let level = levels.last().expect("the outermost level is never closed");
         if depth > MAX_DEPTH {
-            return Err(too_large("parentheses are nested too deeply", MAX_DEPTH, ""));
+            return Err(too_large(
+                "parentheses are nested too deeply",
+                MAX_DEPTH,
+                "",
+            ));
         }
         if types > MAX_NESTED_TYPES {
-            return Err(too_large("too many types such as STRUCT<…> and ARRAY<…>", MAX_NESTED_TYPES, ""));
+            return Err(too_large(
+                "too many types such as STRUCT<…> and ARRAY<…>",
+                MAX_NESTED_TYPES,
+                "",
+            ));
         }
         if level.chain_len() > MAX_CHAIN_LEN {
-            return Err(too_large("too many operators in one expression (use IN for long lists)", MAX_CHAIN_LEN, ""));
+            return Err(too_large(
+                "too many operators in one expression (use IN for long lists)",
+                MAX_CHAIN_LEN,
+                "",
+            ));
         }
         if level.operators > MAX_OPERATORS {
-            return Err(too_large("too many operators in all expressions (use IN for long lists)", MAX_OPERATORS, ""));
+            return Err(too_large(
+                "too many operators in all expressions (use IN for long lists)",
+                MAX_OPERATORS,
+                "",
+            ));
         }
         if level.sets > MAX_GROUPING_SETS {
-            return Err(too_large("CUBE, ROLLUP and GROUPING SETS produce too many grouping sets", MAX_GROUPING_SETS, ""));
+            return Err(too_large(
+                "CUBE, ROLLUP and GROUPING SETS produce too many grouping sets",
+                MAX_GROUPING_SETS,
+                "",
+            ));
         }
         check_relations(relations)?;
         if words > MAX_CONSECUTIVE_WORDS {
-            return Err(too_large("too many consecutive words", MAX_CONSECUTIVE_WORDS, ""));
+            return Err(too_large(
+                "too many consecutive words",
+                MAX_CONSECUTIVE_WORDS,
+                "",
+            ));
         }
         if level.cte_references > MAX_PLAN_NODES {
-            return Err(too_large("WITH queries reference each other too often", MAX_PLAN_NODES, ""));
+            return Err(too_large(
+                "WITH queries reference each other too often",
+                MAX_PLAN_NODES,
+                "",
+            ));
         }
     }
     Ok(())
@@ -238,7 +310,9 @@ fn grouping_sets(before: &[TokenWithSpan], level: &NestingLevel) -> usize {
     };
     let expressions = level.commas + 1;
     match keyword {
-        Keyword::CUBE => 1_usize.checked_shl(expressions as u32).unwrap_or(usize::MAX),
+        Keyword::CUBE => 1_usize
+            .checked_shl(expressions as u32)
+            .unwrap_or(usize::MAX),
         Keyword::ROLLUP => expressions + 1,
         Keyword::SETS => expressions.saturating_mul(level.sets),
         _ => 1,
@@ -248,7 +322,11 @@ fn grouping_sets(before: &[TokenWithSpan], level: &NestingLevel) -> usize {
 /// Rejects a statement with more than [`MAX_RELATIONS`] joined, unioned or listed relations.
 pub(crate) fn check_relations(relations: usize) -> Result<()> {
     match relations > MAX_RELATIONS {
-        true => Err(too_large("too many tables in joins and unions", MAX_RELATIONS, "")),
+        true => Err(too_large(
+            "too many tables in joins and unions",
+            MAX_RELATIONS,
+            "",
+        )),
         false => Ok(()),
     }
 }
@@ -294,7 +372,10 @@ fn identifier_of(token: &Token) -> Option<String> {
 
 /// Rejects a statement whose lists are too long.
 pub(crate) fn check_lists(statement: &Statement) -> Result<()> {
-    statement.visit(&mut ListCounter { items: 0 }).break_value().map_or(Ok(()), Err)
+    statement
+        .visit(&mut ListCounter { items: 0 })
+        .break_value()
+        .map_or(Ok(()), Err)
 }
 
 struct ListCounter {
@@ -305,8 +386,16 @@ impl ListCounter {
     fn count(&mut self, items: usize) -> ControlFlow<Error> {
         self.items += items;
         match (items > MAX_ITEMS, self.items > MAX_TOTAL_ITEMS) {
-            (true, _) => ControlFlow::Break(too_large("too many columns or computed values in one list", MAX_ITEMS, "")),
-            (_, true) => ControlFlow::Break(too_large("too many columns and computed values in all lists", MAX_TOTAL_ITEMS, "")),
+            (true, _) => ControlFlow::Break(too_large(
+                "too many columns or computed values in one list",
+                MAX_ITEMS,
+                "",
+            )),
+            (_, true) => ControlFlow::Break(too_large(
+                "too many columns and computed values in all lists",
+                MAX_TOTAL_ITEMS,
+                "",
+            )),
             _ => ControlFlow::Continue(()),
         }
     }
@@ -323,17 +412,29 @@ fn is_computed(mut value: &Expr) -> bool {
     }
     match value {
         Expr::Tuple(parts) => parts.iter().any(is_computed),
-        _ => !matches!(value, Expr::Value(_) | Expr::TypedString(_) | Expr::Interval(_)),
+        _ => !matches!(
+            value,
+            Expr::Value(_) | Expr::TypedString(_) | Expr::Interval(_)
+        ),
     }
 }
 
 /// Returns the keys of the `ORDER BY` inside a function call.
 fn call_order_by(expression: &Expr) -> impl Iterator<Item = &OrderByExpr> {
     let clauses = match expression {
-        Expr::Function(Function { args: FunctionArguments::List(list), .. }) => list.clauses.as_slice(),
+        Expr::Function(Function {
+            args: FunctionArguments::List(list),
+            ..
+        }) => list.clauses.as_slice(),
         _ => &[],
     };
-    clauses.iter().flat_map(|clause| if let FunctionArgumentClause::OrderBy(keys) = clause { keys.as_slice() } else { &[] })
+    clauses.iter().flat_map(|clause| {
+        if let FunctionArgumentClause::OrderBy(keys) = clause {
+            keys.as_slice()
+        } else {
+            &[]
+        }
+    })
 }
 
 impl Visitor for ListCounter {
@@ -341,7 +442,10 @@ impl Visitor for ListCounter {
 
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<Error> {
         match &query.order_by {
-            Some(OrderBy { kind: OrderByKind::Expressions(keys), .. }) => self.count(keys.len()),
+            Some(OrderBy {
+                kind: OrderByKind::Expressions(keys),
+                ..
+            }) => self.count(keys.len()),
             _ => ControlFlow::Continue(()),
         }
     }
@@ -365,20 +469,33 @@ impl Visitor for ListCounter {
                 self.items += list.iter().filter(|value| is_computed(value)).count();
                 self.count(0)
             }
-            Expr::Case { conditions, .. } => {
-                self.count(conditions.iter().filter(|when| is_computed(&when.condition)).count().saturating_sub(1))
+            Expr::Case { conditions, .. } => self.count(
+                conditions
+                    .iter()
+                    .filter(|when| is_computed(&when.condition))
+                    .count()
+                    .saturating_sub(1),
+            ),
+            Expr::Array(list) => {
+                self.count(list.elem.iter().filter(|value| is_computed(value)).count())
             }
-            Expr::Array(list) => self.count(list.elem.iter().filter(|value| is_computed(value)).count()),
             Expr::Function(call) => {
                 self.count(call_order_by(expression).count().saturating_sub(1))?;
                 if let Some(WindowType::WindowSpec(window)) = &call.over {
                     self.count_window(window)?;
                 }
-                let FunctionArguments::List(list) = &call.args else { return ControlFlow::Continue(()) };
-                let is_literal =
-                    |arg: &&FunctionArg| matches!(arg, FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) if !is_computed(value));
+                let FunctionArguments::List(list) = &call.args else {
+                    return ControlFlow::Continue(());
+                };
+                let is_literal = |arg: &&FunctionArg| matches!(arg, FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) if !is_computed(value));
                 // A single argument is not a list: `max(a), max(b)` are two items.
-                self.count(list.args.iter().filter(|arg| !is_literal(arg)).count().saturating_sub(1))
+                self.count(
+                    list.args
+                        .iter()
+                        .filter(|arg| !is_literal(arg))
+                        .count()
+                        .saturating_sub(1),
+                )
             }
             _ => ControlFlow::Continue(()),
         }
@@ -390,7 +507,11 @@ pub(crate) fn check_plan(plan: &LogicalPlan) -> Result<()> {
     let mut nodes = 0;
     plan.apply_with_subqueries(|_| {
         nodes += 1;
-        Ok(if nodes > MAX_PLAN_NODES { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
+        Ok(if nodes > MAX_PLAN_NODES {
+            TreeNodeRecursion::Stop
+        } else {
+            TreeNodeRecursion::Continue
+        })
     })?;
     match nodes > MAX_PLAN_NODES {
         true => Err(too_large("the plan has too many nodes", MAX_PLAN_NODES, "")),
@@ -399,7 +520,11 @@ pub(crate) fn check_plan(plan: &LogicalPlan) -> Result<()> {
 }
 
 fn too_large(description: &str, limit: usize, setting: &'static str) -> Error {
-    Error::TooLarge { description: description.to_owned(), limit, setting }
+    Error::TooLarge {
+        description: description.to_owned(),
+        limit,
+        setting,
+    }
 }
 
 #[cfg(test)]
@@ -418,7 +543,10 @@ mod tests {
             format!("SELECT 1 WHERE 1=1{}", " OR 1=2".repeat(2_000)),
             format!("SELECT 1 WHERE 1=1{}", " AND x=2".repeat(2_000)),
             format!("SELECT 1{}", " UNION ALL SELECT 1".repeat(2_000)),
-            format!("WITH \"OR\" AS (SELECT 1) SELECT 1 WHERE 1=1{}", " OR 1=2".repeat(2_000)),
+            format!(
+                "WITH \"OR\" AS (SELECT 1) SELECT 1 WHERE 1=1{}",
+                " OR 1=2".repeat(2_000)
+            ),
             format!("SELECT 1{}", "::int".repeat(2_000)),
             format!("SELECT {}1", "- ".repeat(2_000)),
             format!("SELECT {}true", "NOT ".repeat(2_000)),
@@ -436,18 +564,34 @@ mod tests {
             format!("SELECT {}'1'", "INTERVAL ".repeat(2_000)),
             format!("{}SELECT 1", "EXPLAIN ".repeat(2_000)),
             format!("SELECT '{}'", "x".repeat(1 << 20)),
-            (0..38).fold("1".to_owned(), |inner, _| format!("({inner}{})", "+1".repeat(990))),
+            (0..38).fold("1".to_owned(), |inner, _| {
+                format!("({inner}{})", "+1".repeat(990))
+            }),
             // Clause keywords can also be column names.
             format!("SELECT 1.5{} FROM t", "+where".repeat(2_000)),
             format!("SELECT 1{} FROM t", "*select*from".repeat(1_000)),
             format!("SELECT 1{} FROM t", " AND from AND where".repeat(1_000)),
             format!("SELECT 1{}", " IS DISTINCT FROM 1".repeat(2_000)),
             format!("SELECT 1{} FROM t", " + union + except".repeat(1_000)),
-            (0..40).fold("1".to_owned(), |inner, _| format!("({inner}{})", "+where".repeat(100))),
-            (0..38).fold("1=1".to_owned(), |inner, _| format!("({inner}{})", " AND n=1".repeat(500))),
-            (0..3).fold("1".to_owned(), |inner, _| format!("abs(2, {inner}{}, 3)", "+1".repeat(500))),
-            format!("SELECT {}", (0..36).map(|i| format!("1{} AS a{i}", "+1".repeat(990))).collect::<Vec<_>>().join(", ")),
-            (0..20).fold("SELECT 1 AS x".to_owned(), |inner, _| format!("SELECT x{} AS x FROM ({inner})", "+1".repeat(500))),
+            (0..40).fold("1".to_owned(), |inner, _| {
+                format!("({inner}{})", "+where".repeat(100))
+            }),
+            (0..38).fold("1=1".to_owned(), |inner, _| {
+                format!("({inner}{})", " AND n=1".repeat(500))
+            }),
+            (0..3).fold("1".to_owned(), |inner, _| {
+                format!("abs(2, {inner}{}, 3)", "+1".repeat(500))
+            }),
+            format!(
+                "SELECT {}",
+                (0..36)
+                    .map(|i| format!("1{} AS a{i}", "+1".repeat(990)))
+                    .collect::<Vec<_>>()
+                    .join(", ")
+            ),
+            (0..20).fold("SELECT 1 AS x".to_owned(), |inner, _| {
+                format!("SELECT x{} AS x FROM ({inner})", "+1".repeat(500))
+            }),
         ] {
             assert!(is_rejected(&sql), "{}", &sql[..60]);
         }
@@ -455,50 +599,100 @@ mod tests {
 
     #[test]
     fn grouping_sets_are_counted_before_expansion() {
-        let columns = |n: usize| (0..n).map(|i| format!("c{i}")).collect::<Vec<_>>().join(", ");
+        let columns = |n: usize| {
+            (0..n)
+                .map(|i| format!("c{i}"))
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
         for (groups, many) in [
             (format!("CUBE({})", columns(12)), false),
             (format!("CUBE({})", columns(13)), true),
             (format!("CUBE({})", columns(90)), true),
             (format!("CUBE({}), CUBE({})", columns(7), columns(7)), true),
             (format!("ROLLUP({})", columns(30)), false),
-            (format!("GROUPING SETS (({}), (c1), ())", columns(30)), false),
+            (
+                format!("GROUPING SETS (({}), (c1), ())", columns(30)),
+                false,
+            ),
             (format!("GROUPING SETS (CUBE({}), (c1))", columns(12)), true),
             (columns(90), false),
         ] {
-            assert_eq!(is_rejected(&format!("SELECT 1 FROM t GROUP BY {groups}")), many, "{groups}");
+            assert_eq!(
+                is_rejected(&format!("SELECT 1 FROM t GROUP BY {groups}")),
+                many,
+                "{groups}"
+            );
         }
-        assert!(!is_rejected(&["SELECT 1 FROM t GROUP BY CUBE(a, b, c, d, e, f, g)"; 9].join(" UNION ALL ")));
+        assert!(!is_rejected(
+            &["SELECT 1 FROM t GROUP BY CUBE(a, b, c, d, e, f, g)"; 9].join(" UNION ALL ")
+        ));
     }
 
     #[test]
     fn relations_are_counted_in_joins_unions_and_lists() {
-        let tables = |n: usize| (0..n).map(|i| format!("t a{i}")).collect::<Vec<_>>().join(", ");
+        let tables = |n: usize| {
+            (0..n)
+                .map(|i| format!("t a{i}"))
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
         for many in [
             format!("SELECT 1 FROM t{}", " JOIN t ON a IN (1, 2)".repeat(200)),
             format!("SELECT 1{}", " MINUS SELECT 1".repeat(200)),
-            format!("SELECT 1 FROM t{}", " PIVOT(sum(a) FOR b IN (1))".repeat(200)),
+            format!(
+                "SELECT 1 FROM t{}",
+                " PIVOT(sum(a) FOR b IN (1))".repeat(200)
+            ),
         ] {
             assert!(is_rejected(&many), "{many}");
         }
         let session = datafusion::prelude::SessionContext::new().state();
         for many in [
             format!("SELECT 1 FROM {}", tables(200)),
-            format!("SELECT 1 FROM {} (SELECT 1) x, {}", "(SELECT 1) x, ".repeat(60), tables(60)),
-            format!("SELECT 1 FROM t CROSS JOIN t{}", ", t JOIN t ON a = b".repeat(60)),
-            format!("SELECT * FROM {}", (0..40).map(|i| format!("(SELECT 1 FROM {}) b{i}", tables(4))).collect::<Vec<_>>().join(", ")),
+            format!(
+                "SELECT 1 FROM {} (SELECT 1) x, {}",
+                "(SELECT 1) x, ".repeat(60),
+                tables(60)
+            ),
+            format!(
+                "SELECT 1 FROM t CROSS JOIN t{}",
+                ", t JOIN t ON a = b".repeat(60)
+            ),
+            format!(
+                "SELECT * FROM {}",
+                (0..40)
+                    .map(|i| format!("(SELECT 1 FROM {}) b{i}", tables(4)))
+                    .collect::<Vec<_>>()
+                    .join(", ")
+            ),
             format!("SELECT 1 FROM t JOIN t b ON where, {}", tables(200)),
         ] {
-            assert!(matches!(crate::run::plan::parse(&session, &many), Err(Error::TooLarge { .. })), "{many}");
+            assert!(
+                matches!(
+                    crate::run::plan::parse(&session, &many),
+                    Err(Error::TooLarge { .. })
+                ),
+                "{many}"
+            );
         }
-        let columns = (0..500).map(|i| format!("c{i}")).collect::<Vec<_>>().join(", ");
+        let columns = (0..500)
+            .map(|i| format!("c{i}"))
+            .collect::<Vec<_>>()
+            .join(", ");
         for few in [
-            format!("SELECT {columns} FROM {} WHERE x IN ({columns}) GROUP BY {columns} ORDER BY {columns}", tables(90)),
+            format!(
+                "SELECT {columns} FROM {} WHERE x IN ({columns}) GROUP BY {columns} ORDER BY \
+                 {columns}",
+                tables(90)
+            ),
             format!("SELECT a IS NOT DISTINCT FROM b, {columns} FROM t"),
             format!("SELECT extract(year FROM time), {columns} FROM t"),
             format!("SELECT * FROM (VALUES (1){})", ", (2)".repeat(500)),
             format!("SELECT 1 FROM t UNION SELECT {columns} FROM t"),
-            ["SELECT 1 FROM t WHERE a = 1 AND b = 2 AND c = 3 AND d = 4 AND e = 5 AND f = 6 AND g = 7 AND h = 8"; 90].join(" UNION ALL "),
+            ["SELECT 1 FROM t WHERE a = 1 AND b = 2 AND c = 3 AND d = 4 AND e = 5 AND f = 6 \
+                 AND g = 7 AND h = 8"; 90]
+                .join(" UNION ALL "),
         ] {
             assert!(!is_rejected(&few), "{few}");
             let parsed = crate::run::plan::parse(&session, &few);
@@ -508,26 +702,73 @@ mod tests {
 
     #[test]
     fn exponential_ctes_are_rejected() {
-        for define in ["c{} AS (", "c{} (x) AS (", "c{} AS MATERIALIZED (", "\"c{}\" AS NOT MATERIALIZED ("] {
-            let step = |i: usize| format!("{}SELECT a.x FROM c{1} a, c{1} b)", define.replace("{}", &i.to_string()), i.wrapping_sub(1));
+        for define in [
+            "c{} AS (",
+            "c{} (x) AS (",
+            "c{} AS MATERIALIZED (",
+            "\"c{}\" AS NOT MATERIALIZED (",
+        ] {
+            let step = |i: usize| {
+                format!(
+                    "{}SELECT a.x FROM c{1} a, c{1} b)",
+                    define.replace("{}", &i.to_string()),
+                    i.wrapping_sub(1)
+                )
+            };
             let steps = |n: usize| (1..n).map(step).collect::<Vec<_>>().join(", ");
-            assert!(is_rejected(&format!("WITH c0 AS (SELECT 1 AS x), {} SELECT * FROM c39", steps(40))), "{define}");
-            assert!(!is_rejected(&format!("WITH c0 AS (SELECT 1 AS x), {} SELECT * FROM c4", steps(5))), "{define}");
+            assert!(
+                is_rejected(&format!(
+                    "WITH c0 AS (SELECT 1 AS x), {} SELECT * FROM c39",
+                    steps(40)
+                )),
+                "{define}"
+            );
+            assert!(
+                !is_rejected(&format!(
+                    "WITH c0 AS (SELECT 1 AS x), {} SELECT * FROM c4",
+                    steps(5)
+                )),
+                "{define}"
+            );
         }
-        let ctes = (1..90).map(|i| format!("c{i} AS (SELECT * FROM c{})", i - 1)).collect::<Vec<_>>().join(", ");
-        assert!(!is_rejected(&format!("WITH c0 AS (SELECT 1 AS x), {ctes} SELECT * FROM c89")), "a linear chain of CTEs is accepted");
+        let ctes = (1..90)
+            .map(|i| format!("c{i} AS (SELECT * FROM c{})", i - 1))
+            .collect::<Vec<_>>()
+            .join(", ");
+        assert!(
+            !is_rejected(&format!(
+                "WITH c0 AS (SELECT 1 AS x), {ctes} SELECT * FROM c89"
+            )),
+            "a linear chain of CTEs is accepted"
+        );
     }
 
     #[test]
     fn long_flat_statements_are_accepted() {
-        let list = (0..20_000).map(|i| format!("'device-{i}'")).collect::<Vec<_>>().join(", ");
-        assert!(!is_rejected(&format!("SELECT * FROM phone WHERE device_id IN ({list})")));
-        let or = (0..500).map(|i| format!("device_id = 'device-{i}'")).collect::<Vec<_>>().join(" OR ");
+        let list = (0..20_000)
+            .map(|i| format!("'device-{i}'"))
+            .collect::<Vec<_>>()
+            .join(", ");
+        assert!(!is_rejected(&format!(
+            "SELECT * FROM phone WHERE device_id IN ({list})"
+        )));
+        let or = (0..500)
+            .map(|i| format!("device_id = 'device-{i}'"))
+            .collect::<Vec<_>>()
+            .join(" OR ");
         assert!(!is_rejected(&format!("SELECT * FROM phone WHERE {or}")));
-        let columns = (0..2_000).map(|i| format!("a{i} + 1 AS b{i}")).collect::<Vec<_>>().join(", ");
+        let columns = (0..2_000)
+            .map(|i| format!("a{i} + 1 AS b{i}"))
+            .collect::<Vec<_>>()
+            .join(", ");
         assert!(!is_rejected(&format!("SELECT {columns} FROM phone")));
-        let pairs = (0..20_000).map(|i| format!("(-{i}, p.a)")).collect::<Vec<_>>().join(", ");
-        assert!(!is_rejected(&format!("SELECT * FROM phone p WHERE v IN ({pairs})")));
+        let pairs = (0..20_000)
+            .map(|i| format!("(-{i}, p.a)"))
+            .collect::<Vec<_>>()
+            .join(", ");
+        assert!(!is_rejected(&format!(
+            "SELECT * FROM phone p WHERE v IN ({pairs})"
+        )));
     }
 
     #[test]

@@ -12,8 +12,8 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Expr, GroupByExpr, OrderBy, OrderByKind, Query, Select, SelectItem, Statement, TableAlias, TableFactor, Visit, Visitor,
-    WildcardAdditionalOptions, visit_expressions,
+    Expr, GroupByExpr, OrderBy, OrderByKind, Query, Select, SelectItem, Statement, TableAlias,
+    TableFactor, Visit, Visitor, WildcardAdditionalOptions, visit_expressions,
 };
 
 use super::{EXPR_NODE_BYTES, MAX_COPIED_BYTES, MAX_RELATIONS, call_order_by, too_large};
@@ -30,10 +30,16 @@ const MAX_WILDCARDS: usize = 2 * MAX_RELATIONS;
 /// Rejects a statement that references a long item too often.
 pub(crate) fn check(statement: &Statement) -> Result<()> {
     let mut names = AliasCollector::default();
-    statement.visit(&mut names).break_value().map_or(Ok(()), Err)?;
+    statement
+        .visit(&mut names)
+        .break_value()
+        .map_or(Ok(()), Err)?;
     match names.ordinals + names.count_in(statement).references {
         0 => Ok(()),
-        references => statement.visit(&mut ColumnSizeCheck { names, references }).break_value().map_or(Ok(()), Err),
+        references => statement
+            .visit(&mut ColumnSizeCheck { names, references })
+            .break_value()
+            .map_or(Ok(()), Err),
     }
 }
 
@@ -56,14 +62,18 @@ impl AliasCollector {
         let mut counts = ExprCounts::default();
         let _ = visit_expressions(node, |subexpr| {
             counts.nodes += 1;
-            counts.references += usize::from(matches!(subexpr, Expr::Identifier(name) if self.aliases.contains(&name.value)));
+            counts.references += usize::from(
+                matches!(subexpr, Expr::Identifier(name) if self.aliases.contains(&name.value)),
+            );
             ControlFlow::<()>::Continue(())
         });
         counts
     }
 
     fn count_ordinals<'a>(&mut self, keys: impl Iterator<Item = &'a Expr>) {
-        self.ordinals += keys.filter(|key| matches!(key, Expr::Value(_) | Expr::Nested(_) | Expr::UnaryOp { .. })).count();
+        self.ordinals += keys
+            .filter(|key| matches!(key, Expr::Value(_) | Expr::Nested(_) | Expr::UnaryOp { .. }))
+            .count();
     }
 }
 
@@ -71,8 +81,16 @@ impl Visitor for AliasCollector {
     type Break = Error;
 
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<Error> {
-        query.with.iter().flat_map(|with| &with.cte_tables).try_for_each(|cte| check_columns(&cte.alias))?;
-        if let Some(OrderBy { kind: OrderByKind::Expressions(keys), .. }) = &query.order_by {
+        query
+            .with
+            .iter()
+            .flat_map(|with| &with.cte_tables)
+            .try_for_each(|cte| check_columns(&cte.alias))?;
+        if let Some(OrderBy {
+            kind: OrderByKind::Expressions(keys),
+            ..
+        }) = &query.order_by
+        {
             self.count_ordinals(keys.iter().map(|key| &key.expr));
         }
         ControlFlow::Continue(())
@@ -85,15 +103,25 @@ impl Visitor for AliasCollector {
         let (mut wildcards, mut plain_wildcards) = (0, 0);
         for item in &select.projection {
             match item {
-                SelectItem::ExprWithAlias { alias, .. } => self.aliases.extend([alias.value.clone()]),
-                SelectItem::Wildcard(options) if *options == WildcardAdditionalOptions::default() => plain_wildcards += 1,
+                SelectItem::ExprWithAlias { alias, .. } => {
+                    self.aliases.extend([alias.value.clone()])
+                }
+                SelectItem::Wildcard(options)
+                    if *options == WildcardAdditionalOptions::default() =>
+                {
+                    plain_wildcards += 1
+                }
                 SelectItem::Wildcard(_) | SelectItem::QualifiedWildcard(..) => wildcards += 1,
                 _ => {}
             }
         }
         match (plain_wildcards > 1, wildcards > MAX_WILDCARDS) {
-            (true, _) => ControlFlow::Break(Error::sql("* appears twice in one SELECT: to repeat a column, give it an alias with AS")),
-            (_, true) => ControlFlow::Break(too_large("too many * in one SELECT", MAX_WILDCARDS, "")),
+            (true, _) => ControlFlow::Break(Error::sql(
+                "* appears twice in one SELECT: to repeat a column, give it an alias with AS",
+            )),
+            (_, true) => {
+                ControlFlow::Break(too_large("too many * in one SELECT", MAX_WILDCARDS, ""))
+            }
             _ => ControlFlow::Continue(()),
         }
     }
@@ -110,12 +138,19 @@ impl Visitor for AliasCollector {
 }
 
 fn check_columns(table: &TableAlias) -> ControlFlow<Error> {
-    table.columns.iter().try_for_each(|column| check_name(column.name.value.len()))
+    table
+        .columns
+        .iter()
+        .try_for_each(|column| check_name(column.name.value.len()))
 }
 
 fn check_name(bytes: usize) -> ControlFlow<Error> {
     match bytes > MAX_NAME_BYTES {
-        true => ControlFlow::Break(too_large("a table name or column alias has too many bytes", MAX_NAME_BYTES, "")),
+        true => ControlFlow::Break(too_large(
+            "a table name or column alias has too many bytes",
+            MAX_NAME_BYTES,
+            "",
+        )),
         false => ControlFlow::Continue(()),
     }
 }
@@ -132,11 +167,17 @@ impl Visitor for ColumnSizeCheck {
     fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<Error> {
         let copied_bytes = |item: &SelectItem| {
             let own = self.names.count_in(item);
-            (item.to_string().len() + own.nodes * EXPR_NODE_BYTES).saturating_mul(self.references - own.references)
+            (item.to_string().len() + own.nodes * EXPR_NODE_BYTES)
+                .saturating_mul(self.references - own.references)
         };
-        match select.projection.iter().any(|item| copied_bytes(item) > MAX_COPIED_BYTES) {
+        match select
+            .projection
+            .iter()
+            .any(|item| copied_bytes(item) > MAX_COPIED_BYTES)
+        {
             true => {
-                let what = "a long SELECT expression may be copied for each use of a column alias or ordinal (join with VALUES instead): too many bytes";
+                let what = "a long SELECT expression may be copied for each use of a column alias or \
+                     ordinal (join with VALUES instead): too many bytes";
                 ControlFlow::Break(too_large(what, MAX_COPIED_BYTES, ""))
             }
             false => ControlFlow::Continue(()),
@@ -154,7 +195,9 @@ mod tests {
     /// Replaces `@` in `pattern` with `letters` letters and `#` with `times` copies of `item`, and
     /// checks the result.
     fn is_rejected((pattern, item): (&str, &str), letters: usize, times: usize) -> bool {
-        let sql = pattern.replace('#', &vec![item; times].join(", ")).replace('@', &"a".repeat(letters));
+        let sql = pattern
+            .replace('#', &vec![item; times].join(", "))
+            .replace('@', &"a".repeat(letters));
         check(&Parser::parse_sql(&AlluviumDialect::default(), &sql).unwrap()[0]).is_err()
     }
 
@@ -163,19 +206,34 @@ mod tests {
         for statement in [
             ("SELECT s || '@' FROM t GROUP BY #", "1"),
             ("SELECT s AS @ FROM t ORDER BY #", "1"),
-            ("SELECT s || '@' AS x FROM t GROUP BY x HAVING 'a' IN (#)", "x"),
+            (
+                "SELECT s || '@' AS x FROM t GROUP BY x HAVING 'a' IN (#)",
+                "x",
+            ),
             ("SELECT s || '@' FROM t GROUP BY #", "+1"),
-            ("SELECT array_agg(1 ORDER BY #) FROM (SELECT s AS @ FROM t)", "1"),
+            (
+                "SELECT array_agg(1 ORDER BY #) FROM (SELECT s AS @ FROM t)",
+                "1",
+            ),
         ] {
-            let rejected = [(400_000, 1_000), (400_000, 10), (100, 1_000)].map(|(letters, times)| is_rejected(statement, letters, times));
+            let rejected = [(400_000, 1_000), (400_000, 10), (100, 1_000)]
+                .map(|(letters, times)| is_rejected(statement, letters, times));
             assert_eq!(rejected, [true, false, false], "{statement:?}");
         }
     }
 
     #[test]
     fn table_columns_and_own_references_do_not_count_as_copies() {
-        assert!(!is_rejected(("SELECT '@' AS x, concat(#) FROM t ORDER BY x", "s"), 400_000, 1_000));
-        assert!(!is_rejected(("SELECT concat('@', #) FROM (SELECT s AS x FROM t)", "x"), 400_000, 1_000));
+        assert!(!is_rejected(
+            ("SELECT '@' AS x, concat(#) FROM t ORDER BY x", "s"),
+            400_000,
+            1_000
+        ));
+        assert!(!is_rejected(
+            ("SELECT concat('@', #) FROM (SELECT s AS x FROM t)", "x"),
+            400_000,
+            1_000
+        ));
     }
 
     #[test]
@@ -189,7 +247,10 @@ mod tests {
             ("SELECT * FROM UNNEST([1]) q(@)", ""),
             ("SELECT * FROM t, LATERAL f(1) q(@)", ""),
         ] {
-            assert!(is_rejected(statement, 3_000, 1_000) && !is_rejected(statement, 255, 1), "{statement:?}");
+            assert!(
+                is_rejected(statement, 3_000, 1_000) && !is_rejected(statement, 255, 1),
+                "{statement:?}"
+            );
         }
     }
 }

@@ -49,7 +49,12 @@ struct LedgerSlot {
     bytes: AtomicIsize,
 }
 
-static LEDGER: [LedgerSlot; SLOTS] = [const { LedgerSlot { id: AtomicU32::new(NO_ACCOUNT.0), bytes: AtomicIsize::new(0) } }; SLOTS];
+static LEDGER: [LedgerSlot; SLOTS] = [const {
+    LedgerSlot {
+        id: AtomicU32::new(NO_ACCOUNT.0),
+        bytes: AtomicIsize::new(0),
+    }
+}; SLOTS];
 
 thread_local! {
     /// Used by the allocator, so these must not allocate or have destructors.
@@ -127,12 +132,31 @@ struct AccountState {
 }
 
 impl AccountState {
-    fn open(limit: usize, cancellation: Arc<QueryCancellation>) -> std::result::Result<Arc<AccountState>, Error> {
+    fn open(
+        limit: usize,
+        cancellation: Arc<QueryCancellation>,
+    ) -> std::result::Result<Arc<AccountState>, Error> {
         static NEXT: AtomicU32 = AtomicU32::new(1);
-        let is_free = |id: &AccountId| *id != NO_ACCOUNT && id.slot().id.compare_exchange(NO_ACCOUNT.0, id.0, Relaxed, Relaxed).is_ok();
-        let id = (0..SLOTS).map(|_| AccountId(NEXT.fetch_add(1, Relaxed))).find(is_free).ok_or(Error::TooManyQueries { limit: SLOTS })?;
+        let is_free = |id: &AccountId| {
+            *id != NO_ACCOUNT
+                && id
+                    .slot()
+                    .id
+                    .compare_exchange(NO_ACCOUNT.0, id.0, Relaxed, Relaxed)
+                    .is_ok()
+        };
+        let id = (0..SLOTS)
+            .map(|_| AccountId(NEXT.fetch_add(1, Relaxed)))
+            .find(is_free)
+            .ok_or(Error::TooManyQueries { limit: SLOTS })?;
         id.slot().bytes.store(0, Relaxed);
-        Ok(Arc::new(AccountState { id, limit, low_watermark: AtomicUsize::new(0), failure: OnceLock::new(), cancellation }))
+        Ok(Arc::new(AccountState {
+            id,
+            limit,
+            low_watermark: AtomicUsize::new(0),
+            failure: OnceLock::new(),
+            cancellation,
+        }))
     }
 
     /// Fails if the account has grown while the total is over the limit.
@@ -151,14 +175,31 @@ impl AccountState {
         if own < low_watermark + CHECK_INTERVAL_BYTES {
             return Ok(());
         }
-        let (largest, total) = account_usages().fold((0, 0), |(largest, total), used_bytes| (used_bytes.max(largest), total + used_bytes));
-        if total <= self.limit - if own >= largest { self.limit / LARGEST_MARGIN_DIVISOR } else { 0 } {
+        let (largest, total) = account_usages().fold((0, 0), |(largest, total), used_bytes| {
+            (used_bytes.max(largest), total + used_bytes)
+        });
+        if total
+            <= self.limit
+                - if own >= largest {
+                    self.limit / LARGEST_MARGIN_DIVISOR
+                } else {
+                    0
+                }
+        {
             self.low_watermark.store(own, Relaxed);
             return Ok(());
         }
         let [own, total, limit] = [own, total, self.limit].map(|bytes| bytes >> 20);
-        let usage = format!("this query uses {own} MiB and all queries on the node use {total} MiB, the limit is {limit} MiB");
-        Err(self.failure.get_or_init(|| format!("{usage}: select fewer rows or groups, or raise query_memory_bytes")).clone())
+        let usage = format!(
+            "this query uses {own} MiB and all queries on the node use {total} MiB, the limit is \
+             {limit} MiB"
+        );
+        Err(self
+            .failure
+            .get_or_init(|| {
+                format!("{usage}: select fewer rows or groups, or raise query_memory_bytes")
+            })
+            .clone())
     }
 }
 
@@ -170,7 +211,10 @@ impl Drop for AccountState {
 
 /// Returns the usage of each open account.
 fn account_usages() -> impl Iterator<Item = usize> {
-    LEDGER.iter().filter(|slot| slot.id.load(Relaxed) != NO_ACCOUNT.0).map(LedgerSlot::used_bytes)
+    LEDGER
+        .iter()
+        .filter(|slot| slot.id.load(Relaxed) != NO_ACCOUNT.0)
+        .map(LedgerSlot::used_bytes)
 }
 
 /// Returns the bytes in use by all running queries of this process.
@@ -180,7 +224,8 @@ pub(crate) fn total_used_bytes() -> usize {
 
 /// Checks the current thread's account. The error describes the usage and the limit.
 pub(crate) fn check() -> std::result::Result<(), String> {
-    CURRENT_ACCOUNT.with_borrow(|account| account.as_ref().map_or(Ok(()), |account| account.check()))
+    CURRENT_ACCOUNT
+        .with_borrow(|account| account.as_ref().map_or(Ok(()), |account| account.check()))
 }
 
 /// Handle to the account, if any, that allocations are charged to.
@@ -200,10 +245,12 @@ impl MemoryAccount {
         cancellation: &Arc<QueryCancellation>,
     ) -> std::result::Result<MemoryAccount, Error> {
         match (MemoryAccount::current(), pool.memory_limit()) {
-            (MemoryAccount(None), MemoryLimit::Finite(pool_limit)) => Ok(MemoryAccount(Some(AccountState::open(
-                pool_limit.saturating_add(pool_limit.max(MIN_HEADROOM_BYTES)),
-                cancellation.clone(),
-            )?))),
+            (MemoryAccount(None), MemoryLimit::Finite(pool_limit)) => {
+                Ok(MemoryAccount(Some(AccountState::open(
+                    pool_limit.saturating_add(pool_limit.max(MIN_HEADROOM_BYTES)),
+                    cancellation.clone(),
+                )?)))
+            }
             (current, _) => Ok(current),
         }
     }
@@ -233,13 +280,18 @@ impl MemoryAccount {
     ) -> Result<SendableRecordBatchStream> {
         let mut rows = self.charge(create_stream)?;
         let schema = rows.schema();
-        Ok(Box::pin(RecordBatchStreamAdapter::new(schema, stream::poll_fn(move |context| self.charge(|| rows.poll_next_unpin(context))))))
+        Ok(Box::pin(RecordBatchStreamAdapter::new(
+            schema,
+            stream::poll_fn(move |context| self.charge(|| rows.poll_next_unpin(context))),
+        )))
     }
 }
 
 /// Sets the current thread's account and returns the previous one.
 fn set_current_account(account: Option<Arc<AccountState>>) -> Option<Arc<AccountState>> {
-    CURRENT_ID.replace(account.as_ref().map_or(NO_ACCOUNT, |account| account.id)).flush(UNFLUSHED_BYTES.take());
+    CURRENT_ID
+        .replace(account.as_ref().map_or(NO_ACCOUNT, |account| account.id))
+        .flush(UNFLUSHED_BYTES.take());
     CURRENT_ACCOUNT.replace(account)
 }
 
@@ -264,7 +316,13 @@ mod tests {
     static TEST_LOCK: Mutex<()> = Mutex::new(());
 
     fn new_account(limit: usize) -> MemoryAccount {
-        MemoryAccount(Some(AccountState::open(limit, QueryCancellation::timeout(1, std::time::Duration::ZERO)).unwrap()))
+        MemoryAccount(Some(
+            AccountState::open(
+                limit,
+                QueryCancellation::timeout(1, std::time::Duration::ZERO),
+            )
+            .unwrap(),
+        ))
     }
 
     fn grow(account: &MemoryAccount, bytes: usize) -> std::result::Result<(), String> {
@@ -275,11 +333,28 @@ mod tests {
     fn frees_are_credited_to_the_allocating_account() {
         let _lock = TEST_LOCK.lock();
         let (first, second) = (new_account(MIB), new_account(MIB));
-        let (outer, inner) = first.charge(|| (record_alloc(100), second.charge(|| record_alloc(30))));
-        assert_eq!((outer.slot().used_bytes(), inner.slot().used_bytes(), record_alloc(5)), (100, 30, NO_ACCOUNT));
+        let (outer, inner) =
+            first.charge(|| (record_alloc(100), second.charge(|| record_alloc(30))));
+        assert_eq!(
+            (
+                outer.slot().used_bytes(),
+                inner.slot().used_bytes(),
+                record_alloc(5)
+            ),
+            (100, 30, NO_ACCOUNT)
+        );
         second.charge(|| record_dealloc(outer, 40));
-        std::thread::spawn(move || record_dealloc(inner, 30)).join().unwrap();
-        assert_eq!((outer.slot().used_bytes(), inner.slot().used_bytes(), total_used_bytes()), (60, 0, 60));
+        std::thread::spawn(move || record_dealloc(inner, 30))
+            .join()
+            .unwrap();
+        assert_eq!(
+            (
+                outer.slot().used_bytes(),
+                inner.slot().used_bytes(),
+                total_used_bytes()
+            ),
+            (60, 0, 60)
+        );
     }
 
     #[test]
@@ -287,8 +362,11 @@ mod tests {
         let _lock = TEST_LOCK.lock();
         let cached = new_account(MIB).charge(|| record_alloc(100));
         assert_eq!(total_used_bytes(), 0);
-        let slot_index = |account: &MemoryAccount| account.0.as_ref().unwrap().id.0 as usize % SLOTS;
-        let next = std::iter::repeat_with(|| new_account(MIB)).find(|next| slot_index(next) == cached.0 as usize % SLOTS).unwrap();
+        let slot_index =
+            |account: &MemoryAccount| account.0.as_ref().unwrap().id.0 as usize % SLOTS;
+        let next = std::iter::repeat_with(|| new_account(MIB))
+            .find(|next| slot_index(next) == cached.0 as usize % SLOTS)
+            .unwrap();
         next.charge(|| record_alloc(500));
         record_dealloc(cached, 100);
         assert_eq!(total_used_bytes(), 500);

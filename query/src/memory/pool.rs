@@ -13,7 +13,9 @@ use std::fmt;
 use std::time::Duration;
 
 use datafusion::common::{Result, human_readable_size, resources_datafusion_err};
-use datafusion::execution::memory_pool::{MemoryConsumer, MemoryLimit, MemoryPool, MemoryReservation};
+use datafusion::execution::memory_pool::{
+    MemoryConsumer, MemoryLimit, MemoryPool, MemoryReservation,
+};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -54,21 +56,37 @@ struct PoolUsage {
 
 impl PoolUsage {
     fn counter_for(&mut self, reservation: &MemoryReservation) -> &mut usize {
-        if reservation.consumer().can_spill() { &mut self.spillable } else { &mut self.unspillable }
+        if reservation.consumer().can_spill() {
+            &mut self.spillable
+        } else {
+            &mut self.unspillable
+        }
     }
 }
 
 impl QueryMemoryPool {
     pub(crate) fn new(capacity: usize) -> QueryMemoryPool {
-        QueryMemoryPool { capacity, usage: Mutex::default(), released: Notify::new() }
+        QueryMemoryPool {
+            capacity,
+            usage: Mutex::default(),
+            released: Notify::new(),
+        }
     }
 
     /// Returns the number of bytes by which `reservation` may grow.
     fn available_for(&self, usage: &PoolUsage, reservation: &MemoryReservation) -> usize {
-        let free = self.capacity.saturating_sub(usage.spillable + usage.unspillable);
-        if reservation.consumer().name().starts_with(SORT_MERGE_CONSUMER) {
+        let free = self
+            .capacity
+            .saturating_sub(usage.spillable + usage.unspillable);
+        if reservation
+            .consumer()
+            .name()
+            .starts_with(SORT_MERGE_CONSUMER)
+        {
             let headroom = self.capacity / HEADROOM_DIVISOR;
-            return free.saturating_sub(headroom).max(headroom.saturating_sub(reservation.size()).min(free));
+            return free
+                .saturating_sub(headroom)
+                .max(headroom.saturating_sub(reservation.size()).min(free));
         }
         if !reservation.consumer().can_spill() {
             return free;
@@ -77,9 +95,13 @@ impl QueryMemoryPool {
         let share = (shared - shared / HEADROOM_DIVISOR) / usage.spillable_consumers.max(1);
         let small_allowance = match reservation.size() {
             0 => free,
-            held => (self.capacity / SMALL_RESERVATION_DIVISOR).saturating_sub(held).min(free.saturating_sub(shared / HEADROOM_DIVISOR)),
+            held => (self.capacity / SMALL_RESERVATION_DIVISOR)
+                .saturating_sub(held)
+                .min(free.saturating_sub(shared / HEADROOM_DIVISOR)),
         };
-        share.saturating_sub(reservation.size()).max(small_allowance)
+        share
+            .saturating_sub(reservation.size())
+            .max(small_allowance)
     }
 }
 
@@ -93,16 +115,25 @@ pub(crate) async fn resize_when_free(
     bytes: usize,
     time_remaining: Duration,
 ) -> Result<()> {
-    let Some(pool) = pool.downcast_ref::<QueryMemoryPool>().filter(|pool| bytes <= pool.capacity) else {
+    let Some(pool) = pool
+        .downcast_ref::<QueryMemoryPool>()
+        .filter(|pool| bytes <= pool.capacity)
+    else {
         return reservation.try_resize(bytes);
     };
     // Stop before the deadline, so that the client gets a memory error rather than a timeout.
     let deadline = Instant::now() + MAX_WAIT.min(time_remaining - time_remaining / 8);
     loop {
         let released = pool.released.notified();
-        let Err(error) = reservation.try_resize(bytes) else { return Ok(()) };
+        let Err(error) = reservation.try_resize(bytes) else {
+            return Ok(());
+        };
         let now = Instant::now();
-        if now >= deadline || timeout_at(deadline.min(now + STALL_TIMEOUT), released).await.is_err() {
+        if now >= deadline
+            || timeout_at(deadline.min(now + STALL_TIMEOUT), released)
+                .await
+                .is_err()
+        {
             return Err(error);
         }
     }
@@ -137,10 +168,12 @@ impl MemoryPool for QueryMemoryPool {
             *usage.counter_for(reservation) += bytes;
             return Ok(());
         }
-        let [held, requested, available] = [reservation.size(), bytes, available].map(human_readable_size);
+        let [held, requested, available] =
+            [reservation.size(), bytes, available].map(human_readable_size);
         let consumer = reservation.consumer().name();
         Err(resources_datafusion_err!(
-            "{consumer} holds {held} and requested {requested} more, but only {available} of {self} is available: narrow the query, or raise that setting"
+            "{consumer} holds {held} and requested {requested} more, but only {available} of \
+             {self} is available: narrow the query, or raise that setting"
         ))
     }
 
@@ -156,7 +189,12 @@ impl MemoryPool for QueryMemoryPool {
 
 impl fmt::Display for QueryMemoryPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.name(), human_readable_size(self.capacity))
+        write!(
+            f,
+            "{} ({})",
+            self.name(),
+            human_readable_size(self.capacity)
+        )
     }
 }
 
@@ -168,8 +206,15 @@ mod tests {
 
     use super::*;
 
-    fn reservations<const N: usize>(pool: &Arc<dyn MemoryPool>, can_spill: bool) -> [MemoryReservation; N] {
-        [(); N].map(|()| MemoryConsumer::new("step").with_can_spill(can_spill).register(pool))
+    fn reservations<const N: usize>(
+        pool: &Arc<dyn MemoryPool>,
+        can_spill: bool,
+    ) -> [MemoryReservation; N] {
+        [(); N].map(|()| {
+            MemoryConsumer::new("step")
+                .with_can_spill(can_spill)
+                .register(pool)
+        })
     }
 
     #[test]
@@ -192,14 +237,21 @@ mod tests {
         let [first, second, third] = reservations(&pool, false);
         let time_remaining = 10 * MAX_WAIT;
         first.grow(900);
-        assert!(matches!(resize_when_free(&*pool, &second, 1_001, time_remaining).now_or_never(), Some(Err(_))));
+        assert!(matches!(
+            resize_when_free(&*pool, &second, 1_001, time_remaining).now_or_never(),
+            Some(Err(_))
+        ));
         let mut waiting = Box::pin(resize_when_free(&*pool, &second, 600, time_remaining));
         for _ in 0..4 {
             assert!(futures::poll!(&mut waiting).is_pending());
             first.shrink(125);
         }
         assert!(waiting.await.is_ok());
-        assert!(resize_when_free(&*pool, &third, 1, time_remaining).await.is_err());
+        assert!(
+            resize_when_free(&*pool, &third, 1, time_remaining)
+                .await
+                .is_err()
+        );
         assert_eq!(pool.reserved(), 1_000);
     }
 

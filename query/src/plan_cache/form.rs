@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use chrono::Utc;
-use datafusion::arrow::compute::kernels::cast_utils::{parse_interval_month_day_nano, string_to_datetime};
+use datafusion::arrow::compute::kernels::cast_utils::{
+    parse_interval_month_day_nano, string_to_datetime,
+};
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use model::Timestamp;
@@ -57,17 +59,27 @@ impl Fingerprint {
         if sql.len() > MAX_CACHED_SQL_BYTES {
             return None;
         }
-        let mut fingerprint =
-            Fingerprint { database: database.clone(), only_database: only_database.cloned(), tokens: Vec::with_capacity(tokens.len()) };
+        let mut fingerprint = Fingerprint {
+            database: database.clone(),
+            only_database: only_database.cloned(),
+            tokens: Vec::with_capacity(tokens.len()),
+        };
         let mut values = LiteralValues::new();
         for token in tokens {
             let value = match &token.token {
-                Token::SingleQuotedString(text) => LiteralValue::from_literal(&fingerprint.tokens, text, now),
+                Token::SingleQuotedString(text) => {
+                    LiteralValue::from_literal(&fingerprint.tokens, text, now)
+                }
                 _ => None,
             };
             // Extract only one bound of each kind: which of two applies depends on both values.
-            let value = value.filter(|value| !values.iter().any(|other| value.is_same_bound_kind(other)));
-            fingerprint.tokens.push(if value.is_some() { Token::Placeholder(PLACEHOLDER.to_owned()) } else { token.token.clone() });
+            let value =
+                value.filter(|value| !values.iter().any(|other| value.is_same_bound_kind(other)));
+            fingerprint.tokens.push(if value.is_some() {
+                Token::Placeholder(PLACEHOLDER.to_owned())
+            } else {
+                token.token.clone()
+            });
             values.extend(value);
         }
         Some((fingerprint, values))
@@ -80,10 +92,22 @@ impl LiteralValue {
     fn from_literal(before: &[Token], text: &str, now: Timestamp) -> Option<LiteralValue> {
         let (column, op, timestamp, from_now) = match before {
             [.., Token::Word(_), Token::Eq] => return Some(LiteralValue::Tag(text.to_owned())),
-            [.., Token::Word(column), op] => (column, op, string_to_datetime(&Utc, text).ok()?.timestamp_nanos_opt()?, false),
-            [.., Token::Word(column), op, Token::Word(clock), Token::LParen, Token::RParen, Token::Minus, Token::Word(unit)]
-                if clock.value.eq_ignore_ascii_case("now") && unit.keyword == Keyword::INTERVAL =>
-            {
+            [.., Token::Word(column), op] => (
+                column,
+                op,
+                string_to_datetime(&Utc, text).ok()?.timestamp_nanos_opt()?,
+                false,
+            ),
+            [
+                ..,
+                Token::Word(column),
+                op,
+                Token::Word(clock),
+                Token::LParen,
+                Token::RParen,
+                Token::Minus,
+                Token::Word(unit),
+            ] if clock.value.eq_ignore_ascii_case("now") && unit.keyword == Keyword::INTERVAL => {
                 (column, op, subtract_interval(now, text)?, true)
             }
             _ => return None,
@@ -93,7 +117,12 @@ impl LiteralValue {
             Token::Lt | Token::LtEq => false,
             _ => return None,
         };
-        (column.value == TIME_COLUMN).then(|| LiteralValue::Time { timestamp, is_lower_bound, text: text.to_owned(), from_now })
+        (column.value == TIME_COLUMN).then(|| LiteralValue::Time {
+            timestamp,
+            is_lower_bound,
+            text: text.to_owned(),
+            from_now,
+        })
     }
 
     pub(super) fn is_time(&self) -> bool {
@@ -114,7 +143,9 @@ fn subtract_interval(now: Timestamp, interval: &str) -> Option<i64> {
     if !interval.ends_with(char::is_alphabetic) {
         return None;
     }
-    let interval = parse_interval_month_day_nano(interval).ok().filter(|interval| interval.months == 0)?;
+    let interval = parse_interval_month_day_nano(interval)
+        .ok()
+        .filter(|interval| interval.months == 0)?;
     let days = i64::from(interval.days).checked_mul(Timestamp::DAY)?;
     now.0.checked_sub(days.checked_add(interval.nanoseconds)?)
 }

@@ -69,13 +69,25 @@ impl PlanCache {
     ) -> Option<Arc<dyn ExecutionPlan>> {
         let (plan, from) = {
             let plans = self.plans.lock();
-            let cached = plans.get(fingerprint).filter(|cached| cached.is_valid_for(query_ctx))?;
-            if cached.values.iter().zip(values).zip(&cached.verified).any(|((from, to), verified)| from != to && !verified) {
+            let cached = plans
+                .get(fingerprint)
+                .filter(|cached| cached.is_valid_for(query_ctx))?;
+            if cached
+                .values
+                .iter()
+                .zip(values)
+                .zip(&cached.verified)
+                .any(|((from, to), verified)| from != to && !verified)
+            {
                 return None;
             }
             (cached.plan.clone(), cached.values.clone())
         };
-        let plan = if from == *values { plan } else { bind_literals(query_ctx, plan, &from, values)? };
+        let plan = if from == *values {
+            plan
+        } else {
+            bind_literals(query_ctx, plan, &from, values)?
+        };
         self.reset_for_execution(plan).ok()
     }
 
@@ -97,16 +109,24 @@ impl PlanCache {
         logical: &LogicalPlan,
         plan: &Arc<dyn ExecutionPlan>,
     ) {
-        if !is_deterministic(logical, &values) || !is_resettable(plan) || !has_small_constants(plan) {
+        if !is_deterministic(logical, &values) || !is_resettable(plan) || !has_small_constants(plan)
+        {
             return;
         }
-        let Ok(plan) = reset_plan_states(plan.clone()) else { return };
+        let Ok(plan) = reset_plan_states(plan.clone()) else {
+            return;
+        };
         let columns = count_columns(&plan);
         let mut plans = self.plans.lock();
-        if plans.len() >= MAX_PLANS || plans.values().map(|cached| cached.columns).sum::<usize>() >= MAX_TOTAL_COLUMNS {
+        if plans.len() >= MAX_PLANS
+            || plans.values().map(|cached| cached.columns).sum::<usize>() >= MAX_TOTAL_COLUMNS
+        {
             plans.clear();
         }
-        let verified = match plans.get(&fingerprint).filter(|cached| cached.is_valid_for(query_ctx)) {
+        let verified = match plans
+            .get(&fingerprint)
+            .filter(|cached| cached.is_valid_for(query_ctx))
+        {
             // Either it was planned concurrently, or its literals are unsuitable for binding.
             Some(cached) if cached.values == values || !are_distinguishable(&values) => return,
             Some(cached) => cached.verify_binding(query_ctx, &values, logical, &plan),
@@ -141,7 +161,8 @@ struct CachedPlan {
 
 impl CachedPlan {
     fn is_valid_for(&self, query_ctx: &QueryContext) -> bool {
-        self.catalog_version == query_ctx.catalog.version && self.shard_map_epoch == query_ctx.shard_map.epoch
+        self.catalog_version == query_ctx.catalog.version
+            && self.shard_map_epoch == query_ctx.shard_map.epoch
     }
 
     /// Compares this entry with `plan`, which was freshly planned with `values`, and returns for
@@ -153,21 +174,43 @@ impl CachedPlan {
         logical: &LogicalPlan,
         plan: &Arc<dyn ExecutionPlan>,
     ) -> Vec<bool> {
-        let changed: Vec<bool> = self.values.iter().zip(values).map(|(from, to)| from != to).collect();
-        let has_changed_times = values.iter().zip(&changed).any(|(value, is_changed)| *is_changed && value.is_time());
-        let compared = values.iter().zip(&changed).filter(|(value, is_changed)| **is_changed || (has_changed_times && value.is_time()));
-        let is_same = are_compared_once(logical, &compared.map(|(value, _)| value).collect::<Vec<_>>())
-            && bind_literals(query_ctx, self.plan.clone(), &self.values, values)
-                .is_some_and(|rebound| display_plan(&rebound) == display_plan(plan));
+        let changed: Vec<bool> = self
+            .values
+            .iter()
+            .zip(values)
+            .map(|(from, to)| from != to)
+            .collect();
+        let has_changed_times = values
+            .iter()
+            .zip(&changed)
+            .any(|(value, is_changed)| *is_changed && value.is_time());
+        let compared = values
+            .iter()
+            .zip(&changed)
+            .filter(|(value, is_changed)| **is_changed || (has_changed_times && value.is_time()));
+        let is_same = are_compared_once(
+            logical,
+            &compared.map(|(value, _)| value).collect::<Vec<_>>(),
+        ) && bind_literals(query_ctx, self.plan.clone(), &self.values, values)
+            .is_some_and(|rebound| display_plan(&rebound) == display_plan(plan));
         match is_same {
-            true => changed.iter().zip(&self.verified).map(|(is_changed, verified)| *is_changed || *verified).collect(),
+            true => changed
+                .iter()
+                .zip(&self.verified)
+                .map(|(is_changed, verified)| *is_changed || *verified)
+                .collect(),
             false => vec![false; values.len()],
         }
     }
 }
 
 fn count_columns(plan: &Arc<dyn ExecutionPlan>) -> usize {
-    plan.schema().fields().len() + plan.children().into_iter().map(count_columns).sum::<usize>()
+    plan.schema().fields().len()
+        + plan
+            .children()
+            .into_iter()
+            .map(count_columns)
+            .sum::<usize>()
 }
 
 fn display_plan(plan: &Arc<dyn ExecutionPlan>) -> String {

@@ -43,10 +43,11 @@ pub(super) fn is_deterministic(plan: &LogicalPlan, values: &LiteralValues) -> bo
     let (mut deterministic, mut now_calls) = (true, 0);
     let result = plan.apply_with_subqueries(|node| {
         deterministic &= match node {
-            LogicalPlan::TableScan(scan) => {
-                source_as_provider(&scan.source).is_ok_and(|p| (p.as_ref() as &dyn std::any::Any).is::<ShardedTable>())
+            LogicalPlan::TableScan(scan) => source_as_provider(&scan.source)
+                .is_ok_and(|p| (p.as_ref() as &dyn std::any::Any).is::<ShardedTable>()),
+            LogicalPlan::Explain(_) | LogicalPlan::Analyze(_) | LogicalPlan::DescribeTable(_) => {
+                false
             }
-            LogicalPlan::Explain(_) | LogicalPlan::Analyze(_) | LogicalPlan::DescribeTable(_) => false,
             _ => true,
         };
         node.apply_expressions(|expr| {
@@ -60,11 +61,19 @@ pub(super) fn is_deterministic(plan: &LogicalPlan, values: &LiteralValues) -> bo
                 Ok(TreeNodeRecursion::Continue)
             })
         })?;
-        Ok(if deterministic { TreeNodeRecursion::Continue } else { TreeNodeRecursion::Stop })
+        Ok(if deterministic {
+            TreeNodeRecursion::Continue
+        } else {
+            TreeNodeRecursion::Stop
+        })
     });
     deterministic
         && result.is_ok()
-        && now_calls == values.iter().filter(|value| matches!(value, LiteralValue::Time { from_now: true, .. })).count()
+        && now_calls
+            == values
+                .iter()
+                .filter(|value| matches!(value, LiteralValue::Time { from_now: true, .. }))
+                .count()
 }
 
 /// Returns whether planning cannot depend on any of `values`.
@@ -83,7 +92,11 @@ pub(super) fn are_compared_once(plan: &LogicalPlan, values: &[&LiteralValue]) ->
             LogicalPlan::Filter(filter) => {
                 // Below a projection, the column may have a different name.
                 filters += if is_scan(&filter.input) { 1 } else { 2 };
-                compared.extend(split_conjunction(&filter.predicate).into_iter().filter_map(|subexpr| compared_column(subexpr, values)));
+                compared.extend(
+                    split_conjunction(&filter.predicate)
+                        .into_iter()
+                        .filter_map(|subexpr| compared_column(subexpr, values)),
+                );
             }
             _ => {}
         }
@@ -104,8 +117,13 @@ pub(super) fn are_compared_once(plan: &LogicalPlan, values: &[&LiteralValue]) ->
         })
     });
     let times = values.iter().filter(|value| value.is_time()).count();
-    let is_only_use = |column: &String| usage_counts[column] == if column == TIME_COLUMN { times } else { 1 };
-    result.is_ok() && filters == 1 && scans == 1 && compared.len() == values.len() && compared.iter().all(is_only_use)
+    let is_only_use =
+        |column: &String| usage_counts[column] == if column == TIME_COLUMN { times } else { 1 };
+    result.is_ok()
+        && filters == 1
+        && scans == 1
+        && compared.len() == values.len()
+        && compared.iter().all(is_only_use)
 }
 
 fn is_scan(plan: &LogicalPlan) -> bool {
@@ -119,15 +137,28 @@ fn is_scan(plan: &LogicalPlan) -> bool {
 /// Returns the column that `expr` compares with one of `values`: `tag = 'value'`, `time >= 'value'`
 /// or `time >= now() - value`.
 fn compared_column(expr: &Expr, values: &[&LiteralValue]) -> Option<String> {
-    let Expr::BinaryExpr(BinaryExpr { left, op, right }) = expr else { return None };
-    let Expr::Column(column) = left.as_ref() else { return None };
-    let literal_text = right.as_literal().and_then(|literal| literal.try_as_str().flatten());
-    let is_relative =
-        matches!(right.as_ref(), Expr::BinaryExpr(BinaryExpr { op: Operator::Minus, right, .. }) if right.as_literal().is_some());
+    let Expr::BinaryExpr(BinaryExpr { left, op, right }) = expr else {
+        return None;
+    };
+    let Expr::Column(column) = left.as_ref() else {
+        return None;
+    };
+    let literal_text = right
+        .as_literal()
+        .and_then(|literal| literal.try_as_str().flatten());
+    let is_relative = matches!(right.as_ref(), Expr::BinaryExpr(BinaryExpr { op: Operator::Minus, right, .. }) if right.as_literal().is_some());
     let is_compared = |value: &&LiteralValue| match (value, op) {
         (LiteralValue::Tag(text), Operator::Eq) => literal_text == Some(text.as_str()),
-        (LiteralValue::Time { text, from_now, .. }, Operator::Gt | Operator::GtEq | Operator::Lt | Operator::LtEq) => {
-            column.name == TIME_COLUMN && if *from_now { is_relative } else { literal_text == Some(text.as_str()) }
+        (
+            LiteralValue::Time { text, from_now, .. },
+            Operator::Gt | Operator::GtEq | Operator::Lt | Operator::LtEq,
+        ) => {
+            column.name == TIME_COLUMN
+                && if *from_now {
+                    is_relative
+                } else {
+                    literal_text == Some(text.as_str())
+                }
         }
         _ => false,
     };
@@ -151,9 +182,11 @@ pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
             })?;
         }
         Ok(!has_dynamic_filter
-            && (RESETTABLE_OPERATORS.contains(&operator.name()) || (is_single_shard && (is_sort || operator.is::<AggregateExec>()))))
+            && (RESETTABLE_OPERATORS.contains(&operator.name())
+                || (is_single_shard && (is_sort || operator.is::<AggregateExec>()))))
     };
-    plan.exists(|operator| Ok(!can_reset(operator)?)).is_ok_and(|has_stateful| !has_stateful)
+    plan.exists(|operator| Ok(!can_reset(operator)?))
+        .is_ok_and(|has_stateful| !has_stateful)
 }
 
 /// Returns whether the plan's constants are small enough to cache. Their fixed overhead is not

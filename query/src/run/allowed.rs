@@ -54,6 +54,8 @@ pub(crate) fn ensure_read_only(plan: &LogicalPlan) -> Result<()> {
 pub(crate) fn not_allowed_error(statement_kind: &str) -> Error {
     Error::NotAllowed {
         statement: statement_kind.to_owned(),
-        hint: "SQL is read-only; write points as line protocol to /write, /api/v2/write or /api/v3/write_lp".to_owned(),
+        hint: "SQL is read-only; write points as line protocol to /write, /api/v2/write or \
+             /api/v3/write_lp"
+            .to_owned(),
     }
 }

@@ -63,11 +63,17 @@ impl QueryExecution {
             let (query_ctx, e) = match previous_failure.take() {
                 Some(failure) => failure,
                 None => {
-                    let query_ctx = Arc::new(self.new_context(permit, attempt, &exclusions, batch_rows));
+                    let query_ctx =
+                        Arc::new(self.new_context(permit, attempt, &exclusions, batch_rows));
                     let guard = ContextGuard(query_ctx.clone());
                     let start = async {
                         let rows = match self.sql.len() > LONG_SQL_BYTES {
-                            true => poll_in_place(Box::pin(self.start_attempt(&guard, &has_side_effects))).await?,
+                            true => {
+                                poll_in_place(Box::pin(
+                                    self.start_attempt(&guard, &has_side_effects),
+                                ))
+                                .await?
+                            }
                             false => self.start_attempt(&guard, &has_side_effects).await?,
                         };
                         StartedQuery::buffer_first_rows(guard, rows).await
@@ -79,21 +85,36 @@ impl QueryExecution {
                 }
             };
             if let Error::RowTooWide { row_bytes } = &e
-                && let Some(smaller_batch_rows) = wide_rows::reduced_batch_rows(*row_bytes, batch_rows)
+                && let Some(smaller_batch_rows) =
+                    wide_rows::reduced_batch_rows(*row_bytes, batch_rows)
             {
-                tracing::debug!(row_bytes, batch_rows = smaller_batch_rows, "retrying query with smaller batches");
+                tracing::debug!(
+                    row_bytes,
+                    batch_rows = smaller_batch_rows,
+                    "retrying query with smaller batches"
+                );
                 (batch_rows, batch_reductions) = (smaller_batch_rows, batch_reductions + 1);
                 continue;
             }
             // Each excluded node or shard is progress and earns another attempt.
-            let extra_attempts = (exclusions.nodes.len() + exclusions.shards.len()) as u32 + batch_reductions;
-            let failures =
-                failures_by_kind.entry(std::mem::discriminant(&e)).or_insert_with(|| FailureHistory { count: 0, since: Instant::now() });
+            let extra_attempts =
+                (exclusions.nodes.len() + exclusions.shards.len()) as u32 + batch_reductions;
+            let failures = failures_by_kind
+                .entry(std::mem::discriminant(&e))
+                .or_insert_with(|| FailureHistory {
+                    count: 0,
+                    since: Instant::now(),
+                });
             let is_retryable = failures.allows_retry(&e, extra_attempts)
                 && self.execution_scope == ExecutionScope::Cluster
                 && !has_side_effects.load(Ordering::Relaxed);
-            let should_retry =
-                is_retryable && runner.run(permit, Box::pin(self.prepare_retry(&query_ctx, failures, &e, &mut exclusions))).await??;
+            let should_retry = is_retryable
+                && runner
+                    .run(
+                        permit,
+                        Box::pin(self.prepare_retry(&query_ctx, failures, &e, &mut exclusions)),
+                    )
+                    .await??;
             failures.count += 1;
             if let Error::ReplicaTooStale { shard, reason } = &e {
                 stale_replica.get_or_insert((*shard, reason.clone()));
@@ -101,8 +122,10 @@ impl QueryExecution {
             if !should_retry {
                 // A reachable but stale replica is more informative than the other replicas being
                 // unreachable.
-                return Err(stale_replica
-                    .map_or_else(|| with_affected_shards(&query_ctx, e), |(shard, reason)| Error::ReplicaTooStale { shard, reason }));
+                return Err(stale_replica.map_or_else(
+                    || with_affected_shards(&query_ctx, e),
+                    |(shard, reason)| Error::ReplicaTooStale { shard, reason },
+                ));
             }
             tracing::info!(error = %e, "retrying query");
             self.engine.metrics.retries.inc();
@@ -123,25 +146,47 @@ impl QueryExecution {
     ) -> Result<bool> {
         let cluster = &self.engine.cluster;
         Ok(match e {
-            Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => cluster.refresh().await.is_ok(),
+            Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => {
+                cluster.refresh().await.is_ok()
+            }
             // The shard was split. A follower applies the split slightly after the shard map shows
             // it.
             Error::Cluster(cluster::Error::RangeChanged { shard }) => {
-                let ranges: Vec<_> = query_ctx.shard_map.range_of_shard(*shard).cloned().into_iter().collect();
-                let timeout = if self.options.consistency == Consistency::Stale { STALE_SPLIT_WAIT_TIMEOUT } else { SPLIT_WAIT_TIMEOUT };
-                cluster.wait_for_range_change(&ranges, timeout).await || self.options.consistency == Consistency::Stale
+                let ranges: Vec<_> = query_ctx
+                    .shard_map
+                    .range_of_shard(*shard)
+                    .cloned()
+                    .into_iter()
+                    .collect();
+                let timeout = if self.options.consistency == Consistency::Stale {
+                    STALE_SPLIT_WAIT_TIMEOUT
+                } else {
+                    SPLIT_WAIT_TIMEOUT
+                };
+                cluster.wait_for_range_change(&ranges, timeout).await
+                    || self.options.consistency == Consistency::Stale
             }
             // Another node may just have committed the missing name.
-            Error::Sql { .. } | Error::DatabaseNotFound { .. } if cluster.peers().is_some() => match cluster.refresh().await {
-                Ok(()) => cluster.catalog().version > query_ctx.catalog.version,
-                // Writes may already have been acknowledged under that name.
-                Err(reason) if e.is_not_found() && self.options.consistency != Consistency::Stale => {
-                    return Err(Error::Unavailable { reason: format!("{reason}; according to this node's possibly stale catalog: {e}") });
+            Error::Sql { .. } | Error::DatabaseNotFound { .. } if cluster.peers().is_some() => {
+                match cluster.refresh().await {
+                    Ok(()) => cluster.catalog().version > query_ctx.catalog.version,
+                    // Writes may already have been acknowledged under that name.
+                    Err(reason)
+                        if e.is_not_found() && self.options.consistency != Consistency::Stale =>
+                    {
+                        return Err(Error::Unavailable {
+                            reason: format!(
+                                "{reason}; according to this node's possibly stale catalog: {e}"
+                            ),
+                        });
+                    }
+                    Err(_) => false,
                 }
-                Err(_) => false,
-            },
+            }
             Error::ShardMoved { shard, .. }
-            | Error::Cluster(cluster::Error::NotLeader { shard, .. } | cluster::Error::NoLeader { shard }) => {
+            | Error::Cluster(
+                cluster::Error::NotLeader { shard, .. } | cluster::Error::NoLeader { shard },
+            ) => {
                 match self.options.partial {
                     // The shard may just have moved. If not, its leader has lost its quorum.
                     PartialResults::Allow => {
@@ -150,33 +195,60 @@ impl QueryExecution {
                     }
                     PartialResults::Reject => {
                         if failures.count > 0 {
-                            tokio::time::sleep((LEADER_POLL_INTERVAL * (1 << (failures.count - 1).min(8))).min(MAX_LEADER_POLL_INTERVAL))
-                                .await;
+                            tokio::time::sleep(
+                                (LEADER_POLL_INTERVAL * (1 << (failures.count - 1).min(8)))
+                                    .min(MAX_LEADER_POLL_INTERVAL),
+                            )
+                            .await;
                         }
-                        self.wait_for_leaders(&[*shard].into(), None, failures.leader_wait_deadline(query_ctx)).await
+                        self.wait_for_leaders(
+                            &[*shard].into(),
+                            None,
+                            failures.leader_wait_deadline(query_ctx),
+                        )
+                        .await
                     }
                 }
             }
             // Exclude the entire shard, so that all scans of the query agree.
-            Error::Corruption { shard, .. } => self.options.partial == PartialResults::Allow && exclusions.shards.insert(*shard),
+            Error::Corruption { shard, .. } => {
+                self.options.partial == PartialResults::Allow && exclusions.shards.insert(*shard)
+            }
             // Another replica may be fresher.
             Error::ReplicaTooStale { shard, .. } => match query_ctx.placement().node_of(*shard) {
                 Some(node) => {
                     exclusions.nodes.insert(node);
-                    choose_stale_replica(cluster, *shard, query_ctx.max_lag, &exclusions.nodes).is_some()
+                    choose_stale_replica(cluster, *shard, query_ctx.max_lag, &exclusions.nodes)
+                        .is_some()
                 }
                 None => false,
             },
-            Error::NodeLost { node: Some(node), .. } => {
-                let shards: BTreeSet<ShardId> =
-                    query_ctx.placement().nodes().iter().filter(|(_, n)| *n == node).map(|(shard, _)| *shard).collect();
+            Error::NodeLost {
+                node: Some(node), ..
+            } => {
+                let shards: BTreeSet<ShardId> = query_ctx
+                    .placement()
+                    .nodes()
+                    .iter()
+                    .filter(|(_, n)| *n == node)
+                    .map(|(shard, _)| *shard)
+                    .collect();
                 // Any other replica is acceptable, or skipping the shard.
-                if self.options.consistency == Consistency::Stale || self.options.partial == PartialResults::Allow {
+                if self.options.consistency == Consistency::Stale
+                    || self.options.partial == PartialResults::Allow
+                {
                     // Invalidate the cached leaders. Nothing else would refresh them on this node.
-                    shards.iter().for_each(|shard| cluster.set_cached_leader(*shard, None));
+                    shards
+                        .iter()
+                        .for_each(|shard| cluster.set_cached_leader(*shard, None));
                     return Ok(exclusions.nodes.insert(*node));
                 }
-                self.wait_for_leaders(&shards, Some(*node), failures.leader_wait_deadline(query_ctx)).await
+                self.wait_for_leaders(
+                    &shards,
+                    Some(*node),
+                    failures.leader_wait_deadline(query_ctx),
+                )
+                .await
             }
             Error::NodeLost { node: None, .. } => true,
             _ => false,
@@ -185,22 +257,36 @@ impl QueryExecution {
 
     /// Waits until each of `shards` has a leader other than `lost_node`, or that node responds
     /// again. Returns `false` if `deadline` passes first.
-    async fn wait_for_leaders(&self, shards: &BTreeSet<ShardId>, lost_node: Option<NodeId>, deadline: Instant) -> bool {
+    async fn wait_for_leaders(
+        &self,
+        shards: &BTreeSet<ShardId>,
+        lost_node: Option<NodeId>,
+        deadline: Instant,
+    ) -> bool {
         let cluster = &self.engine.cluster;
         let all_have_leaders = async {
             for &shard in shards {
                 loop {
-                    if cluster.leader(shard).is_none_or(|leader| leader != cluster.node_id()) {
+                    if cluster
+                        .leader(shard)
+                        .is_none_or(|leader| leader != cluster.node_id())
+                    {
                         cluster.set_cached_leader(shard, None);
                     }
                     match cluster.find_leader(shard).await {
-                        Some(leader) if Some(leader) != lost_node || cluster.is_alive(leader).await => break,
+                        Some(leader)
+                            if Some(leader) != lost_node || cluster.is_alive(leader).await =>
+                        {
+                            break;
+                        }
                         _ => tokio::time::sleep(LEADER_POLL_INTERVAL).await,
                     }
                 }
             }
         };
-        tokio::time::timeout_at(deadline.into(), all_have_leaders).await.is_ok()
+        tokio::time::timeout_at(deadline.into(), all_have_leaders)
+            .await
+            .is_ok()
     }
 }
 
@@ -220,7 +306,8 @@ impl FailureHistory {
         match e {
             // During a leadership transfer, the old leader names its successor before that is
             // elected. Until then, each attempt fails quickly.
-            Error::ShardMoved { .. } | Error::Cluster(cluster::Error::NotLeader { .. } | cluster::Error::NoLeader { .. }) => {
+            Error::ShardMoved { .. }
+            | Error::Cluster(cluster::Error::NotLeader { .. } | cluster::Error::NoLeader { .. }) => {
                 self.count < 5 + extra_attempts || self.since.elapsed() < LEADER_WAIT_TIMEOUT
             }
             // More columns may be added, or a shard may be split again, in the meantime.
@@ -236,7 +323,13 @@ impl FailureHistory {
     /// error names the shard.
     fn leader_wait_deadline(&self, query_ctx: &QueryContext) -> Instant {
         let deadline = (self.since + LEADER_WAIT_TIMEOUT).max(Instant::now() + MIN_LEADER_WAIT);
-        deadline.min(query_ctx.cancellation.deadline().checked_sub(DEADLINE_MARGIN).unwrap_or(deadline))
+        deadline.min(
+            query_ctx
+                .cancellation
+                .deadline()
+                .checked_sub(DEADLINE_MARGIN)
+                .unwrap_or(deadline),
+        )
     }
 }
 
@@ -244,5 +337,8 @@ impl FailureHistory {
 /// thread.
 async fn poll_in_place<T>(work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
-    std::future::poll_fn(|context| tokio::task::block_in_place(|| -> Poll<T> { work.as_mut().poll(context) })).await
+    std::future::poll_fn(|context| {
+        tokio::task::block_in_place(|| -> Poll<T> { work.as_mut().poll(context) })
+    })
+    .await
 }

@@ -35,7 +35,10 @@ const SMALL_RESULT_ROWS: usize = 100;
 const SMALL_RESULT_BYTES: usize = 64 << 10;
 
 /// The channels to the client: one for the result header and one for the rows.
-pub(crate) type ResultSenders = (oneshot::Sender<Result<ResultHeader>>, mpsc::Sender<ResultMessage>);
+pub(crate) type ResultSenders = (
+    oneshot::Sender<Result<ResultHeader>>,
+    mpsc::Sender<ResultMessage>,
+);
 
 /// The first message to the client.
 pub(crate) struct ResultHeader {
@@ -72,7 +75,10 @@ pub(crate) struct PlanOutput {
 
 impl From<SendableRecordBatchStream> for PlanOutput {
     fn from(stream: SendableRecordBatchStream) -> PlanOutput {
-        PlanOutput { stream, distributed_plan: None }
+        PlanOutput {
+            stream,
+            distributed_plan: None,
+        }
     }
 }
 
@@ -91,10 +97,15 @@ impl StartedQuery {
     ///
     /// Most results are complete by then, even if each shard returns its few rows as a separate
     /// batch and an unreadable shard fails after the others.
-    pub(crate) async fn buffer_first_rows(query_ctx: ContextGuard, mut output: PlanOutput) -> Result<StartedQuery> {
+    pub(crate) async fn buffer_first_rows(
+        query_ctx: ContextGuard,
+        mut output: PlanOutput,
+    ) -> Result<StartedQuery> {
         let (mut buffered, mut buffered_rows, mut buffered_bytes) = (VecDeque::new(), 0, 0);
         let schema = output.stream.schema();
-        while buffered.len() < 2 || (buffered_rows <= BATCH_ROWS && buffered_bytes <= MAX_BUFFERED_BYTES) {
+        while buffered.len() < 2
+            || (buffered_rows <= BATCH_ROWS && buffered_bytes <= MAX_BUFFERED_BYTES)
+        {
             let Some(batch) = output.stream.try_next().await? else {
                 output.stream = Box::pin(EmptyRecordBatchStream::new(schema.clone()));
                 break;
@@ -104,31 +115,68 @@ impl StartedQuery {
             buffered.push_back(batch);
         }
         let (first, is_complete) = (buffered.pop_front(), buffered.is_empty());
-        output.stream = Box::pin(RecordBatchStreamAdapter::new(schema, stream::iter(buffered).map(Ok).chain(output.stream)));
-        Ok(StartedQuery { query_ctx, output, first, is_complete })
+        output.stream = Box::pin(RecordBatchStreamAdapter::new(
+            schema,
+            stream::iter(buffered).map(Ok).chain(output.stream),
+        ));
+        Ok(StartedQuery {
+            query_ctx,
+            output,
+            first,
+            is_complete,
+        })
     }
 
     /// Returns whether the result is already complete and has only a few rows.
     pub(crate) fn is_small(&self) -> bool {
         self.is_complete
-            && self.first.as_ref().is_none_or(|b| b.num_rows() <= SMALL_RESULT_ROWS && b.get_array_memory_size() <= SMALL_RESULT_BYTES)
+            && self.first.as_ref().is_none_or(|b| {
+                b.num_rows() <= SMALL_RESULT_ROWS && b.get_array_memory_size() <= SMALL_RESULT_BYTES
+            })
     }
 
     /// Sends the result to the client. Does not wait for the client if the result [is
     /// small](StartedQuery::is_small).
-    pub(crate) async fn send_results(self, mut permit: QueryPermit, (header_sender, sender): ResultSenders, panic_guard: PanicGuard) {
+    pub(crate) async fn send_results(
+        self,
+        mut permit: QueryPermit,
+        (header_sender, sender): ResultSenders,
+        panic_guard: PanicGuard,
+    ) {
         let is_small = self.is_small();
-        let StartedQuery { query_ctx, mut output, first, .. } = self;
-        let (runner, mut killed) = (CancellableRunner(permit.cancellation.clone()), permit.killed.clone());
-        if header_sender.send(Ok(ResultHeader { schema: output.stream.schema(), query_ctx: query_ctx.0.clone(), is_small })).is_err() {
+        let StartedQuery {
+            query_ctx,
+            mut output,
+            first,
+            ..
+        } = self;
+        let (runner, mut killed) = (
+            CancellableRunner(permit.cancellation.clone()),
+            permit.killed.clone(),
+        );
+        if header_sender
+            .send(Ok(ResultHeader {
+                schema: output.stream.schema(),
+                query_ctx: query_ctx.0.clone(),
+                is_small,
+            }))
+            .is_err()
+        {
             return;
         }
         let stats = permit.stats.clone();
         let mut next = first;
         let failure = loop {
-            let Some(batch) = next else { break panic_guard.check().err() };
-            stats.rows_returned.fetch_add(batch.num_rows() as u64, Ordering::Relaxed);
-            match runner.run(&mut permit, sender.send(ResultMessage::Rows(batch))).await {
+            let Some(batch) = next else {
+                break panic_guard.check().err();
+            };
+            stats
+                .rows_returned
+                .fetch_add(batch.num_rows() as u64, Ordering::Relaxed);
+            match runner
+                .run(&mut permit, sender.send(ResultMessage::Rows(batch)))
+                .await
+            {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
                 Err(e) => break Some(e),
@@ -172,7 +220,11 @@ impl StartedQuery {
 pub(crate) struct CancellableRunner(pub Arc<QueryCancellation>);
 
 impl CancellableRunner {
-    pub(crate) async fn run<T>(&self, permit: &mut QueryPermit, work: impl Future<Output = T>) -> Result<T> {
+    pub(crate) async fn run<T>(
+        &self,
+        permit: &mut QueryPermit,
+        work: impl Future<Output = T>,
+    ) -> Result<T> {
         tokio::select! {
             biased;
             () = permit.wait_killed() => Err(self.0.killed_error()),
@@ -193,11 +245,28 @@ pub(crate) fn log_failure(e: &Error) {
 
 /// Extends a lost-node error with the shards that the node was to read.
 pub(crate) fn with_affected_shards(query_ctx: &QueryContext, e: Error) -> Error {
-    let Error::NodeLost { node: Some(node), reason } = e else { return e };
+    let Error::NodeLost {
+        node: Some(node),
+        reason,
+    } = e
+    else {
+        return e;
+    };
     let placement = query_ctx.placement();
-    let shards: Vec<String> = placement.nodes().iter().filter(|(_, n)| **n == node).map(|(shard, _)| shard.to_string()).collect();
+    let shards: Vec<String> = placement
+        .nodes()
+        .iter()
+        .filter(|(_, n)| **n == node)
+        .map(|(shard, _)| shard.to_string())
+        .collect();
     match shards.is_empty() {
-        true => Error::NodeLost { node: Some(node), reason },
-        false => Error::NodeLost { node: None, reason: format!("could not read shard {}: {reason}", shards.join(", ")) },
+        true => Error::NodeLost {
+            node: Some(node),
+            reason,
+        },
+        false => Error::NodeLost {
+            node: None,
+            reason: format!("could not read shard {}: {reason}", shards.join(", ")),
+        },
     }
 }

@@ -58,14 +58,25 @@ impl Dialect for AlluviumDialect {
 
     fn parse_prefix(&self, parser: &mut Parser<'_>) -> Option<Result<Expr, ParserError>> {
         self.parse_attempts.set(self.parse_attempts.get() + 1);
-        let is_within_budget = self.parse_attempts.get() <= MAX_PARSE_ATTEMPTS + PARSE_ATTEMPTS_PER_TOKEN * parser.index();
+        let is_within_budget = self.parse_attempts.get()
+            <= MAX_PARSE_ATTEMPTS + PARSE_ATTEMPTS_PER_TOKEN * parser.index();
         (!is_within_budget).then_some(Err(ParserError::RecursionLimitExceeded))
     }
 
-    fn parse_infix(&self, parser: &mut Parser<'_>, left: &Expr, _precedence: u8) -> Option<Result<Expr, ParserError>> {
+    fn parse_infix(
+        &self,
+        parser: &mut Parser<'_>,
+        left: &Expr,
+        _precedence: u8,
+    ) -> Option<Result<Expr, ParserError>> {
         let negated = if parser.parse_keywords(&[Keyword::IS, Keyword::DISTINCT, Keyword::FROM]) {
             false
-        } else if parser.parse_keywords(&[Keyword::IS, Keyword::NOT, Keyword::DISTINCT, Keyword::FROM]) {
+        } else if parser.parse_keywords(&[
+            Keyword::IS,
+            Keyword::NOT,
+            Keyword::DISTINCT,
+            Keyword::FROM,
+        ]) {
             true
         } else {
             return None;
@@ -73,7 +84,11 @@ impl Dialect for AlluviumDialect {
         let right = parser.parse_subexpr(self.prec_value(Precedence::Is));
         Some(right.map(|right| {
             let (left, right) = (Box::new(left.clone()), Box::new(right));
-            if negated { Expr::IsNotDistinctFrom(left, right) } else { Expr::IsDistinctFrom(left, right) }
+            if negated {
+                Expr::IsNotDistinctFrom(left, right)
+            } else {
+                Expr::IsDistinctFrom(left, right)
+            }
         }))
     }
 
@@ -109,11 +124,38 @@ mod tests {
 
     #[test]
     fn distinct_from_binds_like_a_comparison() {
-        let parse = |sql: &str| Parser::new(&AlluviumDialect::default()).try_with_sql(sql).unwrap().parse_expr().unwrap();
-        let Expr::BinaryOp { left, op: BinaryOperator::And, .. } = parse("a IS DISTINCT FROM b + 1 AND c") else { panic!() };
+        let parse = |sql: &str| {
+            Parser::new(&AlluviumDialect::default())
+                .try_with_sql(sql)
+                .unwrap()
+                .parse_expr()
+                .unwrap()
+        };
+        let Expr::BinaryOp {
+            left,
+            op: BinaryOperator::And,
+            ..
+        } = parse("a IS DISTINCT FROM b + 1 AND c")
+        else {
+            panic!()
+        };
         assert!(matches!(*left, Expr::IsDistinctFrom(..)), "{left:?}");
-        let Expr::BinaryOp { left, op: BinaryOperator::Or, .. } = parse("x AND a IS NOT DISTINCT FROM b OR c") else { panic!() };
-        let Expr::BinaryOp { right, op: BinaryOperator::And, .. } = *left else { panic!() };
+        let Expr::BinaryOp {
+            left,
+            op: BinaryOperator::Or,
+            ..
+        } = parse("x AND a IS NOT DISTINCT FROM b OR c")
+        else {
+            panic!()
+        };
+        let Expr::BinaryOp {
+            right,
+            op: BinaryOperator::And,
+            ..
+        } = *left
+        else {
+            panic!()
+        };
         assert!(matches!(*right, Expr::IsNotDistinctFrom(..)), "{right:?}");
         assert!(matches!(parse("a IS NOT NULL"), Expr::IsNotNull(_)));
     }
@@ -122,8 +164,16 @@ mod tests {
     fn deeply_nested_syntax_error_fails_quickly() {
         let dialect = AlluviumDialect::default();
         let sql = format!("{}1 1{}", "CAST(".repeat(40), " AS INT)".repeat(40));
-        let e = Parser::new(&dialect).try_with_sql(&sql).unwrap().parse_expr().unwrap_err();
+        let e = Parser::new(&dialect)
+            .try_with_sql(&sql)
+            .unwrap()
+            .parse_expr()
+            .unwrap_err();
         assert!(e.to_string().contains("Expected: AS, found: 1"), "{e}");
-        assert!(dialect.parse_attempts.get() < 2 * MAX_PARSE_ATTEMPTS, "{} parse attempts", dialect.parse_attempts.get());
+        assert!(
+            dialect.parse_attempts.get() < 2 * MAX_PARSE_ATTEMPTS,
+            "{} parse attempts",
+            dialect.parse_attempts.get()
+        );
     }
 }

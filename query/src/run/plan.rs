@@ -48,10 +48,14 @@ impl QueryExecution {
         // DataFusion treats a CTE as non-recursive if it references itself only in subqueries.
         ensure_no_stray_work_table(&plan)?;
         let plan = first_rows::rewrite_correlated_limits(plan, session)?;
-        query_ctx.declares_order.store(benefits_from_scan_order(&plan)?, Ordering::Relaxed);
+        query_ctx
+            .declares_order
+            .store(benefits_from_scan_order(&plan)?, Ordering::Relaxed);
         *query_ctx.ordering_uses.lock() = ordering_uses(&plan)?;
         let plan = not_in::rewrite_subquery_predicates(plan)?;
-        let (plan, has_inlined) = self.inline_scalar_subqueries(query_ctx, session, plan).await?;
+        let (plan, has_inlined) = self
+            .inline_scalar_subqueries(query_ctx, session, plan)
+            .await?;
         let physical_plan = session.create_physical_plan(&plan).await?;
         Ok((plan, physical_plan, has_inlined))
     }
@@ -59,7 +63,9 @@ impl QueryExecution {
     /// Returns the unoptimized logical plan of `sql`.
     async fn logical_plan(&self, session: &SessionState, sql: &str) -> Result<LogicalPlan> {
         let mut statement = self.parse_and_bind(session, sql)?;
-        let names = sql_statement(&mut statement).map(|ast| NaturalJoinNames::collect(ast)).unwrap_or_default();
+        let names = sql_statement(&mut statement)
+            .map(|ast| NaturalJoinNames::collect(ast))
+            .unwrap_or_default();
         let plan = self.plan_statement(session, statement, sql).await?;
         names.check(&plan)?;
         Ok(plan)
@@ -67,7 +73,12 @@ impl QueryExecution {
 
     /// Plans `statement`, the parsed form of `sql`. If column names collide, tries again with
     /// aliased casts.
-    async fn plan_statement(&self, session: &SessionState, statement: Statement, sql: &str) -> Result<LogicalPlan> {
+    async fn plan_statement(
+        &self,
+        session: &SessionState,
+        statement: Statement,
+        sql: &str,
+    ) -> Result<LogicalPlan> {
         let error = match session.statement_to_plan(statement).await {
             Err(e) if named_casts::may_help(&e) => e,
             result => return Ok(result?),
@@ -77,14 +88,23 @@ impl QueryExecution {
             return Err(error.into());
         }
         // If that fails too, report the error for the statement as it was written.
-        Ok(session.statement_to_plan(statement).await.map_err(|_| error)?)
+        Ok(session
+            .statement_to_plan(statement)
+            .await
+            .map_err(|_| error)?)
     }
 
     /// Parses `sql` and binds its parameters.
     fn parse_and_bind(&self, session: &SessionState, sql: &str) -> Result<Statement> {
         let mut statement = parse(session, sql)?;
-        if let Some(ast) = sql_statement(&mut statement).filter(|_| !self.options.parameters.is_empty()) {
-            parameters::bind_parameters(ast, &self.options.parameters, self.engine.options.max_sql_bytes)?;
+        if let Some(ast) =
+            sql_statement(&mut statement).filter(|_| !self.options.parameters.is_empty())
+        {
+            parameters::bind_parameters(
+                ast,
+                &self.options.parameters,
+                self.engine.options.max_sql_bytes,
+            )?;
             limits::copies::check(ast)?;
             limits::references::check(ast)?;
         }
@@ -103,7 +123,9 @@ impl QueryExecution {
         for subquery in find_scalar_subqueries(&plan)?.into_iter().rev() {
             if !results.contains(&subquery) {
                 let subquery_plan = results.inline_into(subquery.subquery.as_ref().clone())?;
-                let value = self.evaluate_scalar(query_ctx, session, subquery_plan).await?;
+                let value = self
+                    .evaluate_scalar(query_ctx, session, subquery_plan)
+                    .await?;
                 results.insert(subquery, value);
             }
         }
@@ -114,7 +136,12 @@ impl QueryExecution {
     }
 
     /// Executes `plan` and returns its single value.
-    async fn evaluate_scalar(&self, query_ctx: &Arc<QueryContext>, session: &SessionState, plan: LogicalPlan) -> Result<ScalarValue> {
+    async fn evaluate_scalar(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        plan: LogicalPlan,
+    ) -> Result<ScalarValue> {
         ensure_no_stray_work_table(&plan)?;
         // Two rows are enough to detect that there is more than one.
         let plan = LogicalPlanBuilder::from(plan).limit(0, Some(2))?.build()?;
@@ -125,16 +152,31 @@ impl QueryExecution {
             // The subquery's stages end before the main query's stages start, and both must use the
             // same read views.
             let placement = query_ctx.placement();
-            let others = placement.nodes_of(&shards).into_iter().filter(|node| *node != placement.local_node());
+            let others = placement
+                .nodes_of(&shards)
+                .into_iter()
+                .filter(|node| *node != placement.local_node());
             try_join_all(others.map(|node| query_ctx.pin_remote(node))).await?;
         }
-        let mut output = self.run_plan(query_ctx, Some(session.clone()), physical_plan, Some(&plan), &shards, mode).await?;
+        let mut output = self
+            .run_plan(
+                query_ctx,
+                Some(session.clone()),
+                physical_plan,
+                Some(&plan),
+                &shards,
+                mode,
+            )
+            .await?;
         let mut value = ScalarValue::try_from(output.stream.schema().field(0).data_type())?;
         let mut count = 0;
         while let Some(batch) = output.stream.try_next().await? {
             count += batch.num_rows();
             if count > 1 {
-                return Err(Error::sql("scalar subquery returned more than one row: select one with LIMIT 1 or an aggregate"));
+                return Err(Error::sql(
+                    "scalar subquery returned more than one row: select one with LIMIT 1 or an \
+                     aggregate",
+                ));
             }
             if batch.num_rows() == 1 {
                 value = ScalarValue::try_from_array(batch.column(0), 0)?;
@@ -153,7 +195,10 @@ impl QueryExecution {
 fn benefits_from_scan_order(plan: &LogicalPlan) -> Result<bool> {
     let (mut sorts_or_groups, mut has_windows) = (false, false);
     plan.apply_with_subqueries(|node| {
-        sorts_or_groups |= matches!(node, LogicalPlan::Sort(_) | LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_));
+        sorts_or_groups |= matches!(
+            node,
+            LogicalPlan::Sort(_) | LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_)
+        );
         has_windows |= matches!(node, LogicalPlan::Window(_));
         Ok(TreeNodeRecursion::Continue)
     })?;
@@ -168,12 +213,19 @@ fn ordering_uses(plan: &LogicalPlan) -> Result<BTreeMap<String, OrderingUse>> {
     // Top-down: a name is used before its alias is defined, and the use closest to the scan wins.
     plan.apply_with_subqueries(|node| {
         match node {
-            LogicalPlan::Sort(sort) => {
-                names.extend(sort.expr.first().and_then(|key| column_name(&key.expr)).map(|name| (name, OrderingUse::Sort)))
-            }
-            LogicalPlan::Aggregate(groups) => {
-                names.extend(groups.group_expr.iter().filter_map(column_name).map(|name| (name, OrderingUse::GroupBy)))
-            }
+            LogicalPlan::Sort(sort) => names.extend(
+                sort.expr
+                    .first()
+                    .and_then(|key| column_name(&key.expr))
+                    .map(|name| (name, OrderingUse::Sort)),
+            ),
+            LogicalPlan::Aggregate(groups) => names.extend(
+                groups
+                    .group_expr
+                    .iter()
+                    .filter_map(column_name)
+                    .map(|name| (name, OrderingUse::GroupBy)),
+            ),
             LogicalPlan::Projection(projection) => {
                 for expr in &projection.expr {
                     if let Expr::Alias(alias) = expr
@@ -200,10 +252,16 @@ fn ensure_no_stray_work_table(plan: &LogicalPlan) -> Result<()> {
         }
         found |= matches!(node, LogicalPlan::TableScan(scan) if source_as_provider(&scan.source)
             .is_ok_and(|provider| (provider.as_ref() as &dyn std::any::Any).is::<CteWorkTable>()));
-        Ok(if found { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
+        Ok(if found {
+            TreeNodeRecursion::Stop
+        } else {
+            TreeNodeRecursion::Continue
+        })
     })?;
     match found {
-        true => Err(Error::sql("a subquery cannot reference the enclosing WITH RECURSIVE query: use a join instead")),
+        true => Err(Error::sql(
+            "a subquery cannot reference the enclosing WITH RECURSIVE query: use a join instead",
+        )),
         false => Ok(()),
     }
 }
@@ -233,7 +291,9 @@ pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
             }
             Ok(statement)
         }
-        (Some(_), false) => Err(Error::sql("multiple statements are not supported: send one at a time")),
+        (Some(_), false) => Err(Error::sql(
+            "multiple statements are not supported: send one at a time",
+        )),
         (None, _) => Err(Error::sql("the SQL text contains no statement")),
     }
 }

@@ -58,24 +58,39 @@ impl SubqueryResults {
         }
         let bytes = Cell::new(0);
         let inline_value = |e: Expr| {
-            let Expr::ScalarSubquery(subquery) = &e else { return Ok(Transformed::no(e)) };
-            Ok(match self.0.iter().find(|(evaluated, _)| evaluated == subquery) {
-                Some((_, value)) => {
-                    bytes.set(bytes.get() + value.size());
-                    if bytes.get() > MAX_INLINED_BYTES {
-                        let message =
-                            format!("scalar subquery results take more than {MAX_INLINED_BYTES} bytes in the plan: use a join instead");
-                        return Err(crate::Error::MemoryLimitExceeded { message }.into_datafusion());
+            let Expr::ScalarSubquery(subquery) = &e else {
+                return Ok(Transformed::no(e));
+            };
+            Ok(
+                match self.0.iter().find(|(evaluated, _)| evaluated == subquery) {
+                    Some((_, value)) => {
+                        bytes.set(bytes.get() + value.size());
+                        if bytes.get() > MAX_INLINED_BYTES {
+                            let message = format!(
+                                "scalar subquery results take more than {MAX_INLINED_BYTES} \
+                                 bytes in the plan: use a join instead"
+                            );
+                            return Err(
+                                crate::Error::MemoryLimitExceeded { message }.into_datafusion()
+                            );
+                        }
+                        Transformed::new(
+                            Expr::Literal(value.clone(), None),
+                            true,
+                            TreeNodeRecursion::Jump,
+                        )
                     }
-                    Transformed::new(Expr::Literal(value.clone(), None), true, TreeNodeRecursion::Jump)
-                }
-                None => Transformed::no(e),
-            })
+                    None => Transformed::no(e),
+                },
+            )
         };
-        let plan =
-            plan.transform_down_with_subqueries(|node| rewrite_node_exprs(node, |expression| expression.transform_down(inline_value)))?;
+        let plan = plan.transform_down_with_subqueries(|node| {
+            rewrite_node_exprs(node, |expression| expression.transform_down(inline_value))
+        })?;
         // A literal's nullability may differ from that of the subquery it replaces.
-        let plan = plan.data.transform_up_with_subqueries(|node| Ok(Transformed::yes(node.recompute_schema()?)))?;
+        let plan = plan
+            .data
+            .transform_up_with_subqueries(|node| Ok(Transformed::yes(node.recompute_schema()?)))?;
         Ok(plan.data)
     }
 }

@@ -24,10 +24,16 @@ use datafusion::common::{Result, Statistics};
 use datafusion::execution::memory_pool::MemoryConsumer;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::expressions::{Column, DynamicFilterTracking};
-use datafusion::physical_expr::{EquivalenceProperties, Partitioning, PhysicalExpr, PhysicalSortExpr};
+use datafusion::physical_expr::{
+    EquivalenceProperties, Partitioning, PhysicalExpr, PhysicalSortExpr,
+};
 use datafusion::physical_plan::execution_plan::{Boundedness, EmissionType};
-use datafusion::physical_plan::filter_pushdown::{ChildPushdownResult, FilterPushdownPhase, FilterPushdownPropagation, PushedDown};
-use datafusion::physical_plan::metrics::{BaselineMetrics, Count, ExecutionPlanMetricsSet, MetricBuilder, MetricsSet};
+use datafusion::physical_plan::filter_pushdown::{
+    ChildPushdownResult, FilterPushdownPhase, FilterPushdownPropagation, PushedDown,
+};
+use datafusion::physical_plan::metrics::{
+    BaselineMetrics, Count, ExecutionPlanMetricsSet, MetricBuilder, MetricsSet,
+};
 use datafusion::physical_plan::statistics::StatisticsArgs;
 use datafusion::physical_plan::stream::{EmptyRecordBatchStream, RecordBatchStreamAdapter};
 use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties};
@@ -110,12 +116,19 @@ impl ShardScanExec {
         let versions = query_ctx.range_versions(&shards);
         let (mut row_estimates, mut decoders) = (Vec::with_capacity(shards.len()), 0);
         for &shard in &shards {
-            let is_local = query_ctx.placement().node_of(shard) == Some(query_ctx.placement().local_node());
+            let is_local =
+                query_ctx.placement().node_of(shard) == Some(query_ctx.placement().local_node());
             row_estimates.push(match query_ctx.optimizations {
                 Optimizations::On if is_local => {
-                    let read = query_ctx.shard_read(shard, versions.get(&shard).copied()).await.map_err(Error::into_datafusion)?;
-                    decoders += read.as_ref().map_or(0, |read| read.view.max_decoders(&request));
-                    read.map(|read| read.view.estimate_rows(&request)).filter(|rows| *rows < u64::MAX)
+                    let read = query_ctx
+                        .shard_read(shard, versions.get(&shard).copied())
+                        .await
+                        .map_err(Error::into_datafusion)?;
+                    decoders += read
+                        .as_ref()
+                        .map_or(0, |read| read.view.max_decoders(&request));
+                    read.map(|read| read.view.estimate_rows(&request))
+                        .filter(|rows| *rows < u64::MAX)
                 }
                 _ => None,
             });
@@ -131,34 +144,64 @@ impl ShardScanExec {
             nodes: BTreeMap::new(),
             row_estimates,
             limit: None,
-            ordered: query_ctx.optimizations == Optimizations::On && kind == ScanKind::All && query_ctx.declares_order.load(Relaxed),
+            ordered: query_ctx.optimizations == Optimizations::On
+                && kind == ScanKind::All
+                && query_ctx.declares_order.load(Relaxed),
             time_order: None,
             time_filter: DynamicTimeFilter::default(),
         };
         let scan = ShardScanExec::new(config, query_ctx.cluster.clone());
-        let max_decoders =
-            match scan.config.request.table.tags().first().and_then(|tag| query_ctx.ordering_uses.lock().get(&*tag.name).copied()) {
-                None => MAX_DECODERS,
-                Some(OrderingUse::GroupBy) => MAX_DECODERS_FOR_GROUPS,
-                Some(OrderingUse::Sort) => MAX_DECODERS_FOR_SORT,
-            };
+        let max_decoders = match scan
+            .config
+            .request
+            .table
+            .tags()
+            .first()
+            .and_then(|tag| query_ctx.ordering_uses.lock().get(&*tag.name).copied())
+        {
+            None => MAX_DECODERS,
+            Some(OrderingUse::GroupBy) => MAX_DECODERS_FOR_GROUPS,
+            Some(OrderingUse::Sort) => MAX_DECODERS_FOR_SORT,
+        };
         // An ordered scan reads all days at once; an unordered one reads them one at a time.
         Ok(match decoders > max_decoders && !scan.can_read_by_day() {
-            true => ShardScanExec::new(ScanConfig { ordered: false, ..scan.config }, scan.cluster),
+            true => ShardScanExec::new(
+                ScanConfig {
+                    ordered: false,
+                    ..scan.config
+                },
+                scan.cluster,
+            ),
             false => scan,
         })
     }
 
     /// Creates a scan from its configuration.
     pub(crate) fn new(config: ScanConfig, cluster: Arc<Cluster>) -> ShardScanExec {
-        assert!(config.shards.len() <= config.partitions, "each shard has a partition");
+        assert!(
+            config.shards.len() <= config.partitions,
+            "each shard has a partition"
+        );
         let equivalence = match config.ordered && config.time_order.is_none() {
-            true => EquivalenceProperties::new_with_orderings(config.schema.clone(), storage_ordering(&config.request, &config.schema)),
+            true => EquivalenceProperties::new_with_orderings(
+                config.schema.clone(),
+                storage_ordering(&config.request, &config.schema),
+            ),
             false => EquivalenceProperties::new(config.schema.clone()),
         };
         let partitioning = Partitioning::UnknownPartitioning(config.partitions);
-        let properties = PlanProperties::new(equivalence, partitioning, EmissionType::Incremental, Boundedness::Bounded);
-        ShardScanExec { config, cluster, properties: Arc::new(properties), metrics: ExecutionPlanMetricsSet::new() }
+        let properties = PlanProperties::new(
+            equivalence,
+            partitioning,
+            EmissionType::Incremental,
+            Boundedness::Bounded,
+        );
+        ShardScanExec {
+            config,
+            cluster,
+            properties: Arc::new(properties),
+            metrics: ExecutionPlanMetricsSet::new(),
+        }
     }
 
     pub(crate) fn config(&self) -> &ScanConfig {
@@ -180,51 +223,101 @@ impl ShardScanExec {
     ///
     /// That version reads one time range after the other in `direction` and declares no ordering.
     /// It only takes effect once a dynamic filter that can end it early is pushed down.
-    pub(crate) fn with_time_order(&self, column: usize, direction: ScanDirection) -> Option<ShardScanExec> {
+    pub(crate) fn with_time_order(
+        &self,
+        column: usize,
+        direction: ScanDirection,
+    ) -> Option<ShardScanExec> {
         if self.config.kind == ScanKind::Latest || self.time_column() != Some(column) {
             return None;
         }
-        Some(ShardScanExec::new(ScanConfig { time_order: Some(direction), ..self.config.clone() }, self.cluster.clone()))
+        Some(ShardScanExec::new(
+            ScanConfig {
+                time_order: Some(direction),
+                ..self.config.clone()
+            },
+            self.cluster.clone(),
+        ))
     }
 
     /// Returns the scan for a consumer whose result depends only on the latest row of each series.
     pub(crate) fn with_latest_if_cached(&self) -> ShardScanExec {
-        ShardScanExec::new(ScanConfig { kind: ScanKind::LatestIfCached, ..self.config.clone() }, self.cluster.clone())
+        ShardScanExec::new(
+            ScanConfig {
+                kind: ScanKind::LatestIfCached,
+                ..self.config.clone()
+            },
+            self.cluster.clone(),
+        )
     }
 
     /// Returns the direction, the index of the time column and the dynamic filter, if the scan is
     /// time-ordered.
     fn time_ordered_params(&self) -> Option<(ScanDirection, usize, DynamicTimeFilter)> {
         let (direction, time) = (self.config.time_order?, self.time_column()?);
-        self.config.time_filter.references_column(time).then(|| (direction, time, self.config.time_filter.clone()))
+        self.config
+            .time_filter
+            .references_column(time)
+            .then(|| (direction, time, self.config.time_filter.clone()))
     }
 
     /// Returns whether the declared ordering still holds when days are read one after the other.
     /// That is the case if every tag in it is restricted to one value.
     fn can_read_by_day(&self) -> bool {
         let request = &self.config.request;
-        let is_preserved = |key: &PhysicalSortExpr| match key.expr.downcast_ref::<Column>().map(|column| request.projection[column.index()])
+        let is_preserved = |key: &PhysicalSortExpr| match key
+            .expr
+            .downcast_ref::<Column>()
+            .map(|column| request.projection[column.index()])
         {
-            Some(ScanColumn::Column(tag)) => request.tags.iter().any(|filter| filter.column == tag && filter.values.len() == 1),
+            Some(ScanColumn::Column(tag)) => request
+                .tags
+                .iter()
+                .any(|filter| filter.column == tag && filter.values.len() == 1),
             Some(ScanColumn::Time) => true,
             None => false,
         };
-        self.properties.output_ordering().is_none_or(|order| order.iter().all(is_preserved))
+        self.properties
+            .output_ordering()
+            .is_none_or(|order| order.iter().all(is_preserved))
     }
 
     /// Describes the location of the shards, for `EXPLAIN`.
     fn describe_placement(&self) -> String {
         let shards = self.config.shards.iter();
-        let nodes: BTreeSet<Option<NodeId>> =
-            shards.map(|shard| self.config.nodes.get(shard).copied().or_else(|| self.cluster.leader(*shard))).collect();
-        let name = |node: NodeId| self.cluster.node(node).map_or_else(|| node.to_string(), |n| n.name);
-        let mut names: Vec<String> = nodes.into_iter().map(|node| node.map_or_else(|| "unknown".to_owned(), name)).collect();
+        let nodes: BTreeSet<Option<NodeId>> = shards
+            .map(|shard| {
+                self.config
+                    .nodes
+                    .get(shard)
+                    .copied()
+                    .or_else(|| self.cluster.leader(*shard))
+            })
+            .collect();
+        let name = |node: NodeId| {
+            self.cluster
+                .node(node)
+                .map_or_else(|| node.to_string(), |n| n.name)
+        };
+        let mut names: Vec<String> = nodes
+            .into_iter()
+            .map(|node| node.map_or_else(|| "unknown".to_owned(), name))
+            .collect();
         names.sort();
-        format!("{} of {} shards, nodes=[{}]", self.config.shards.len(), self.cluster.shards().len(), names.join(", "))
+        format!(
+            "{} of {} shards, nodes=[{}]",
+            self.config.shards.len(),
+            self.cluster.shards().len(),
+            names.join(", ")
+        )
     }
 
     fn time_column(&self) -> Option<usize> {
-        self.config.request.projection.iter().position(|c| *c == ScanColumn::Time)
+        self.config
+            .request
+            .projection
+            .iter()
+            .position(|c| *c == ScanColumn::Time)
     }
 }
 
@@ -236,11 +329,22 @@ pub(crate) fn is_dynamic_filter(filter: &Arc<dyn PhysicalExpr>) -> bool {
 /// Returns the longest prefix of the storage order that the projection contains: the tags in key
 /// order with nulls first, then the time.
 fn storage_ordering(request: &ScanRequest, schema: &SchemaRef) -> Option<Vec<PhysicalSortExpr>> {
-    let key = request.table.tags().into_iter().map(|c| ScanColumn::Column(c.id)).chain([ScanColumn::Time]);
-    let options = SortOptions { descending: false, nulls_first: true };
+    let key = request
+        .table
+        .tags()
+        .into_iter()
+        .map(|c| ScanColumn::Column(c.id))
+        .chain([ScanColumn::Time]);
+    let options = SortOptions {
+        descending: false,
+        nulls_first: true,
+    };
     let order: Vec<PhysicalSortExpr> = key
         .map_while(|column| request.projection.iter().position(|p| *p == column))
-        .map(|i| PhysicalSortExpr { expr: Arc::new(Column::new(schema.field(i).name(), i)), options })
+        .map(|i| PhysicalSortExpr {
+            expr: Arc::new(Column::new(schema.field(i).name(), i)),
+            options,
+        })
         .collect();
     (!order.is_empty()).then_some(order)
 }
@@ -260,7 +364,10 @@ impl ExecutionPlan for ShardScanExec {
 
     /// Reports the dynamic filters that the scan uses. Their producers drop filters that have no
     /// consumer.
-    fn apply_expressions(&self, f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>) -> Result<TreeNodeRecursion> {
+    fn apply_expressions(
+        &self,
+        f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
+    ) -> Result<TreeNodeRecursion> {
         for filter in self.config.time_filter.filters() {
             if f(filter)? == TreeNodeRecursion::Stop {
                 return Ok(TreeNodeRecursion::Stop);
@@ -270,7 +377,10 @@ impl ExecutionPlan for ShardScanExec {
     }
 
     #[allow(deprecated)] // The trait still requires it; DataFusion calls `replace_children`.
-    fn with_new_children(self: Arc<Self>, _children: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
+    fn with_new_children(
+        self: Arc<Self>,
+        _children: Vec<Arc<dyn ExecutionPlan>>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         Ok(self)
     }
 
@@ -286,11 +396,17 @@ impl ExecutionPlan for ShardScanExec {
         Some(self.metrics.clone_inner())
     }
 
-    fn statistics_from_inputs(&self, _inputs: &[Arc<Statistics>], args: &StatisticsArgs) -> Result<Arc<Statistics>> {
+    fn statistics_from_inputs(
+        &self,
+        _inputs: &[Arc<Statistics>],
+        args: &StatisticsArgs,
+    ) -> Result<Arc<Statistics>> {
         let mut statistics = Statistics::new_unknown(&self.schema());
         let rows: Option<u64> = match args.partition() {
             Some(i) => self.config.row_estimates.get(i).copied().flatten(),
-            None if self.config.row_estimates.len() == self.config.shards.len() => self.config.row_estimates.iter().copied().sum(),
+            None if self.config.row_estimates.len() == self.config.shards.len() => {
+                self.config.row_estimates.iter().copied().sum()
+            }
             None => None,
         };
         if let Some(rows) = rows {
@@ -307,9 +423,22 @@ impl ExecutionPlan for ShardScanExec {
         filters: ChildPushdownResult,
         _config: &ConfigOptions,
     ) -> Result<FilterPushdownPropagation<Arc<dyn ExecutionPlan>>> {
-        let dynamic_filters: Vec<_> = filters.parent_filters.iter().map(|f| f.filter.clone()).filter(is_dynamic_filter).collect();
-        let propagation = FilterPushdownPropagation::with_parent_pushdown_result(vec![PushedDown::No; filters.parent_filters.len()]);
-        if phase != FilterPushdownPhase::Post || dynamic_filters.is_empty() || self.config.time_order.is_none() {
+        let dynamic_filters: Vec<_> = filters
+            .parent_filters
+            .iter()
+            .map(|f| f.filter.clone())
+            .filter(is_dynamic_filter)
+            .collect();
+        let propagation = FilterPushdownPropagation::with_parent_pushdown_result(vec![
+                PushedDown::No;
+                filters
+                    .parent_filters
+                    .len()
+            ]);
+        if phase != FilterPushdownPhase::Post
+            || dynamic_filters.is_empty()
+            || self.config.time_order.is_none()
+        {
             return Ok(propagation);
         }
         let mut linked = self.clone();
@@ -329,7 +458,11 @@ impl ExecutionPlan for ShardScanExec {
         self.config.limit
     }
 
-    fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
+    fn execute(
+        &self,
+        partition: usize,
+        context: Arc<TaskContext>,
+    ) -> Result<SendableRecordBatchStream> {
         let query_ctx = QueryContext::from_config(context.session_config())?;
         let schema = self.schema();
         let Some(&shard) = self.config.shards.get(partition) else {
@@ -337,8 +470,18 @@ impl ExecutionPlan for ShardScanExec {
         };
         let baseline = BaselineMetrics::new(&self.metrics, partition);
         let scanned = MetricBuilder::new(&self.metrics).counter(ROWS_SCANNED, partition);
-        let limiter = OutputLimiter { query_ctx: query_ctx.clone(), remaining: self.config.limit.unwrap_or(usize::MAX), baseline, scanned };
-        let node = self.config.nodes.get(&shard).copied().or_else(|| query_ctx.placement().node_of(shard));
+        let limiter = OutputLimiter {
+            query_ctx: query_ctx.clone(),
+            remaining: self.config.limit.unwrap_or(usize::MAX),
+            baseline,
+            scanned,
+        };
+        let node = self
+            .config
+            .nodes
+            .get(&shard)
+            .copied()
+            .or_else(|| query_ctx.placement().node_of(shard));
         let rows: BoxStream<'static, Result<RecordBatch>> = match node {
             Some(node) if node == query_ctx.placement().local_node() => {
                 let lag = MetricBuilder::new(&self.metrics).gauge(LAG_MS, partition);
@@ -354,17 +497,22 @@ impl ExecutionPlan for ShardScanExec {
                     time_order: self.time_ordered_params(),
                     limiter,
                     lag,
-                    memory: MemoryConsumer::new(format!("ShardScan[{shard}]")).register(context.memory_pool()),
+                    memory: MemoryConsumer::new(format!("ShardScan[{shard}]"))
+                        .register(context.memory_pool()),
                     pool: context.memory_pool().clone(),
                 };
                 stream::once(read.start()).try_flatten().boxed()
             }
             Some(node) => {
                 let spec = ScanSpec::for_shard(&self.config, shard, node);
-                stream::once(scan_remote(query_ctx, shard, node, spec, limiter)).try_flatten().boxed()
+                stream::once(scan_remote(query_ctx, shard, node, spec, limiter))
+                    .try_flatten()
+                    .boxed()
             }
             None if query_ctx.partial == PartialResults::Allow => {
-                query_ctx.skip_shard(shard).map_err(|e| query_ctx.wrap_error(e))?;
+                query_ctx
+                    .skip_shard(shard)
+                    .map_err(|e| query_ctx.wrap_error(e))?;
                 stream::empty().boxed()
             }
             None => return Err(query_ctx.wrap_error(cluster::Error::NoLeader { shard }.into())),
@@ -382,19 +530,23 @@ async fn scan_remote(
     limiter: OutputLimiter,
 ) -> Result<BoxStream<'static, Result<RecordBatch>>> {
     let error_ctx = query_ctx.clone();
-    let rows = calls::scan_shard(query_ctx.clone(), node, spec).await.map_err(|e| error_ctx.wrap_error(e))?;
+    let rows = calls::scan_shard(query_ctx.clone(), node, spec)
+        .await
+        .map_err(|e| error_ctx.wrap_error(e))?;
     query_ctx.record_shard_read(shard);
     let rows = rows.map_err(move |e| error_ctx.wrap_error(e));
-    Ok(stream::try_unfold((rows, limiter), |(mut rows, mut limiter)| async move {
-        if limiter.remaining > 0
-            && let Some(batch) = rows.try_next().await?
-        {
-            return Ok(Some((limiter.emit(batch), (rows, limiter))));
-        }
-        limiter.baseline.done();
-        Ok(None)
-    })
-    .boxed())
+    Ok(
+        stream::try_unfold((rows, limiter), |(mut rows, mut limiter)| async move {
+            if limiter.remaining > 0
+                && let Some(batch) = rows.try_next().await?
+            {
+                return Ok(Some((limiter.emit(batch), (rows, limiter))));
+            }
+            limiter.baseline.done();
+            Ok(None)
+        })
+        .boxed(),
+    )
 }
 
 /// Counts the output rows of a scan and enforces its limit.
@@ -427,15 +579,38 @@ impl DisplayAs for ShardScanExec {
             ScanKind::LatestIfCached => "latest row of each series if cached",
         };
         let shards: Vec<String> = self.config.shards.iter().map(ToString::to_string).collect();
-        let names: Vec<String> = self.schema().fields().iter().map(|c| c.name().clone()).collect();
-        write!(f, "ShardScanExec: table={}, {kind}, shards=[{}] ({})", self.config.name, shards.join(", "), self.describe_placement())?;
+        let names: Vec<String> = self
+            .schema()
+            .fields()
+            .iter()
+            .map(|c| c.name().clone())
+            .collect();
+        write!(
+            f,
+            "ShardScanExec: table={}, {kind}, shards=[{}] ({})",
+            self.config.name,
+            shards.join(", "),
+            self.describe_placement()
+        )?;
         write!(f, ", columns=[{}]", names.join(", "))?;
-        let (start, last) = (*self.config.request.times.start(), *self.config.request.times.end());
+        let (start, last) = (
+            *self.config.request.times.start(),
+            *self.config.request.times.end(),
+        );
         if (start, last) != (i64::MIN, i64::MAX) {
-            write!(f, ", time={}..={}", format_time_bound(start), format_time_bound(last))?;
+            write!(
+                f,
+                ", time={}..={}",
+                format_time_bound(start),
+                format_time_bound(last)
+            )?;
         }
         for tag in &self.config.request.tags {
-            write!(f, ", {}", format_tag_filter(&self.config.request.table, tag))?;
+            write!(
+                f,
+                ", {}",
+                format_tag_filter(&self.config.request.table, tag)
+            )?;
         }
         match self.time_ordered_params().map(|(direction, ..)| direction) {
             Some(ScanDirection::Newest) => write!(f, ", newest first")?,
@@ -471,7 +646,10 @@ fn format_tag_filter(table: &TableSchema, filter: &storage::TagFilter) -> String
         .values
         .iter()
         .take(MAX_DISPLAYED_VALUES)
-        .map(|v| v.as_ref().map_or("null".to_owned(), |v| format!("'{}'", v.escape_default())))
+        .map(|v| {
+            v.as_ref()
+                .map_or("null".to_owned(), |v| format!("'{}'", v.escape_default()))
+        })
         .collect();
     let more = match filter.values.len().saturating_sub(MAX_DISPLAYED_VALUES) {
         0 => String::new(),

@@ -64,24 +64,44 @@ pub(super) struct LocalScan {
 impl LocalScan {
     /// Acquires the read view and returns the stream of batches.
     pub(super) async fn start(self) -> Result<impl stream::Stream<Item = Result<RecordBatch>>> {
-        let shard_read = self.query_ctx.shard_read(self.shard, self.version).await.map_err(|e| self.query_ctx.wrap_error(e))?;
+        let shard_read = self
+            .query_ctx
+            .shard_read(self.shard, self.version)
+            .await
+            .map_err(|e| self.query_ctx.wrap_error(e))?;
         self.lag.set(self.query_ctx.lag_ms().unwrap_or(0) as usize);
         let stopped = Arc::new(AtomicBool::new(false));
-        let iterator_bytes = shard_read.as_ref().map_or(0, |shard_read| self.estimate_memory(&shard_read.view));
+        let iterator_bytes = shard_read
+            .as_ref()
+            .map_or(0, |shard_read| self.estimate_memory(&shard_read.view));
         self.reserve(iterator_bytes).await?;
         let pending_pull = shard_read.as_ref().map(|shard_read| {
             let view = shard_read.view.clone();
-            let (kind, by_day, optimizations, stopped) = (self.kind, self.by_day, self.query_ctx.optimizations, stopped.clone());
-            let request = ScanRequest { cancelled: stopped.clone(), ..self.request.clone() };
-            let (time_order, short_batch_rows) = (self.time_order.clone(), self.short_batch_threshold());
+            let (kind, by_day, optimizations, stopped) = (
+                self.kind,
+                self.by_day,
+                self.query_ctx.optimizations,
+                stopped.clone(),
+            );
+            let request = ScanRequest {
+                cancelled: stopped.clone(),
+                ..self.request.clone()
+            };
+            let (time_order, short_batch_rows) =
+                (self.time_order.clone(), self.short_batch_threshold());
             on_blocking_thread(move || {
                 let opened = match time_order {
                     None => open_scan(&view, kind, by_day, optimizations, &request),
-                    Some((direction, time, time_filter)) => scan_time_ranges(view, request, direction, time, time_filter),
+                    Some((direction, time, time_filter)) => {
+                        scan_time_ranges(view, request, direction, time, time_filter)
+                    }
                 };
                 match opened {
                     Ok(rows) => pull_batches(rows, 1, short_batch_rows, &stopped),
-                    Err(e) => PullResult { batches: VecDeque::new(), status: PullStatus::Failed(e) },
+                    Err(e) => PullResult {
+                        batches: VecDeque::new(),
+                        status: PullStatus::Failed(e),
+                    },
                 }
             })
         });
@@ -102,16 +122,23 @@ impl LocalScan {
 
     /// Resizes the reservation to `bytes`, waiting for memory if necessary.
     async fn reserve(&self, bytes: usize) -> Result<()> {
-        resize_when_free(&*self.pool, &self.memory, bytes, self.query_ctx.cancellation.time_remaining())
-            .await
-            .map_err(|e| self.query_ctx.wrap_error(e.into()))
+        resize_when_free(
+            &*self.pool,
+            &self.memory,
+            bytes,
+            self.query_ctx.cancellation.time_remaining(),
+        )
+        .await
+        .map_err(|e| self.query_ctx.wrap_error(e.into()))
     }
 
     /// Returns the row count below which a batch triggers one more read in the same pull. A batch
     /// that may already satisfy the consumer does not.
     fn short_batch_threshold(&self) -> usize {
         match self.time_order {
-            None => SHORT_BATCH_ROWS.min(self.request.batch_rows / 2).min(self.limiter.remaining),
+            None => SHORT_BATCH_ROWS
+                .min(self.request.batch_rows / 2)
+                .min(self.limiter.remaining),
             Some(_) => 0,
         }
     }
@@ -121,10 +148,19 @@ impl LocalScan {
     fn estimate_memory(&self, view: &ReadView) -> usize {
         match (self.kind, &self.time_order) {
             (ScanKind::All, None) => view.estimate_scan_bytes(&self.request),
-            (ScanKind::Latest | ScanKind::LatestIfCached, None) => view.estimate_latest_bytes(&self.request),
+            (ScanKind::Latest | ScanKind::LatestIfCached, None) => {
+                view.estimate_latest_bytes(&self.request)
+            }
             (_, Some((direction, ..))) => {
-                let ranges = view.time_ranges(&self.request, *direction).unwrap_or_default();
-                let range_bytes = |times: RangeInclusive<i64>| view.estimate_scan_bytes(&ScanRequest { times, ..self.request.clone() });
+                let ranges = view
+                    .time_ranges(&self.request, *direction)
+                    .unwrap_or_default();
+                let range_bytes = |times: RangeInclusive<i64>| {
+                    view.estimate_scan_bytes(&ScanRequest {
+                        times,
+                        ..self.request.clone()
+                    })
+                };
                 ranges.into_iter().map(range_bytes).max().unwrap_or(0)
             }
         }
@@ -138,7 +174,13 @@ fn open_scan(
     optimizations: Optimizations,
     request: &ScanRequest,
 ) -> storage::Result<BatchIter> {
-    let scan_all = || if by_day { view.scan_by_time(request) } else { view.scan(request) };
+    let scan_all = || {
+        if by_day {
+            view.scan_by_time(request)
+        } else {
+            view.scan(request)
+        }
+    };
     match kind {
         ScanKind::All => scan_all(),
         ScanKind::Latest => latest::latest_rows(view, optimizations, request),
@@ -158,18 +200,27 @@ fn scan_time_ranges(
     let ranges = view.time_ranges(&request, direction)?;
     let scan = move |range: RangeInclusive<i64>| {
         // A filter that cannot be evaluated prunes nothing.
-        let bounds = time_filter.current_range(time).unwrap_or(i64::MIN..=i64::MAX);
+        let bounds = time_filter
+            .current_range(time)
+            .unwrap_or(i64::MIN..=i64::MAX);
         let times = *range.start().max(bounds.start())..=*range.end().min(bounds.end());
         match times.is_empty() {
             true => Ok(Box::new(std::iter::empty()) as BatchIter),
-            false => view.scan_by_time(&ScanRequest { times, ..request.clone() }),
+            false => view.scan_by_time(&ScanRequest {
+                times,
+                ..request.clone()
+            }),
         }
     };
-    Ok(Box::new(ranges.into_iter().flat_map(move |range| scan(range).unwrap_or_else(|e| Box::new(std::iter::once(Err(e)))))))
+    Ok(Box::new(ranges.into_iter().flat_map(move |range| {
+        scan(range).unwrap_or_else(|e| Box::new(std::iter::once(Err(e))))
+    })))
 }
 
 /// Runs a pull on a blocking thread and charges its memory to the query.
-fn on_blocking_thread(work: impl FnOnce() -> PullResult + Send + 'static) -> JoinHandle<PullResult> {
+fn on_blocking_thread(
+    work: impl FnOnce() -> PullResult + Send + 'static,
+) -> JoinHandle<PullResult> {
     let account = MemoryAccount::current();
     tokio::task::spawn_blocking(move || account.charge(work))
 }
@@ -188,21 +239,46 @@ enum PullStatus {
 
 /// Reads up to `n` batches, plus one more if the last has fewer than `short_batch_rows` rows.
 /// Returns early once `stopped` is set.
-fn pull_batches(mut rows: BatchIter, n: usize, short_batch_rows: usize, stopped: &AtomicBool) -> PullResult {
+fn pull_batches(
+    mut rows: BatchIter,
+    n: usize,
+    short_batch_rows: usize,
+    stopped: &AtomicBool,
+) -> PullResult {
     let mut batches: VecDeque<RecordBatch> = VecDeque::with_capacity(n + 1);
     let should_continue = |batches: &VecDeque<RecordBatch>| {
-        let is_below_limit = batches.iter().map(RecordBatch::get_array_memory_size).sum::<usize>() < MAX_PULL_BYTES;
+        let is_below_limit = batches
+            .iter()
+            .map(RecordBatch::get_array_memory_size)
+            .sum::<usize>()
+            < MAX_PULL_BYTES;
         (batches.len() < n && is_below_limit)
-            || (batches.len() == n && batches.back().is_some_and(|batch| batch.num_rows() < short_batch_rows))
+            || (batches.len() == n
+                && batches
+                    .back()
+                    .is_some_and(|batch| batch.num_rows() < short_batch_rows))
     };
     while should_continue(&batches) && !stopped.load(Ordering::Relaxed) {
         match rows.next() {
             Some(Ok(batch)) => batches.push_back(batch),
-            Some(Err(e)) => return PullResult { batches, status: PullStatus::Failed(e) },
-            None => return PullResult { batches, status: PullStatus::End },
+            Some(Err(e)) => {
+                return PullResult {
+                    batches,
+                    status: PullStatus::Failed(e),
+                };
+            }
+            None => {
+                return PullResult {
+                    batches,
+                    status: PullStatus::End,
+                };
+            }
         }
     }
-    PullResult { batches, status: PullStatus::More(rows) }
+    PullResult {
+        batches,
+        status: PullStatus::More(rows),
+    }
 }
 
 /// A local shard scan in progress. Dropping it signals the blocking thread to stop.
@@ -225,26 +301,48 @@ impl LocalScanState {
             if let Some(batch) = self.ready.pop_front() {
                 // If the consumer is slower than the disk, a batch is always ready and the task
                 // never yields, so check for cancellation here.
-                self.scan.query_ctx.cancellation.check().map_err(|e| self.scan.query_ctx.wrap_error(e))?;
+                self.scan
+                    .query_ctx
+                    .cancellation
+                    .check()
+                    .map_err(|e| self.scan.query_ctx.wrap_error(e))?;
                 return Ok(Some(self.scan.limiter.emit(batch)));
             }
             if let Some(rows) = self.paused.take() {
                 self.start_pull(rows, 1);
             }
-            let Some(handle) = self.pending_pull.take() else { break };
-            let pulled = handle.await.map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?;
-            let ready_bytes: usize = pulled.batches.iter().map(RecordBatch::get_array_memory_size).sum();
+            let Some(handle) = self.pending_pull.take() else {
+                break;
+            };
+            let pulled = handle
+                .await
+                .map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?;
+            let ready_bytes: usize = pulled
+                .batches
+                .iter()
+                .map(RecordBatch::get_array_memory_size)
+                .sum();
             let reserved = match pulled.status {
                 PullStatus::Failed(_) => Ok(()),
                 // Only wait for small pulls: while waiting, the batches are in memory but not
                 // reserved.
-                _ if ready_bytes <= 2 * MAX_PULL_BYTES => self.scan.reserve(self.iterator_bytes + ready_bytes).await,
-                _ => self.scan.memory.try_resize(self.iterator_bytes + ready_bytes).map_err(|e| self.scan.query_ctx.wrap_error(e.into())),
+                _ if ready_bytes <= 2 * MAX_PULL_BYTES => {
+                    self.scan.reserve(self.iterator_bytes + ready_bytes).await
+                }
+                _ => self
+                    .scan
+                    .memory
+                    .try_resize(self.iterator_bytes + ready_bytes)
+                    .map_err(|e| self.scan.query_ctx.wrap_error(e.into())),
             };
             let failure = match pulled.status {
                 _ if reserved.is_err() => reserved.err(),
                 PullStatus::End => None,
-                PullStatus::Failed(e) => Some(self.scan.query_ctx.wrap_error(Error::from_scan_error(self.scan.shard, e))),
+                PullStatus::Failed(e) => Some(
+                    self.scan
+                        .query_ctx
+                        .wrap_error(Error::from_scan_error(self.scan.shard, e)),
+                ),
                 PullStatus::More(rows) => {
                     match self.scan.time_order {
                         Some(_) => self.paused = Some(rows),
@@ -254,7 +352,12 @@ impl LocalScanState {
                 }
             };
             if let Some(shard_read) = self.unconfirmed.take()
-                && !self.scan.query_ctx.confirm(self.scan.shard, &shard_read).await.map_err(|e| self.scan.query_ctx.wrap_error(e))?
+                && !self
+                    .scan
+                    .query_ctx
+                    .confirm(self.scan.shard, &shard_read)
+                    .await
+                    .map_err(|e| self.scan.query_ctx.wrap_error(e))?
             {
                 break;
             }
@@ -270,7 +373,9 @@ impl LocalScanState {
 
     fn start_pull(&mut self, rows: BatchIter, n: usize) {
         let (stopped, short_batch_rows) = (self.stopped.clone(), self.scan.short_batch_threshold());
-        self.pending_pull = Some(on_blocking_thread(move || pull_batches(rows, n, short_batch_rows, &stopped)));
+        self.pending_pull = Some(on_blocking_thread(move || {
+            pull_batches(rows, n, short_batch_rows, &stopped)
+        }));
     }
 }
 

@@ -16,7 +16,8 @@ use datafusion::logical_expr::expr::WindowFunctionParams;
 use datafusion::logical_expr::function::AccumulatorArgs;
 use datafusion::logical_expr::utils::AggregateOrderSensitivity;
 use datafusion::logical_expr::{
-    Accumulator, AggregateUDF, AggregateUDFImpl, Expr, LogicalPlan, ReversedUDAF, SetMonotonicity, Signature, WindowFunctionDefinition,
+    Accumulator, AggregateUDF, AggregateUDFImpl, Expr, LogicalPlan, ReversedUDAF, SetMonotonicity,
+    Signature, WindowFunctionDefinition,
 };
 
 use super::{QueryCancellation, hand_off_other_tasks};
@@ -25,23 +26,38 @@ use crate::error::Error;
 
 /// Wraps every window aggregate of an optimized plan in a [`CancellableAggregate`]. Window
 /// functions are never sent to another node.
-pub(crate) fn with_cancellable_window_aggregates(plan: LogicalPlan, cancellation: &Arc<QueryCancellation>) -> Result<LogicalPlan> {
+pub(crate) fn with_cancellable_window_aggregates(
+    plan: LogicalPlan,
+    cancellation: &Arc<QueryCancellation>,
+) -> Result<LogicalPlan> {
     let wrap = |mut subexpr: Expr, input_schema: &DFSchema| {
         if let Expr::WindowFunction(window) = &mut subexpr
             && let WindowFunctionDefinition::AggregateUDF(function) = &mut window.fun
         {
-            let is_non_string = |column| input_schema.field_from_column(column).is_ok_and(|field| !field.data_type().is_string());
-            let filters_by_strings =
-                window.params.filter.as_ref().is_some_and(|filter| !filter.column_refs().into_iter().all(is_non_string));
-            *function = CancellableAggregate::new_udf(function.clone(), cancellation, filters_by_strings);
+            let is_non_string = |column| {
+                input_schema
+                    .field_from_column(column)
+                    .is_ok_and(|field| !field.data_type().is_string())
+            };
+            let filters_by_strings = window
+                .params
+                .filter
+                .as_ref()
+                .is_some_and(|filter| !filter.column_refs().into_iter().all(is_non_string));
+            *function =
+                CancellableAggregate::new_udf(function.clone(), cancellation, filters_by_strings);
             return Ok(Transformed::yes(subexpr));
         }
         Ok(Transformed::no(subexpr))
     };
     let plan = plan.transform_up(|node| {
-        let LogicalPlan::Window(window) = &node else { return Ok(Transformed::no(node)) };
+        let LogicalPlan::Window(window) = &node else {
+            return Ok(Transformed::no(node));
+        };
         let input_schema = window.input.schema().clone();
-        node.map_expressions(|expression| expression.transform_up(|subexpr| wrap(subexpr, &input_schema)))
+        node.map_expressions(|expression| {
+            expression.transform_up(|subexpr| wrap(subexpr, &input_schema))
+        })
     })?;
     Ok(plan.data)
 }
@@ -49,7 +65,10 @@ pub(crate) fn with_cancellable_window_aggregates(plan: LogicalPlan, cancellation
 /// Returns whether a window aggregate may have a `FILTER` that reads string columns. DataFusion's
 /// operator does not expose that.
 pub(crate) fn may_filter_by_strings(function: &AggregateUDF) -> bool {
-    function.inner().downcast_ref::<CancellableAggregate>().is_none_or(|aggregate| aggregate.filters_by_strings)
+    function
+        .inner()
+        .downcast_ref::<CancellableAggregate>()
+        .is_none_or(|aggregate| aggregate.filters_by_strings)
 }
 
 /// Wraps an aggregate function with cancellation checks. To the planner it looks like the function
@@ -62,12 +81,23 @@ struct CancellableAggregate {
 }
 
 impl CancellableAggregate {
-    fn new_udf(function: Arc<AggregateUDF>, cancellation: &Arc<QueryCancellation>, filters_by_strings: bool) -> Arc<AggregateUDF> {
-        Arc::new(AggregateUDF::new_from_impl(CancellableAggregate { function, cancellation: cancellation.clone(), filters_by_strings }))
+    fn new_udf(
+        function: Arc<AggregateUDF>,
+        cancellation: &Arc<QueryCancellation>,
+        filters_by_strings: bool,
+    ) -> Arc<AggregateUDF> {
+        Arc::new(AggregateUDF::new_from_impl(CancellableAggregate {
+            function,
+            cancellation: cancellation.clone(),
+            filters_by_strings,
+        }))
     }
 
     fn wrap_accumulator(&self, inner: Box<dyn Accumulator>) -> Box<dyn Accumulator> {
-        Box::new(CancellableAccumulator { inner, cancellation: self.cancellation.clone() })
+        Box::new(CancellableAccumulator {
+            inner,
+            cancellation: self.cancellation.clone(),
+        })
     }
 }
 
@@ -108,11 +138,16 @@ impl AggregateUDFImpl for CancellableAggregate {
         Ok(self.wrap_accumulator(self.function.inner().accumulator(args)?))
     }
 
-    fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        Ok(self.wrap_accumulator(match moving::sliding_accumulator(self.name(), &args) {
-            Some(custom) => custom,
-            None => self.function.inner().create_sliding_accumulator(args)?,
-        }))
+    fn create_sliding_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn Accumulator>> {
+        Ok(
+            self.wrap_accumulator(match moving::sliding_accumulator(self.name(), &args) {
+                Some(custom) => custom,
+                None => self.function.inner().create_sliding_accumulator(args)?,
+            }),
+        )
     }
 
     fn order_sensitivity(&self) -> AggregateOrderSensitivity {

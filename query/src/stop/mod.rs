@@ -34,7 +34,8 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::coop::CooperativeExec;
 use datafusion::physical_plan::joins::utils::JoinFilter;
 use datafusion::physical_plan::joins::{
-    CrossJoinExec, HashJoinExec, NestedLoopJoinExec, NestedLoopJoinExecBuilder, PiecewiseMergeJoinExec, SortMergeJoinExec,
+    CrossJoinExec, HashJoinExec, NestedLoopJoinExec, NestedLoopJoinExecBuilder,
+    PiecewiseMergeJoinExec, SortMergeJoinExec,
 };
 use datafusion_proto::protobuf::PhysicalExprNode;
 
@@ -63,7 +64,12 @@ pub(crate) struct QueryCancellation {
 impl QueryCancellation {
     /// Creates the state for query `id`, with a deadline of `timeout` from now.
     pub(crate) fn timeout(id: u64, timeout: Duration) -> Arc<QueryCancellation> {
-        Arc::new(QueryCancellation { id, state: AtomicU8::new(RUNNING), deadline: Instant::now() + timeout, timeout })
+        Arc::new(QueryCancellation {
+            id,
+            state: AtomicU8::new(RUNNING),
+            deadline: Instant::now() + timeout,
+            timeout,
+        })
     }
 
     /// Returns the deadline.
@@ -78,7 +84,9 @@ impl QueryCancellation {
 
     /// Returns the error for a query that has passed its deadline.
     pub(crate) fn deadline_error(&self) -> Error {
-        Error::DeadlineExceeded { timeout: self.timeout }
+        Error::DeadlineExceeded {
+            timeout: self.timeout,
+        }
     }
 
     /// Returns the error for a query that was killed.
@@ -93,7 +101,9 @@ impl QueryCancellation {
 
     /// Marks the query as abandoned by its client.
     pub(crate) fn abandon(&self) {
-        let _ = self.state.compare_exchange(RUNNING, ABANDONED, Ordering::Relaxed, Ordering::Relaxed); // Do not overwrite a kill.
+        let _ =
+            self.state
+                .compare_exchange(RUNNING, ABANDONED, Ordering::Relaxed, Ordering::Relaxed); // Do not overwrite a kill.
     }
 
     /// Fails if the query was killed or abandoned, has passed its deadline, or exceeds the memory
@@ -111,15 +121,21 @@ impl QueryCancellation {
 /// Checks the query that the current thread works for. For functions and rules, which have no query
 /// context.
 pub(crate) fn check_current() -> Result<()> {
-    MemoryAccount::current().cancellation().map_or(Ok(()), QueryCancellation::check).map_err(|e| match e {
-        // This variant keeps its classification when it is sent to another node.
-        Error::MemoryLimitExceeded { message } => DataFusionError::ResourcesExhausted(message),
-        other => other.into_datafusion(),
-    })
+    MemoryAccount::current()
+        .cancellation()
+        .map_or(Ok(()), QueryCancellation::check)
+        .map_err(|e| match e {
+            // This variant keeps its classification when it is sent to another node.
+            Error::MemoryLimitExceeded { message } => DataFusionError::ResourcesExhausted(message),
+            other => other.into_datafusion(),
+        })
 }
 
 /// Makes the joins of `plan` cancellable.
-pub(crate) fn make_cancellable(plan: Arc<dyn ExecutionPlan>, cancellation: &Arc<QueryCancellation>) -> Result<Arc<dyn ExecutionPlan>> {
+pub(crate) fn make_cancellable(
+    plan: Arc<dyn ExecutionPlan>,
+    cancellation: &Arc<QueryCancellation>,
+) -> Result<Arc<dyn ExecutionPlan>> {
     let plan = with_cancellable_join_filters(plan, cancellation)?.transform_up(|operator| {
         let is_join = operator.is::<NestedLoopJoinExec>()
             || operator.is::<HashJoinExec>()
@@ -127,7 +143,9 @@ pub(crate) fn make_cancellable(plan: Arc<dyn ExecutionPlan>, cancellation: &Arc<
             || operator.is::<CrossJoinExec>()
             || operator.is::<PiecewiseMergeJoinExec>();
         Ok(match is_join {
-            true => Transformed::yes(Arc::new(CooperativeExec::new(operator)) as Arc<dyn ExecutionPlan>),
+            true => {
+                Transformed::yes(Arc::new(CooperativeExec::new(operator)) as Arc<dyn ExecutionPlan>)
+            }
             false => Transformed::no(operator),
         })
     })?;
@@ -141,36 +159,59 @@ pub(crate) fn with_cancellable_join_filters(
     cancellation: &Arc<QueryCancellation>,
 ) -> Result<Arc<dyn ExecutionPlan>> {
     let wrap = |filter: &JoinFilter| {
-        let expression = Arc::new(CancellableFilter { inner: filter.expression().clone(), cancellation: cancellation.clone() });
-        JoinFilter::new(expression, filter.column_indices().to_vec(), filter.schema().clone())
+        let expression = Arc::new(CancellableFilter {
+            inner: filter.expression().clone(),
+            cancellation: cancellation.clone(),
+        });
+        JoinFilter::new(
+            expression,
+            filter.column_indices().to_vec(),
+            filter.schema().clone(),
+        )
     };
     let plan = plan.transform_up(|operator| {
-        let join: Arc<dyn ExecutionPlan> = if let Some(join) = operator.downcast_ref::<NestedLoopJoinExec>() {
-            let Some(filter) = join.filter() else { return Ok(Transformed::no(operator)) };
-            Arc::new(NestedLoopJoinExecBuilder::from(join).with_filter(Some(wrap(filter))).build()?)
-        } else if let Some(join) = operator.downcast_ref::<HashJoinExec>() {
-            // A join that only tests for a match can go through all pairs without producing a row.
-            let emits_pairs = matches!(join.join_type(), JoinType::Inner | JoinType::Left | JoinType::Right | JoinType::Full);
-            let filter = match join.filter() {
-                Some(filter) => wrap(filter),
-                None if emits_pairs => return Ok(Transformed::no(operator)),
-                None => wrap(&JoinFilter::new(lit(true), Vec::new(), Arc::new(Schema::empty()))),
+        let join: Arc<dyn ExecutionPlan> =
+            if let Some(join) = operator.downcast_ref::<NestedLoopJoinExec>() {
+                let Some(filter) = join.filter() else {
+                    return Ok(Transformed::no(operator));
+                };
+                Arc::new(
+                    NestedLoopJoinExecBuilder::from(join)
+                        .with_filter(Some(wrap(filter)))
+                        .build()?,
+                )
+            } else if let Some(join) = operator.downcast_ref::<HashJoinExec>() {
+                // A join that only tests for a match can go through all pairs without producing a row.
+                let emits_pairs = matches!(
+                    join.join_type(),
+                    JoinType::Inner | JoinType::Left | JoinType::Right | JoinType::Full
+                );
+                let filter = match join.filter() {
+                    Some(filter) => wrap(filter),
+                    None if emits_pairs => return Ok(Transformed::no(operator)),
+                    None => wrap(&JoinFilter::new(
+                        lit(true),
+                        Vec::new(),
+                        Arc::new(Schema::empty()),
+                    )),
+                };
+                join.builder().with_filter(Some(filter)).build_exec()?
+            } else if let Some(join) = operator.downcast_ref::<SortMergeJoinExec>() {
+                let Some(filter) = join.filter() else {
+                    return Ok(Transformed::no(operator));
+                };
+                Arc::new(SortMergeJoinExec::try_new(
+                    join.left().clone(),
+                    join.right().clone(),
+                    join.on().to_vec(),
+                    Some(wrap(filter)),
+                    join.join_type(),
+                    join.sort_options().to_vec(),
+                    join.null_equality(),
+                )?)
+            } else {
+                return Ok(Transformed::no(operator));
             };
-            join.builder().with_filter(Some(filter)).build_exec()?
-        } else if let Some(join) = operator.downcast_ref::<SortMergeJoinExec>() {
-            let Some(filter) = join.filter() else { return Ok(Transformed::no(operator)) };
-            Arc::new(SortMergeJoinExec::try_new(
-                join.left().clone(),
-                join.right().clone(),
-                join.on().to_vec(),
-                Some(wrap(filter)),
-                join.join_type(),
-                join.sort_options().to_vec(),
-                join.null_equality(),
-            )?)
-        } else {
-            return Ok(Transformed::no(operator));
-        };
         Ok(Transformed::yes(join))
     })?;
     Ok(plan.data)
@@ -191,7 +232,10 @@ thread_local! {
 /// Hands this thread's other tasks to another thread, unless that was done recently.
 fn hand_off_other_tasks() {
     let now = Instant::now();
-    if LAST_HAND_OFF.get().is_none_or(|last| now - last >= HAND_OFF_INTERVAL) {
+    if LAST_HAND_OFF
+        .get()
+        .is_none_or(|last| now - last >= HAND_OFF_INTERVAL)
+    {
         LAST_HAND_OFF.set(Some(now));
         tokio::task::block_in_place(|| ());
     }
@@ -220,11 +264,20 @@ impl PhysicalExpr for CancellableFilter {
         vec![&self.inner]
     }
 
-    fn with_new_children(self: Arc<Self>, mut children: Vec<Arc<dyn PhysicalExpr>>) -> Result<Arc<dyn PhysicalExpr>> {
-        Ok(Arc::new(CancellableFilter { inner: children.swap_remove(0), cancellation: self.cancellation.clone() }))
+    fn with_new_children(
+        self: Arc<Self>,
+        mut children: Vec<Arc<dyn PhysicalExpr>>,
+    ) -> Result<Arc<dyn PhysicalExpr>> {
+        Ok(Arc::new(CancellableFilter {
+            inner: children.swap_remove(0),
+            cancellation: self.cancellation.clone(),
+        }))
     }
 
-    fn try_to_proto(&self, context: &PhysicalExprEncodeCtx<'_>) -> Result<Option<PhysicalExprNode>> {
+    fn try_to_proto(
+        &self,
+        context: &PhysicalExprEncodeCtx<'_>,
+    ) -> Result<Option<PhysicalExprNode>> {
         context.encode_child(&self.inner).map(Some)
     }
 

@@ -22,17 +22,26 @@ type PhysicalRuleRef = Arc<dyn PhysicalOptimizerRule + Send + Sync>;
 
 /// Wraps the analyzer rules.
 pub(crate) fn analyzer_rules(rules: Vec<AnalyzerRuleRef>) -> Vec<AnalyzerRuleRef> {
-    rules.into_iter().map(|rule| Arc::new(CancellableRule(rule)) as AnalyzerRuleRef).collect()
+    rules
+        .into_iter()
+        .map(|rule| Arc::new(CancellableRule(rule)) as AnalyzerRuleRef)
+        .collect()
 }
 
 /// Wraps the logical optimizer rules.
 pub(crate) fn optimizer_rules(rules: Vec<OptimizerRuleRef>) -> Vec<OptimizerRuleRef> {
-    rules.into_iter().map(|rule| Arc::new(CancellableRule(rule)) as OptimizerRuleRef).collect()
+    rules
+        .into_iter()
+        .map(|rule| Arc::new(CancellableRule(rule)) as OptimizerRuleRef)
+        .collect()
 }
 
 /// Wraps the physical optimizer rules.
 pub(crate) fn physical_rules(rules: Vec<PhysicalRuleRef>) -> Vec<PhysicalRuleRef> {
-    rules.into_iter().map(|rule| Arc::new(CancellableRule(rule)) as PhysicalRuleRef).collect()
+    rules
+        .into_iter()
+        .map(|rule| Arc::new(CancellableRule(rule)) as PhysicalRuleRef)
+        .collect()
 }
 
 #[derive(Debug)]
@@ -58,7 +67,11 @@ impl OptimizerRule for CancellableRule<OptimizerRuleRef> {
         self.0.apply_order()
     }
 
-    fn rewrite(&self, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+    fn rewrite(
+        &self,
+        plan: LogicalPlan,
+        config: &dyn OptimizerConfig,
+    ) -> Result<Transformed<LogicalPlan>> {
         check_current()?;
         self.0.rewrite(plan, config)
     }
@@ -73,7 +86,11 @@ impl PhysicalOptimizerRule for CancellableRule<PhysicalRuleRef> {
         self.0.schema_check()
     }
 
-    fn optimize(&self, plan: Arc<dyn ExecutionPlan>, config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         self.0.optimize(plan, config)
     }
 

@@ -16,9 +16,14 @@ use super::check_current;
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
 
 /// Wraps `inner` so that it periodically checks for cancellation.
-pub(crate) fn cancellable_evaluator(inner: Box<dyn PartitionEvaluator>) -> Box<dyn PartitionEvaluator> {
+pub(crate) fn cancellable_evaluator(
+    inner: Box<dyn PartitionEvaluator>,
+) -> Box<dyn PartitionEvaluator> {
     // Many small partitions add up too, so each one checks before its first value.
-    Box::new(CancellableEvaluator { inner, bytes_since_check: CHECK_INTERVAL_BYTES })
+    Box::new(CancellableEvaluator {
+        inner,
+        bytes_since_check: CHECK_INTERVAL_BYTES,
+    })
 }
 
 #[derive(Debug)]
@@ -33,7 +38,9 @@ impl PartitionEvaluator for CancellableEvaluator {
             check_current()?;
             self.bytes_since_check = 0;
         }
-        self.inner.evaluate(values, frame).inspect(|value| self.bytes_since_check += value.size())
+        self.inner
+            .evaluate(values, frame)
+            .inspect(|value| self.bytes_since_check += value.size())
     }
 
     fn evaluate_all(&mut self, values: &[ArrayRef], rows: usize) -> Result<ArrayRef> {

@@ -61,11 +61,25 @@ impl RunAggregateStream {
         metrics: &ExecutionPlanMetricsSet,
     ) -> Result<RunAggregateStream> {
         let order = GroupOrdering::try_new(aggregate.input_order_mode())?;
-        let keys = new_group_values(aggregate.group_expr().group_schema(&aggregate.input().schema())?, &order)?;
-        let accumulators = aggregate.aggr_expr().iter().map(|call| call.create_groups_accumulator()).collect::<Result<Vec<_>>>()?;
-        let memory = MemoryConsumer::new(format!("RunAggregate[{partition}]")).with_can_spill(true).register(context.memory_pool());
+        let keys = new_group_values(
+            aggregate
+                .group_expr()
+                .group_schema(&aggregate.input().schema())?,
+            &order,
+        )?;
+        let accumulators = aggregate
+            .aggr_expr()
+            .iter()
+            .map(|call| call.create_groups_accumulator())
+            .collect::<Result<Vec<_>>>()?;
+        let memory = MemoryConsumer::new(format!("RunAggregate[{partition}]"))
+            .with_can_spill(true)
+            .register(context.memory_pool());
         Ok(RunAggregateStream {
-            input: aggregate.input().execute(partition, context.clone())?.fuse(),
+            input: aggregate
+                .input()
+                .execute(partition, context.clone())?
+                .fuse(),
             has_fallen_back: false,
             rows: 0,
             runs: 0,
@@ -99,7 +113,8 @@ impl RunAggregateStream {
             match batch {
                 Some(groups) if self.has_fallen_back => self.ready = Some(groups),
                 Some(batch) => {
-                    let keys = evaluate_group_by(self.aggregate.group_expr(), &batch)?.swap_remove(0);
+                    let keys =
+                        evaluate_group_by(self.aggregate.group_expr(), &batch)?.swap_remove(0);
                     let runs = partition(&keys)?.ranges();
                     self.rows += batch.num_rows();
                     self.runs += runs.len();
@@ -110,7 +125,8 @@ impl RunAggregateStream {
                     if !self.keys.is_empty() {
                         self.emit_remaining()?;
                     }
-                    self.input = fall_back(&self.aggregate, batch, self.input, self.context.clone())?.fuse();
+                    self.input =
+                        fall_back(&self.aggregate, batch, self.input, self.context.clone())?.fuse();
                     self.has_fallen_back = true;
                 }
                 None if self.keys.is_empty() => {
@@ -128,7 +144,12 @@ impl RunAggregateStream {
 
     /// Aggregates a batch. Emits the complete groups once there are enough, or all groups if the
     /// memory reservation fails.
-    fn aggregate_batch(&mut self, batch: &RecordBatch, keys: &[ArrayRef], rows: Vec<Range<usize>>) -> Result<()> {
+    fn aggregate_batch(
+        &mut self,
+        batch: &RecordBatch,
+        keys: &[ArrayRef],
+        rows: Vec<Range<usize>>,
+    ) -> Result<()> {
         let run_starts = UInt32Array::from_iter_values(rows.iter().map(|rows| rows.start as u32));
         let keys = take_arrays(keys, &run_starts, None)?;
         let (previous_total, mut groups) = (self.keys.len(), Vec::with_capacity(rows.len()));
@@ -137,11 +158,21 @@ impl RunAggregateStream {
         if total > previous_total {
             self.order.new_groups(&keys, &groups, total)?;
         }
-        let runs = Runs { rows, groups, total_groups: total };
-        for (call, accumulator) in self.aggregate.aggr_expr().iter().zip(&mut self.accumulators) {
+        let runs = Runs {
+            rows,
+            groups,
+            total_groups: total,
+        };
+        for (call, accumulator) in self
+            .aggregate
+            .aggr_expr()
+            .iter()
+            .zip(&mut self.accumulators)
+        {
             runs.accumulate(batch, call, accumulator.as_mut())?;
         }
-        let reaches_threshold = |done: &EmitTo| matches!(done, EmitTo::First(groups) if *groups >= self.emit_threshold);
+        let reaches_threshold =
+            |done: &EmitTo| matches!(done, EmitTo::First(groups) if *groups >= self.emit_threshold);
         let emit_to = match self.memory.try_resize(self.memory_size()) {
             Ok(()) => self.order.emit_to().filter(reaches_threshold),
             Err(_) => Some(EmitTo::All),
@@ -166,7 +197,12 @@ impl RunAggregateStream {
     }
 
     fn memory_size(&self) -> usize {
-        self.keys.size() + self.accumulators.iter().map(|accumulator| accumulator.size()).sum::<usize>()
+        self.keys.size()
+            + self
+                .accumulators
+                .iter()
+                .map(|accumulator| accumulator.size())
+                .sum::<usize>()
     }
 
     /// Removes groups and returns them as partial states.
@@ -195,12 +231,19 @@ fn fall_back(
 ) -> Result<SendableRecordBatchStream> {
     let schema = aggregate.input().schema();
     let rows = stream::iter([Ok(batch)]).chain(input);
-    let rows: SendableRecordBatchStream = Box::pin(RecordBatchStreamAdapter::new(schema.clone(), rows));
-    let rest: Arc<dyn PartitionStream> = Arc::new(RemainingInput { schema: schema.clone(), rows: Mutex::new(Some(rows)) });
+    let rows: SendableRecordBatchStream =
+        Box::pin(RecordBatchStreamAdapter::new(schema.clone(), rows));
+    let rest: Arc<dyn PartitionStream> = Arc::new(RemainingInput {
+        schema: schema.clone(),
+        rows: Mutex::new(Some(rows)),
+    });
     let rest = StreamingTableExec::try_new(schema, vec![rest], None, None, false, None)?;
     // The remaining rows keep the input's ordering.
     let options = ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep);
-    aggregate.clone().replace_children(vec![Arc::new(rest)], options)?.execute(0, context)
+    aggregate
+        .clone()
+        .replace_children(vec![Arc::new(rest)], options)?
+        .execute(0, context)
 }
 
 /// Exposes a stream that has already started as the input of an operator.
@@ -215,7 +258,10 @@ impl PartitionStream for RemainingInput {
     }
 
     fn execute(&self, _context: Arc<TaskContext>) -> SendableRecordBatchStream {
-        self.rows.lock().take().expect("an operator executes its input only once")
+        self.rows
+            .lock()
+            .take()
+            .expect("an operator executes its input only once")
     }
 }
 

@@ -43,7 +43,8 @@ use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::repartition::RepartitionExec;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::{
-    ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, Partitioning, PlanProperties, ReplaceChildrenOptions,
+    ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, Partitioning,
+    PlanProperties, ReplaceChildrenOptions,
 };
 use futures::stream;
 
@@ -60,7 +61,11 @@ const SUPPORTED_FUNCTIONS: [&str; 5] = ["avg", "count", "max", "min", "sum"];
 pub(crate) struct RunAggregation;
 
 impl PhysicalOptimizerRule for RunAggregation {
-    fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        _config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         with_run_aggregates(plan)
     }
 
@@ -76,10 +81,17 @@ impl PhysicalOptimizerRule for RunAggregation {
 /// Replaces each eligible partial aggregate in `plan` with a [`RunAggregateExec`].
 pub(crate) fn with_run_aggregates(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
     let plan = plan.transform_up(|operator| {
-        Ok(match operator.downcast_ref::<AggregateExec>().filter(|aggregate| is_eligible(aggregate)) {
-            Some(aggregate) => Transformed::yes(Arc::new(RunAggregateExec::new(aggregate)) as Arc<dyn ExecutionPlan>),
-            None => Transformed::no(operator),
-        })
+        Ok(
+            match operator
+                .downcast_ref::<AggregateExec>()
+                .filter(|aggregate| is_eligible(aggregate))
+            {
+                Some(aggregate) => Transformed::yes(
+                    Arc::new(RunAggregateExec::new(aggregate)) as Arc<dyn ExecutionPlan>
+                ),
+                None => Transformed::no(operator),
+            },
+        )
     })?;
     Ok(plan.data)
 }
@@ -96,7 +108,10 @@ fn is_eligible(aggregate: &AggregateExec) -> bool {
     *aggregate.mode() == AggregateMode::Partial
         && groups.is_single()
         && !groups.is_empty()
-        && groups.expr().iter().all(|(key, _)| key.data_type(&schema).is_ok_and(|kind| !kind.is_nested()))
+        && groups
+            .expr()
+            .iter()
+            .all(|(key, _)| key.data_type(&schema).is_ok_and(|kind| !kind.is_nested()))
         && aggregate.aggr_expr().iter().all(is_supported)
         && aggregate.filter_expr().iter().all(Option::is_none)
         && aggregate.limit_options().is_none()
@@ -111,7 +126,9 @@ fn preserves_scan_order(operator: &Arc<dyn ExecutionPlan>) -> bool {
     let preserves_order = operator.is::<FilterExec>()
         || operator.is::<ProjectionExec>()
         || operator.is::<CooperativeExec>()
-        || operator.downcast_ref::<RepartitionExec>().is_some_and(|r| matches!(r.partitioning(), Partitioning::RoundRobinBatch(_)));
+        || operator
+            .downcast_ref::<RepartitionExec>()
+            .is_some_and(|r| matches!(r.partitioning(), Partitioning::RoundRobinBatch(_)));
     preserves_order && preserves_scan_order(operator.children()[0])
 }
 
@@ -125,7 +142,10 @@ struct RunAggregateExec {
 
 impl RunAggregateExec {
     fn new(aggregate: &AggregateExec) -> RunAggregateExec {
-        RunAggregateExec { aggregate: Arc::new(aggregate.clone()), metrics: ExecutionPlanMetricsSet::new() }
+        RunAggregateExec {
+            aggregate: Arc::new(aggregate.clone()),
+            metrics: ExecutionPlanMetricsSet::new(),
+        }
     }
 }
 
@@ -160,7 +180,10 @@ impl ExecutionPlan for RunAggregateExec {
         self.aggregate.cardinality_effect()
     }
 
-    fn apply_expressions(&self, f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>) -> Result<TreeNodeRecursion> {
+    fn apply_expressions(
+        &self,
+        f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
+    ) -> Result<TreeNodeRecursion> {
         self.aggregate.apply_expressions(f)
     }
 
@@ -171,22 +194,38 @@ impl ExecutionPlan for RunAggregateExec {
     ) -> Result<Arc<dyn ExecutionPlan>> {
         let aggregate = self.aggregate.clone().replace_children(children, options)?;
         Ok(Arc::new(RunAggregateExec::new(
-            aggregate.downcast_ref::<AggregateExec>().expect("replacing the children of an aggregate yields an aggregate"),
+            aggregate
+                .downcast_ref::<AggregateExec>()
+                .expect("replacing the children of an aggregate yields an aggregate"),
         )))
     }
 
     #[allow(deprecated)] // The trait still requires it; DataFusion calls `replace_children`.
-    fn with_new_children(self: Arc<Self>, children: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
-        self.replace_children(children, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))
+    fn with_new_children(
+        self: Arc<Self>,
+        children: Vec<Arc<dyn ExecutionPlan>>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        self.replace_children(
+            children,
+            ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
+        )
     }
 
     fn metrics(&self) -> Option<MetricsSet> {
         Some(self.metrics.clone_inner())
     }
 
-    fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
-        let groups = RunAggregateStream::new(self.aggregate.clone(), partition, context, &self.metrics)?;
-        Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), stream::try_unfold(groups, RunAggregateStream::next_batch))))
+    fn execute(
+        &self,
+        partition: usize,
+        context: Arc<TaskContext>,
+    ) -> Result<SendableRecordBatchStream> {
+        let groups =
+            RunAggregateStream::new(self.aggregate.clone(), partition, context, &self.metrics)?;
+        Ok(Box::pin(RecordBatchStreamAdapter::new(
+            self.schema(),
+            stream::try_unfold(groups, RunAggregateStream::next_batch),
+        )))
     }
 }
 

@@ -50,35 +50,79 @@ struct Case {
     emits_early: bool,
 }
 
-const DEFAULT_CASE: Case =
-    Case { keys: 2, sorted_by: 0, hours: 40, max_run_rows: 200, has_special_floats: false, memory_limit: usize::MAX, emits_early: false };
+const DEFAULT_CASE: Case = Case {
+    keys: 2,
+    sorted_by: 0,
+    hours: 40,
+    max_run_rows: 200,
+    has_special_floats: false,
+    memory_limit: usize::MAX,
+    emits_early: false,
+};
 
 const CASES: [Case; 7] = [
     DEFAULT_CASE,
-    Case { has_special_floats: true, ..DEFAULT_CASE },
-    Case { keys: 1, has_special_floats: true, ..DEFAULT_CASE },
-    Case { sorted_by: 1, max_run_rows: 20, ..DEFAULT_CASE },
-    Case { sorted_by: 2, max_run_rows: 20, ..DEFAULT_CASE },
+    Case {
+        has_special_floats: true,
+        ..DEFAULT_CASE
+    },
+    Case {
+        keys: 1,
+        has_special_floats: true,
+        ..DEFAULT_CASE
+    },
+    Case {
+        sorted_by: 1,
+        max_run_rows: 20,
+        ..DEFAULT_CASE
+    },
+    Case {
+        sorted_by: 2,
+        max_run_rows: 20,
+        ..DEFAULT_CASE
+    },
     // Not all groups fit into memory.
-    Case { hours: 500, max_run_rows: 20, memory_limit: 64 << 10, emits_early: true, ..DEFAULT_CASE },
+    Case {
+        hours: 500,
+        max_run_rows: 20,
+        memory_limit: 64 << 10,
+        emits_early: true,
+        ..DEFAULT_CASE
+    },
     // Falls back to the regular operator.
-    Case { max_run_rows: 3, emits_early: true, ..DEFAULT_CASE },
+    Case {
+        max_run_rows: 3,
+        emits_early: true,
+        ..DEFAULT_CASE
+    },
 ];
 
 fn schema() -> SchemaRef {
-    let fields = [("device", DataType::Utf8View), ("hour", DataType::Int64), ("x", DataType::Float64), ("n", DataType::Int64)];
-    Arc::new(Schema::new(fields.map(|(name, kind)| Field::new(name, kind, true)).to_vec()))
+    let fields = [
+        ("device", DataType::Utf8View),
+        ("hour", DataType::Int64),
+        ("x", DataType::Float64),
+        ("n", DataType::Int64),
+    ];
+    Arc::new(Schema::new(
+        fields
+            .map(|(name, kind)| Field::new(name, kind, true))
+            .to_vec(),
+    ))
 }
 
 fn rows(case: &Case) -> Vec<RecordBatch> {
     let mut seed = 7_u64;
     let mut random_below = |n: u64| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        seed = seed
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) % n
     };
     let mut runs = 0;
     let mut batch = || {
-        let (mut devices, mut hours, mut floats, mut integers) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let (mut devices, mut hours, mut floats, mut integers) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         while devices.len() < 1_024 {
             runs += 1;
             let (device, hour) = match case.sorted_by {
@@ -120,31 +164,81 @@ fn partial_aggregate(case: &Case) -> AggregateExec {
     let call = |(function, value): (&str, &str)| {
         let argument = if value == "*" { lit(1_i64) } else { key(value) };
         let call = AggregateExprBuilder::new(session.udaf(function).unwrap(), vec![argument]);
-        Arc::new(call.schema(schema.clone()).alias(format!("{function}({value})")).build().unwrap())
+        Arc::new(
+            call.schema(schema.clone())
+                .alias(format!("{function}({value})"))
+                .build()
+                .unwrap(),
+        )
     };
-    let order = KEYS[..case.sorted_by].iter().map(|name| PhysicalSortExpr { expr: key(name), options: SortOptions::default() });
+    let order = KEYS[..case.sorted_by].iter().map(|name| PhysicalSortExpr {
+        expr: key(name),
+        options: SortOptions::default(),
+    });
     let order: Vec<LexOrdering> = LexOrdering::new(order).into_iter().collect();
-    let input = MemorySourceConfig::try_new(&[rows(case)], schema.clone(), None).unwrap().try_with_sort_information(order).unwrap();
-    let keys = PhysicalGroupBy::new_single(KEYS[..case.keys].iter().map(|name| (key(name), (*name).to_owned())).collect());
+    let input = MemorySourceConfig::try_new(&[rows(case)], schema.clone(), None)
+        .unwrap()
+        .try_with_sort_information(order)
+        .unwrap();
+    let keys = PhysicalGroupBy::new_single(
+        KEYS[..case.keys]
+            .iter()
+            .map(|name| (key(name), (*name).to_owned()))
+            .collect(),
+    );
     let calls: Vec<Arc<AggregateFunctionExpr>> = CALLS.into_iter().map(call).collect();
     let filters = vec![None; calls.len()];
     let input = DataSourceExec::from_data_source(input);
-    AggregateExec::try_new(AggregateMode::Partial, keys, calls, filters, input, schema.clone()).unwrap()
+    AggregateExec::try_new(
+        AggregateMode::Partial,
+        keys,
+        calls,
+        filters,
+        input,
+        schema.clone(),
+    )
+    .unwrap()
 }
 
 fn context(memory_limit: usize) -> Arc<TaskContext> {
-    let env = RuntimeEnvBuilder::new().with_memory_pool(Arc::new(GreedyMemoryPool::new(memory_limit))).build_arc().unwrap();
-    Arc::new(TaskContext::default().with_session_config(SessionConfig::new().with_batch_size(100)).with_runtime(env))
+    let env = RuntimeEnvBuilder::new()
+        .with_memory_pool(Arc::new(GreedyMemoryPool::new(memory_limit)))
+        .build_arc()
+        .unwrap();
+    Arc::new(
+        TaskContext::default()
+            .with_session_config(SessionConfig::new().with_batch_size(100))
+            .with_runtime(env),
+    )
 }
 
 /// Runs the final aggregate over partial `states` and returns one line per group.
 async fn finalize(partial: &AggregateExec, states: Vec<RecordBatch>) -> Vec<String> {
     let states = MemorySourceConfig::try_new_exec(&[states], partial.schema(), None).unwrap();
-    let (keys, calls, filters) = (partial.group_expr().as_final(), partial.aggr_expr().to_vec(), partial.filter_expr().to_vec());
-    let final_aggregate = AggregateExec::try_new(AggregateMode::Final, keys, calls, filters, states, partial.input_schema()).unwrap();
-    let groups = collect(Arc::new(final_aggregate), context(usize::MAX)).await.unwrap();
+    let (keys, calls, filters) = (
+        partial.group_expr().as_final(),
+        partial.aggr_expr().to_vec(),
+        partial.filter_expr().to_vec(),
+    );
+    let final_aggregate = AggregateExec::try_new(
+        AggregateMode::Final,
+        keys,
+        calls,
+        filters,
+        states,
+        partial.input_schema(),
+    )
+    .unwrap();
+    let groups = collect(Arc::new(final_aggregate), context(usize::MAX))
+        .await
+        .unwrap();
     let table = pretty_format_batches(&groups).unwrap().to_string();
-    let mut lines: Vec<String> = table.lines().filter(|line| line.starts_with('|')).skip(1).map(str::to_owned).collect();
+    let mut lines: Vec<String> = table
+        .lines()
+        .filter(|line| line.starts_with('|'))
+        .skip(1)
+        .map(str::to_owned)
+        .collect();
     lines.sort();
     lines
 }
@@ -153,19 +247,39 @@ async fn finalize(partial: &AggregateExec, states: Vec<RecordBatch>) -> Vec<Stri
 async fn groups_match_the_regular_aggregate() {
     for case in CASES {
         let partial = partial_aggregate(&case);
-        let expected = collect(Arc::new(partial.clone()), context(usize::MAX)).await.unwrap();
+        let expected = collect(Arc::new(partial.clone()), context(usize::MAX))
+            .await
+            .unwrap();
         let expected = finalize(&partial, expected).await;
-        let states = collect(Arc::new(RunAggregateExec::new(&partial)), context(case.memory_limit)).await.unwrap();
+        let states = collect(
+            Arc::new(RunAggregateExec::new(&partial)),
+            context(case.memory_limit),
+        )
+        .await
+        .unwrap();
         let emitted: usize = states.iter().map(RecordBatch::num_rows).sum();
         assert_eq!(finalize(&partial, states).await, expected, "{case:?}");
-        assert_eq!(emitted > expected.len(), case.emits_early, "{case:?}: {emitted} states of {} groups", expected.len());
+        assert_eq!(
+            emitted > expected.len(),
+            case.emits_early,
+            "{case:?}: {emitted} states of {} groups",
+            expected.len()
+        );
     }
 }
 
 #[tokio::test]
 async fn first_groups_are_emitted_as_soon_as_they_are_complete() {
-    let partial = partial_aggregate(&Case { sorted_by: 2, ..DEFAULT_CASE });
-    let states = collect(Arc::new(RunAggregateExec::new(&partial)), context(usize::MAX)).await.unwrap();
+    let partial = partial_aggregate(&Case {
+        sorted_by: 2,
+        ..DEFAULT_CASE
+    });
+    let states = collect(
+        Arc::new(RunAggregateExec::new(&partial)),
+        context(usize::MAX),
+    )
+    .await
+    .unwrap();
     // The input has more than 100 batches, with about one group each.
     let emitted: Vec<usize> = states.iter().map(RecordBatch::num_rows).collect();
     assert!(emitted[0] < 10 && emitted.len() < 15, "{emitted:?}");
@@ -177,12 +291,20 @@ async fn groups_stay_reserved_until_the_last_is_emitted() {
     for max_run_rows in [20, 3] {
         let context = context(usize::MAX);
         let pool = context.memory_pool().clone();
-        let partial = partial_aggregate(&Case { hours: 500, max_run_rows, ..DEFAULT_CASE });
+        let partial = partial_aggregate(&Case {
+            hours: 500,
+            max_run_rows,
+            ..DEFAULT_CASE
+        });
         let mut states = RunAggregateExec::new(&partial).execute(0, context).unwrap();
         let first = states.try_next().await.unwrap().unwrap();
         // A slice keeps its whole batch alive.
         let batch_bytes = first.get_array_memory_size();
-        assert!(first.num_rows() == 100 && pool.reserved() >= batch_bytes, "{} of {batch_bytes} bytes", pool.reserved());
+        assert!(
+            first.num_rows() == 100 && pool.reserved() >= batch_bytes,
+            "{} of {batch_bytes} bytes",
+            pool.reserved()
+        );
         let mut reserved = batch_bytes;
         while states.try_next().await.unwrap().is_some() {
             reserved = pool.reserved();

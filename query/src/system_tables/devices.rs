@@ -25,17 +25,28 @@ const MAX_TABLES: usize = 1_200;
 
 /// Builds the view that aggregates the devices of all tables.
 pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
-    let Some(database) = query_ctx.catalog.database(&query_ctx.database) else { return empty_table() };
+    let Some(database) = query_ctx.catalog.database(&query_ctx.database) else {
+        return empty_table();
+    };
     if database.tables.len() > MAX_TABLES {
-        return Ok(Arc::new(TooManyTables { tables: database.tables.len() }));
+        return Ok(Arc::new(TooManyTables {
+            tables: database.tables.len(),
+        }));
     }
     let column = |name: &str| Expr::Column(Column::new_unqualified(name));
     let mut inputs = Vec::new();
     for (i, table) in database.tables.values().enumerate() {
-        if !table.column(&database.routing_tag).is_some_and(|c| matches!(c.kind, model::ColumnKind::Tag { .. })) {
+        if !table
+            .column(&database.routing_tag)
+            .is_some_and(|c| matches!(c.kind, model::ColumnKind::Tag { .. }))
+        {
             continue;
         }
-        let source = provider_as_source(Arc::new(ShardedTable::new(database.clone(), table.clone(), ScanKind::All)));
+        let source = provider_as_source(Arc::new(ShardedTable::new(
+            database.clone(),
+            table.clone(),
+            ScanKind::All,
+        )));
         // Aggregate each table separately, in its storage order, before the union.
         let per_table = LogicalPlanBuilder::scan(format!("t{i}"), source, None)?
             .aggregate(
@@ -107,6 +118,9 @@ impl TableProvider for TooManyTables {
         _limit: Option<usize>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         let count = self.tables;
-        plan_err!("system.devices supports at most {MAX_TABLES} tables per database, but this one has {count}: query the tables directly")
+        plan_err!(
+            "system.devices supports at most {MAX_TABLES} tables per database, but this one has \
+             {count}: query the tables directly"
+        )
     }
 }

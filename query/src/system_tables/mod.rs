@@ -24,55 +24,94 @@ use crate::scope::QueryContext;
 use crate::sources::NodeRow;
 
 /// Names of all system tables.
-pub(crate) const NAMES: [&str; 11] =
-    ["nodes", "shards", "files", "databases", "tables", "columns", "queries", "moves", "refused_lines", "settings", "devices"];
+pub(crate) const NAMES: [&str; 11] = [
+    "nodes",
+    "shards",
+    "files",
+    "databases",
+    "tables",
+    "columns",
+    "queries",
+    "moves",
+    "refused_lines",
+    "settings",
+    "devices",
+];
 /// The system tables whose rows are derived from the catalog.
 pub(crate) const CATALOG_TABLES: [&str; 4] = ["databases", "tables", "columns", "devices"];
 
 /// Returns the system table called `name`, if there is one.
-pub(crate) async fn table(name: &str, query_ctx: &QueryContext, engine: &EngineState) -> Result<Option<Arc<dyn TableProvider>>> {
+pub(crate) async fn table(
+    name: &str,
+    query_ctx: &QueryContext,
+    engine: &EngineState,
+) -> Result<Option<Arc<dyn TableProvider>>> {
     let columns = match name {
         "nodes" => columns::nodes(&node_rows(engine).await),
         "shards" => {
-            let (nodes, (mut shards, _)) = futures::join!(node_rows(engine), engine.cluster.cluster_shard_stats());
+            let (nodes, (mut shards, _)) =
+                futures::join!(node_rows(engine), engine.cluster.cluster_shard_stats());
             // Followers keep reporting a dead leader until they elect a new one.
-            let is_unreachable =
-                |leader: &String| nodes.iter().any(|node| node.node_id == *leader && matches!(&*node.state, "down" | "gone"));
-            shards.iter_mut().for_each(|shard| shard.leader = shard.leader.take().filter(|leader| !is_unreachable(leader)));
+            let is_unreachable = |leader: &String| {
+                nodes
+                    .iter()
+                    .any(|node| node.node_id == *leader && matches!(&*node.state, "down" | "gone"))
+            };
+            shards.iter_mut().for_each(|shard| {
+                shard.leader = shard.leader.take().filter(|leader| !is_unreachable(leader))
+            });
             columns::shards(&shards)
         }
         "files" => {
-            let (shards, mut files) = engine.cluster.cluster_file_stats().await.map_err(|e| Error::from(e).into_datafusion())?;
+            let (shards, mut files) = engine
+                .cluster
+                .cluster_file_stats()
+                .await
+                .map_err(|e| Error::from(e).into_datafusion())?;
             // No replica reported on these shards, so the listing would be incomplete.
             for unreported in shards.iter().filter(|shard| shard.applied.is_none()) {
                 let shard = unreported.shard;
                 let error = match (query_ctx.partial, unreported.stopped.clone()) {
                     (PartialResults::Allow, _) => {
-                        query_ctx.skip_shard(shard).map_err(Error::into_datafusion)?;
+                        query_ctx
+                            .skip_shard(shard)
+                            .map_err(Error::into_datafusion)?;
                         continue;
                     }
-                    (PartialResults::Reject, Some(reason)) => cluster::Error::Stopped { group: format!("shard {shard}"), reason },
+                    (PartialResults::Reject, Some(reason)) => cluster::Error::Stopped {
+                        group: format!("shard {shard}"),
+                        reason,
+                    },
                     (PartialResults::Reject, None) => cluster::Error::NoLeader { shard },
                 };
                 return Err(Error::from(error).into_datafusion());
             }
-            files.retain(|(_, file)| query_ctx.only_database.is_none() || query_ctx.catalog.table(file.table).is_some());
+            files.retain(|(_, file)| {
+                query_ctx.only_database.is_none() || query_ctx.catalog.table(file.table).is_some()
+            });
             columns::files(&files, &query_ctx.catalog)
         }
         "databases" => columns::databases(&query_ctx.catalog),
         "tables" => columns::tables(&query_ctx.catalog),
         "columns" => columns::columns(&query_ctx.catalog),
         "queries" => {
-            let mut queries = vec![(engine.cluster.this_node().name.clone(), engine.registry.list())];
+            let mut queries = vec![(
+                engine.cluster.this_node().name.clone(),
+                engine.registry.list(),
+            )];
             queries.extend(calls::list_queries(&engine.cluster).await);
             // A restricted token sees only the text of its own queries, because other queries may
             // name other databases.
-            let redact = |query: QueryInfo| match query_ctx.only_database.is_none() || query.was_issued_by(&query_ctx.access) {
+            let redact = |query: QueryInfo| match query_ctx.only_database.is_none()
+                || query.was_issued_by(&query_ctx.access)
+            {
                 true => query,
                 false => query.redacted(),
             };
             for (_, queries) in &mut queries {
-                let visible = std::mem::take(queries).into_iter().filter(|query| query_ctx.can_see(&query.database));
+                let visible = std::mem::take(queries)
+                    .into_iter()
+                    .filter(|query| query_ctx.can_see(&query.database));
                 *queries = visible.map(redact).collect();
             }
             columns::queries(&queries)
@@ -82,7 +121,12 @@ pub(crate) async fn table(name: &str, query_ctx: &QueryContext, engine: &EngineS
             if engine.cluster.refresh().await.is_err() {
                 tracing::info!("metadata group has no leader; listing cached moves");
             }
-            let node_name = |node| engine.cluster.node(node).map_or_else(|| node.to_string(), |info| info.name);
+            let node_name = |node| {
+                engine
+                    .cluster
+                    .node(node)
+                    .map_or_else(|| node.to_string(), |info| info.name)
+            };
             columns::moves(&engine.cluster.operations(), node_name)
         }
         "refused_lines" => {
@@ -96,7 +140,12 @@ pub(crate) async fn table(name: &str, query_ctx: &QueryContext, engine: &EngineS
         "settings" if query_ctx.only_database.is_some() => columns::settings(&[]),
         "settings" => columns::settings(&(engine.sources.settings)()),
         "devices" => return devices::view(query_ctx).map(Some),
-        "ledger" => return Err(Error::NotImplemented { feature: "the table system.ledger".to_owned() }.into_datafusion()),
+        "ledger" => {
+            return Err(Error::NotImplemented {
+                feature: "the table system.ledger".to_owned(),
+            }
+            .into_datafusion());
+        }
         _ => return Ok(None),
     };
     to_mem_table(columns).map(|t| Some(Arc::new(t) as Arc<dyn TableProvider>))
@@ -106,16 +155,21 @@ pub(crate) async fn table(name: &str, query_ctx: &QueryContext, engine: &EngineS
 /// come from the cluster; `down` means that the node does not respond.
 async fn node_rows(engine: &EngineState) -> Vec<NodeRow> {
     let me = engine.cluster.node_id();
-    let with_states = without_replaced_nodes(engine.cluster.nodes()).into_iter().map(|node| async move {
-        let state = match node.state {
-            NodeState::Gone => "gone",
-            _ if !engine.cluster.is_alive(node.id).await => "down",
-            NodeState::Draining => "draining",
-            NodeState::Active => "ready",
-        };
-        (node, state.to_owned())
-    });
-    let (own, others): (Vec<_>, Vec<_>) = join_all(with_states).await.into_iter().partition(|(node, _)| node.id == me);
+    let with_states = without_replaced_nodes(engine.cluster.nodes())
+        .into_iter()
+        .map(|node| async move {
+            let state = match node.state {
+                NodeState::Gone => "gone",
+                _ if !engine.cluster.is_alive(node.id).await => "down",
+                NodeState::Draining => "draining",
+                NodeState::Active => "ready",
+            };
+            (node, state.to_owned())
+        });
+    let (own, others): (Vec<_>, Vec<_>) = join_all(with_states)
+        .await
+        .into_iter()
+        .partition(|(node, _)| node.id == me);
     let mut nodes = (engine.sources.nodes)();
     for (this, (_, state)) in nodes.iter_mut().zip(own) {
         this.state = state;
@@ -136,13 +190,23 @@ async fn node_rows(engine: &EngineState) -> Vec<NodeRow> {
 /// Omits removed nodes whose name has been reused, for example by a replacement with an empty disk.
 /// Users and the `leader` column identify nodes by name.
 fn without_replaced_nodes(nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
-    let names_in_use: BTreeSet<String> = nodes.iter().filter(|node| node.state != NodeState::Gone).map(|node| node.name.clone()).collect();
-    nodes.into_iter().filter(|node| node.state != NodeState::Gone || !names_in_use.contains(&node.name)).collect()
+    let names_in_use: BTreeSet<String> = nodes
+        .iter()
+        .filter(|node| node.state != NodeState::Gone)
+        .map(|node| node.name.clone())
+        .collect();
+    nodes
+        .into_iter()
+        .filter(|node| node.state != NodeState::Gone || !names_in_use.contains(&node.name))
+        .collect()
 }
 
 /// Builds an in-memory table from `columns`.
 fn to_mem_table(columns: Vec<(&'static str, ArrayRef)>) -> Result<MemTable> {
-    let fields: Vec<Field> = columns.iter().map(|(name, column)| Field::new(*name, column.data_type().clone(), true)).collect();
+    let fields: Vec<Field> = columns
+        .iter()
+        .map(|(name, column)| Field::new(*name, column.data_type().clone(), true))
+        .collect();
     let schema = Arc::new(Schema::new(fields));
     let arrays = columns.into_iter().map(|(_, column)| column).collect();
     let batch = RecordBatch::try_new(schema.clone(), arrays).map_err(DataFusionError::from)?;
@@ -170,8 +234,16 @@ mod tests {
             state,
             is_removed: state == NodeState::Gone,
         };
-        let nodes = [(1, "n1", NodeState::Gone), (2, "n2", NodeState::Gone), (3, "n1", NodeState::Draining), (4, "n3", NodeState::Active)];
-        let ids: Vec<u64> = without_replaced_nodes(nodes.map(node).into()).into_iter().map(|node| node.id.0).collect();
+        let nodes = [
+            (1, "n1", NodeState::Gone),
+            (2, "n2", NodeState::Gone),
+            (3, "n1", NodeState::Draining),
+            (4, "n3", NodeState::Active),
+        ];
+        let ids: Vec<u64> = without_replaced_nodes(nodes.map(node).into())
+            .into_iter()
+            .map(|node| node.id.0)
+            .collect();
         assert_eq!(ids, [2, 3, 4]);
     }
 }

@@ -50,35 +50,77 @@ pub(crate) fn insert_budget_checks(plan: LogicalPlan) -> Result<LogicalPlan> {
             return Ok(Transformed::no(plan_node));
         }
         let schema = merge_schema(&plan_node.inputs());
-        rewrite_node_exprs(plan_node, |expression| wrap_expr(expression, &schema, copy_count > MAX_UNCHECKED_COPIES, false))
+        rewrite_node_exprs(plan_node, |expression| {
+            wrap_expr(
+                expression,
+                &schema,
+                copy_count > MAX_UNCHECKED_COPIES,
+                false,
+            )
+        })
     })?;
     Ok(plan.data)
 }
 
 /// Inserts checks into an expression. `is_checked_by_parent` means that the parent also copies and
 /// is checked next, which keeps a chain from doubling in depth.
-fn wrap_expr(sub_expr: Expr, schema: &DFSchema, check_all: bool, is_checked_by_parent: bool) -> Result<Transformed<Expr>> {
-    let (is_copy, is_materializing) = (copies_large_values(&sub_expr, schema), materializes_views(&sub_expr, schema));
+fn wrap_expr(
+    sub_expr: Expr,
+    schema: &DFSchema,
+    check_all: bool,
+    is_checked_by_parent: bool,
+) -> Result<Transformed<Expr>> {
+    let (is_copy, is_materializing) = (
+        copies_large_values(&sub_expr, schema),
+        materializes_views(&sub_expr, schema),
+    );
     let mut is_first = true;
     let sub_expr = sub_expr.map_children(|child| {
-        let child = wrap_expr(child, schema, check_all, std::mem::take(&mut is_first) && is_copy)?;
-        Ok(if is_materializing { Transformed::yes(BudgetCheck.wrap(child.data)) } else { child })
+        let child = wrap_expr(
+            child,
+            schema,
+            check_all,
+            std::mem::take(&mut is_first) && is_copy,
+        )?;
+        Ok(if is_materializing {
+            Transformed::yes(BudgetCheck.wrap(child.data))
+        } else {
+            child
+        })
     })?;
-    Ok(if check_all && is_copy && !is_checked_by_parent { Transformed::yes(BudgetCheck.wrap(sub_expr.data)) } else { sub_expr })
+    Ok(if check_all && is_copy && !is_checked_by_parent {
+        Transformed::yes(BudgetCheck.wrap(sub_expr.data))
+    } else {
+        sub_expr
+    })
 }
 
 /// Returns whether an expression allocates new values that may be large.
 fn copies_large_values(sub_expr: &Expr, schema: &DFSchema) -> bool {
-    let is_large =
-        |data_type: DataType| is_copied_type(&data_type) || (is_view_type(&data_type) && matches!(sub_expr, Expr::ScalarFunction(_)));
-    matches!(sub_expr, Expr::Cast(_) | Expr::TryCast(_) | Expr::Case(_) | Expr::ScalarFunction(_) | Expr::HigherOrderFunction(_))
-        && sub_expr.get_type(schema).is_ok_and(is_large)
+    let is_large = |data_type: DataType| {
+        is_copied_type(&data_type)
+            || (is_view_type(&data_type) && matches!(sub_expr, Expr::ScalarFunction(_)))
+    };
+    matches!(
+        sub_expr,
+        Expr::Cast(_)
+            | Expr::TryCast(_)
+            | Expr::Case(_)
+            | Expr::ScalarFunction(_)
+            | Expr::HigherOrderFunction(_)
+    ) && sub_expr.get_type(schema).is_ok_and(is_large)
 }
 
 /// Returns whether an expression is a cast that copies shared view data for each row.
 fn materializes_views(sub_expr: &Expr, schema: &DFSchema) -> bool {
-    let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = sub_expr else { return false };
-    is_copied_type(field.data_type()) && expr.get_type(schema).is_ok_and(|data_type| is_view_type(&data_type))
+    let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = sub_expr
+    else {
+        return false;
+    };
+    is_copied_type(field.data_type())
+        && expr
+            .get_type(schema)
+            .is_ok_and(|data_type| is_view_type(&data_type))
 }
 
 /// Identity function that fails if the query is cancelled or its argument is too large to
@@ -91,10 +133,15 @@ impl IdentityFunction for BudgetCheck {
 
     fn inspect(&self, values: &ColumnarValue) -> Result<()> {
         stop::check_current()?;
-        let ColumnarValue::Array(values) = values else { return Ok(()) };
+        let ColumnarValue::Array(values) = values else {
+            return Ok(());
+        };
         match view_data_bytes(values) {
             ..=MAX_UNSPLITTABLE_BYTES => Ok(()),
-            bytes => resources_err!("the strings of one batch would take {bytes} bytes, the limit is {MAX_UNSPLITTABLE_BYTES}"),
+            bytes => resources_err!(
+                "the strings of one batch would take {bytes} bytes, the limit is \
+                 {MAX_UNSPLITTABLE_BYTES}"
+            ),
         }
     }
 }

@@ -24,10 +24,13 @@ const FILTER_BATCH_ROWS: usize = 64;
 /// Applies the limits if the operator is a filter or a round-robin repartition over such a scan.
 pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
     Ok(match operator.downcast_ref::<FilterExec>() {
-        Some(filter) if emits_scanned_strings(filter.input()) => {
-            inspect_output(Arc::new(filter.with_batch_size(FILTER_BATCH_ROWS.min(filter.batch_size()))?), CompactFilterOutput)
+        Some(filter) if emits_scanned_strings(filter.input()) => inspect_output(
+            Arc::new(filter.with_batch_size(FILTER_BATCH_ROWS.min(filter.batch_size()))?),
+            CompactFilterOutput,
+        ),
+        _ if is_round_robin(&operator) && emits_scanned_strings(&operator) => {
+            inspect_output(operator, DisableCoalescing)
         }
-        _ if is_round_robin(&operator) && emits_scanned_strings(&operator) => inspect_output(operator, DisableCoalescing),
         _ => operator,
     })
 }
@@ -35,13 +38,17 @@ pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn
 fn is_round_robin(operator: &Arc<dyn ExecutionPlan>) -> bool {
     operator
         .downcast_ref::<RepartitionExec>()
-        .is_some_and(|repartition| matches!(repartition.partitioning(), Partitioning::RoundRobinBatch(_)) && !repartition.preserve_order())
+        .is_some_and(|repartition| {
+            matches!(repartition.partitioning(), Partitioning::RoundRobinBatch(_))
+                && !repartition.preserve_order()
+        })
 }
 
 /// Returns whether an operator emits the unchanged batches of a scan that reads a string field.
 fn emits_scanned_strings(operator: &Arc<dyn ExecutionPlan>) -> bool {
     let Some(scan) = operator.downcast_ref::<ShardScanExec>() else {
-        return (is_round_robin(operator) || operator.is::<CooperativeExec>()) && emits_scanned_strings(operator.children()[0]);
+        return (is_round_robin(operator) || operator.is::<CooperativeExec>())
+            && emits_scanned_strings(operator.children()[0]);
     };
     let table = &scan.config().request.table;
     operator
@@ -59,7 +66,9 @@ struct CompactFilterOutput;
 
 impl BatchInspector for CompactFilterOutput {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
-        Ok(map_batches(execution.execute()?, |batch| Ok(compact_batch(batch))))
+        Ok(map_batches(execution.execute()?, |batch| {
+            Ok(compact_batch(batch))
+        }))
     }
 }
 
@@ -70,10 +79,22 @@ struct DisableCoalescing;
 
 impl BatchInspector for DisableCoalescing {
     fn execute(&self, mut execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
-        let config = execution.context.session_config().clone().with_batch_size(1);
+        let config = execution
+            .context
+            .session_config()
+            .clone()
+            .with_batch_size(1);
         let (scalar, higher, aggregate, window) = Default::default();
-        execution.context =
-            Arc::new(TaskContext::new(None, String::new(), config, scalar, higher, aggregate, window, execution.context.runtime_env()));
+        execution.context = Arc::new(TaskContext::new(
+            None,
+            String::new(),
+            config,
+            scalar,
+            higher,
+            aggregate,
+            window,
+            execution.context.runtime_env(),
+        ));
         execution.execute()
     }
 }

@@ -16,10 +16,16 @@ const MAX_SETS_PER_FULL_BATCH: usize = 8;
 
 /// Applies the limits if the operator is an aggregate.
 pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    match operator.downcast_ref::<AggregateExec>().map(|aggregate| aggregate.group_expr().groups().len()) {
+    match operator
+        .downcast_ref::<AggregateExec>()
+        .map(|aggregate| aggregate.group_expr().groups().len())
+    {
         None => Ok(operator),
         Some(..=MAX_SETS_PER_FULL_BATCH) => inspect_inputs(operator, SplitLargeBatches),
-        Some(sets) => inspect_inputs(inspect_inputs(operator, SplitForGroupingSets(sets))?, SplitLargeBatches),
+        Some(sets) => inspect_inputs(
+            inspect_inputs(operator, SplitForGroupingSets(sets))?,
+            SplitLargeBatches,
+        ),
     }
 }
 
@@ -41,7 +47,8 @@ struct SplitForGroupingSets(usize);
 
 impl BatchInspector for SplitForGroupingSets {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
-        let rows = (MAX_SETS_PER_FULL_BATCH * execution.batch_rows() / self.0).clamp(1, execution.batch_rows());
+        let rows = (MAX_SETS_PER_FULL_BATCH * execution.batch_rows() / self.0)
+            .clamp(1, execution.batch_rows());
         execution.execute_with(move |batch| Ok(slice_batch(&batch, rows)))
     }
 }

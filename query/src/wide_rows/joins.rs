@@ -8,19 +8,27 @@ use datafusion::arrow::compute::kernels::length::length;
 use datafusion::arrow::datatypes::{DataType, Int32Type};
 use datafusion::common::Result;
 use datafusion::execution::SendableRecordBatchStream;
-use datafusion::physical_plan::joins::{CrossJoinExec, HashJoinExec, NestedLoopJoinExec, PiecewiseMergeJoinExec, SortMergeJoinExec};
+use datafusion::physical_plan::joins::{
+    CrossJoinExec, HashJoinExec, NestedLoopJoinExec, PiecewiseMergeJoinExec, SortMergeJoinExec,
+};
 use datafusion::physical_plan::unnest::UnnestExec;
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
 
 use super::bytes::{CopySize, has_copied_columns};
-use super::watched::{BatchInspector, PartitionExecution, inspect_inputs, inspect_output, slice_batch};
+use super::watched::{
+    BatchInspector, PartitionExecution, inspect_inputs, inspect_output, slice_batch,
+};
 use super::{MAX_UNSPLITTABLE_BYTES, check_row_size};
 use crate::error::Error;
 
 /// Applies the limits if the operator is a join or `UNNEST`.
 pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
     if let Some(unnest) = operator.downcast_ref::<UnnestExec>() {
-        let list_columns = unnest.list_column_indices().iter().map(|list| list.index_in_input_schema).collect();
+        let list_columns = unnest
+            .list_column_indices()
+            .iter()
+            .map(|list| list.index_in_input_schema)
+            .collect();
         return inspect_inputs(operator, UnnestInputCheck { list_columns });
     }
     let is_join = operator.is::<HashJoinExec>()
@@ -28,8 +36,17 @@ pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn
         || operator.is::<CrossJoinExec>()
         || operator.is::<SortMergeJoinExec>()
         || operator.is::<PiecewiseMergeJoinExec>();
-    let operator = if operator.is::<NestedLoopJoinExec>() { forbid_left_reexecution(operator)? } else { operator };
-    match is_join && operator.children().into_iter().any(|input| has_copied_columns(&input.schema())) {
+    let operator = if operator.is::<NestedLoopJoinExec>() {
+        forbid_left_reexecution(operator)?
+    } else {
+        operator
+    };
+    match is_join
+        && operator
+            .children()
+            .into_iter()
+            .any(|input| has_copied_columns(&input.schema()))
+    {
         true => inspect_inputs(operator, JoinInputCheck),
         false => Ok(operator),
     }
@@ -43,7 +60,8 @@ impl BatchInspector for JoinInputCheck {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
         let batch_rows = execution.batch_rows();
         execution.execute_with(move |batch| {
-            check_row_size(CopySize::of_batch(&batch).max_row, batch_rows).map(|()| slice_batch(&batch, batch_rows))
+            check_row_size(CopySize::of_batch(&batch).max_row, batch_rows)
+                .map(|()| slice_batch(&batch, batch_rows))
         })
     }
 }
@@ -59,13 +77,24 @@ impl BatchInspector for UnnestInputCheck {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
         let (list_columns, batch_rows) = (self.list_columns.clone(), execution.batch_rows());
         execution.execute_with(move |batch| {
-            let others = batch.columns().iter().enumerate().filter(|(i, _)| !list_columns.contains(i)).map(|(_, column)| column);
+            let others = batch
+                .columns()
+                .iter()
+                .enumerate()
+                .filter(|(i, _)| !list_columns.contains(i))
+                .map(|(_, column)| column);
             let repeated_bytes = CopySize::of_columns(others).max_row;
             check_row_size(repeated_bytes, batch_rows)?;
             // All elements of one list are emitted in a single batch.
-            let longest = list_columns.iter().map(|i| max_list_len(batch.column(*i))).max().unwrap_or(0);
+            let longest = list_columns
+                .iter()
+                .map(|i| max_list_len(batch.column(*i)))
+                .max()
+                .unwrap_or(0);
             if repeated_bytes.saturating_mul(longest) > MAX_UNSPLITTABLE_BYTES {
-                let message = format!("UNNEST would repeat {repeated_bytes} bytes for each of {longest} list elements");
+                let message = format!(
+                    "UNNEST would repeat {repeated_bytes} bytes for each of {longest} list elements"
+                );
                 return Err(Error::MemoryLimitExceeded { message });
             }
             Ok(slice_batch(&batch, batch_rows))
@@ -79,7 +108,12 @@ fn max_list_len(lists: &dyn Array) -> usize {
     match lists.data_type() {
         DataType::List(field) if !field.data_type().is_nested() => {
             let lengths = length(lists).expect("the array is a list");
-            lengths.as_primitive::<Int32Type>().iter().flatten().max().unwrap_or(0) as usize
+            lengths
+                .as_primitive::<Int32Type>()
+                .iter()
+                .flatten()
+                .max()
+                .unwrap_or(0) as usize
         }
         data_type if data_type.is_nested() => CopySize::of_array(lists).total / size_of::<u64>(),
         _ => 0,
@@ -95,7 +129,10 @@ fn max_list_len(lists: &dyn Array) -> usize {
 fn forbid_left_reexecution(join: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
     let mut inputs: Vec<_> = join.children().into_iter().cloned().collect();
     inputs[0] = inspect_output(inputs[0].clone(), ExecuteOnce::default());
-    join.replace_children(inputs, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep))
+    join.replace_children(
+        inputs,
+        ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep),
+    )
 }
 
 /// Allows the input to be executed only once.
@@ -107,8 +144,13 @@ struct ExecuteOnce {
 impl BatchInspector for ExecuteOnce {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
         if self.was_executed.swap(true, Ordering::Relaxed) {
-            let message = "one side of a join without an equality condition must fit in memory; join on = or filter that side".to_owned();
-            return Err(execution.query_ctx.wrap_error(Error::MemoryLimitExceeded { message }));
+            let message =
+                "one side of a join without an equality condition must fit in memory; join on = \
+                 or filter that side"
+                    .to_owned();
+            return Err(execution
+                .query_ctx
+                .wrap_error(Error::MemoryLimitExceeded { message }));
         }
         execution.execute_with(|batch| Ok(vec![batch]))
     }

@@ -67,13 +67,19 @@ pub(crate) fn apply_batch_limits(
 ) -> Result<Arc<dyn ExecutionPlan>> {
     // Operators beyond a network boundary run on another node, which applies its own limits.
     let stop_at_boundary = |operator: Arc<dyn ExecutionPlan>| {
-        let recursion = if operator.is_network_boundary() { TreeNodeRecursion::Jump } else { TreeNodeRecursion::Continue };
+        let recursion = if operator.is_network_boundary() {
+            TreeNodeRecursion::Jump
+        } else {
+            TreeNodeRecursion::Continue
+        };
         Ok(Transformed::new(operator, false, recursion))
     };
     let plan = plan.transform_down_up(stop_at_boundary, |operator| {
         operator.apply_expressions(&mut |expression| check_constants(expression, batch_rows))?;
         // At most one of these matches the operator.
-        let limited = sorts::limit_operator(groups::limit_operator(joins::limit_operator(operator.clone())?)?)?;
+        let limited = sorts::limit_operator(groups::limit_operator(joins::limit_operator(
+            operator.clone(),
+        )?)?)?;
         let limited = windows::limit_operator(dealt::limit_operator(limited)?, pool)?;
         // Avoid rebuilding the ancestors of an unchanged operator.
         let is_changed = !Arc::ptr_eq(&limited, &operator);
@@ -88,18 +94,25 @@ struct ChargeToAccount;
 
 impl BatchInspector for ChargeToAccount {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
-        let account = MemoryAccount::current_or_new(execution.context.memory_pool().as_ref(), &execution.query_ctx.cancellation)
-            .map_err(|e| execution.query_ctx.wrap_error(e))?;
+        let account = MemoryAccount::current_or_new(
+            execution.context.memory_pool().as_ref(),
+            &execution.query_ctx.cancellation,
+        )
+        .map_err(|e| execution.query_ctx.wrap_error(e))?;
         account.charge_stream(|| execution.execute())
     }
 }
 
 /// Returns an error if an expression has a constant that is too large to repeat in every row of a
 /// batch.
-fn check_constants(expression: &Arc<dyn PhysicalExpr>, batch_rows: usize) -> Result<TreeNodeRecursion> {
+fn check_constants(
+    expression: &Arc<dyn PhysicalExpr>,
+    batch_rows: usize,
+) -> Result<TreeNodeRecursion> {
     expression.apply(|expr| {
         if let Some(constant) = expr.downcast_ref::<Literal>() {
-            check_row_size(constant_size(constant.value())?, batch_rows).map_err(Error::into_datafusion)?;
+            check_row_size(constant_size(constant.value())?, batch_rows)
+                .map_err(Error::into_datafusion)?;
         }
         Ok(TreeNodeRecursion::Continue)
     })
@@ -108,7 +121,9 @@ fn check_constants(expression: &Arc<dyn PhysicalExpr>, batch_rows: usize) -> Res
 fn constant_size(value: &ScalarValue) -> Result<usize> {
     Ok(match value {
         ScalarValue::Utf8(Some(text)) | ScalarValue::LargeUtf8(Some(text)) => text.len(),
-        other if is_copied_type(&other.data_type()) && !other.is_null() => CopySize::of_array(&other.to_array()?).total,
+        other if is_copied_type(&other.data_type()) && !other.is_null() => {
+            CopySize::of_array(&other.to_array()?).total
+        }
         _ => 0,
     })
 }
@@ -116,7 +131,9 @@ fn constant_size(value: &ScalarValue) -> Result<usize> {
 /// Returns [`Error::RowTooWide`] if a full batch of rows of this size would exceed the limit.
 fn check_row_size(row_bytes: usize, batch_rows: usize) -> std::result::Result<(), Error> {
     match row_bytes.saturating_mul(batch_rows) > MAX_BATCH_BYTES {
-        true => Err(Error::RowTooWide { row_bytes: row_bytes as u64 }),
+        true => Err(Error::RowTooWide {
+            row_bytes: row_bytes as u64,
+        }),
         false => Ok(()),
     }
 }
@@ -124,14 +141,20 @@ fn check_row_size(row_bytes: usize, batch_rows: usize) -> std::result::Result<()
 /// Returns the batch size with which to retry after seeing a row of `row_bytes` bytes, or `None` if
 /// a smaller batch cannot help.
 pub(crate) fn reduced_batch_rows(row_bytes: u64, batch_rows: usize) -> Option<usize> {
-    let row_bytes = usize::try_from(row_bytes).ok().filter(|bytes| *bytes <= MAX_BATCH_BYTES)?;
+    let row_bytes = usize::try_from(row_bytes)
+        .ok()
+        .filter(|bytes| *bytes <= MAX_BATCH_BYTES)?;
     Some((TARGET_BATCH_BYTES / row_bytes.max(1)).max(1)).filter(|rows| *rows < batch_rows)
 }
 
 /// Splits a batch into chunks that are small enough to serialize or copy, counting shared strings
 /// once per occurrence.
 pub(crate) fn split_batch(batch: RecordBatch) -> Vec<RecordBatch> {
-    let view_bytes: usize = batch.columns().iter().map(|column| view_data_bytes(column)).sum();
+    let view_bytes: usize = batch
+        .columns()
+        .iter()
+        .map(|column| view_data_bytes(column))
+        .sum();
     if batch.num_rows() < 2 || view_bytes + CopySize::of_batch(&batch).total <= MAX_CHUNK_BYTES {
         return vec![batch];
     }

@@ -24,10 +24,15 @@ const SMALL_BATCH_BYTES: usize = 2 << 20;
 
 /// Applies the limits if the operator is a sort or merge.
 pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    match operator.downcast_ref::<SortExec>().map(|sort| sort.dynamic_expressions_produced().pop()) {
+    match operator
+        .downcast_ref::<SortExec>()
+        .map(|sort| sort.dynamic_expressions_produced().pop())
+    {
         Some(Some(top_k_filter)) => inspect_inputs(operator, TopKPrefilter { top_k_filter }),
         Some(None) => inspect_inputs(operator, SortInputCheck),
-        None if operator.is::<SortPreservingMergeExec>() => inspect_inputs(operator, CompactBatches),
+        None if operator.is::<SortPreservingMergeExec>() => {
+            inspect_inputs(operator, CompactBatches)
+        }
         None => Ok(operator),
     }
 }
@@ -55,7 +60,10 @@ impl BatchInspector for SortInputCheck {
             let bytes = retained_bytes(&batch);
             let row_bytes = BATCHES_PER_MERGE_INPUT * bytes / batch.num_rows().max(1);
             let has_returned_rows = query_ctx.stats.rows_returned.load(Ordering::Relaxed) > 0;
-            if bytes > SMALL_BATCH_BYTES && !has_returned_rows && reduced_batch_rows(row_bytes as u64, batch_rows).is_some() {
+            if bytes > SMALL_BATCH_BYTES
+                && !has_returned_rows
+                && reduced_batch_rows(row_bytes as u64, batch_rows).is_some()
+            {
                 check_row_size(row_bytes, batch_rows)?;
             }
             Ok(vec![batch])
@@ -84,12 +92,26 @@ impl BatchInspector for TopKPrefilter {
 
 /// Returns the rows that pass the top-k filter, plus the last row, from which the sort detects that
 /// no better rows will follow.
-fn top_k_candidates(batch: &RecordBatch, top_k_filter: &Arc<dyn PhysicalExpr>) -> Result<RecordBatch> {
-    let has_string_buffers = |column: &ArrayRef| column.as_string_view_opt().is_some_and(|strings| !strings.data_buffers().is_empty());
+fn top_k_candidates(
+    batch: &RecordBatch,
+    top_k_filter: &Arc<dyn PhysicalExpr>,
+) -> Result<RecordBatch> {
+    let has_string_buffers = |column: &ArrayRef| {
+        column
+            .as_string_view_opt()
+            .is_some_and(|strings| !strings.data_buffers().is_empty())
+    };
     if !batch.columns().iter().any(has_string_buffers) {
         return Ok(batch.clone());
     }
     let passes = top_k_filter.evaluate(batch)?.into_array(batch.num_rows())?;
-    let mask = passes.as_boolean().iter().enumerate().map(|(row, is_better)| is_better == Some(true) || row + 1 == batch.num_rows());
-    Ok(compact_batch(filter_record_batch(batch, &mask.collect::<BooleanArray>())?))
+    let mask = passes
+        .as_boolean()
+        .iter()
+        .enumerate()
+        .map(|(row, is_better)| is_better == Some(true) || row + 1 == batch.num_rows());
+    Ok(compact_batch(filter_record_batch(
+        batch,
+        &mask.collect::<BooleanArray>(),
+    )?))
 }

@@ -47,24 +47,42 @@ impl StringBypass {
     /// Creates one bypass per partition. Returns `None` if the input has no string view columns.
     pub(super) fn for_partitions(window: &BoundedWindowAggExec) -> Option<Arc<[StringBypass]>> {
         let schema = window.input().schema();
-        let strings = (0..schema.fields().len()).filter(|column| schema.field(*column).data_type() == &DataType::Utf8View);
-        let (read, unread): (Vec<usize>, Vec<usize>) =
-            strings.partition(|column| window.window_expr().iter().any(|function| may_read(function, *column)));
-        let new_bypass =
-            |_| StringBypass { read: read.clone(), unread: unread.clone(), start_lock: Mutex::default(), handoff: Mutex::default() };
-        (read.len() + unread.len() > 0).then(|| (0..window.properties().partitioning.partition_count()).map(new_bypass).collect())
+        let strings = (0..schema.fields().len())
+            .filter(|column| schema.field(*column).data_type() == &DataType::Utf8View);
+        let (read, unread): (Vec<usize>, Vec<usize>) = strings.partition(|column| {
+            window
+                .window_expr()
+                .iter()
+                .any(|function| may_read(function, *column))
+        });
+        let new_bypass = |_| StringBypass {
+            read: read.clone(),
+            unread: unread.clone(),
+            start_lock: Mutex::default(),
+            handoff: Mutex::default(),
+        };
+        (read.len() + unread.len() > 0).then(|| {
+            (0..window.properties().partitioning.partition_count())
+                .map(new_bypass)
+                .collect()
+        })
     }
 
     /// Executes the operator and reattaches the queued strings to its output. The operator executes
     /// its input synchronously inside `execute`.
-    fn reattach(&self, execute: impl FnOnce() -> Result<SendableRecordBatchStream>) -> Result<SendableRecordBatchStream> {
+    fn reattach(
+        &self,
+        execute: impl FnOnce() -> Result<SendableRecordBatchStream>,
+    ) -> Result<SendableRecordBatchStream> {
         let _guard = self.start_lock.lock();
         let (queue, unread) = (StringQueue::default(), self.unread.clone());
         *self.handoff.lock() = Some(queue.clone());
         let rows = execute();
         // If the input comes directly from other nodes, nothing was detached.
         match self.handoff.lock().take() {
-            None if !unread.is_empty() => Ok(map_batches(rows?, move |batch| attach_strings(&batch, &unread, &mut queue.lock()))),
+            None if !unread.is_empty() => Ok(map_batches(rows?, move |batch| {
+                attach_strings(&batch, &unread, &mut queue.lock())
+            })),
             _ => rows,
         }
     }
@@ -72,7 +90,9 @@ impl StringBypass {
     /// Detaches the unread string columns from the input of that execution, and deduplicates the
     /// others.
     fn detach(&self, rows: SendableRecordBatchStream) -> SendableRecordBatchStream {
-        let Some(queue) = self.handoff.lock().take() else { return rows };
+        let Some(queue) = self.handoff.lock().take() else {
+            return rows;
+        };
         let (read, unread) = (self.read.clone(), self.unread.clone());
         map_batches(rows, move |batch| {
             let mut columns = batch.columns().to_vec();
@@ -81,8 +101,12 @@ impl StringBypass {
             }
             if !unread.is_empty() {
                 queue.lock().push_back(batch.project(&unread)?);
-                let empty: ArrayRef = Arc::new(StringViewArray::from_iter_values(std::iter::repeat_n("", batch.num_rows())));
-                unread.iter().for_each(|&column| columns[column] = empty.clone());
+                let empty: ArrayRef = Arc::new(StringViewArray::from_iter_values(
+                    std::iter::repeat_n("", batch.num_rows()),
+                ));
+                unread
+                    .iter()
+                    .for_each(|&column| columns[column] = empty.clone());
             }
             Ok(RecordBatch::try_new(batch.schema(), columns)?)
         })
@@ -110,10 +134,16 @@ impl BatchInspector for ReattachStrings {
 }
 
 /// Replaces the `unread` columns of an output batch with the oldest queued strings.
-fn attach_strings(batch: &RecordBatch, unread: &[usize], queue: &mut VecDeque<RecordBatch>) -> Result<RecordBatch> {
+fn attach_strings(
+    batch: &RecordBatch,
+    unread: &[usize],
+    queue: &mut VecDeque<RecordBatch>,
+) -> Result<RecordBatch> {
     let (mut chunks, mut remaining) = (Vec::new(), batch.num_rows());
     while remaining > 0 {
-        let Some(chunk) = queue.pop_front() else { return internal_err!("window operator emitted more rows than it received") };
+        let Some(chunk) = queue.pop_front() else {
+            return internal_err!("window operator emitted more rows than it received");
+        };
         let rows = remaining.min(chunk.num_rows());
         if rows < chunk.num_rows() {
             queue.push_front(chunk.slice(rows, chunk.num_rows() - rows));
@@ -123,7 +153,10 @@ fn attach_strings(batch: &RecordBatch, unread: &[usize], queue: &mut VecDeque<Re
     }
     let strings = concat_batches(&Arc::new(batch.schema().project(unread)?), &chunks)?;
     let mut columns = batch.columns().to_vec();
-    unread.iter().zip(strings.columns()).for_each(|(&column, strings)| columns[column] = strings.clone());
+    unread
+        .iter()
+        .zip(strings.columns())
+        .for_each(|(&column, strings)| columns[column] = strings.clone());
     Ok(RecordBatch::try_new(batch.schema(), columns)?)
 }
 
@@ -131,9 +164,16 @@ fn attach_strings(batch: &RecordBatch, unread: &[usize], queue: &mut VecDeque<Re
 /// or `FILTER`.
 fn may_read(function: &Arc<dyn WindowExpr>, column: usize) -> bool {
     let all = function.all_expressions();
-    let mut expressions = all.args.iter().chain(&all.partition_by_exprs).chain(&all.order_by_exprs);
-    expressions.any(|expression| collect_columns(expression).iter().any(|read| read.index() == column))
-        || window_aggregate(function).is_some_and(|aggregate| may_filter_by_strings(aggregate.fun()))
+    let mut expressions = all
+        .args
+        .iter()
+        .chain(&all.partition_by_exprs)
+        .chain(&all.order_by_exprs);
+    expressions.any(|expression| {
+        collect_columns(expression)
+            .iter()
+            .any(|read| read.index() == column)
+    }) || window_aggregate(function).is_some_and(|aggregate| may_filter_by_strings(aggregate.fun()))
 }
 
 /// Rebuilds a view array so that its buffer holds only its own strings, each once.
@@ -141,6 +181,9 @@ fn deduplicate_strings(strings: &ArrayRef) -> Result<ArrayRef> {
     if strings.as_string_view().data_buffers().is_empty() {
         return Ok(strings.clone());
     }
-    let dictionary = cast(strings, &DataType::Dictionary(Box::new(DataType::UInt32), Box::new(DataType::Utf8)))?;
+    let dictionary = cast(
+        strings,
+        &DataType::Dictionary(Box::new(DataType::UInt32), Box::new(DataType::Utf8)),
+    )?;
     Ok(cast(&dictionary, strings.data_type())?)
 }

@@ -14,7 +14,8 @@ use datafusion::physical_plan::coop::make_cooperative;
 use datafusion::physical_plan::metrics::MetricsSet;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::{
-    ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties, ReplaceChildrenOptions,
+    ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties,
+    ReplaceChildrenOptions,
 };
 use futures::{StreamExt, stream};
 
@@ -34,18 +35,34 @@ pub(super) trait BatchInspector: fmt::Debug + Send + Sync + 'static {
 }
 
 /// Attaches an inspector to the output of an operator.
-pub(super) fn inspect_output(operator: Arc<dyn ExecutionPlan>, inspector: impl BatchInspector) -> Arc<dyn ExecutionPlan> {
+pub(super) fn inspect_output(
+    operator: Arc<dyn ExecutionPlan>,
+    inspector: impl BatchInspector,
+) -> Arc<dyn ExecutionPlan> {
     wrap(operator, Arc::new(inspector))
 }
 
 /// Attaches an inspector to each input of an operator.
-pub(super) fn inspect_inputs(operator: Arc<dyn ExecutionPlan>, inspector: impl BatchInspector) -> Result<Arc<dyn ExecutionPlan>> {
+pub(super) fn inspect_inputs(
+    operator: Arc<dyn ExecutionPlan>,
+    inspector: impl BatchInspector,
+) -> Result<Arc<dyn ExecutionPlan>> {
     let inspector: Arc<dyn BatchInspector> = Arc::new(inspector);
-    let inputs = operator.children().into_iter().map(|input| wrap(input.clone(), inspector.clone())).collect();
-    operator.replace_children(inputs, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep))
+    let inputs = operator
+        .children()
+        .into_iter()
+        .map(|input| wrap(input.clone(), inspector.clone()))
+        .collect();
+    operator.replace_children(
+        inputs,
+        ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep),
+    )
 }
 
-fn wrap(inner: Arc<dyn ExecutionPlan>, inspector: Arc<dyn BatchInspector>) -> Arc<dyn ExecutionPlan> {
+fn wrap(
+    inner: Arc<dyn ExecutionPlan>,
+    inspector: Arc<dyn BatchInspector>,
+) -> Arc<dyn ExecutionPlan> {
     Arc::new(InspectExec { inner, inspector })
 }
 
@@ -72,25 +89,45 @@ impl PartitionExecution<'_> {
     /// cancellation before emitting each batch.
     pub(super) fn execute_with(
         self,
-        mut transform: impl FnMut(RecordBatch) -> std::result::Result<Vec<RecordBatch>, Error> + Send + 'static,
+        mut transform: impl FnMut(RecordBatch) -> std::result::Result<Vec<RecordBatch>, Error>
+        + Send
+        + 'static,
     ) -> Result<SendableRecordBatchStream> {
-        let (schema, query_ctx, cancel_ctx) = (self.operator.schema(), self.query_ctx.clone(), self.query_ctx.clone());
+        let (schema, query_ctx, cancel_ctx) = (
+            self.operator.schema(),
+            self.query_ctx.clone(),
+            self.query_ctx.clone(),
+        );
         let batch_stream = self.execute()?.flat_map(move |batch| {
-            let result = batch.and_then(|batch| transform(batch).map_err(|e| query_ctx.wrap_error(e)));
-            let (batches, error) = result.map_or_else(|e| (Vec::new(), Some(Err(e))), |batches| (batches, None));
+            let result =
+                batch.and_then(|batch| transform(batch).map_err(|e| query_ctx.wrap_error(e)));
+            let (batches, error) =
+                result.map_or_else(|e| (Vec::new(), Some(Err(e))), |batches| (batches, None));
             stream::iter(batches.into_iter().map(Ok).chain(error))
         });
         let batch_stream = batch_stream.map(move |batch| {
-            batch.and_then(|batch| cancel_ctx.cancellation.check().map(|()| batch).map_err(|e| cancel_ctx.wrap_error(e)))
+            batch.and_then(|batch| {
+                cancel_ctx
+                    .cancellation
+                    .check()
+                    .map(|()| batch)
+                    .map_err(|e| cancel_ctx.wrap_error(e))
+            })
         });
         // The consumer may process many slow batches without ever yielding.
-        Ok(make_cooperative(Box::pin(RecordBatchStreamAdapter::new(schema, batch_stream))))
+        Ok(make_cooperative(Box::pin(RecordBatchStreamAdapter::new(
+            schema,
+            batch_stream,
+        ))))
     }
 }
 
 /// Splits a batch into slices of at most `rows` rows.
 pub(super) fn slice_batch(batch: &RecordBatch, rows: usize) -> Vec<RecordBatch> {
-    (0..batch.num_rows()).step_by(rows).map(|start| batch.slice(start, rows.min(batch.num_rows() - start))).collect()
+    (0..batch.num_rows())
+        .step_by(rows)
+        .map(|start| batch.slice(start, rows.min(batch.num_rows() - start)))
+        .collect()
 }
 
 /// Applies `transform` to each batch of a stream.
@@ -98,7 +135,10 @@ pub(super) fn map_batches(
     input: SendableRecordBatchStream,
     transform: impl Fn(RecordBatch) -> Result<RecordBatch> + Send + 'static,
 ) -> SendableRecordBatchStream {
-    Box::pin(RecordBatchStreamAdapter::new(input.schema(), input.map(move |batch| transform(batch?))))
+    Box::pin(RecordBatchStreamAdapter::new(
+        input.schema(),
+        input.map(move |batch| transform(batch?)),
+    ))
 }
 
 #[derive(Debug)]
@@ -130,7 +170,10 @@ impl ExecutionPlan for InspectExec {
         self.inner.children()
     }
 
-    fn apply_expressions(&self, f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>) -> Result<TreeNodeRecursion> {
+    fn apply_expressions(
+        &self,
+        f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
+    ) -> Result<TreeNodeRecursion> {
         self.inner.apply_expressions(f)
     }
 
@@ -139,29 +182,55 @@ impl ExecutionPlan for InspectExec {
         children: Vec<Arc<dyn ExecutionPlan>>,
         options: ReplaceChildrenOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        Ok(wrap(self.inner.clone().replace_children(children, options)?, self.inspector.clone()))
+        Ok(wrap(
+            self.inner.clone().replace_children(children, options)?,
+            self.inspector.clone(),
+        ))
     }
 
     #[allow(deprecated)] // Still required by the trait; DataFusion calls `replace_children`.
-    fn with_new_children(self: Arc<Self>, children: Vec<Arc<dyn ExecutionPlan>>) -> Result<Arc<dyn ExecutionPlan>> {
-        self.replace_children(children, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute))
+    fn with_new_children(
+        self: Arc<Self>,
+        children: Vec<Arc<dyn ExecutionPlan>>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        self.replace_children(
+            children,
+            ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
+        )
     }
 
     fn reset_state(self: Arc<Self>) -> Result<Arc<dyn ExecutionPlan>> {
-        Ok(wrap(self.inner.clone().reset_state()?, self.inspector.reset().unwrap_or_else(|| self.inspector.clone())))
+        Ok(wrap(
+            self.inner.clone().reset_state()?,
+            self.inspector
+                .reset()
+                .unwrap_or_else(|| self.inspector.clone()),
+        ))
     }
 
     /// Recursive queries supply their work table through this method.
     fn with_new_state(&self, state: Arc<dyn Any + Send + Sync>) -> Option<Arc<dyn ExecutionPlan>> {
-        Some(wrap(self.inner.with_new_state(state)?, self.inspector.clone()))
+        Some(wrap(
+            self.inner.with_new_state(state)?,
+            self.inspector.clone(),
+        ))
     }
 
     fn metrics(&self) -> Option<MetricsSet> {
         self.inner.metrics()
     }
 
-    fn execute(&self, partition: usize, context: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
+    fn execute(
+        &self,
+        partition: usize,
+        context: Arc<TaskContext>,
+    ) -> Result<SendableRecordBatchStream> {
         let query_ctx = QueryContext::from_config(context.session_config())?;
-        self.inspector.execute(PartitionExecution { operator: self.inner.as_ref(), partition, context, query_ctx })
+        self.inspector.execute(PartitionExecution {
+            operator: self.inner.as_ref(),
+            partition,
+            context,
+            query_ctx,
+        })
     }
 }

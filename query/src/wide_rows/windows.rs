@@ -21,7 +21,9 @@ use datafusion::execution::SendableRecordBatchStream;
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryPool, MemoryReservation};
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::aggregate::AggregateFunctionExpr;
-use datafusion::physical_expr::window::{PlainAggregateWindowExpr, SlidingAggregateWindowExpr, StandardWindowExpr, WindowExpr};
+use datafusion::physical_expr::window::{
+    PlainAggregateWindowExpr, SlidingAggregateWindowExpr, StandardWindowExpr, WindowExpr,
+};
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec, WindowUDFExpr};
 use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties, InputOrderMode};
@@ -31,11 +33,16 @@ use parking_lot::Mutex;
 use super::bytes::{CopySize, is_copied_type, retained_bytes};
 use super::groups::SplitLargeBatches;
 use super::texts::{DetachStrings, ReattachStrings, StringBypass};
-use super::watched::{BatchInspector, PartitionExecution, inspect_inputs, inspect_output, map_batches, slice_batch};
+use super::watched::{
+    BatchInspector, PartitionExecution, inspect_inputs, inspect_output, map_batches, slice_batch,
+};
 use super::{TARGET_BATCH_BYTES, check_row_size};
 
 /// Applies the limits if the operator evaluates window functions.
-pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>, pool: &Arc<dyn MemoryPool>) -> Result<Arc<dyn ExecutionPlan>> {
+pub(super) fn limit_operator(
+    operator: Arc<dyn ExecutionPlan>,
+    pool: &Arc<dyn MemoryPool>,
+) -> Result<Arc<dyn ExecutionPlan>> {
     if let Some(window) = operator.downcast_ref::<WindowAggExec>() {
         let reservation = Arc::new(MemoryConsumer::new("WindowAggExec").register(pool));
         let inspector = BufferedWindowInput {
@@ -43,11 +50,18 @@ pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>, pool: &Arc<dyn Me
             keys: window.partition_keys(),
             large_functions: LargeWindowFunction::find_all(window.window_expr())?,
         };
-        return Ok(inspect_output(inspect_inputs(operator, inspector)?, HoldReservation(reservation)));
+        return Ok(inspect_output(
+            inspect_inputs(operator, inspector)?,
+            HoldReservation(reservation),
+        ));
     }
-    let Some(window) = operator.downcast_ref::<BoundedWindowAggExec>() else { return Ok(operator) };
-    let (large_functions, is_sorted) =
-        (LargeWindowFunction::find_all(window.window_expr())?, window.input_order_mode == InputOrderMode::Sorted);
+    let Some(window) = operator.downcast_ref::<BoundedWindowAggExec>() else {
+        return Ok(operator);
+    };
+    let (large_functions, is_sorted) = (
+        LargeWindowFunction::find_all(window.window_expr())?,
+        window.input_order_mode == InputOrderMode::Sorted,
+    );
     let bypass = StringBypass::for_partitions(window);
     let mut operator = operator;
     if let Some(bypass) = &bypass {
@@ -56,9 +70,13 @@ pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>, pool: &Arc<dyn Me
     operator = inspect_inputs(operator, SplitLargeBatches)?;
     if !large_functions.is_empty() {
         let partitions = operator.output_partitioning().partition_count();
-        let states: Arc<[StreamingWindowState]> =
-            (0..partitions).map(|_| StreamingWindowState::new(large_functions.clone(), is_sorted, pool)).collect();
-        operator = inspect_output(inspect_inputs(operator, StreamingWindowInput(states.clone()))?, StreamingWindowOutput(states));
+        let states: Arc<[StreamingWindowState]> = (0..partitions)
+            .map(|_| StreamingWindowState::new(large_functions.clone(), is_sorted, pool))
+            .collect();
+        operator = inspect_output(
+            inspect_inputs(operator, StreamingWindowInput(states.clone()))?,
+            StreamingWindowOutput(states),
+        );
     }
     Ok(match bypass {
         Some(bypass) => inspect_output(operator, ReattachStrings(bypass)),
@@ -69,14 +87,20 @@ pub(super) fn limit_operator(operator: Arc<dyn ExecutionPlan>, pool: &Arc<dyn Me
 /// Returns the default argument, if any, of `lead` or `lag`. Returns `None` for other functions,
 /// and for calls with `IGNORE NULLS`, which repeat values.
 fn lead_lag_default(function: &Arc<dyn WindowExpr>) -> Option<Vec<Arc<dyn PhysicalExpr>>> {
-    let call = function.as_any().downcast_ref::<StandardWindowExpr>()?.get_standard_func_expr().as_any().downcast_ref::<WindowUDFExpr>()?;
+    let call = function
+        .as_any()
+        .downcast_ref::<StandardWindowExpr>()?
+        .get_standard_func_expr()
+        .as_any()
+        .downcast_ref::<WindowUDFExpr>()?;
     let is_shift = matches!(call.fun().name(), "lead" | "lag") && function.uses_bounded_memory();
     is_shift.then(|| call.args().iter().skip(2).cloned().collect())
 }
 
 /// Returns the aggregate of a window function that collects all its input values.
 fn collecting_aggregate(function: &Arc<dyn WindowExpr>) -> Option<&AggregateFunctionExpr> {
-    window_aggregate(function).filter(|aggregate| matches!(aggregate.fun().name(), "array_agg" | "string_agg"))
+    window_aggregate(function)
+        .filter(|aggregate| matches!(aggregate.fun().name(), "array_agg" | "string_agg"))
 }
 
 /// Returns the aggregate of an aggregate window function.
@@ -84,7 +108,9 @@ pub(super) fn window_aggregate(function: &Arc<dyn WindowExpr>) -> Option<&Aggreg
     let function = function.as_any();
     match function.downcast_ref::<PlainAggregateWindowExpr>() {
         Some(plain) => Some(plain.get_aggregate_expr()),
-        None => function.downcast_ref::<SlidingAggregateWindowExpr>().map(SlidingAggregateWindowExpr::get_aggregate_expr),
+        None => function
+            .downcast_ref::<SlidingAggregateWindowExpr>()
+            .map(SlidingAggregateWindowExpr::get_aggregate_expr),
     }
 }
 
@@ -130,7 +156,14 @@ impl LargeWindowFunction {
     /// Returns the size of the largest value in `batch` that the function may repeat.
     fn max_repeated_size(&self, batch: &RecordBatch) -> Result<usize> {
         let evaluate = |value: &Arc<dyn PhysicalExpr>| value.evaluate(batch)?.into_array(1);
-        Ok(CopySize::materialized(self.repeated.iter().map(evaluate).collect::<Result<Vec<_>>>()?.iter()).max_row)
+        Ok(CopySize::materialized(
+            self.repeated
+                .iter()
+                .map(evaluate)
+                .collect::<Result<Vec<_>>>()?
+                .iter(),
+        )
+        .max_row)
     }
 
     /// Returns the size of the function's arguments in `batch`.
@@ -153,7 +186,11 @@ impl LargeWindowFunction {
     }
 
     fn copy_size(&self, arguments: &[ArrayRef]) -> CopySize {
-        if self.returns_string { CopySize::materialized(arguments.iter()) } else { CopySize::of_columns(arguments.iter()) }
+        if self.returns_string {
+            CopySize::materialized(arguments.iter())
+        } else {
+            CopySize::of_columns(arguments.iter())
+        }
     }
 }
 
@@ -174,9 +211,17 @@ impl BatchInspector for StreamingWindowInput {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
         let (partition, batch_rows) = (execution.partition, execution.batch_rows());
         let (states, shared_states) = (self.0.clone(), self.0.clone());
-        let rows =
-            execution.execute_with(move |batch| Ok(slice_batch(&batch, batch_rows.min(states[partition].admissible_rows(&batch)?))))?;
-        Ok(map_batches(rows, move |chunk| shared_states[partition].record_input(&chunk).map(|()| chunk)))
+        let rows = execution.execute_with(move |batch| {
+            Ok(slice_batch(
+                &batch,
+                batch_rows.min(states[partition].admissible_rows(&batch)?),
+            ))
+        })?;
+        Ok(map_batches(rows, move |chunk| {
+            shared_states[partition]
+                .record_input(&chunk)
+                .map(|()| chunk)
+        }))
     }
 }
 
@@ -199,7 +244,10 @@ impl BatchInspector for StreamingWindowOutput {
             shared_states[partition].reservation.free();
             Poll::Ready(None)
         });
-        Ok(Box::pin(RecordBatchStreamAdapter::new(rows.schema(), rows.chain(end))))
+        Ok(Box::pin(RecordBatchStreamAdapter::new(
+            rows.schema(),
+            rows.chain(end),
+        )))
     }
 }
 
@@ -228,9 +276,18 @@ struct PendingRows {
 }
 
 impl StreamingWindowState {
-    fn new(functions: Vec<LargeWindowFunction>, is_sorted: bool, pool: &Arc<dyn MemoryPool>) -> StreamingWindowState {
+    fn new(
+        functions: Vec<LargeWindowFunction>,
+        is_sorted: bool,
+        pool: &Arc<dyn MemoryPool>,
+    ) -> StreamingWindowState {
         let reservation = MemoryConsumer::new("BoundedWindowAggExec").register(pool);
-        StreamingWindowState { functions, is_sorted, reservation, pending: Mutex::default() }
+        StreamingWindowState {
+            functions,
+            is_sorted,
+            reservation,
+            pending: Mutex::default(),
+        }
     }
 
     /// Returns the number of bytes that the functions collect from `batch`.
@@ -238,17 +295,27 @@ impl StreamingWindowState {
         self.functions
             .iter()
             .filter(|function| function.collects)
-            .map(|function| function.distinct_argument_size(batch).map(|bytes| bytes.total))
+            .map(|function| {
+                function
+                    .distinct_argument_size(batch)
+                    .map(|bytes| bytes.total)
+            })
             .sum()
     }
 
     /// Returns the number of rows of `batch` that may be admitted at once.
     fn admissible_rows(&self, batch: &RecordBatch) -> Result<usize> {
-        let repeated = self.functions.iter().map(|function| function.max_repeated_size(batch)).sum::<Result<usize>>()?;
+        let repeated = self
+            .functions
+            .iter()
+            .map(|function| function.max_repeated_size(batch))
+            .sum::<Result<usize>>()?;
         let collected_bytes = self.collected_size(batch)?;
         let mut pending = self.pending.lock();
         pending.repeated = pending.repeated.max(repeated);
-        Ok((TARGET_BATCH_BYTES / (pending.max_row_bytes + pending.repeated + collected_bytes).max(1)).max(1))
+        Ok((TARGET_BATCH_BYTES
+            / (pending.max_row_bytes + pending.repeated + collected_bytes).max(1))
+        .max(1))
     }
 
     /// Records an input chunk. If the pending output exceeds the target batch size, reserves twice
@@ -256,11 +323,20 @@ impl StreamingWindowState {
     fn record_input(&self, chunk: &RecordBatch) -> Result<()> {
         let collected_bytes = self.collected_size(chunk)?;
         let mut pending = self.pending.lock();
-        pending.chunks.push_back((chunk.num_rows(), collected_bytes));
+        pending
+            .chunks
+            .push_back((chunk.num_rows(), collected_bytes));
         pending.rows += chunk.num_rows();
         pending.collected_bytes += collected_bytes;
-        let output_bytes = pending.rows.saturating_mul(pending.max_row_bytes + pending.repeated + pending.collected_bytes);
-        self.reservation.try_resize(if output_bytes > TARGET_BATCH_BYTES { output_bytes.saturating_mul(2) } else { 0 })
+        let output_bytes = pending
+            .rows
+            .saturating_mul(pending.max_row_bytes + pending.repeated + pending.collected_bytes);
+        self.reservation
+            .try_resize(if output_bytes > TARGET_BATCH_BYTES {
+                output_bytes.saturating_mul(2)
+            } else {
+                0
+            })
     }
 
     /// Records emitted rows, which leave in input order.
@@ -271,7 +347,11 @@ impl StreamingWindowState {
             && remaining > 0
         {
             let consumed = remaining.min(*rows);
-            (remaining, *rows, pending.rows) = (remaining - consumed, *rows - consumed, pending.rows - consumed);
+            (remaining, *rows, pending.rows) = (
+                remaining - consumed,
+                *rows - consumed,
+                pending.rows - consumed,
+            );
             if *rows == 0 {
                 pending.collected_bytes -= *collected_bytes;
                 pending.chunks.pop_front();
@@ -279,7 +359,11 @@ impl StreamingWindowState {
         }
         if self.functions.iter().any(|function| function.collects) {
             let max_row_bytes = CopySize::of_batch(batch).max_row;
-            pending.max_row_bytes = if self.is_sorted { max_row_bytes } else { max_row_bytes.max(pending.max_row_bytes) };
+            pending.max_row_bytes = if self.is_sorted {
+                max_row_bytes
+            } else {
+                max_row_bytes.max(pending.max_row_bytes)
+            };
         }
     }
 }
@@ -305,7 +389,11 @@ struct CurrentPartition {
 
 impl BatchInspector for BufferedWindowInput {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
-        let (inspector, mut last, batch_rows) = (self.clone(), CurrentPartition::default(), execution.batch_rows());
+        let (inspector, mut last, batch_rows) = (
+            self.clone(),
+            CurrentPartition::default(),
+            execution.batch_rows(),
+        );
         execution.execute_with(move |batch| {
             inspector.reserve(&batch, &mut last)?;
             Ok(slice_batch(&batch, batch_rows))
@@ -318,7 +406,11 @@ impl BufferedWindowInput {
         // The rows are held twice: as input batches and concatenated.
         let mut bytes = 2 * retained_bytes(batch);
         if !self.large_functions.is_empty() && batch.num_rows() > 0 {
-            let repeated = self.large_functions.iter().map(|function| function.max_repeated_size(batch)).sum::<Result<usize>>()?;
+            let repeated = self
+                .large_functions
+                .iter()
+                .map(|function| function.max_repeated_size(batch))
+                .sum::<Result<usize>>()?;
             let (pairs, copies) = self.growth(batch, repeated, last)?;
             bytes = bytes.saturating_add(copies);
             for function in &self.large_functions {
@@ -337,15 +429,30 @@ impl BufferedWindowInput {
     /// squared row counts, since each row may collect a value from every row of its partition. The
     /// second is the size of the copies, since each row may receive the largest value, which in
     /// this batch takes `repeated` bytes.
-    fn growth(&self, batch: &RecordBatch, repeated: usize, last: &mut CurrentPartition) -> Result<(usize, usize)> {
+    fn growth(
+        &self,
+        batch: &RecordBatch,
+        repeated: usize,
+        last: &mut CurrentPartition,
+    ) -> Result<(usize, usize)> {
         let keys = evaluate_all(&self.keys, batch)?;
         let all_rows = 0..batch.num_rows();
-        let partitions = if keys.is_empty() { Vec::from([all_rows]) } else { partition(&keys)?.ranges() };
+        let partitions = if keys.is_empty() {
+            Vec::from([all_rows])
+        } else {
+            partition(&keys)?.ranges()
+        };
         let (mut pairs, mut copies) = (0, 0);
         for rows in partitions {
-            let key = keys.iter().map(|column| ScalarValue::try_from_array(column, rows.start)).collect::<Result<Vec<_>>>()?;
+            let key = keys
+                .iter()
+                .map(|column| ScalarValue::try_from_array(column, rows.start))
+                .collect::<Result<Vec<_>>>()?;
             if key != last.key {
-                *last = CurrentPartition { key, ..CurrentPartition::default() };
+                *last = CurrentPartition {
+                    key,
+                    ..CurrentPartition::default()
+                };
             }
             let before = last.rows * last.repeated;
             pairs += rows.len() * (2 * last.rows + rows.len());
@@ -370,6 +477,12 @@ impl BatchInspector for HoldReservation {
     }
 }
 
-fn evaluate_all(expressions: &[Arc<dyn PhysicalExpr>], batch: &RecordBatch) -> Result<Vec<ArrayRef>> {
-    expressions.iter().map(|expression| expression.evaluate(batch)?.into_array(batch.num_rows())).collect()
+fn evaluate_all(
+    expressions: &[Arc<dyn PhysicalExpr>],
+    batch: &RecordBatch,
+) -> Result<Vec<ArrayRef>> {
+    expressions
+        .iter()
+        .map(|expression| expression.evaluate(batch)?.into_array(batch.num_rows()))
+        .collect()
 }

@@ -49,22 +49,41 @@ impl TestCluster {
     }
 
     /// Like [`TestCluster::start`], with custom query options.
-    pub(crate) async fn start_with(roles: &[&str], shards: u32, replicas: u32, configure: impl Fn(&mut QueryOptions)) -> TestCluster {
+    pub(crate) async fn start_with(
+        roles: &[&str],
+        shards: u32,
+        replicas: u32,
+        configure: impl Fn(&mut QueryOptions),
+    ) -> TestCluster {
         let roles: Vec<Roles> = roles.iter().map(|r| r.parse().unwrap()).collect();
-        let listeners: Vec<_> = roles.iter().map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let addresses: Vec<String> = listeners.iter().map(|l| l.local_addr().unwrap().to_string()).collect();
+        let listeners: Vec<_> = roles
+            .iter()
+            .map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap())
+            .collect();
+        let addresses: Vec<String> = listeners
+            .iter()
+            .map(|l| l.local_addr().unwrap().to_string())
+            .collect();
         let voters = roles.iter().filter(|r| r.storage).count() as u32;
         let (mut shutdown_senders, mut starting) = (Vec::new(), Vec::new());
         let interceptor = Arc::<RequestInterceptor>::default();
         for (i, (listener, roles)) in listeners.into_iter().zip(roles).enumerate() {
-            let peer_server = PeerServer::new(PeerSecurity { secret: Some("a secret of this test".into()), tls: None });
+            let peer_server = PeerServer::new(PeerSecurity {
+                secret: Some("a secret of this test".into()),
+                tls: None,
+            });
             let service: Arc<OnceLock<PeerService>> = Arc::default();
             let handler = {
-                let (peer_server, service, interceptor) = (peer_server.clone(), service.clone(), interceptor.clone());
+                let (peer_server, service, interceptor) =
+                    (peer_server.clone(), service.clone(), interceptor.clone());
                 move |request: http::Request<hyper::body::Incoming>| {
-                    let (peer_server, service, interceptor) = (peer_server.clone(), service.clone(), interceptor.clone());
+                    let (peer_server, service, interceptor) =
+                        (peer_server.clone(), service.clone(), interceptor.clone());
                     async move {
-                        match service.get().filter(|_| PeerService::handles_path(request.uri().path())) {
+                        match service
+                            .get()
+                            .filter(|_| PeerService::handles_path(request.uri().path()))
+                        {
                             None => peer_server.handle(request).await,
                             Some(service) => match peer_server.authenticate(request.headers()) {
                                 Ok(_) => service.handle(interceptor.intercept(request)).await,
@@ -78,7 +97,14 @@ impl TestCluster {
             let (close, closed) = watch::channel(false);
             shutdown_senders.push(close);
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-            tokio::spawn(serve::serve(listener, None, peer_server.clone(), 100, handler, closed));
+            tokio::spawn(serve::serve(
+                listener,
+                None,
+                peer_server.clone(),
+                100,
+                handler,
+                closed,
+            ));
             let peers = PeerOptions {
                 roles,
                 http: format!("127.0.0.1:{}", 1 + i),
@@ -90,7 +116,12 @@ impl TestCluster {
                 retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
                 server: peer_server,
             };
-            let config = NodeConfig { name: format!("n{}", i + 1), shards, peers: Some(peers), seed: 100 + i as u64 };
+            let config = NodeConfig {
+                name: format!("n{}", i + 1),
+                shards,
+                peers: Some(peers),
+                seed: 100 + i as u64,
+            };
             let configure = &configure;
             starting.push(async move {
                 let node = TestNode::setup(config, configure).await;
@@ -98,11 +129,21 @@ impl TestCluster {
                 Some(node)
             });
         }
-        let nodes = tokio::time::timeout(TIMEOUT, futures::future::join_all(starting)).await.expect("the cluster did not start in time");
-        let test_cluster = TestCluster { nodes, shutdown_senders, interceptor };
+        let nodes = tokio::time::timeout(TIMEOUT, futures::future::join_all(starting))
+            .await
+            .expect("the cluster did not start in time");
+        let test_cluster = TestCluster {
+            nodes,
+            shutdown_senders,
+            interceptor,
+        };
         for node in test_cluster.running_nodes() {
             for shard in node.cluster.shards() {
-                test_cluster.wait_until("every shard has a leader", || async { node.cluster.find_leader(shard).await.is_some() }).await;
+                test_cluster
+                    .wait_until("every shard has a leader", || async {
+                        node.cluster.find_leader(shard).await.is_some()
+                    })
+                    .await;
             }
         }
         test_cluster
@@ -120,7 +161,10 @@ impl TestCluster {
 
     /// Returns the index of the node with this id.
     pub(crate) fn index_of(&self, id: NodeId) -> usize {
-        self.nodes.iter().position(|n| n.as_ref().is_some_and(|n| n.cluster.node_id() == id)).expect("the node should be running")
+        self.nodes
+            .iter()
+            .position(|n| n.as_ref().is_some_and(|n| n.cluster.node_id() == id))
+            .expect("the node should be running")
     }
 
     /// Returns the shards that the node at index `i` leads.
@@ -149,7 +193,10 @@ impl TestCluster {
 
     /// Makes all nodes treat `path` as unknown, as an older version would.
     pub(crate) fn disable_path(&self, path: &'static str) {
-        self.interceptor.disabled_path.set(path).expect("only one path can be disabled");
+        self.interceptor
+            .disabled_path
+            .set(path)
+            .expect("only one path can be disabled");
     }
 
     /// Polls until `condition` holds. Panics on timeout.
@@ -163,7 +210,9 @@ impl TestCluster {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"));
+        tokio::time::timeout(TIMEOUT, waiting)
+            .await
+            .unwrap_or_else(|_| panic!("timed out waiting until {description}"));
     }
 
     /// Shuts down all nodes.

@@ -55,11 +55,23 @@ impl TestNode {
 
     /// Starts a node with custom query options.
     pub(crate) async fn start_with(configure: impl FnOnce(&mut QueryOptions)) -> TestNode {
-        TestNode::setup(NodeConfig { name: "n1".to_owned(), shards: 3, peers: None, seed: 7 }, configure).await
+        TestNode::setup(
+            NodeConfig {
+                name: "n1".to_owned(),
+                shards: 3,
+                peers: None,
+                seed: 7,
+            },
+            configure,
+        )
+        .await
     }
 
     /// Starts a node with the given configuration.
-    pub(crate) async fn setup(setup: NodeConfig, configure: impl FnOnce(&mut QueryOptions)) -> TestNode {
+    pub(crate) async fn setup(
+        setup: NodeConfig,
+        configure: impl FnOnce(&mut QueryOptions),
+    ) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
         let roles = setup.peers.as_ref().map_or(Roles::ALL, |peers| peers.roles);
         let now = Arc::new(AtomicI64::new(1_780_000_000_000_000_000));
@@ -71,7 +83,12 @@ impl TestNode {
             shards: setup.shards,
             flush_bytes: FLUSH_BYTES,
             peers: setup.peers,
-            ..ClusterOptions::standalone(&setup.name, dir.path().join("data"), clock.clone(), setup.seed)
+            ..ClusterOptions::standalone(
+                &setup.name,
+                dir.path().join("data"),
+                clock.clone(),
+                setup.seed,
+            )
         })
         .await
         .unwrap();
@@ -82,7 +99,11 @@ impl TestNode {
         let shared_blocker = blocker.clone();
         let sources = SystemSources {
             settings: Box::new(|| {
-                vec![query::SettingRow { name: "listen".to_owned(), value: "127.0.0.1:2558".to_owned(), origin: "default".to_owned() }]
+                vec![query::SettingRow {
+                    name: "listen".to_owned(),
+                    value: "127.0.0.1:2558".to_owned(),
+                    origin: "default".to_owned(),
+                }]
             }),
             rejected_lines: Box::new(move || {
                 let blocker = shared_blocker.lock().take();
@@ -111,7 +132,15 @@ impl TestNode {
             }),
         };
         let engine = Engine::new(cluster.clone(), options, sources).unwrap();
-        TestNode { engine, cluster, now, blocker, producer_id: setup.seed.into(), sequence: AtomicU64::new(0), dir }
+        TestNode {
+            engine,
+            cluster,
+            now,
+            blocker,
+            producer_id: setup.seed.into(),
+            sequence: AtomicU64::new(0),
+            dir,
+        }
     }
 
     /// Counts the Parquet files of a table on disk, including obsolete ones.
@@ -119,8 +148,15 @@ impl TestNode {
         fn count(dir: &Path, table: &str, is_in_table: bool) -> usize {
             let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
             let count_entry = |entry: std::fs::DirEntry| match entry.path() {
-                path if path.is_dir() => count(&path, table, is_in_table || entry.file_name() == table),
-                path => usize::from(is_in_table && path.extension().is_some_and(|extension| extension == "parquet")),
+                path if path.is_dir() => {
+                    count(&path, table, is_in_table || entry.file_name() == table)
+                }
+                path => usize::from(
+                    is_in_table
+                        && path
+                            .extension()
+                            .is_some_and(|extension| extension == "parquet"),
+                ),
             };
             entries.map(count_entry).sum()
         }
@@ -144,26 +180,48 @@ impl TestNode {
     /// Writes points to `database`, creating it and any missing columns.
     pub(crate) async fn write_to(&self, database: &str, lines: &str) {
         if self.cluster.catalog().database(database).is_none() {
-            self.cluster.create_database(database, None, None).await.unwrap();
+            self.cluster
+                .create_database(database, None, None)
+                .await
+                .unwrap();
         }
-        let points: Vec<Point> = lines.lines().filter(|l| !l.trim().is_empty()).map(Point::parse).collect();
+        let points: Vec<Point> = lines
+            .lines()
+            .filter(|l| !l.trim().is_empty())
+            .map(Point::parse)
+            .collect();
         let mut tables: BTreeMap<&str, Vec<NewColumn>> = BTreeMap::new();
         for point in &points {
             let columns = tables.entry(&point.table).or_default();
-            columns.extend(point.tags.iter().map(|(name, _)| NewColumn { name: name.as_str().into(), field: None }));
-            columns.extend(point.fields.iter().map(|(name, v)| NewColumn { name: name.as_str().into(), field: Some(column_type(v)) }));
+            columns.extend(point.tags.iter().map(|(name, _)| NewColumn {
+                name: name.as_str().into(),
+                field: None,
+            }));
+            columns.extend(point.fields.iter().map(|(name, v)| NewColumn {
+                name: name.as_str().into(),
+                field: Some(column_type(v)),
+            }));
         }
-        let tables = tables.into_iter().map(|(name, columns)| (name.into(), columns)).collect();
+        let tables = tables
+            .into_iter()
+            .map(|(name, columns)| (name.into(), columns))
+            .collect();
         let committed = self.cluster.add_columns(database, tables).await.unwrap();
         assert!(committed.rejected.is_empty(), "{:?}", committed.rejected);
-        self.store(committed.catalog.database(database).unwrap(), &points, 0).await;
+        self.store(committed.catalog.database(database).unwrap(), &points, 0)
+            .await;
     }
 
     /// Writes points with existing columns to the default database, as if from a node whose table
     /// schemas are `versions` versions newer.
     pub(crate) async fn write_with_newer_schema(&self, lines: &str, versions: u32) {
         let points: Vec<Point> = lines.lines().map(Point::parse).collect();
-        self.store(self.cluster.catalog().database(DEFAULT_DATABASE).unwrap(), &points, versions).await;
+        self.store(
+            self.cluster.catalog().database(DEFAULT_DATABASE).unwrap(),
+            &points,
+            versions,
+        )
+        .await;
     }
 
     async fn store(&self, schema: &DatabaseSchema, points: &[Point], version_offset: u32) {
@@ -172,11 +230,22 @@ impl TestNode {
             let table = &schema.tables[point.table.as_str()];
             let (key, mut batch) = point.to_batch(table);
             batch.schema_version += version_offset;
-            let shard = self.cluster.shard_map().range_of(routing_hash(schema.id, &key)).shard;
+            let shard = self
+                .cluster
+                .shard_map()
+                .range_of(routing_hash(schema.id, &key))
+                .shard;
             shard_batches.entry(shard).or_default().push(batch);
         }
         for (shard, batches) in shard_batches {
-            let range_version = self.cluster.shard_map().ranges.iter().find(|r| r.shard == shard).unwrap().version;
+            let range_version = self
+                .cluster
+                .shard_map()
+                .ranges
+                .iter()
+                .find(|r| r.shard == shard)
+                .unwrap()
+                .version;
             let shard_write = ShardWrite {
                 producer_id: self.producer_id,
                 sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
@@ -200,7 +269,9 @@ impl TestNode {
 
     /// Runs a query with default options and returns its result as CSV. Panics on error.
     pub(crate) async fn query(&self, sql: &str) -> String {
-        self.try_query(sql, RunOptions::default()).await.unwrap_or_else(|e| panic!("{sql}: {e}"))
+        self.try_query(sql, RunOptions::default())
+            .await
+            .unwrap_or_else(|e| panic!("{sql}: {e}"))
     }
 }
 
@@ -224,30 +295,51 @@ pub(crate) struct Point {
 
 impl Point {
     fn parse(line: &str) -> Point {
-        let [series, fields, time] =
-            line.split_whitespace().collect::<Vec<_>>().try_into().unwrap_or_else(|_| panic!("expected series, fields and time: {line}"));
+        let [series, fields, time] = line
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .try_into()
+            .unwrap_or_else(|_| panic!("expected series, fields and time: {line}"));
         let mut series = series.split(',');
-        let pair =
-            |text: &str| text.split_once('=').map(|(n, v)| (n.to_owned(), v.to_owned())).unwrap_or_else(|| panic!("missing '=': {text}"));
+        let pair = |text: &str| {
+            text.split_once('=')
+                .map(|(n, v)| (n.to_owned(), v.to_owned()))
+                .unwrap_or_else(|| panic!("missing '=': {text}"))
+        };
         Point {
             table: series.next().unwrap().to_owned(),
             tags: series.map(pair).collect(),
-            fields: fields.split(',').map(pair).map(|(name, v)| (name, parse_value(&v))).collect(),
+            fields: fields
+                .split(',')
+                .map(pair)
+                .map(|(name, v)| (name, parse_value(&v)))
+                .collect(),
             time: time.parse().unwrap(),
         }
     }
 
     fn to_batch(&self, table: &model::TableSchema) -> (Vec<u8>, PointBatch) {
-        let tag = |name: &str| self.tags.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str());
+        let tag = |name: &str| {
+            self.tags
+                .iter()
+                .find(|(n, _)| n == name)
+                .map(|(_, v)| v.as_str())
+        };
         // A point may omit a tag, including the routing tag. Its position in the key is then empty.
         let mut by_position: BTreeMap<u16, &str> = BTreeMap::new();
         for column in table.tags() {
-            if let (model::ColumnKind::Tag { position }, Some(value)) = (column.kind, tag(&column.name)) {
+            if let (model::ColumnKind::Tag { position }, Some(value)) =
+                (column.kind, tag(&column.name))
+            {
                 by_position.insert(position, value);
             }
         }
         let last = by_position.keys().last().copied();
-        let key = model::SeriesKey::new(last.into_iter().flat_map(|last| 0..=last).map(|p| by_position.get(&p).copied()));
+        let key = model::SeriesKey::new(
+            last.into_iter()
+                .flat_map(|last| 0..=last)
+                .map(|p| by_position.get(&p).copied()),
+        );
         let mut batch = PointBatch::new(TableId(table.id.0), table.version);
         batch.push_series(key.as_bytes());
         batch.row_series.push(0);
@@ -264,7 +356,11 @@ impl Point {
                     Values::Str(strings)
                 }
             };
-            batch.columns.push(FieldColumn { id: table.column(name).unwrap().id, values, valid: None });
+            batch.columns.push(FieldColumn {
+                id: table.column(name).unwrap().id,
+                values,
+                valid: None,
+            });
         }
         (key.as_bytes().to_vec(), batch)
     }
@@ -301,5 +397,10 @@ pub(crate) fn with_stale_values(lines: &str) -> String {
             .collect();
         format!("{} {} {}", parts[0], fields.join(","), parts[2])
     };
-    lines.lines().filter(|l| !l.trim().is_empty()).map(line).collect::<Vec<_>>().join("\n")
+    lines
+        .lines()
+        .filter(|l| !l.trim().is_empty())
+        .map(line)
+        .collect::<Vec<_>>()
+        .join("\n")
 }

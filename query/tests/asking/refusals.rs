@@ -11,7 +11,10 @@ use tower::ServiceExt;
 
 async fn expect_error(node: &TestNode, sql: &str) -> Error {
     match node.try_query(sql, RunOptions::default()).await {
-        Ok(result) => panic!("{}: expected an error, got {result}", &sql[..sql.len().min(100)]),
+        Ok(result) => panic!(
+            "{}: expected an error, got {result}",
+            &sql[..sql.len().min(100)]
+        ),
         Err(e) => e,
     }
 }
@@ -70,7 +73,10 @@ async fn statements_cannot_write_or_access_server_files() {
         let e = expect_error(&node, &sql).await;
         assert_eq!(e.kind(), model::ErrorKind::InvalidRequest, "{sql}: {e}");
     }
-    assert_eq!(std::fs::read_to_string(canary.path()).unwrap(), "a,b\n1,2\n");
+    assert_eq!(
+        std::fs::read_to_string(canary.path()).unwrap(),
+        "a,b\n1,2\n"
+    );
     assert_eq!(node.query("SELECT v FROM phone").await, "v\n1.0\n");
     node.cluster.shutdown().await;
 }
@@ -78,11 +84,19 @@ async fn statements_cannot_write_or_access_server_files() {
 #[tokio::test(flavor = "multi_thread")]
 async fn deep_and_huge_statements_are_rejected_without_a_crash() {
     let node = TestNode::start_with(|o| o.max_sql_bytes = 2 << 20).await;
-    let doubled = (1..40).map(|i| format!("c{i} AS (SELECT a.x FROM c{0} a, c{0} b)", i - 1)).collect::<Vec<_>>().join(", ");
+    let doubled = (1..40)
+        .map(|i| format!("c{i} AS (SELECT a.x FROM c{0} a, c{0} b)", i - 1))
+        .collect::<Vec<_>>()
+        .join(", ");
     // The column type grows with each CTE.
     let nested = |value: &str| {
-        let ctes: Vec<String> = (1..40).map(|i| format!("c{i} AS (SELECT {value} AS x FROM c{})", i - 1)).collect();
-        format!("WITH c0 AS (SELECT 1 AS x), {} SELECT x IS NULL FROM c39", ctes.join(", "))
+        let ctes: Vec<String> = (1..40)
+            .map(|i| format!("c{i} AS (SELECT {value} AS x FROM c{})", i - 1))
+            .collect();
+        format!(
+            "WITH c0 AS (SELECT 1 AS x), {} SELECT x IS NULL FROM c39",
+            ctes.join(", ")
+        )
     };
     for sql in [
         nested("struct(x, x)"),
@@ -104,7 +118,11 @@ async fn deep_and_huge_statements_are_rejected_without_a_crash() {
         format!("SELECT {}1{}", "abs(".repeat(90), ")".repeat(90)),
         format!("{}SELECT 1{}", "SELECT * FROM (".repeat(90), ")".repeat(90)),
         format!("SELECT 1{}", "::int".repeat(5_000)),
-        format!("SELECT {}1{}", "CASE WHEN true THEN ".repeat(500), " END".repeat(500)),
+        format!(
+            "SELECT {}1{}",
+            "CASE WHEN true THEN ".repeat(500),
+            " END".repeat(500)
+        ),
         format!("WITH c0 AS (SELECT 1 AS x), {doubled} SELECT count(*) FROM c39"),
         format!("SELECT v{} FROM phone", "['a']".repeat(300_000)),
         format!("SELECT (v){} FROM phone", ".a".repeat(300_000)),
@@ -112,13 +130,31 @@ async fn deep_and_huge_statements_are_rejected_without_a_crash() {
         format!("SELECT true{}", " XOR true".repeat(100_000)),
         format!("SELECT {}'1'", "INTERVAL ".repeat(100_000)),
         format!("{}SELECT 1", "EXPLAIN ".repeat(100_000)),
-        format!("SELECT 1 FROM {}", (0..10_000).map(|i| format!("phone a{i}")).collect::<Vec<_>>().join(", ")),
+        format!(
+            "SELECT 1 FROM {}",
+            (0..10_000)
+                .map(|i| format!("phone a{i}"))
+                .collect::<Vec<_>>()
+                .join(", ")
+        ),
         format!("SELECT '{}'", "x".repeat(3 << 20)),
-        format!("SELECT {}", (0..38).fold("1".to_owned(), |inner, _| format!("({inner}{})", "+1".repeat(990)))),
-        format!("SELECT arrow_cast(NULL, '{}Int64{}') IS NULL", "List(".repeat(100_000), ")".repeat(100_000)),
+        format!(
+            "SELECT {}",
+            (0..38).fold("1".to_owned(), |inner, _| format!(
+                "({inner}{})",
+                "+1".repeat(990)
+            ))
+        ),
+        format!(
+            "SELECT arrow_cast(NULL, '{}Int64{}') IS NULL",
+            "List(".repeat(100_000),
+            ")".repeat(100_000)
+        ),
         "SELECT arrow_cast(NULL, 'FixedSizeList(2147483647 x Int64)') IS NULL".to_owned(),
         "SELECT arrow_try_cast(NULL, 'FixedSizeBinary(2147483647)') IS NULL".to_owned(),
-        "SELECT arrow_cast([NULL], 'ListView(FixedSizeList(2000000000, FixedSizeList(100000, Int64)))')".to_owned(),
+        "SELECT arrow_cast([NULL], 'ListView(FixedSizeList(2000000000, FixedSizeList(100000, \
+         Int64)))')"
+            .to_owned(),
         "SELECT arrow_cast(NULL, 'Dictionary(Utf8, Utf8)')".to_owned(),
         "SELECT arrow_cast(NULL, 'Union(Sparse)')".to_owned(),
         "SELECT arrow_cast(x'', 'FixedSizeBinary(0)')".to_owned(),
@@ -127,37 +163,107 @@ async fn deep_and_huge_statements_are_rejected_without_a_crash() {
         format!("SELECT NULL::int{}", "[]".repeat(900)),
         "SELECT array_sum([[1]])".to_owned(),
         format!("SELECT 1::{}", "struct<a,".repeat(90_000)),
-        format!("SELECT value > 1{} FROM generate_series(1, 2)", " BETWEEN false AND true".repeat(30)),
-        format!("SELECT value IN ({}1) FROM generate_series(1, 2)", "abs(value),".repeat(50_000)),
+        format!(
+            "SELECT value > 1{} FROM generate_series(1, 2)",
+            " BETWEEN false AND true".repeat(30)
+        ),
+        format!(
+            "SELECT value IN ({}1) FROM generate_series(1, 2)",
+            "abs(value),".repeat(50_000)
+        ),
         chained_ctes(|this, before| format!("c{this} (SELECT a.x FROM c{before} a, c{before} b)")),
-        chained_ctes(|this, before| format!("'c{this}' AS (SELECT a.x FROM 'c{before}' a, 'c{before}' b)")),
-        chained_ctes(|this, before| format!("c{this} AS (SELECT a.x FROM C{before} a, C{before} b)")),
+        chained_ctes(|this, before| {
+            format!("'c{this}' AS (SELECT a.x FROM 'c{before}' a, 'c{before}' b)")
+        }),
+        chained_ctes(|this, before| {
+            format!("c{this} AS (SELECT a.x FROM C{before} a, C{before} b)")
+        }),
         "SELECT alluvium.length(1)".to_owned(),
         "SELECT \"ALLUVIUM.length\"(1)".to_owned(),
         "SELECT \"alluvium.length\"(1)".to_owned(),
-        format!("SELECT 1 GROUP BY CUBE({})", (0..20).map(|i| i.to_string()).collect::<Vec<_>>().join(", ")),
+        format!(
+            "SELECT 1 GROUP BY CUBE({})",
+            (0..20)
+                .map(|i| i.to_string())
+                .collect::<Vec<_>>()
+                .join(", ")
+        ),
     ] {
         let started = Instant::now();
         let e = expect_error(&node, &sql).await;
-        assert_eq!(e.kind(), model::ErrorKind::InvalidRequest, "{}: {e}", &sql[..sql.len().min(60)]);
-        assert!(started.elapsed() < Duration::from_secs(60), "{}: {:?}", &sql[..sql.len().min(60)], started.elapsed());
+        assert_eq!(
+            e.kind(),
+            model::ErrorKind::InvalidRequest,
+            "{}: {e}",
+            &sql[..sql.len().min(60)]
+        );
+        assert!(
+            started.elapsed() < Duration::from_secs(60),
+            "{}: {:?}",
+            &sql[..sql.len().min(60)],
+            started.elapsed()
+        );
     }
     // The same limit applies to a type passed as a parameter.
-    let nested = query::Parameter::Text(format!("{}Int64{}", "List(".repeat(100_000), ")".repeat(100_000)));
-    let options = RunOptions { parameters: [("t".to_owned(), nested)].into(), ..RunOptions::default() };
-    assert_eq!(node.try_query("SELECT arrow_cast(NULL, $t) IS NULL", options).await.unwrap_err().kind(), model::ErrorKind::InvalidRequest);
-    assert_eq!(node.query("SELECT arrow_cast('7', 'Int8') + arrow_try_cast('x', 'Int8') IS NULL AS n").await, "n\ntrue\n");
+    let nested = query::Parameter::Text(format!(
+        "{}Int64{}",
+        "List(".repeat(100_000),
+        ")".repeat(100_000)
+    ));
+    let options = RunOptions {
+        parameters: [("t".to_owned(), nested)].into(),
+        ..RunOptions::default()
+    };
+    assert_eq!(
+        node.try_query("SELECT arrow_cast(NULL, $t) IS NULL", options)
+            .await
+            .unwrap_err()
+            .kind(),
+        model::ErrorKind::InvalidRequest
+    );
+    assert_eq!(
+        node.query("SELECT arrow_cast('7', 'Int8') + arrow_try_cast('x', 'Int8') IS NULL AS n")
+            .await,
+        "n\ntrue\n"
+    );
     // Long but flat statements are accepted.
-    let ids = (0..10_000).map(|i| format!("'p{i}'")).collect::<Vec<_>>().join(",");
+    let ids = (0..10_000)
+        .map(|i| format!("'p{i}'"))
+        .collect::<Vec<_>>()
+        .join(",");
     node.write("phone,device_id=p77 v=1 1000").await;
-    assert_eq!(node.query(&format!("SELECT count(*) AS n FROM phone WHERE device_id IN ({ids})")).await, "n\n1\n");
-    let or = (0..100).map(|i| format!("device_id = 'p{i}'")).collect::<Vec<_>>().join(" OR ");
-    assert_eq!(node.query(&format!("SELECT count(*) AS n FROM phone WHERE {or}")).await, "n\n1\n");
+    assert_eq!(
+        node.query(&format!(
+            "SELECT count(*) AS n FROM phone WHERE device_id IN ({ids})"
+        ))
+        .await,
+        "n\n1\n"
+    );
+    let or = (0..100)
+        .map(|i| format!("device_id = 'p{i}'"))
+        .collect::<Vec<_>>()
+        .join(" OR ");
+    assert_eq!(
+        node.query(&format!("SELECT count(*) AS n FROM phone WHERE {or}"))
+            .await,
+        "n\n1\n"
+    );
 
-    let tables = (0..20).map(|i| format!("phone a{i}")).collect::<Vec<_>>().join(", ");
-    assert_eq!(node.query(&format!("SELECT count(*) AS n FROM {tables}")).await, "n\n1\n");
+    let tables = (0..20)
+        .map(|i| format!("phone a{i}"))
+        .collect::<Vec<_>>()
+        .join(", ");
+    assert_eq!(
+        node.query(&format!("SELECT count(*) AS n FROM {tables}"))
+            .await,
+        "n\n1\n"
+    );
 
-    assert_eq!(node.query(&format!("SELECT 1{} AS n", "+1".repeat(200))).await, "n\n201\n");
+    assert_eq!(
+        node.query(&format!("SELECT 1{} AS n", "+1".repeat(200)))
+            .await,
+        "n\n201\n"
+    );
     node.cluster.shutdown().await;
 }
 
@@ -175,7 +281,11 @@ async fn error_reports_line_and_column() {
     ] {
         let e = expect_error(&node, sql).await;
         let position = e.position().unwrap_or_else(|| panic!("{sql}: {e}"));
-        assert_eq!((position.line, position.column), (line, column), "{sql}: {e}");
+        assert_eq!(
+            (position.line, position.column),
+            (line, column),
+            "{sql}: {e}"
+        );
     }
     node.cluster.shutdown().await;
 }
@@ -193,11 +303,23 @@ async fn read_only_mode_rejects_commands() {
         "ALTER DATABASE default SET retention='1d'",
         "KILL QUERY 1",
     ] {
-        let options = RunOptions { access_mode: AccessMode::ReadOnly, ..RunOptions::default() };
-        assert!(matches!(node.try_query(sql, options).await, Err(Error::ReadOnly { .. })), "{sql}");
+        let options = RunOptions {
+            access_mode: AccessMode::ReadOnly,
+            ..RunOptions::default()
+        };
+        assert!(
+            matches!(
+                node.try_query(sql, options).await,
+                Err(Error::ReadOnly { .. })
+            ),
+            "{sql}"
+        );
     }
     assert_eq!(node.query("SHOW DATABASES").await, "database\ndefault\n");
-    assert_eq!(node.query("SELECT count(*) AS n FROM phone").await, "n\n1\n");
+    assert_eq!(
+        node.query("SELECT count(*) AS n FROM phone").await,
+        "n\n1\n"
+    );
     node.cluster.shutdown().await;
 }
 
@@ -207,62 +329,228 @@ async fn each_error_maps_to_its_http_status() {
     node.write("phone,device_id=p1 v=1 1000").await;
     let router = query::http::router(node.engine.clone());
     let slow = "SELECT count(*) FROM generate_series(1, 1000000000000) WHERE value < 0";
-    let memory_hog = "SELECT a.value, array_agg(b.value) FROM generate_series(1, 3000) a, generate_series(1, 3000) b GROUP BY a.value";
+    let memory_hog = "SELECT a.value, array_agg(b.value) FROM generate_series(1, 3000) a, generate_series(1, \
+         3000) b GROUP BY a.value";
     let encode = |sql: &str| form_urlencoded::byte_serialize(sql.as_bytes()).collect::<String>();
     for (method, uri, body, status) in [
         ("POST", "/sql".to_owned(), "SELECT 1", StatusCode::OK),
         ("POST", "/sql".to_owned(), "SELECT", StatusCode::BAD_REQUEST),
         ("POST", "/sql".to_owned(), "", StatusCode::BAD_REQUEST),
         ("GET", "/sql".to_owned(), "", StatusCode::BAD_REQUEST),
-        ("POST", "/sql".to_owned(), "COPY phone TO '/tmp/x'", StatusCode::BAD_REQUEST),
-        ("POST", "/sql".to_owned(), "SELECT 1/0", StatusCode::BAD_REQUEST),
-        ("POST", "/sql".to_owned(), "SELECT CAST('x' AS INT)", StatusCode::BAD_REQUEST),
-        ("POST", "/sql".to_owned(), "SELECT regexp_replace(device_id, '(', '') FROM phone", StatusCode::BAD_REQUEST),
-        ("POST", "/sql".to_owned(), "SELECT v FROM phone WHERE device_id ~ '('", StatusCode::BAD_REQUEST),
-        ("POST", "/sql".to_owned(), "SELECT v FROM phone WHERE device_id ~ '(a{1000}){1000}'", StatusCode::BAD_REQUEST),
-        ("POST", "/sql".to_owned(), "SELECT v BETWEEN true AND 3 FROM phone", StatusCode::BAD_REQUEST),
-        ("POST", "/sql".to_owned(), "SELECT max(time AT TIME ZONE 'Europe/Berln') FROM phone", StatusCode::BAD_REQUEST),
-        ("POST", "/sql".to_owned(), "SELECT v FROM phone WHERE time AT TIME ZONE 'Europe/Berln' > '2020-01-01'", StatusCode::BAD_REQUEST),
-        ("POST", "/sql".to_owned(), "SELECT to_timestamp_millis(99999999999999999)", StatusCode::BAD_REQUEST),
-        ("POST", "/sql?format=xml".to_owned(), "SELECT 1", StatusCode::BAD_REQUEST),
-        ("POST", "/sql?timeout=soon".to_owned(), "SELECT 1", StatusCode::BAD_REQUEST),
-        ("POST", "/sql?db=nowhere".to_owned(), "SELECT 1", StatusCode::NOT_FOUND),
-        ("POST", "/sql?db=system".to_owned(), "SELECT node_id FROM nodes", StatusCode::OK),
-        ("POST", "/sql?db=information_schema".to_owned(), "SELECT table_name FROM tables", StatusCode::OK),
-        ("POST", "/sql?db=system".to_owned(), "FLUSH", StatusCode::NOT_FOUND),
-        ("POST", "/sql?db=nowhere".to_owned(), "FLUSH", StatusCode::NOT_FOUND),
-        ("POST", "/sql?db=nowhere".to_owned(), "COMPACT", StatusCode::NOT_FOUND),
-        ("POST", "/sql".to_owned(), "DROP DATABASE nowhere", StatusCode::NOT_FOUND),
-        ("POST", "/sql".to_owned(), "KILL QUERY 4711", StatusCode::NOT_FOUND),
-        ("GET", format!("/sql?q={}", encode("FLUSH")), "", StatusCode::METHOD_NOT_ALLOWED),
-        ("GET", format!("/sql?q={}", encode("SELECT 1")), "", StatusCode::OK),
-        ("PUT", "/sql".to_owned(), "SELECT 1", StatusCode::METHOD_NOT_ALLOWED),
-        ("POST", "/sql".to_owned(), "DELETE FROM phone WHERE device_id = 'x'", StatusCode::NOT_IMPLEMENTED),
-        ("POST", "/sql".to_owned(), "SELECT rate(v, time) FROM phone", StatusCode::NOT_IMPLEMENTED),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "COPY phone TO '/tmp/x'",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT 1/0",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT CAST('x' AS INT)",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT regexp_replace(device_id, '(', '') FROM phone",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT v FROM phone WHERE device_id ~ '('",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT v FROM phone WHERE device_id ~ '(a{1000}){1000}'",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT v BETWEEN true AND 3 FROM phone",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT max(time AT TIME ZONE 'Europe/Berln') FROM phone",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT v FROM phone WHERE time AT TIME ZONE 'Europe/Berln' > '2020-01-01'",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT to_timestamp_millis(99999999999999999)",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql?format=xml".to_owned(),
+            "SELECT 1",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql?timeout=soon".to_owned(),
+            "SELECT 1",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql?db=nowhere".to_owned(),
+            "SELECT 1",
+            StatusCode::NOT_FOUND,
+        ),
+        (
+            "POST",
+            "/sql?db=system".to_owned(),
+            "SELECT node_id FROM nodes",
+            StatusCode::OK,
+        ),
+        (
+            "POST",
+            "/sql?db=information_schema".to_owned(),
+            "SELECT table_name FROM tables",
+            StatusCode::OK,
+        ),
+        (
+            "POST",
+            "/sql?db=system".to_owned(),
+            "FLUSH",
+            StatusCode::NOT_FOUND,
+        ),
+        (
+            "POST",
+            "/sql?db=nowhere".to_owned(),
+            "FLUSH",
+            StatusCode::NOT_FOUND,
+        ),
+        (
+            "POST",
+            "/sql?db=nowhere".to_owned(),
+            "COMPACT",
+            StatusCode::NOT_FOUND,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "DROP DATABASE nowhere",
+            StatusCode::NOT_FOUND,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "KILL QUERY 4711",
+            StatusCode::NOT_FOUND,
+        ),
+        (
+            "GET",
+            format!("/sql?q={}", encode("FLUSH")),
+            "",
+            StatusCode::METHOD_NOT_ALLOWED,
+        ),
+        (
+            "GET",
+            format!("/sql?q={}", encode("SELECT 1")),
+            "",
+            StatusCode::OK,
+        ),
+        (
+            "PUT",
+            "/sql".to_owned(),
+            "SELECT 1",
+            StatusCode::METHOD_NOT_ALLOWED,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "DELETE FROM phone WHERE device_id = 'x'",
+            StatusCode::NOT_IMPLEMENTED,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT rate(v, time) FROM phone",
+            StatusCode::NOT_IMPLEMENTED,
+        ),
         (
             "POST",
             "/sql".to_owned(),
             "SELECT time_bucket_gapfill('1m', time), locf(avg(v)) FROM phone GROUP BY 1",
             StatusCode::NOT_IMPLEMENTED,
         ),
-        ("POST", "/sql".to_owned(), "SELECT no_function_at_all(v) FROM phone", StatusCode::BAD_REQUEST),
-        ("POST", "/sql".to_owned(), "SELECT * FROM system.ledger", StatusCode::NOT_IMPLEMENTED),
-        ("POST", "/sql".to_owned(), "EXPLAIN FLUSH", StatusCode::BAD_REQUEST),
-        ("POST", "/sql?timeout=50ms".to_owned(), slow, StatusCode::REQUEST_TIMEOUT),
-        ("POST", "/sql".to_owned(), memory_hog, StatusCode::INSUFFICIENT_STORAGE),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT no_function_at_all(v) FROM phone",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "SELECT * FROM system.ledger",
+            StatusCode::NOT_IMPLEMENTED,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            "EXPLAIN FLUSH",
+            StatusCode::BAD_REQUEST,
+        ),
+        (
+            "POST",
+            "/sql?timeout=50ms".to_owned(),
+            slow,
+            StatusCode::REQUEST_TIMEOUT,
+        ),
+        (
+            "POST",
+            "/sql".to_owned(),
+            memory_hog,
+            StatusCode::INSUFFICIENT_STORAGE,
+        ),
     ] {
-        let request = Request::builder().method(method).uri(&uri).body(Body::from(body)).unwrap();
+        let request = Request::builder()
+            .method(method)
+            .uri(&uri)
+            .body(Body::from(body))
+            .unwrap();
         let response = router.clone().oneshot(request).await.unwrap();
         assert_eq!(response.status(), status, "{method} {uri} {body}");
         let media_type = response.headers()["content-type"].clone();
         assert_eq!(media_type, "application/json", "{method} {uri} {body}");
-        let bytes = axum::body::to_bytes(response.into_body(), 1 << 20).await.unwrap();
+        let bytes = axum::body::to_bytes(response.into_body(), 1 << 20)
+            .await
+            .unwrap();
         let json: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         if status != StatusCode::OK {
-            assert!(json["message"].as_str().is_some_and(|m| !m.is_empty()), "{json}");
+            assert!(
+                json["message"].as_str().is_some_and(|m| !m.is_empty()),
+                "{json}"
+            );
             assert_eq!(json["error"], json["message"]);
-            assert!(json["code"].is_string() && json["data"].is_array(), "{json}");
-            assert!(json["line"].is_u64() && json["errorId"].is_string(), "{json}");
+            assert!(
+                json["code"].is_string() && json["data"].is_array(),
+                "{json}"
+            );
+            assert!(
+                json["line"].is_u64() && json["errorId"].is_string(),
+                "{json}"
+            );
             assert_eq!(json.get("column").is_some(), json["line"] != 0, "{json}");
         }
     }
@@ -285,17 +573,29 @@ async fn planned_functions_are_distinguished_from_unknown_ones() {
         let e = expect_error(&node, &format!("SELECT {call} FROM phone")).await;
         let name = call.split('(').next().unwrap().to_ascii_lowercase();
         assert!(matches!(e, Error::NotImplemented { .. }), "{call}: {e}");
-        assert_eq!(e.to_string(), format!("the function {name} is not available yet"));
+        assert_eq!(
+            e.to_string(),
+            format!("the function {name} is not available yet")
+        );
     }
     // These function names are not reserved words.
-    assert_eq!(node.query("WITH rate AS (SELECT v AS first FROM phone) SELECT first AS last FROM rate").await, "last\n1.0\n");
+    assert_eq!(
+        node.query("WITH rate AS (SELECT v AS first FROM phone) SELECT first AS last FROM rate")
+            .await,
+        "last\n1.0\n"
+    );
     node.cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cast_error_that_quotes_a_disk_full_message_is_a_client_error() {
     let node = TestNode::start().await;
-    let error = expect_error(&node, "SELECT CAST(said AS BIGINT) FROM (VALUES ('No space left on device (os error 28)')) log(said)").await;
+    let error = expect_error(
+        &node,
+        "SELECT CAST(said AS BIGINT) FROM (VALUES ('No space left on device (os error 28)')) \
+         log(said)",
+    )
+    .await;
     assert!(matches!(error, Error::Sql { .. }), "{error}");
     node.cluster.shutdown().await;
 }
@@ -303,16 +603,30 @@ async fn cast_error_that_quotes_a_disk_full_message_is_a_client_error() {
 /// Builds a `WITH` clause of forty CTEs. `query` receives the number of each CTE and of its
 /// predecessor.
 fn chained_ctes(query: fn(usize, usize) -> String) -> String {
-    format!("WITH c0 AS (SELECT 1 AS x), {} SELECT * FROM c40", (1..=40).map(|n| query(n, n - 1)).collect::<Vec<_>>().join(", "))
+    format!(
+        "WITH c0 AS (SELECT 1 AS x), {} SELECT * FROM c40",
+        (1..=40)
+            .map(|n| query(n, n - 1))
+            .collect::<Vec<_>>()
+            .join(", ")
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn total_size_of_scalar_subquery_values_is_limited() {
     let node = TestNode::start().await;
-    let uses: Vec<String> =
-        (0..400).map(|n| format!("(SELECT repeat('x', value * 10000000) FROM generate_series(1, 1)) AS a{n}")).collect();
+    let uses: Vec<String> = (0..400)
+        .map(|n| {
+            format!("(SELECT repeat('x', value * 10000000) FROM generate_series(1, 1)) AS a{n}")
+        })
+        .collect();
     let rejection = expect_error(&node, &format!("SELECT {}", uses.join(", "))).await;
-    assert!(rejection.to_string().contains("the values of subqueries take more than"), "{rejection}");
+    assert!(
+        rejection
+            .to_string()
+            .contains("the values of subqueries take more than"),
+        "{rejection}"
+    );
     node.cluster.shutdown().await;
 }
 
@@ -321,25 +635,49 @@ async fn excessive_expression_expansion_is_rejected() {
     let node = TestNode::start().await;
     node.write("t,device_id=a v=1 1").await;
     let doubled = |times: usize, end: &str| {
-        let queries: String = (0..times).map(|i| format!(", c{} AS (SELECT x + x AS x FROM c{i})", i + 1)).collect();
+        let queries: String = (0..times)
+            .map(|i| format!(", c{} AS (SELECT x + x AS x FROM c{i})", i + 1))
+            .collect();
         format!("WITH c0 AS (SELECT v AS x FROM t){queries} SELECT x FROM c{times} {end}")
     };
     let long = format!("device_id || '{}'", "a".repeat(200_000));
-    let many = |item: &str| (0..1_000).map(|i| item.replace('#', &i.to_string())).collect::<Vec<_>>().join(", ");
+    let many = |item: &str| {
+        (0..1_000)
+            .map(|i| item.replace('#', &i.to_string()))
+            .collect::<Vec<_>>()
+            .join(", ")
+    };
     for sql in [
         doubled(20, "WHERE x > 0"),
         doubled(20, "ORDER BY x"),
         format!("SELECT ({})", doubled(20, "WHERE x > 0")),
         format!("SELECT {long} FROM t GROUP BY {}", many("1")),
-        format!("SELECT 1 FROM (SELECT device_id FROM t UNION ALL SELECT {long} FROM t) WHERE 'a' IN ({})", many("device_id")),
-        format!("SELECT sum(v) OVER w AS x FROM t WINDOW w AS (PARTITION BY {long}) QUALIFY 1 IN ({})", many("x")),
-        format!("SELECT DISTINCT ON (v) {} FROM t ORDER BY v, {long}", many("v + #")),
-        format!("SELECT {}{long}{} FROM t", "coalesce(".repeat(10), ", 'b')".repeat(10)),
+        format!(
+            "SELECT 1 FROM (SELECT device_id FROM t UNION ALL SELECT {long} FROM t) WHERE 'a' IN \
+             ({})",
+            many("device_id")
+        ),
+        format!(
+            "SELECT sum(v) OVER w AS x FROM t WINDOW w AS (PARTITION BY {long}) QUALIFY 1 IN ({})",
+            many("x")
+        ),
+        format!(
+            "SELECT DISTINCT ON (v) {} FROM t ORDER BY v, {long}",
+            many("v + #")
+        ),
+        format!(
+            "SELECT {}{long}{} FROM t",
+            "coalesce(".repeat(10),
+            ", 'b')".repeat(10)
+        ),
     ] {
         let e = expect_error(&node, &sql).await;
         assert!(matches!(e, Error::TooLarge { .. }), "{}: {e}", &sql[..60]);
     }
-    assert_eq!(node.query(&doubled(8, "WHERE x > 0 ORDER BY x")).await, "x\n256.0\n");
+    assert_eq!(
+        node.query(&doubled(8, "WHERE x > 0 ORDER BY x")).await,
+        "x\n256.0\n"
+    );
     assert_eq!(node.query(&doubled(20, "")).await, "x\n1048576.0\n");
     node.cluster.shutdown().await;
 }

@@ -46,11 +46,19 @@ fn parse_script(script: &str) -> Vec<(usize, Directive)> {
         let directive = match header.split_once(' ').unwrap_or((header, "")) {
             ("write", "") => Directive::Write(body),
             ("query", "") => {
-                let (sql, rows) = body.split_once("\n----").unwrap_or_else(|| panic!("line {}: missing ----", index + 1));
+                let (sql, rows) = body
+                    .split_once("\n----")
+                    .unwrap_or_else(|| panic!("line {}: missing ----", index + 1));
                 let rows = rows.trim_start_matches('\n').replace("(nothing)", "");
-                Directive::Query { sql: sql.to_owned(), rows }
+                Directive::Query {
+                    sql: sql.to_owned(),
+                    rows,
+                }
             }
-            ("error", message) => Directive::Error { message: message.to_owned(), sql: body },
+            ("error", message) => Directive::Error {
+                message: message.to_owned(),
+                sql: body,
+            },
             _ => panic!("line {}: {header}", index + 1),
         };
         directives.push((index + 1, directive));
@@ -94,18 +102,29 @@ async fn run_script(name: &str, script: &str, state: StorageState) -> Vec<String
         }
         for optimizations in [Optimizations::On, Optimizations::Off] {
             let location = format!("{name}:{line} ({state:?}, shortcuts {optimizations:?})");
-            let options = RunOptions { optimizations, ..RunOptions::default() };
+            let options = RunOptions {
+                optimizations,
+                ..RunOptions::default()
+            };
             match &directive {
                 Directive::Write(_) => unreachable!("writes are handled above"),
                 Directive::Query { sql, rows } => match node.try_query(sql, options).await {
                     Ok(result) if result.trim_end() == rows.trim_end() => {}
-                    Ok(result) => failures.push(format!("{location}\n{sql}\nexpected:\n{rows}\ngot:\n{result}")),
+                    Ok(result) => failures.push(format!(
+                        "{location}\n{sql}\nexpected:\n{rows}\ngot:\n{result}"
+                    )),
                     Err(e) => failures.push(format!("{location}\n{sql}\n{e}")),
                 },
                 Directive::Error { message, sql } => match node.try_query(sql, options).await {
-                    Ok(result) => failures.push(format!("{location}\n{sql}\nexpected the error {message}, got:\n{result}")),
-                    Err(e) if e.kind() == model::ErrorKind::InvalidRequest && e.to_string().contains(message.as_str()) => {}
-                    Err(e) => failures.push(format!("{location}\n{sql}\nexpected the error {message}, got: {e}")),
+                    Ok(result) => failures.push(format!(
+                        "{location}\n{sql}\nexpected the error {message}, got:\n{result}"
+                    )),
+                    Err(e)
+                        if e.kind() == model::ErrorKind::InvalidRequest
+                            && e.to_string().contains(message.as_str()) => {}
+                    Err(e) => failures.push(format!(
+                        "{location}\n{sql}\nexpected the error {message}, got: {e}"
+                    )),
                 },
             }
         }
@@ -114,17 +133,29 @@ async fn run_script(name: &str, script: &str, state: StorageState) -> Vec<String
     failures
 }
 
-const ALL_STATES: [StorageState; 4] = [StorageState::Memory, StorageState::Files, StorageState::MemoryOverFiles, StorageState::Compacted];
+const ALL_STATES: [StorageState; 4] = [
+    StorageState::Memory,
+    StorageState::Files,
+    StorageState::MemoryOverFiles,
+    StorageState::Compacted,
+];
 /// For scripts that test planning rather than storage.
 const MEMORY_AND_COMPACTED: [StorageState; 2] = [StorageState::Memory, StorageState::Compacted];
 
 async fn check_script(name: &str, states: &[StorageState]) {
-    let script = std::fs::read_to_string(format!("{}/tests/sql/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let script =
+        std::fs::read_to_string(format!("{}/tests/sql/{name}", env!("CARGO_MANIFEST_DIR")))
+            .unwrap();
     let mut failures = Vec::new();
     for state in states {
         failures.extend(run_script(name, &script, *state).await);
     }
-    assert!(failures.is_empty(), "{} results differ:\n\n{}", failures.len(), failures.join("\n\n"));
+    assert!(
+        failures.is_empty(),
+        "{} results differ:\n\n{}",
+        failures.len(),
+        failures.join("\n\n")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -199,13 +230,21 @@ async fn system_tables_reflect_current_state() {
 
 #[test]
 fn parses_script_directives() {
-    let directives = parse_script("# remark\nwrite\nt a=b v=1 1\n\nquery\nSELECT 1\n----\na\n1\n\nerror not found\nSELECT x");
+    let directives = parse_script(
+        "# remark\nwrite\nt a=b v=1 1\n\nquery\nSELECT 1\n----\na\n1\n\nerror not found\nSELECT x",
+    );
     assert_eq!(
         directives.into_iter().map(|(_, s)| s).collect::<Vec<_>>(),
         [
             Directive::Write("t a=b v=1 1".to_owned()),
-            Directive::Query { sql: "SELECT 1".to_owned(), rows: "a\n1".to_owned() },
-            Directive::Error { message: "not found".to_owned(), sql: "SELECT x".to_owned() },
+            Directive::Query {
+                sql: "SELECT 1".to_owned(),
+                rows: "a\n1".to_owned()
+            },
+            Directive::Error {
+                message: "not found".to_owned(),
+                sql: "SELECT x".to_owned()
+            },
         ]
     );
 }
@@ -214,7 +253,10 @@ fn parses_script_directives() {
 async fn reserved_database_names_are_rejected_in_any_case() {
     let node = TestNode::start().await;
     for name in ["system", "System", "INFORMATION_SCHEMA"] {
-        let e = node.try_query(&format!("CREATE DATABASE {name}"), RunOptions::default()).await.unwrap_err();
+        let e = node
+            .try_query(&format!("CREATE DATABASE {name}"), RunOptions::default())
+            .await
+            .unwrap_err();
         assert!(e.to_string().contains("reserved"), "{name}: {e}");
     }
     node.cluster.shutdown().await;

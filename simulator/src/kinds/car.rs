@@ -8,20 +8,57 @@ use super::{DeviceBehavior, ReportTime, random_walk};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 9] = [
-    FieldSpec { name: "speed_kmh", kind: FieldKind::Fixed(1) },
-    FieldSpec { name: "heading_deg", kind: FieldKind::Int },
-    FieldSpec { name: "lat", kind: FieldKind::Fixed(5) },
-    FieldSpec { name: "lon", kind: FieldKind::Fixed(5) },
-    FieldSpec { name: "charge_pct", kind: FieldKind::Fixed(1) },
-    FieldSpec { name: "motor_temp", kind: FieldKind::Fixed(1) },
-    FieldSpec { name: "odometer_m", kind: FieldKind::Int },
-    FieldSpec { name: "moving", kind: FieldKind::Bool },
-    FieldSpec { name: "fault", kind: FieldKind::Text },
+    FieldSpec {
+        name: "speed_kmh",
+        kind: FieldKind::Fixed(1),
+    },
+    FieldSpec {
+        name: "heading_deg",
+        kind: FieldKind::Int,
+    },
+    FieldSpec {
+        name: "lat",
+        kind: FieldKind::Fixed(5),
+    },
+    FieldSpec {
+        name: "lon",
+        kind: FieldKind::Fixed(5),
+    },
+    FieldSpec {
+        name: "charge_pct",
+        kind: FieldKind::Fixed(1),
+    },
+    FieldSpec {
+        name: "motor_temp",
+        kind: FieldKind::Fixed(1),
+    },
+    FieldSpec {
+        name: "odometer_m",
+        kind: FieldKind::Int,
+    },
+    FieldSpec {
+        name: "moving",
+        kind: FieldKind::Bool,
+    },
+    FieldSpec {
+        name: "fault",
+        kind: FieldKind::Text,
+    },
 ];
 
-pub(super) const MODELS: [(&str, &str); 4] = [("id-4", "car-os-6"), ("zoe-3", "car-os-5"), ("model-y", "mcu-4"), ("ioniq-7", "ccnc-3")];
+pub(super) const MODELS: [(&str, &str); 4] = [
+    ("id-4", "car-os-6"),
+    ("zoe-3", "car-os-5"),
+    ("model-y", "mcu-4"),
+    ("ioniq-7", "ccnc-3"),
+];
 
-const FAULTS: [&str; 4] = ["tyre pressure, front left", "door \"rear right\" ajar", "washer fluid low", "camera blocked"];
+const FAULTS: [&str; 4] = [
+    "tyre pressure, front left",
+    "door \"rear right\" ajar",
+    "washer fluid low",
+    "camera blocked",
+];
 
 pub(super) struct Car {
     speed: i64,
@@ -60,8 +97,10 @@ impl DeviceBehavior for Car {
             let metres = (self.speed as f64 / 36.0 * now.elapsed_s.min(60.0)) as i64;
             self.odometer += metres;
             let angle = (self.heading as f64).to_radians();
-            self.lat = (self.lat + (metres as f64 * 0.9 * angle.cos()) as i64).clamp(-9_000_000, 9_000_000);
-            self.lon = (self.lon + (metres as f64 * 1.2 * angle.sin()) as i64).clamp(-18_000_000, 18_000_000);
+            self.lat = (self.lat + (metres as f64 * 0.9 * angle.cos()) as i64)
+                .clamp(-9_000_000, 9_000_000);
+            self.lon = (self.lon + (metres as f64 * 1.2 * angle.sin()) as i64)
+                .clamp(-18_000_000, 18_000_000);
             self.charge = (self.charge - rng.random_range(0..=1)).max(0);
             random_walk(&mut self.temp, 9, 150, 1_100, rng);
             if self.trip_reports_left == 0 {
@@ -83,11 +122,19 @@ impl DeviceBehavior for Car {
             Value::Fixed(self.temp),
             Value::Int(self.odometer),
             Value::Bool(self.trip_reports_left > 0),
-            if rng.random_bool(0.01) { Value::Text(FAULTS[rng.random_range(0..FAULTS.len())]) } else { Value::Missing },
+            if rng.random_bool(0.01) {
+                Value::Text(FAULTS[rng.random_range(0..FAULTS.len())])
+            } else {
+                Value::Missing
+            },
         ]);
     }
 
     fn interval_factor(&self, rng: &mut SmallRng) -> f64 {
-        if self.trip_reports_left > 0 { 0.1 } else { rng.random_range(10.0..30.0) }
+        if self.trip_reports_left > 0 {
+            0.1
+        } else {
+            rng.random_range(10.0..30.0)
+        }
     }
 }

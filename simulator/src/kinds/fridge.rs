@@ -8,15 +8,37 @@ use super::{DeviceBehavior, ReportTime};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 6] = [
-    FieldSpec { name: "inside_temp", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "freezer_temp", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "compressor", kind: FieldKind::Bool },
-    FieldSpec { name: "door_open", kind: FieldKind::Bool },
-    FieldSpec { name: "door_count", kind: FieldKind::Int },
-    FieldSpec { name: "power_w", kind: FieldKind::Fixed(1) },
+    FieldSpec {
+        name: "inside_temp",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "freezer_temp",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "compressor",
+        kind: FieldKind::Bool,
+    },
+    FieldSpec {
+        name: "door_open",
+        kind: FieldKind::Bool,
+    },
+    FieldSpec {
+        name: "door_count",
+        kind: FieldKind::Int,
+    },
+    FieldSpec {
+        name: "power_w",
+        kind: FieldKind::Fixed(1),
+    },
 ];
 
-pub(super) const MODELS: [(&str, &str); 3] = [("coolbox-300", "rtos-4"), ("arctic-l", "rtos-5"), ("smartfrost-2", "tizen-9")];
+pub(super) const MODELS: [(&str, &str); 3] = [
+    ("coolbox-300", "rtos-4"),
+    ("arctic-l", "rtos-5"),
+    ("smartfrost-2", "tizen-9"),
+];
 
 pub(super) struct Fridge {
     inside: f64,
@@ -44,12 +66,21 @@ impl DeviceBehavior for Fridge {
         self.is_open = rng.random_bool(if is_meal_time { 0.15 } else { 0.01 });
         self.open_count += i64::from(self.is_open);
         let minutes = (now.elapsed_s / 60.0).min(30.0);
-        self.inside += if self.is_open { 0.9 } else { 0.04 } * minutes - if self.compressor { 0.12 * minutes } else { 0.0 };
+        self.inside += if self.is_open { 0.9 } else { 0.04 } * minutes
+            - if self.compressor { 0.12 * minutes } else { 0.0 };
         self.freezer += 0.02 * minutes - if self.compressor { 0.06 * minutes } else { 0.0 };
         self.inside = self.inside.clamp(1.0, 22.0);
         self.freezer = self.freezer.clamp(-24.0, 0.0);
-        self.compressor = if self.compressor { self.inside > 3.5 } else { self.inside > 5.5 };
-        let power = if self.compressor { 850 + rng.random_range(-40..=40) } else { 21 };
+        self.compressor = if self.compressor {
+            self.inside > 3.5
+        } else {
+            self.inside > 5.5
+        };
+        let power = if self.compressor {
+            850 + rng.random_range(-40..=40)
+        } else {
+            21
+        };
         values.copy_from_slice(&[
             Value::Fixed((self.inside * 100.0).round() as i64),
             Value::Fixed((self.freezer * 100.0).round() as i64),

@@ -34,7 +34,13 @@ pub enum DeviceKind {
 
 impl DeviceKind {
     /// All device kinds.
-    pub const ALL: [DeviceKind; 5] = [DeviceKind::Phone, DeviceKind::Watch, DeviceKind::Car, DeviceKind::Fridge, DeviceKind::Tv];
+    pub const ALL: [DeviceKind; 5] = [
+        DeviceKind::Phone,
+        DeviceKind::Watch,
+        DeviceKind::Car,
+        DeviceKind::Fridge,
+        DeviceKind::Tv,
+    ];
 
     /// Returns the name of this kind's table.
     pub fn table(self) -> &'static str {
@@ -146,22 +152,47 @@ pub(crate) struct Device {
 
 impl Device {
     pub(crate) fn new(kind: DeviceKind, index: u32, seed: u64) -> Device {
-        let mut rng = SmallRng::seed_from_u64(seed ^ u64::from(index).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut rng =
+            SmallRng::seed_from_u64(seed ^ u64::from(index).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let (model, os) = kind.models()[rng.random_range(0..kind.models().len())];
         let (region, offset_hours) = REGIONS[rng.random_range(0..REGIONS.len())];
         let id = format!("{}-{index:06}", kind.table());
-        let line_prefix = format!("{},device_id={id},model={model},os={os},region={region}", kind.table()).into_bytes();
-        let tags = [("device_id", id.as_str()), ("model", model), ("os", os), ("region", region)];
-        let tags_hash = tags.iter().fold(0u64, |sum, (name, value)| sum.wrapping_add(crate::line::cell_hash(name, value.as_bytes())));
+        let line_prefix = format!(
+            "{},device_id={id},model={model},os={os},region={region}",
+            kind.table()
+        )
+        .into_bytes();
+        let tags = [
+            ("device_id", id.as_str()),
+            ("model", model),
+            ("os", os),
+            ("region", region),
+        ];
+        let tags_hash = tags.iter().fold(0u64, |sum, (name, value)| {
+            sum.wrapping_add(crate::line::cell_hash(name, value.as_bytes()))
+        });
         // One device in ten has a clock skew of up to two seconds.
-        let skew_ns = if rng.random_bool(0.1) { rng.random_range(-2_000..=2_000) * 1_000_000 } else { 0 };
+        let skew_ns = if rng.random_bool(0.1) {
+            rng.random_range(-2_000..=2_000) * 1_000_000
+        } else {
+            0
+        };
         let behavior = kind.build(&mut rng);
-        Device { kind, line_prefix, tags_hash, skew_ns, rng, offset_hours, behavior }
+        Device {
+            kind,
+            line_prefix,
+            tags_hash,
+            skew_ns,
+            rng,
+            offset_hours,
+            behavior,
+        }
     }
 
     pub(crate) fn report(&mut self, at_ns: i64, elapsed_s: f64, values: &mut [Value]) {
         let hour = (at_ns as f64 / 3.6e12 + self.offset_hours).rem_euclid(24.0);
-        self.behavior.report(ReportTime { hour, elapsed_s }, &mut self.rng, values);
+        self.behavior
+            .report(ReportTime { hour, elapsed_s }, &mut self.rng, values);
     }
 
     pub(crate) fn interval_factor(&mut self) -> f64 {
@@ -186,33 +217,54 @@ mod tests {
             let mut seen = vec![false; values.len()];
             for minute in 0..3 * 1440 {
                 values.fill(Value::Missing);
-                device.report(crate::DEFAULT_START_NS + minute * 60_000_000_000, 60.0, &mut values);
+                device.report(
+                    crate::DEFAULT_START_NS + minute * 60_000_000_000,
+                    60.0,
+                    &mut values,
+                );
                 let mut line = Vec::new();
-                assert!(crate::line::write_fields(&mut line, kind.fields(), &values).is_some(), "{kind} reported nothing");
-                seen.iter_mut().zip(&values).for_each(|(seen, value)| *seen |= *value != Value::Missing);
+                assert!(
+                    crate::line::write_fields(&mut line, kind.fields(), &values).is_some(),
+                    "{kind} reported nothing"
+                );
+                seen.iter_mut()
+                    .zip(&values)
+                    .for_each(|(seen, value)| *seen |= *value != Value::Missing);
                 assert!(device.interval_factor() > 0.0);
             }
-            assert!(seen.iter().all(|&s| s), "{kind} never measured one of its fields: {seen:?}");
+            assert!(
+                seen.iter().all(|&s| s),
+                "{kind} never measured one of its fields: {seen:?}"
+            );
         }
     }
 
     #[test]
     fn battery_drains_at_any_report_interval() {
         for kind in [DeviceKind::Phone, DeviceKind::Watch] {
-            let battery = kind.fields().iter().position(|field| field.name == "battery_pct").unwrap();
+            let battery = kind
+                .fields()
+                .iter()
+                .position(|field| field.name == "battery_pct")
+                .unwrap();
             let min_battery = |interval_s: i64| {
                 let mut device = Device::new(kind, 7, 1);
                 let mut values = vec![Value::Missing; kind.fields().len()];
                 let levels = (0..2 * 86_400 / interval_s).map(|report| {
                     let at_ns = crate::DEFAULT_START_NS + report * interval_s * 1_000_000_000;
                     device.report(at_ns, interval_s as f64, &mut values);
-                    let Value::Fixed(level) = values[battery] else { panic!("{kind} always reports its battery level") };
+                    let Value::Fixed(level) = values[battery] else {
+                        panic!("{kind} always reports its battery level")
+                    };
                     level
                 });
                 levels.min().unwrap()
             };
             for interval_s in [1, 10] {
-                assert!(min_battery(interval_s) < 1_600, "{kind} with a report interval of {interval_s} s");
+                assert!(
+                    min_battery(interval_s) < 1_600,
+                    "{kind} with a report interval of {interval_s} s"
+                );
             }
         }
     }

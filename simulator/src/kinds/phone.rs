@@ -8,16 +8,46 @@ use super::{DeviceBehavior, ReportTime, random_walk};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 10] = [
-    FieldSpec { name: "battery_pct", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "charging", kind: FieldKind::Bool },
-    FieldSpec { name: "cpu_temp", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "cpu_load", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "mem_free_mb", kind: FieldKind::Int },
-    FieldSpec { name: "signal_dbm", kind: FieldKind::Int },
-    FieldSpec { name: "steps", kind: FieldKind::Int },
-    FieldSpec { name: "lat", kind: FieldKind::Fixed(4) },
-    FieldSpec { name: "lon", kind: FieldKind::Fixed(4) },
-    FieldSpec { name: "screen_on", kind: FieldKind::Bool },
+    FieldSpec {
+        name: "battery_pct",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "charging",
+        kind: FieldKind::Bool,
+    },
+    FieldSpec {
+        name: "cpu_temp",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "cpu_load",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "mem_free_mb",
+        kind: FieldKind::Int,
+    },
+    FieldSpec {
+        name: "signal_dbm",
+        kind: FieldKind::Int,
+    },
+    FieldSpec {
+        name: "steps",
+        kind: FieldKind::Int,
+    },
+    FieldSpec {
+        name: "lat",
+        kind: FieldKind::Fixed(4),
+    },
+    FieldSpec {
+        name: "lon",
+        kind: FieldKind::Fixed(4),
+    },
+    FieldSpec {
+        name: "screen_on",
+        kind: FieldKind::Bool,
+    },
 ];
 
 pub(super) const MODELS: [(&str, &str); 6] = [
@@ -77,7 +107,11 @@ impl DeviceBehavior for Phone {
         if now.hour < 0.2 {
             self.steps = 0;
         }
-        self.screen = if awake { rng.random_bool(0.3) } else { rng.random_bool(0.01) };
+        self.screen = if awake {
+            rng.random_bool(0.3)
+        } else {
+            rng.random_bool(0.01)
+        };
         self.charging = match self.charging {
             true => self.battery < 10_000.0 || now.is_night(),
             false => self.battery < 1_500.0 || (now.is_night() && rng.random_bool(0.02)),
@@ -86,7 +120,13 @@ impl DeviceBehavior for Phone {
         let gain = 0.9 * now.elapsed_s;
         let change = if self.charging { gain } else { -drain };
         self.battery = (self.battery + change * 2.0).clamp(0.0, 10_000.0);
-        random_walk(&mut self.load, if self.screen { 600 } else { 80 }, 50, 10_000, rng);
+        random_walk(
+            &mut self.load,
+            if self.screen { 600 } else { 80 },
+            50,
+            10_000,
+            rng,
+        );
         random_walk(&mut self.temp, 12, 2_000, 5_500, rng);
         random_walk(&mut self.memory, 40, 150, 8_000, rng);
         random_walk(&mut self.signal, 2, -120, -50, rng);
@@ -100,8 +140,16 @@ impl DeviceBehavior for Phone {
             Value::Int(self.memory),
             Value::Int(self.signal),
             Value::Int(self.steps),
-            if has_position { Value::Fixed(self.lat) } else { Value::Missing },
-            if has_position { Value::Fixed(self.lon) } else { Value::Missing },
+            if has_position {
+                Value::Fixed(self.lat)
+            } else {
+                Value::Missing
+            },
+            if has_position {
+                Value::Fixed(self.lon)
+            } else {
+                Value::Missing
+            },
             Value::Bool(self.screen),
         ]);
     }

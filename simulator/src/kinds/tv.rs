@@ -8,16 +8,42 @@ use super::{DeviceBehavior, ReportTime};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 5] = [
-    FieldSpec { name: "on", kind: FieldKind::Bool },
-    FieldSpec { name: "source", kind: FieldKind::Text },
-    FieldSpec { name: "volume", kind: FieldKind::Int },
-    FieldSpec { name: "bitrate_mbps", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "dropped_frames", kind: FieldKind::Int },
+    FieldSpec {
+        name: "on",
+        kind: FieldKind::Bool,
+    },
+    FieldSpec {
+        name: "source",
+        kind: FieldKind::Text,
+    },
+    FieldSpec {
+        name: "volume",
+        kind: FieldKind::Int,
+    },
+    FieldSpec {
+        name: "bitrate_mbps",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "dropped_frames",
+        kind: FieldKind::Int,
+    },
 ];
 
-pub(super) const MODELS: [(&str, &str); 3] = [("bravia-9", "android-tv-16"), ("oled-c7", "webos-26"), ("frame-55", "tizen-9")];
+pub(super) const MODELS: [(&str, &str); 3] = [
+    ("bravia-9", "android-tv-16"),
+    ("oled-c7", "webos-26"),
+    ("frame-55", "tizen-9"),
+];
 
-const SOURCES: [&str; 6] = ["tuner 1", "tuner 2", "hdmi 1", "stream: films", "stream: sport, live", "aerial \\ cable"];
+const SOURCES: [&str; 6] = [
+    "tuner 1",
+    "tuner 2",
+    "hdmi 1",
+    "stream: films",
+    "stream: sport, live",
+    "aerial \\ cable",
+];
 
 pub(super) struct Tv {
     on: bool,
@@ -28,15 +54,23 @@ pub(super) struct Tv {
 
 impl Tv {
     pub(super) fn new(rng: &mut SmallRng) -> Tv {
-        Tv { on: false, source: rng.random_range(0..SOURCES.len()), volume: rng.random_range(5..=40), dropped: 0 }
+        Tv {
+            on: false,
+            source: rng.random_range(0..SOURCES.len()),
+            volume: rng.random_range(5..=40),
+            dropped: 0,
+        }
     }
 }
 
 impl DeviceBehavior for Tv {
     fn report(&mut self, now: ReportTime, rng: &mut SmallRng, values: &mut [Value]) {
         let evening = (18.0..23.5).contains(&now.hour);
-        self.on =
-            if self.on { rng.random_bool(if evening { 0.995 } else { 0.95 }) } else { rng.random_bool(if evening { 0.1 } else { 0.01 }) };
+        self.on = if self.on {
+            rng.random_bool(if evening { 0.995 } else { 0.95 })
+        } else {
+            rng.random_bool(if evening { 0.1 } else { 0.01 })
+        };
         if !self.on {
             values[0] = Value::Bool(false);
             return;

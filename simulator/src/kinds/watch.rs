@@ -8,20 +8,54 @@ use super::{DeviceBehavior, ReportTime, random_walk};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 10] = [
-    FieldSpec { name: "heart_rate", kind: FieldKind::Int },
-    FieldSpec { name: "spo2", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "skin_temp", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "hrv_ms", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "steps", kind: FieldKind::Int },
-    FieldSpec { name: "calories", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "stress", kind: FieldKind::Int },
-    FieldSpec { name: "altitude_m", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "battery_pct", kind: FieldKind::Fixed(2) },
-    FieldSpec { name: "workout", kind: FieldKind::Bool },
+    FieldSpec {
+        name: "heart_rate",
+        kind: FieldKind::Int,
+    },
+    FieldSpec {
+        name: "spo2",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "skin_temp",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "hrv_ms",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "steps",
+        kind: FieldKind::Int,
+    },
+    FieldSpec {
+        name: "calories",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "stress",
+        kind: FieldKind::Int,
+    },
+    FieldSpec {
+        name: "altitude_m",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "battery_pct",
+        kind: FieldKind::Fixed(2),
+    },
+    FieldSpec {
+        name: "workout",
+        kind: FieldKind::Bool,
+    },
 ];
 
-pub(super) const MODELS: [(&str, &str); 4] =
-    [("watch-12", "watchos-13"), ("pixel-watch-5", "wear-7"), ("forerunner-975", "garmin-18"), ("band-10", "rtos-4")];
+pub(super) const MODELS: [(&str, &str); 4] = [
+    ("watch-12", "watchos-13"),
+    ("pixel-watch-5", "wear-7"),
+    ("forerunner-975", "garmin-18"),
+    ("band-10", "rtos-4"),
+];
 
 pub(super) struct Watch {
     heart: i64,
@@ -65,8 +99,13 @@ impl DeviceBehavior for Watch {
             self.workout_reports_left = rng.random_range(30..=400);
         }
         let resting_rate = if now.is_night() { 52 } else { 68 };
-        let target_rate = if self.workout_reports_left > 0 { 145 } else { resting_rate };
-        self.heart = (self.heart + (target_rate - self.heart) / 8 + rng.random_range(-2..=2)).clamp(38, 205);
+        let target_rate = if self.workout_reports_left > 0 {
+            145
+        } else {
+            resting_rate
+        };
+        self.heart =
+            (self.heart + (target_rate - self.heart) / 8 + rng.random_range(-2..=2)).clamp(38, 205);
         if now.hour < 0.2 {
             self.steps = 0;
             self.calories = 0;
@@ -75,21 +114,43 @@ impl DeviceBehavior for Watch {
             self.steps += rng.random_range(2..=26);
         }
         self.calories += self.heart * 2 / 3;
-        self.charging = if self.charging { self.battery < 10_000.0 } else { self.battery < 1_000.0 };
+        self.charging = if self.charging {
+            self.battery < 10_000.0
+        } else {
+            self.battery < 1_000.0
+        };
         let change = now.elapsed_s * if self.charging { 1.4 } else { -0.1 };
         self.battery = (self.battery + change).clamp(0.0, 10_000.0);
         random_walk(&mut self.spo2, 8, 9_000, 10_000, rng);
         random_walk(&mut self.skin, 4, 2_900, 3_800, rng);
         random_walk(&mut self.hrv, 60, 1_000, 15_000, rng);
         random_walk(&mut self.stress, 2, 0, 100, rng);
-        random_walk(&mut self.altitude, if self.workout_reports_left > 0 { 90 } else { 6 }, -20_000, 400_000, rng);
+        random_walk(
+            &mut self.altitude,
+            if self.workout_reports_left > 0 { 90 } else { 6 },
+            -20_000,
+            400_000,
+            rng,
+        );
         // A charging watch is not worn and measures no pulse.
         let worn = !self.charging;
         values.copy_from_slice(&[
-            if worn { Value::Int(self.heart) } else { Value::Missing },
-            if worn { Value::Fixed(self.spo2) } else { Value::Missing },
+            if worn {
+                Value::Int(self.heart)
+            } else {
+                Value::Missing
+            },
+            if worn {
+                Value::Fixed(self.spo2)
+            } else {
+                Value::Missing
+            },
             Value::Fixed(self.skin),
-            if worn { Value::Fixed(self.hrv) } else { Value::Missing },
+            if worn {
+                Value::Fixed(self.hrv)
+            } else {
+                Value::Missing
+            },
             Value::Int(self.steps),
             Value::Fixed(self.calories),
             Value::Int(self.stress),

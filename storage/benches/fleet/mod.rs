@@ -5,7 +5,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, BooleanArray, Float64Array, Int64Array, RecordBatch, StringViewArray, TimestampNanosecondArray};
+use arrow::array::{
+    ArrayRef, BooleanArray, Float64Array, Int64Array, RecordBatch, StringViewArray,
+    TimestampNanosecondArray,
+};
 use model::schema::NewColumn;
 use model::{ColumnType, DatabaseId, Epoch, LogIndex, ReplicaId, TableId, TableSchema};
 use rand::rngs::SmallRng;
@@ -21,11 +24,29 @@ pub(crate) const ROWS_PER_DEVICE: usize = 50;
 const BATCH_ROWS: usize = 8 * 1024;
 /// 2026-11-23.
 const DAY: i32 = 20_780;
-const FLOATS: [(&str, f64); 6] = [("latitude", 1e4), ("longitude", 1e4), ("celsius", 1e2), ("speed", 1e2), ("battery", 1e2), ("load", 1e2)];
+const FLOATS: [(&str, f64); 6] = [
+    ("latitude", 1e4),
+    ("longitude", 1e4),
+    ("celsius", 1e2),
+    ("speed", 1e2),
+    ("battery", 1e2),
+    ("load", 1e2),
+];
 
 pub(crate) fn table() -> Arc<TableSchema> {
     let mut table = TableSchema::new(TableId(1), DatabaseId(1), "phone".into());
-    let mut add = |name: &str, field| table.add(&NewColumn { name: name.into(), field }, "device_id", 100).expect("a new column");
+    let mut add = |name: &str, field| {
+        table
+            .add(
+                &NewColumn {
+                    name: name.into(),
+                    field,
+                },
+                "device_id",
+                100,
+            )
+            .expect("a new column")
+    };
     _ = ["device_id", "model", "os", "region"].map(|tag| add(tag, None));
     _ = FLOATS.map(|(name, _)| add(name, Some(ColumnType::F64)));
     _ = ["steps", "heart_rate", "signal_dbm"].map(|name| add(name, Some(ColumnType::I64)));
@@ -43,7 +64,8 @@ impl Fleet {
     pub(crate) fn new(part: usize, rows_per_device: usize) -> Fleet {
         let mut rng = SmallRng::seed_from_u64(part as u64);
         let schema = arrow_schema(&table());
-        let start = i64::from(DAY) * model::Timestamp::DAY + (part * rows_per_device) as i64 * 10_000_000_000;
+        let start = i64::from(DAY) * model::Timestamp::DAY
+            + (part * rows_per_device) as i64 * 10_000_000_000;
         let mut batches = Vec::new();
         let mut rows = RowBuffer::default();
         for device in 0..DEVICES {
@@ -53,17 +75,24 @@ impl Fleet {
             for row in 0..rows_per_device {
                 // Each device reports at a fixed offset within the interval, with a few
                 // milliseconds of jitter.
-                let jitter = (device as i64 % 10_000 * 1_000_000) + rng.random_range(0..20) * 1_000_000;
-                rows.times.push(start + row as i64 * 10_000_000_000 + jitter);
+                let jitter =
+                    (device as i64 % 10_000 * 1_000_000) + rng.random_range(0..20) * 1_000_000;
+                rows.times
+                    .push(start + row as i64 * 10_000_000_000 + jitter);
                 rows.devices.push(device);
-                for ((walk, (_, scale)), column) in floats.iter_mut().zip(FLOATS).zip(&mut rows.floats) {
+                for ((walk, (_, scale)), column) in
+                    floats.iter_mut().zip(FLOATS).zip(&mut rows.floats)
+                {
                     *walk += rng.random_range(-12..=12);
                     column.push(*walk as f64 / scale);
                 }
                 ints[0] += rng.random_range(0..15);
                 ints[1] = (ints[1] + rng.random_range(-2..=2)).clamp(50, 180);
                 ints[2] = (ints[2] + rng.random_range(-1..=1)).clamp(-110, -50);
-                rows.ints.iter_mut().zip(ints).for_each(|(column, value)| column.push(value));
+                rows.ints
+                    .iter_mut()
+                    .zip(ints)
+                    .for_each(|(column, value)| column.push(value));
                 charging ^= rng.random_bool(0.01);
                 rows.charging.push(charging);
                 if rows.times.len() == BATCH_ROWS {
@@ -94,7 +123,9 @@ struct RowBuffer {
 impl RowBuffer {
     fn batch(self, schema: &arrow::datatypes::SchemaRef) -> RecordBatch {
         let tag_column = |value_for: &dyn Fn(usize) -> String| -> ArrayRef {
-            Arc::new(StringViewArray::from_iter_values(self.devices.iter().map(|&d| value_for(d))))
+            Arc::new(StringViewArray::from_iter_values(
+                self.devices.iter().map(|&d| value_for(d)),
+            ))
         };
         let mut columns: Vec<ArrayRef> = vec![
             Arc::new(TimestampNanosecondArray::from(self.times)),
@@ -103,8 +134,16 @@ impl RowBuffer {
             tag_column(&|d| format!("os-{}", d % 7)),
             tag_column(&|d| ["eu-west", "us-east", "ap-south"][d % 3].to_owned()),
         ];
-        columns.extend(self.floats.into_iter().map(|c| Arc::new(Float64Array::from(c)) as ArrayRef));
-        columns.extend(self.ints.into_iter().map(|c| Arc::new(Int64Array::from(c)) as ArrayRef));
+        columns.extend(
+            self.floats
+                .into_iter()
+                .map(|c| Arc::new(Float64Array::from(c)) as ArrayRef),
+        );
+        columns.extend(
+            self.ints
+                .into_iter()
+                .map(|c| Arc::new(Int64Array::from(c)) as ArrayRef),
+        );
         columns.push(Arc::new(BooleanArray::from(self.charging)));
         RecordBatch::try_new(schema.clone(), columns).expect("the columns match the schema")
     }
@@ -119,7 +158,11 @@ pub(crate) struct FileFixture {
 impl FileFixture {
     pub(crate) fn new() -> FileFixture {
         let dir = TempDir::new().expect("create temporary directory");
-        let files = ParquetFiles::new(Arc::new(LocalFileSystem), PathBuf::from(dir.path()), ReplicaId(1));
+        let files = ParquetFiles::new(
+            Arc::new(LocalFileSystem),
+            PathBuf::from(dir.path()),
+            ReplicaId(1),
+        );
         FileFixture { files, _dir: dir }
     }
 
@@ -137,7 +180,11 @@ impl FileFixture {
             profile: effort,
         };
         let mut file = self.files.create(new).expect("create file");
-        fleet.batches.iter().try_for_each(|batch| file.write(batch)).expect("write batch");
+        fleet
+            .batches
+            .iter()
+            .try_for_each(|batch| file.write(batch))
+            .expect("write batch");
         file.finish().expect("finish file")
     }
 }

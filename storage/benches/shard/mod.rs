@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use model::schema::NewColumn;
 use model::{
-    Bitmap, Catalog, ColumnKind, ColumnType, DatabaseId, DatabaseSchema, Epoch, FieldColumn, LogIndex, PointBatch, ReplicaId, SeriesKey,
-    ShardId, TableId, TableSchema, Term, Timestamp, Values,
+    Bitmap, Catalog, ColumnKind, ColumnType, DatabaseId, DatabaseSchema, Epoch, FieldColumn,
+    LogIndex, PointBatch, ReplicaId, SeriesKey, ShardId, TableId, TableSchema, Term, Timestamp,
+    Values,
 };
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -26,11 +27,29 @@ const START: i64 = 20_780 * Timestamp::DAY;
 
 pub(crate) fn table() -> Arc<TableSchema> {
     let mut table = TableSchema::new(TableId(1), DatabaseId(1), "phone".into());
-    let mut add = |name: &str, field| table.add(&NewColumn { name: name.into(), field }, "device_id", 100).expect("a new column");
+    let mut add = |name: &str, field| {
+        table
+            .add(
+                &NewColumn {
+                    name: name.into(),
+                    field,
+                },
+                "device_id",
+                100,
+            )
+            .expect("a new column")
+    };
     for tag in ["device_id", "model", "os", "region"] {
         add(tag, None);
     }
-    for name in ["latitude", "longitude", "celsius", "speed", "battery", "load"] {
+    for name in [
+        "latitude",
+        "longitude",
+        "celsius",
+        "speed",
+        "battery",
+        "load",
+    ] {
         add(name, Some(ColumnType::F64));
     }
     for name in ["steps", "heart_rate", "signal_dbm"] {
@@ -49,7 +68,12 @@ pub(crate) fn catalog() -> Catalog {
         retention_ns: None,
         tables: [(table.name.clone(), table)].into(),
     };
-    Catalog { version: 1, databases: [(database.name.clone(), Arc::new(database))].into(), next_table: 100, ..Catalog::default() }
+    Catalog {
+        version: 1,
+        databases: [(database.name.clone(), Arc::new(database))].into(),
+        next_table: 100,
+        ..Catalog::default()
+    }
 }
 
 /// Generates `rounds` rows per device, ten seconds apart, in arrival order and starting at round
@@ -59,7 +83,12 @@ pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
     let mut rng = SmallRng::seed_from_u64(first as u64);
     let keys: Vec<SeriesKey> = (0..DEVICES)
         .map(|d| {
-            let tags = [format!("device-{d:012}"), format!("model-{}", d % 40), format!("os-{}", d % 7), format!("region-{}", d % 3)];
+            let tags = [
+                format!("device-{d:012}"),
+                format!("model-{}", d % 40),
+                format!("os-{}", d % 7),
+                format!("region-{}", d % 3),
+            ];
             SeriesKey::new(tags.iter().map(|t| Some(t.as_str())))
         })
         .collect();
@@ -69,7 +98,12 @@ pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
     arrival_order.shuffle(&mut SmallRng::seed_from_u64(0));
     let rows: Vec<(usize, i64)> = (first..first + rounds)
         .flat_map(|round| {
-            (0..).zip(&arrival_order).map(move |(position, &d)| (d, START + round as i64 * 10_000_000_000 + position * 1_000_000))
+            (0..).zip(&arrival_order).map(move |(position, &d)| {
+                (
+                    d,
+                    START + round as i64 * 10_000_000_000 + position * 1_000_000,
+                )
+            })
         })
         .collect();
     static SEQUENCE: AtomicU64 = AtomicU64::new(0);
@@ -84,17 +118,25 @@ pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
             for column in table.fields() {
                 let n = rows.len();
                 let values = match column.kind {
-                    ColumnKind::Field(ColumnType::F64) => {
-                        Values::F64((0..n).map(|_| rng.random_range(-9_000..9_000) as f64 / 100.0).collect())
+                    ColumnKind::Field(ColumnType::F64) => Values::F64(
+                        (0..n)
+                            .map(|_| rng.random_range(-9_000..9_000) as f64 / 100.0)
+                            .collect(),
+                    ),
+                    ColumnKind::Field(ColumnType::I64) => {
+                        Values::I64((0..n).map(|_| rng.random_range(0..10_000)).collect())
                     }
-                    ColumnKind::Field(ColumnType::I64) => Values::I64((0..n).map(|_| rng.random_range(0..10_000)).collect()),
                     _ => {
                         let mut bits = Bitmap::default();
                         (0..n).for_each(|_| bits.push(rng.random_bool(0.2)));
                         Values::Bool(bits)
                     }
                 };
-                batch.columns.push(FieldColumn { id: column.id, values, valid: None });
+                batch.columns.push(FieldColumn {
+                    id: column.id,
+                    values,
+                    valid: None,
+                });
             }
             Entry::Write(vec![ShardWrite {
                 producer_id: 1,
@@ -126,7 +168,11 @@ impl ShardFixture {
             last_cache_bytes: 64 << 20,
             compaction_budget: Default::default(),
         };
-        ShardFixture { shard: Shard::open(options).expect("a new shard"), next_index: 0, _dir: dir }
+        ShardFixture {
+            shard: Shard::open(options).expect("a new shard"),
+            next_index: 0,
+            _dir: dir,
+        }
     }
 
     pub(crate) fn apply(&mut self, entry: &Entry) {
@@ -143,13 +189,22 @@ impl ShardFixture {
     /// Seals the memtable and flushes it to files.
     pub(crate) fn flush(&mut self) {
         self.apply(&Entry::Seal);
-        let edit = self.shard.flush(&catalog()).expect("flush").expect("a sealed memtable");
+        let edit = self
+            .shard
+            .flush(&catalog())
+            .expect("flush")
+            .expect("a sealed memtable");
         self.apply(&Entry::Manifest(edit));
     }
 
     /// Runs a scan and returns the number of rows.
     pub(crate) fn count_rows(&self, request: &ScanRequest) -> usize {
-        self.shard.view().scan(request).expect("a view").map(|batch| batch.expect("rows").num_rows()).sum()
+        self.shard
+            .view()
+            .scan(request)
+            .expect("a view")
+            .map(|batch| batch.expect("rows").num_rows())
+            .sum()
     }
 }
 
@@ -161,5 +216,8 @@ pub(crate) fn full_scan() -> ScanRequest {
 /// Returns a request for `time` and one field, typical of a dashboard.
 pub(crate) fn one_field_scan() -> ScanRequest {
     let celsius = table().column("celsius").expect("a field").id;
-    ScanRequest { projection: vec![ScanColumn::Time, ScanColumn::Column(celsius)], ..full_scan() }
+    ScanRequest {
+        projection: vec![ScanColumn::Time, ScanColumn::Column(celsius)],
+        ..full_scan()
+    }
 }

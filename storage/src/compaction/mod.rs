@@ -18,7 +18,9 @@ use arrow::array::AsArray;
 use arrow::datatypes::TimestampNanosecondType;
 use model::{TableSchema, Timestamp};
 
-pub use self::plan::{CompactionAction, CompactionConstraints, CompactionMode, CompactionPlan, pick_compaction};
+pub use self::plan::{
+    CompactionAction, CompactionConstraints, CompactionMode, CompactionPlan, pick_compaction,
+};
 pub use self::room::CompactionBudget;
 use crate::Result;
 use crate::flush::{DayPartitionedWriter, file_schema_for, filter_rows};
@@ -57,16 +59,23 @@ pub fn compact(
 ) -> Result<ManifestEdit> {
     let start = Instant::now();
     let mut outputs = Vec::new();
-    let result = write_outputs(files, plan, database, table, (cutoff, range), &mut outputs).and_then(|()| files.sync_dirs(&outputs));
+    let result = write_outputs(files, plan, database, table, (cutoff, range), &mut outputs)
+        .and_then(|()| files.sync_dirs(&outputs));
     if let Err(error) = result {
         files.remove(outputs.iter().map(|f| f.path.as_str()));
         return Err(error);
     }
-    let (rows, bytes) = outputs.iter().fold((0, 0), |(rows, bytes), f| (rows + f.rows, bytes + f.bytes));
+    let (rows, bytes) = outputs
+        .iter()
+        .fold((0, 0), |(rows, bytes), f| (rows + f.rows, bytes + f.bytes));
     let (inputs, elapsed) = (plan.inputs.len(), start.elapsed());
     tracing::info!(table = %plan.table, inputs, outputs = outputs.len(), rows, bytes, ?elapsed, "compacted");
     let inputs = plan.inputs.iter().map(|f| f.path.clone()).collect();
-    Ok(ManifestEdit::Compact { inputs, outputs, replica: files.replica() })
+    Ok(ManifestEdit::Compact {
+        inputs,
+        outputs,
+        replica: files.replica(),
+    })
 }
 
 fn write_outputs(
@@ -77,7 +86,11 @@ fn write_outputs(
     bounds: (Timestamp, HashRange),
     outputs: &mut Vec<FileMeta>,
 ) -> Result<()> {
-    let inputs_to_read = if plan.action == CompactionAction::Expire { &[] } else { &plan.inputs[..] };
+    let inputs_to_read = if plan.action == CompactionAction::Expire {
+        &[]
+    } else {
+        &plan.inputs[..]
+    };
     let table = &file_schema_for(table, &files.columns(inputs_to_read)?);
     let ((from, to), range_version) = (plan.log_range(), bounds.1.version);
     let new_file = FileSpec {
@@ -92,21 +105,42 @@ fn write_outputs(
     };
     match &plan.action {
         CompactionAction::Expire => Ok(()),
-        CompactionAction::Merge(day) => merge_into(files, plan, new_file, &[*day], &[*day], bounds, outputs),
+        CompactionAction::Merge(day) => {
+            merge_into(files, plan, new_file, &[*day], &[*day], bounds, outputs)
+        }
         CompactionAction::RewriteLate(separate_days) => {
-            let (own_file_days, shared_file_days) =
-                plan::partition_late_days(&count_rows_per_day(files, plan, table, bounds.0)?, separate_days);
-            for days in own_file_days.chunks((MAX_OPEN_COLUMNS / (1 + table.columns().len())).clamp(1, MAX_OPEN_DAYS)) {
+            let (own_file_days, shared_file_days) = plan::partition_late_days(
+                &count_rows_per_day(files, plan, table, bounds.0)?,
+                separate_days,
+            );
+            for days in own_file_days
+                .chunks((MAX_OPEN_COLUMNS / (1 + table.columns().len())).clamp(1, MAX_OPEN_DAYS))
+            {
                 merge_into(files, plan, new_file.clone(), days, days, bounds, outputs)?;
             }
-            if shared_file_days.is_empty() { Ok(()) } else { merge_into(files, plan, new_file, &shared_file_days, &[], bounds, outputs) }
+            if shared_file_days.is_empty() {
+                Ok(())
+            } else {
+                merge_into(
+                    files,
+                    plan,
+                    new_file,
+                    &shared_file_days,
+                    &[],
+                    bounds,
+                    outputs,
+                )
+            }
         }
     }
 }
 
 /// Returns a request for all rows of a table. The scan is cancelled when the shard closes.
 fn full_scan_request(files: &ParquetFiles, table: &Arc<TableSchema>) -> ScanRequest {
-    ScanRequest { cancelled: files.closing().clone(), ..ScanRequest::full_table(table, BATCH_ROWS) }
+    ScanRequest {
+        cancelled: files.closing().clone(),
+        ..ScanRequest::full_table(table, BATCH_ROWS)
+    }
 }
 
 /// Counts the input rows per day. A row that is in several inputs is counted once per input.
@@ -116,13 +150,22 @@ fn count_rows_per_day(
     table: &Arc<TableSchema>,
     cutoff: Timestamp,
 ) -> Result<BTreeMap<i32, u64>> {
-    let request = ScanRequest { projection: vec![ScanColumn::Time], times: cutoff.0..=i64::MAX, ..full_scan_request(files, table) };
+    let request = ScanRequest {
+        projection: vec![ScanColumn::Time],
+        times: cutoff.0..=i64::MAX,
+        ..full_scan_request(files, table)
+    };
     let mut days: BTreeMap<i32, u64> = BTreeMap::new();
     for meta in &plan.inputs {
         for batch in files.scan(meta, &request)? {
             let batch = batch?;
-            let times = batch.column(0).as_primitive::<TimestampNanosecondType>().values();
-            times.iter().for_each(|&time| *days.entry(Timestamp(time).day()).or_default() += 1);
+            let times = batch
+                .column(0)
+                .as_primitive::<TimestampNanosecondType>()
+                .values();
+            times
+                .iter()
+                .for_each(|&time| *days.entry(Timestamp(time).day()).or_default() += 1);
         }
     }
     Ok(days)
@@ -141,21 +184,41 @@ fn merge_into(
 ) -> Result<()> {
     let (first, last) = (i64::from(days[0]), i64::from(days[days.len() - 1]));
     let start = first.saturating_mul(Timestamp::DAY);
-    let end = last.saturating_mul(Timestamp::DAY).saturating_add(Timestamp::DAY - 1);
+    let end = last
+        .saturating_mul(Timestamp::DAY)
+        .saturating_add(Timestamp::DAY - 1);
     let has_gaps = last - first >= days.len() as i64;
     let table = new_file.table.clone();
-    let request = ScanRequest { times: cutoff.0.max(start)..=end, ..full_scan_request(files, &table) };
+    let request = ScanRequest {
+        times: cutoff.0.max(start)..=end,
+        ..full_scan_request(files, &table)
+    };
     let sources = plan.inputs.iter().map(|meta| {
         let rows = files.scan(meta, &request)?;
-        Ok(if range.is_narrower_than(meta.range_version) { filter_by_hash_range(range, &table, rows) } else { rows })
+        Ok(if range.is_narrower_than(meta.range_version) {
+            filter_by_hash_range(range, &table, rows)
+        } else {
+            rows
+        })
     });
     let sources = sources.collect::<Result<Vec<BatchIter>>>()?;
     let mut writer = DayPartitionedWriter::with_days(files, new_file, separate_days);
-    for batch in merge::merge(&table, &request.projection, &request.projection, sources, BATCH_ROWS) {
+    for batch in merge::merge(
+        &table,
+        &request.projection,
+        &request.projection,
+        sources,
+        BATCH_ROWS,
+    ) {
         let batch = batch?;
         if has_gaps {
-            let times = batch.column(0).as_primitive::<TimestampNanosecondType>().values();
-            writer.write(&filter_rows(&batch, |row| days.binary_search(&Timestamp(times[row]).day()).is_ok()))?;
+            let times = batch
+                .column(0)
+                .as_primitive::<TimestampNanosecondType>()
+                .values();
+            writer.write(&filter_rows(&batch, |row| {
+                days.binary_search(&Timestamp(times[row]).day()).is_ok()
+            }))?;
         } else {
             writer.write(&batch)?;
         }

@@ -25,7 +25,10 @@ pub(crate) struct CompactionReservation<'a> {
 impl CompactionBudget {
     /// Creates a budget for a disk on which `reserve_bytes` must stay free.
     pub fn new(reserve_bytes: u64) -> CompactionBudget {
-        CompactionBudget { reserve_bytes, in_use: Arc::default() }
+        CompactionBudget {
+            reserve_bytes,
+            in_use: Arc::default(),
+        }
     }
 
     /// Calls `pick` with the remaining budget, given `free_bytes` on the disk, and reserves the
@@ -36,10 +39,17 @@ impl CompactionBudget {
         pick: impl FnOnce(u64) -> Option<CompactionPlan>,
     ) -> Option<(CompactionPlan, CompactionReservation<'_>)> {
         let mut in_use = self.in_use.lock();
-        let plan = pick((free_bytes.saturating_sub(self.reserve_bytes) / 2).saturating_sub(*in_use))?;
+        let plan =
+            pick((free_bytes.saturating_sub(self.reserve_bytes) / 2).saturating_sub(*in_use))?;
         let bytes = plan.inputs.iter().map(|file| file.bytes).sum();
         *in_use += bytes;
-        Some((plan, CompactionReservation { budget: self, bytes }))
+        Some((
+            plan,
+            CompactionReservation {
+                budget: self,
+                bytes,
+            },
+        ))
     }
 }
 
@@ -59,12 +69,22 @@ mod tests {
     fn budget_is_shared_with_running_compactions() {
         let budget = CompactionBudget::new(100);
         let pick_300_bytes = |available: u64| {
-            let input = FileMeta { bytes: 300, ..file("a", 1, 0..=1) };
-            (available >= 300).then(|| CompactionPlan { table: input.table, inputs: vec![input], action: CompactionAction::Merge(1) })
+            let input = FileMeta {
+                bytes: 300,
+                ..file("a", 1, 0..=1)
+            };
+            (available >= 300).then(|| CompactionPlan {
+                table: input.table,
+                inputs: vec![input],
+                action: CompactionAction::Merge(1),
+            })
         };
         assert!(budget.reserve(699, pick_300_bytes).is_none());
         let first = budget.reserve(700, pick_300_bytes).unwrap();
-        assert!(budget.reserve(1_299, pick_300_bytes).is_none() && budget.reserve(1_300, pick_300_bytes).is_some());
+        assert!(
+            budget.reserve(1_299, pick_300_bytes).is_none()
+                && budget.reserve(1_300, pick_300_bytes).is_some()
+        );
         drop(first);
         assert!(budget.reserve(700, pick_300_bytes).is_some());
     }

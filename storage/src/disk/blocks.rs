@@ -36,7 +36,9 @@ impl Blocks {
             return;
         }
         // A block for the way to the first address that will do, and one for what ends a record.
-        let mut memory = Vec::<u8>::with_capacity(len.max(2 * self.len()).next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES);
+        let mut memory = Vec::<u8>::with_capacity(
+            len.max(2 * self.len()).next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES,
+        );
         let start = memory.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
         memory.resize(start, 0);
         memory.extend_from_slice(self);

@@ -110,13 +110,21 @@ impl FaultInjectionFileSystem {
     /// Makes the `n`-th I/O from now (1 is the next one) fail.
     pub fn fail_once(&self, n: u64, kind: ErrorKind) {
         let mut state = self.state.lock();
-        state.fault = Some(Fault { io_number: state.io_count + n, kind, sticky: false });
+        state.fault = Some(Fault {
+            io_number: state.io_count + n,
+            kind,
+            sticky: false,
+        });
     }
 
     /// Makes the `n`-th I/O from now (1 is the next one) and all later ones fail.
     pub fn fail_from(&self, n: u64, kind: ErrorKind) {
         let mut state = self.state.lock();
-        state.fault = Some(Fault { io_number: state.io_count + n, kind, sticky: true });
+        state.fault = Some(Fault {
+            io_number: state.io_count + n,
+            kind,
+            sticky: true,
+        });
     }
 
     /// Clears all injected faults.
@@ -152,7 +160,10 @@ impl FaultInjectionFileSystem {
         let mut files = BTreeMap::new();
         for &id in names.values() {
             let survival_rate = [0.0, 0.1, 0.5, 0.9, 1.0][rng.random_range(0..5)];
-            files.insert(id, content_after_power_loss(&state.files[&id], survival_rate, &mut rng));
+            files.insert(
+                id,
+                content_after_power_loss(&state.files[&id], survival_rate, &mut rng),
+            );
         }
         let next_file = state.next_file;
         FaultInjectionFileSystem {
@@ -178,7 +189,9 @@ impl FaultInjectionFileSystem {
         let mut rng = state.rng.clone();
         let mut rng = SmallRng::seed_from_u64(rng.random());
         let mut files = state.files.clone();
-        files.values_mut().for_each(|content| drop_unsynced_suffix(content, &mut rng));
+        files
+            .values_mut()
+            .for_each(|content| drop_unsynced_suffix(content, &mut rng));
         FaultInjectionFileSystem {
             state: Arc::new(Mutex::new(FsState {
                 rng,
@@ -198,7 +211,11 @@ impl FaultInjectionFileSystem {
     /// Returns the path and length of every file.
     pub fn files(&self) -> Vec<(PathBuf, u64)> {
         let state = self.state.lock();
-        state.names.iter().map(|(name, id)| (name.clone(), state.files[id].current.len() as u64)).collect()
+        state
+            .names
+            .iter()
+            .map(|(name, id)| (name.clone(), state.files[id].current.len() as u64))
+            .collect()
     }
 
     /// Returns a file's contents without counting an I/O.
@@ -218,7 +235,14 @@ impl FaultInjectionFileSystem {
     pub fn set_bytes(&self, path: &Path, bytes: Vec<u8>) {
         let mut state = self.state.lock();
         let id = state.names[path];
-        state.files.insert(id, FileContent { durable: bytes.clone(), current: bytes, ..FileContent::default() });
+        state.files.insert(
+            id,
+            FileContent {
+                durable: bytes.clone(),
+                current: bytes,
+                ..FileContent::default()
+            },
+        );
     }
 
     /// Flips one bit of a file to simulate bit rot.
@@ -228,7 +252,10 @@ impl FaultInjectionFileSystem {
     pub fn flip_bit(&self, path: &Path, byte: u64, bit: u8) {
         let mut state = self.state.lock();
         let id = state.names[path];
-        let content = state.files.get_mut(&id).expect("every directory entry has a file");
+        let content = state
+            .files
+            .get_mut(&id)
+            .expect("every directory entry has a file");
         content.current[byte as usize] ^= 1 << bit;
         if let Some(durable) = content.durable.get_mut(byte as usize) {
             *durable ^= 1 << bit;
@@ -238,19 +265,29 @@ impl FaultInjectionFileSystem {
 
 /// Returns a file's contents after a power loss. Each unsynced block survives with probability
 /// `survival_rate`.
-fn content_after_power_loss(content: &FileContent, survival_rate: f64, rng: &mut SmallRng) -> FileContent {
+fn content_after_power_loss(
+    content: &FileContent,
+    survival_rate: f64,
+    rng: &mut SmallRng,
+) -> FileContent {
     let mut bytes = content.durable.clone();
     if content.current.len() > bytes.len() && rng.random_bool(survival_rate) {
         bytes.resize(content.current.len(), 0);
     }
     for &block in &content.dirty {
         let start = block * SECTOR_BYTES;
-        let end = (start + SECTOR_BYTES).min(bytes.len()).min(content.current.len());
+        let end = (start + SECTOR_BYTES)
+            .min(bytes.len())
+            .min(content.current.len());
         if start < end && rng.random_bool(survival_rate) {
             bytes[start..end].copy_from_slice(&content.current[start..end]);
         }
     }
-    FileContent { durable: bytes.clone(), current: bytes, ..FileContent::default() }
+    FileContent {
+        durable: bytes.clone(),
+        current: bytes,
+        ..FileContent::default()
+    }
 }
 
 /// Reverts a random, possibly empty, suffix of a segment's unsynced blocks.
@@ -259,7 +296,8 @@ fn drop_unsynced_suffix(content: &mut FileContent, rng: &mut SmallRng) {
         let unsynced = content.dirty.len();
         let lost = [0, rng.random_range(0..=unsynced), unsynced][rng.random_range(0..3)];
         for block in std::iter::from_fn(|| content.dirty.pop_last()).take(lost) {
-            let bytes = block * SECTOR_BYTES..((block + 1) * SECTOR_BYTES).min(content.durable.len());
+            let bytes =
+                block * SECTOR_BYTES..((block + 1) * SECTOR_BYTES).min(content.durable.len());
             content.current[bytes.clone()].copy_from_slice(&content.durable[bytes]);
         }
     }
@@ -296,9 +334,14 @@ impl FsState {
     fn count_io(&mut self) -> io::Result<()> {
         self.io_count += 1;
         match self.fault {
-            Some(Fault { io_number: at, kind, sticky }) if self.io_count == at || (sticky && self.io_count > at) => {
-                Err(io::Error::new(kind, format!("injected fault at I/O {}", self.io_count)))
-            }
+            Some(Fault {
+                io_number: at,
+                kind,
+                sticky,
+            }) if self.io_count == at || (sticky && self.io_count > at) => Err(io::Error::new(
+                kind,
+                format!("injected fault at I/O {}", self.io_count),
+            )),
             _ => Ok(()),
         }
     }
@@ -314,11 +357,18 @@ impl FsState {
 
     fn create(&mut self, path: &Path) -> io::Result<FileId> {
         self.count_io()?;
-        if let Some((_, kind)) = self.create_fault.as_ref().filter(|(below, _)| path.starts_with(below)) {
+        if let Some((_, kind)) = self
+            .create_fault
+            .as_ref()
+            .filter(|(below, _)| path.starts_with(below))
+        {
             return Err((*kind).into());
         }
         if self.names.contains_key(path) {
-            return Err(io::Error::new(ErrorKind::AlreadyExists, path.display().to_string()));
+            return Err(io::Error::new(
+                ErrorKind::AlreadyExists,
+                path.display().to_string(),
+            ));
         }
         let id = self.next_file;
         self.next_file += 1;
@@ -328,7 +378,11 @@ impl FsState {
     }
 
     fn free_bytes(&self) -> u64 {
-        let used: u64 = self.names.values().map(|id| self.files[id].current.len() as u64).sum();
+        let used: u64 = self
+            .names
+            .values()
+            .map(|id| self.files[id].current.len() as u64)
+            .sum();
         self.capacity.saturating_sub(used)
     }
 
@@ -344,7 +398,9 @@ impl FsState {
             content.current.resize(end, 0);
         }
         content.current[offset..end].copy_from_slice(bytes);
-        content.dirty.extend(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
+        content
+            .dirty
+            .extend(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
         Ok(())
     }
 
@@ -352,14 +408,20 @@ impl FsState {
         let failed = self.count_io().err();
         let FsState { files, rng, .. } = self;
         let content = files.get_mut(&id).expect("an open file exists");
-        let blocks: Vec<usize> = content.dirty.range(offset / SECTOR_BYTES..(offset + len).div_ceil(SECTOR_BYTES)).copied().collect();
+        let blocks: Vec<usize> = content
+            .dirty
+            .range(offset / SECTOR_BYTES..(offset + len).div_ceil(SECTOR_BYTES))
+            .copied()
+            .collect();
         if content.durable.len() < content.current.len() && failed.is_none() {
             content.durable.resize(content.current.len(), 0);
         }
         for block in blocks {
             content.dirty.remove(&block);
             let start = block * SECTOR_BYTES;
-            let end = (start + SECTOR_BYTES).min(content.current.len()).min(content.durable.len());
+            let end = (start + SECTOR_BYTES)
+                .min(content.current.len())
+                .min(content.durable.len());
             if start < end && (failed.is_none() || rng.random_bool(0.5)) {
                 content.durable[start..end].copy_from_slice(&content.current[start..end]);
             }
@@ -370,9 +432,15 @@ impl FsState {
     /// Drops clean pages from the simulated page cache, so blocks lost by a failed sync revert to
     /// the device's contents.
     fn drop_clean_pages(&mut self, id: FileId) {
-        let content = self.files.get_mut(&id).expect("every directory entry has a file");
-        for block in (0..content.durable.len().div_ceil(SECTOR_BYTES)).filter(|block| !content.dirty.contains(block)) {
-            let range = block * SECTOR_BYTES..((block + 1) * SECTOR_BYTES).min(content.durable.len());
+        let content = self
+            .files
+            .get_mut(&id)
+            .expect("every directory entry has a file");
+        for block in (0..content.durable.len().div_ceil(SECTOR_BYTES))
+            .filter(|block| !content.dirty.contains(block))
+        {
+            let range =
+                block * SECTOR_BYTES..((block + 1) * SECTOR_BYTES).min(content.durable.len());
             content.current[range.clone()].copy_from_slice(&content.durable[range]);
         }
     }
@@ -381,7 +449,10 @@ impl FsState {
         self.count_io()?;
         let content = &self.files[&id].current;
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
-        match start.checked_add(buf.len()).and_then(|end| content.get(start..end)) {
+        match start
+            .checked_add(buf.len())
+            .and_then(|end| content.get(start..end))
+        {
             Some(bytes) => {
                 buf.copy_from_slice(bytes);
                 Ok(())
@@ -399,8 +470,9 @@ impl FsState {
 
     fn sync_dir(&mut self, dir: &Path) -> io::Result<()> {
         self.count_io()?;
-        let (synced, remaining): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.unsynced_dir_changes).into_iter().partition(|c| c.touches(dir));
+        let (synced, remaining): (Vec<_>, Vec<_>) = std::mem::take(&mut self.unsynced_dir_changes)
+            .into_iter()
+            .partition(|c| c.touches(dir));
         self.unsynced_dir_changes = remaining;
         for change in synced {
             apply(&mut self.durable_names, &change);
@@ -444,7 +516,11 @@ impl FileSystem for FaultInjectionFileSystem {
         let mut state = self.state.lock();
         state.count_io()?;
         let id = state.lookup(path)?;
-        Ok(Arc::new(FaultInjectionFile { state: self.state.clone(), id, written: 0 }))
+        Ok(Arc::new(FaultInjectionFile {
+            state: self.state.clone(),
+            id,
+            written: 0,
+        }))
     }
 
     fn drop_page_cache(&self, path: &Path) -> io::Result<()> {
@@ -457,7 +533,11 @@ impl FileSystem for FaultInjectionFileSystem {
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
         let id = self.state.lock().create(path)?;
-        Ok(Box::new(FaultInjectionFile { state: self.state.clone(), id, written: 0 }))
+        Ok(Box::new(FaultInjectionFile {
+            state: self.state.clone(),
+            id,
+            written: 0,
+        }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -473,7 +553,10 @@ impl FileSystem for FaultInjectionFileSystem {
         state.count_io()?;
         let id = state.lookup(from)?;
         if state.names.contains_key(to) {
-            return Err(io::Error::new(ErrorKind::AlreadyExists, to.display().to_string()));
+            return Err(io::Error::new(
+                ErrorKind::AlreadyExists,
+                to.display().to_string(),
+            ));
         }
         state.change(DirChange::Create(to.to_owned(), id));
         Ok(())
@@ -491,12 +574,20 @@ impl FileSystem for FaultInjectionFileSystem {
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let paths: Vec<PathBuf> = state.names.keys().filter(|name| name.starts_with(dir)).cloned().collect();
+        let paths: Vec<PathBuf> = state
+            .names
+            .keys()
+            .filter(|name| name.starts_with(dir))
+            .cloned()
+            .collect();
         paths.iter().try_for_each(|path| state.remove(path))
     }
 
     fn open_dir(&self, dir: &Path) -> io::Result<Box<dyn Directory>> {
-        Ok(Box::new(FaultInjectionDirectory { state: self.state.clone(), dir: dir.to_owned() }))
+        Ok(Box::new(FaultInjectionDirectory {
+            state: self.state.clone(),
+            dir: dir.to_owned(),
+        }))
     }
 
     fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
@@ -512,7 +603,10 @@ impl FileSystem for FaultInjectionFileSystem {
                 state.count_io()?;
                 let actual_len = state.files[&id].current.len() as u64;
                 if actual_len != len {
-                    return Err(io::Error::new(ErrorKind::InvalidData, format!("file has {actual_len} bytes, expected {len}")));
+                    return Err(io::Error::new(
+                        ErrorKind::InvalidData,
+                        format!("file has {actual_len} bytes, expected {len}"),
+                    ));
                 }
                 state.drop_clean_pages(id);
                 id
@@ -530,7 +624,11 @@ impl FileSystem for FaultInjectionFileSystem {
                 id
             }
         };
-        Ok(Arc::new(FaultInjectionSegment { state: self.state.clone(), id, len }))
+        Ok(Arc::new(FaultInjectionSegment {
+            state: self.state.clone(),
+            id,
+            len,
+        }))
     }
 
     fn nonce(&self) -> io::Result<u64> {
@@ -615,10 +713,20 @@ impl Segment for FaultInjectionSegment {
         }
         // Zero the rest of the last block, as the `Segment` contract allows.
         let mut blocks = bytes.to_vec();
-        blocks.resize((offset + bytes.len()).next_multiple_of(BLOCK_BYTES).min(self.len as usize) - offset, 0);
+        blocks.resize(
+            (offset + bytes.len())
+                .next_multiple_of(BLOCK_BYTES)
+                .min(self.len as usize)
+                - offset,
+            0,
+        );
         let mut state = self.state.lock();
         state.write(self.id, offset, &blocks)?;
-        state.files.get_mut(&self.id).expect("an open file exists").may_lose_on_kill = true;
+        state
+            .files
+            .get_mut(&self.id)
+            .expect("an open file exists")
+            .may_lose_on_kill = true;
         Ok(())
     }
 
@@ -670,7 +778,10 @@ mod tests {
                 Err(_) => unnamed += 1,
             }
         }
-        assert!(kept > 0 && lost > 0 && named > 0 && unnamed > 0, "{kept} {lost} {named} {unnamed}");
+        assert!(
+            kept > 0 && lost > 0 && named > 0 && unnamed > 0,
+            "{kept} {lost} {named} {unnamed}"
+        );
     }
 
     #[test]
@@ -681,9 +792,16 @@ mod tests {
             segment.write_at(0, &[9; 100]).unwrap();
             segment.sync(0, 100).unwrap();
             segment.write_at(100, &[9; 900]).unwrap();
-            fs.kill().bytes(Path::new("segment")).iter().take_while(|byte| **byte == 9).count()
+            fs.kill()
+                .bytes(Path::new("segment"))
+                .iter()
+                .take_while(|byte| **byte == 9)
+                .count()
         };
-        assert_eq!((0..100).map(surviving_bytes).collect::<BTreeSet<_>>(), BTreeSet::from([100, 512, 1_000]));
+        assert_eq!(
+            (0..100).map(surviving_bytes).collect::<BTreeSet<_>>(),
+            BTreeSet::from([100, 512, 1_000])
+        );
     }
 
     #[test]
@@ -706,7 +824,12 @@ mod tests {
     fn full_disk_fails_segment_creation_and_leaves_no_file() {
         let fs = FaultInjectionFileSystem::new(0);
         fs.set_capacity(10_000);
-        assert_eq!(fs.open_segment(Path::new("dir/segment"), 16_384).unwrap_err().kind(), ErrorKind::StorageFull);
+        assert_eq!(
+            fs.open_segment(Path::new("dir/segment"), 16_384)
+                .unwrap_err()
+                .kind(),
+            ErrorKind::StorageFull
+        );
         assert_eq!(fs.list(Path::new("dir")).unwrap(), Vec::<PathBuf>::new());
     }
 }

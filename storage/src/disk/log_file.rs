@@ -52,7 +52,12 @@ impl LogFile {
         {
             tracing::debug!(%error, "a segment is written through the page cache");
         }
-        Ok(LogFile { file, len, writing: Mutex::default(), end: Mutex::default() })
+        Ok(LogFile {
+            file,
+            len,
+            writing: Mutex::default(),
+            end: Mutex::default(),
+        })
     }
 
     /// Takes an empty file and fills it with so many zeros, durably.
@@ -68,7 +73,8 @@ impl LogFile {
             if at > 0 && at.is_multiple_of(SYNCED_ZEROS_BYTES) {
                 new.file.sync_data()?;
             }
-            new.file.write_all_at(&zeros[..(len - at).min(ZEROS_BYTES as u64) as usize], at)?;
+            new.file
+                .write_all_at(&zeros[..(len - at).min(ZEROS_BYTES as u64) as usize], at)?;
         }
         new.file.sync_all()?;
         Ok(new)
@@ -77,7 +83,10 @@ impl LogFile {
     fn check(&self, offset: u64, len: u64) -> io::Result<()> {
         match offset.checked_add(len) {
             Some(end) if end <= self.len => Ok(()),
-            _ => Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{len} bytes at {offset} are outside the segment"))),
+            _ => Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                format!("{len} bytes at {offset} are outside the segment"),
+            )),
         }
     }
 
@@ -90,7 +99,12 @@ impl LogFile {
     fn write_waiting(&self) -> io::Result<()> {
         let mut failure = self.writing.lock();
         still_whole(&failure)?;
-        let Some(End { start, mut bytes, .. }) = self.end.lock().take_waiting() else { return Ok(()) };
+        let Some(End {
+            start, mut bytes, ..
+        }) = self.end.lock().take_waiting()
+        else {
+            return Ok(());
+        };
         bytes.pad_to(self.in_whole_blocks(start, bytes.len()));
         *failure = self.file.write_all_at(&bytes, start).err();
         still_whole(&failure)
@@ -148,9 +162,15 @@ impl Segment for LogFile {
             still_whole(&failure)?;
             let end = self.end.lock();
             let within = |at: u64| at.saturating_sub(offset).min(buf.len() as u64) as usize;
-            let (from, to) = if end.is_waiting { (within(end.start), within(end.offset())) } else { (0, 0) };
+            let (from, to) = if end.is_waiting {
+                (within(end.start), within(end.offset()))
+            } else {
+                (0, 0)
+            };
             if from < to {
-                buf[from..to].copy_from_slice(&end.bytes[(offset + from as u64 - end.start) as usize..][..to - from]);
+                buf[from..to].copy_from_slice(
+                    &end.bytes[(offset + from as u64 - end.start) as usize..][..to - from],
+                );
             }
             (from, to)
         };
@@ -171,7 +191,14 @@ impl End {
             let (start, before) = block_of(self.offset());
             let mut bytes = Blocks::default();
             bytes.extend(&self.bytes[self.bytes.len() - before..]);
-            std::mem::replace(self, End { start, bytes, is_waiting: false })
+            std::mem::replace(
+                self,
+                End {
+                    start,
+                    bytes,
+                    is_waiting: false,
+                },
+            )
         })
     }
 }
@@ -184,7 +211,9 @@ fn block_of(offset: u64) -> (u64, usize) {
 
 /// A write that failed is told to all who come later: a sync must not succeed because another has met the error.
 fn still_whole(failure: &Option<io::Error>) -> io::Result<()> {
-    failure.as_ref().map_or(Ok(()), |error| Err(io::Error::new(error.kind(), error.to_string())))
+    failure.as_ref().map_or(Ok(()), |error| {
+        Err(io::Error::new(error.kind(), error.to_string()))
+    })
 }
 
 #[cfg(test)]
@@ -198,7 +227,10 @@ mod tests {
 
     fn segment(len: usize) -> (LogFile, NamedTempFile) {
         let file = NamedTempFile::new().unwrap();
-        (LogFile::zeroed(file.reopen().unwrap(), len as u64).unwrap(), file)
+        (
+            LogFile::zeroed(file.reopen().unwrap(), len as u64).unwrap(),
+            file,
+        )
     }
 
     fn read(segment: &LogFile, start: usize, end: usize) -> Vec<u8> {
@@ -241,12 +273,21 @@ mod tests {
     fn one_stores_while_another_syncs_and_a_third_reads() {
         let bytes: Vec<u8> = (0..1usize << 20).map(|i| (i % 251) as u8 + 1).collect();
         let ((segment, file), stored) = (segment(bytes.len()), AtomicUsize::new(0));
-        let ends = || std::iter::repeat_with(|| stored.load(Ordering::Acquire)).take_while(|end| *end < bytes.len());
+        let ends = || {
+            std::iter::repeat_with(|| stored.load(Ordering::Acquire))
+                .take_while(|end| *end < bytes.len())
+        };
         std::thread::scope(|threads| {
             threads.spawn(|| ends().for_each(|end| segment.sync(0, end as u64).unwrap()));
-            threads.spawn(|| ends().for_each(|end| assert!(bytes[..end].ends_with(&read(&segment, end.saturating_sub(9_000), end)))));
+            threads.spawn(|| {
+                ends().for_each(|end| {
+                    assert!(bytes[..end].ends_with(&read(&segment, end.saturating_sub(9_000), end)))
+                })
+            });
             for piece in bytes.chunks(7) {
-                segment.write_at(stored.load(Ordering::Relaxed) as u64, piece).unwrap();
+                segment
+                    .write_at(stored.load(Ordering::Relaxed) as u64, piece)
+                    .unwrap();
                 stored.fetch_add(piece.len(), Ordering::Release);
             }
         });
@@ -257,11 +298,21 @@ mod tests {
     #[test]
     fn no_more_waits_than_the_bound_and_neither_a_read_nor_the_end_writes_it() {
         let (segment, file) = segment(MAX_WAITING_BYTES + BLOCK_BYTES);
-        segment.write_at(0, &vec![1; MAX_WAITING_BYTES + 1]).unwrap();
-        segment.write_at(MAX_WAITING_BYTES as u64 + 1, &[2]).unwrap();
-        assert_eq!(read(&segment, MAX_WAITING_BYTES - 1, MAX_WAITING_BYTES + 2), [1, 1, 2]);
+        segment
+            .write_at(0, &vec![1; MAX_WAITING_BYTES + 1])
+            .unwrap();
+        segment
+            .write_at(MAX_WAITING_BYTES as u64 + 1, &[2])
+            .unwrap();
+        assert_eq!(
+            read(&segment, MAX_WAITING_BYTES - 1, MAX_WAITING_BYTES + 2),
+            [1, 1, 2]
+        );
         drop(segment);
-        assert_eq!(std::fs::read(&file).unwrap()[MAX_WAITING_BYTES - 1..][..3], [1, 1, 0]);
+        assert_eq!(
+            std::fs::read(&file).unwrap()[MAX_WAITING_BYTES - 1..][..3],
+            [1, 1, 0]
+        );
     }
 
     #[test]
@@ -269,7 +320,11 @@ mod tests {
         let (_, file) = segment(2 * BLOCK_BYTES);
         let read_only = LogFile::new(File::open(&file).unwrap(), 2 * BLOCK_BYTES as u64).unwrap();
         read_only.write_at(0, b"waits").unwrap();
-        assert!(read_only.write_at(BLOCK_BYTES as u64, b"elsewhere").is_err());
+        assert!(
+            read_only
+                .write_at(BLOCK_BYTES as u64, b"elsewhere")
+                .is_err()
+        );
         assert!(read_only.sync(0, 5).is_err());
         assert!(read_only.read(0, &mut [0; 5]).is_err());
     }

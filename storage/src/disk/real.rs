@@ -29,7 +29,9 @@ impl FileSystem for LocalFileSystem {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(e) => return Err(e),
         };
-        let mut names = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        let mut names = entries
+            .map(|entry| Ok(entry?.path()))
+            .collect::<io::Result<Vec<_>>>()?;
         names.sort();
         Ok(names)
     }
@@ -43,11 +45,18 @@ impl FileSystem for LocalFileSystem {
     }
 
     fn drop_page_cache(&self, path: &Path) -> io::Result<()> {
-        Ok(rustix::fs::fadvise(File::open(path)?, 0, None, Advice::DontNeed)?)
+        Ok(rustix::fs::fadvise(
+            File::open(path)?,
+            0,
+            None,
+            Advice::DontNeed,
+        )?)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
-        Ok(Box::new(LocalFile(OpenOptions::new().write(true).create_new(true).open(path)?)))
+        Ok(Box::new(LocalFile(
+            OpenOptions::new().write(true).create_new(true).open(path)?,
+        )))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -101,7 +110,10 @@ impl FileSystem for LocalFileSystem {
 fn prepare_existing_segment(file: File, len: u64) -> io::Result<File> {
     let actual_len = file.metadata()?.len();
     if actual_len != len {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("file has {actual_len} bytes, expected {len}")));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("file has {actual_len} bytes, expected {len}"),
+        ));
     }
     rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
     Ok(file)
@@ -109,8 +121,15 @@ fn prepare_existing_segment(file: File, len: u64) -> io::Result<File> {
 
 /// Creates a zero-filled, synced segment. Removes the file on error.
 fn create_segment(disk: &LocalFileSystem, path: &Path, len: u64) -> io::Result<LogFile> {
-    let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-    let written = LogFile::zeroed(file, len).and_then(|file| disk.sync_dir(path.parent().unwrap_or(Path::new("."))).map(|()| file));
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .open(path)?;
+    let written = LogFile::zeroed(file, len).and_then(|file| {
+        disk.sync_dir(path.parent().unwrap_or(Path::new(".")))
+            .map(|()| file)
+    });
     // Report the original error. If the removal fails too, the next WAL open removes the file.
     written.inspect_err(|_| drop(fs::remove_file(path)))
 }
@@ -170,7 +189,12 @@ impl DirLock {
         let path = dir.join("LOCK");
         let dir_handle = DirLock::lock_directory(dir)?;
         // The lock is tied to the open file, so the OS releases it however the process exits.
-        let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(|e| Error::io("open", &path, e))?;
+        let file = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&path)
+            .map_err(|e| Error::io("open", &path, e))?;
         DirLock::lock(dir, file, dir_handle)
     }
 
@@ -188,18 +212,27 @@ impl DirLock {
 
     /// Locks the directory itself. Returns `None` on file systems that can only lock files.
     fn lock_directory(dir: &Path) -> Result<Option<File>> {
-        let Ok(dir_handle) = File::open(dir) else { return Ok(None) };
+        let Ok(dir_handle) = File::open(dir) else {
+            return Ok(None);
+        };
         match dir_handle.try_lock() {
             Ok(()) => Ok(Some(dir_handle)),
-            Err(TryLockError::WouldBlock) => Err(Error::InUse { path: dir.to_owned() }),
+            Err(TryLockError::WouldBlock) => Err(Error::InUse {
+                path: dir.to_owned(),
+            }),
             Err(TryLockError::Error(_)) => Ok(None),
         }
     }
 
     fn lock(dir: &Path, file: File, dir_handle: Option<File>) -> Result<DirLock> {
         match file.try_lock() {
-            Ok(()) => Ok(DirLock { _file: file, _dir: dir_handle }),
-            Err(TryLockError::WouldBlock) => Err(Error::InUse { path: dir.to_owned() }),
+            Ok(()) => Ok(DirLock {
+                _file: file,
+                _dir: dir_handle,
+            }),
+            Err(TryLockError::WouldBlock) => Err(Error::InUse {
+                path: dir.to_owned(),
+            }),
             Err(TryLockError::Error(e)) => Err(Error::io("lock", dir.join("LOCK"), e)),
         }
     }
@@ -213,9 +246,15 @@ mod tests {
     fn second_lock_fails_until_first_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let first = DirLock::acquire(dir.path()).unwrap();
-        assert!(matches!(DirLock::acquire(dir.path()), Err(Error::InUse { .. })));
+        assert!(matches!(
+            DirLock::acquire(dir.path()),
+            Err(Error::InUse { .. })
+        ));
         fs::remove_file(dir.path().join("LOCK")).unwrap();
-        assert!(matches!(DirLock::acquire(dir.path()), Err(Error::InUse { .. })), "the lock must survive removal of the LOCK file");
+        assert!(
+            matches!(DirLock::acquire(dir.path()), Err(Error::InUse { .. })),
+            "the lock must survive removal of the LOCK file"
+        );
         drop(first);
         DirLock::acquire(dir.path()).unwrap();
     }
@@ -226,10 +265,16 @@ mod tests {
         assert!(DirLock::acquire_read_only(dir.path()).unwrap().is_none());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         let serving = DirLock::acquire(dir.path()).unwrap();
-        assert!(matches!(DirLock::acquire_read_only(dir.path()), Err(Error::InUse { .. })));
+        assert!(matches!(
+            DirLock::acquire_read_only(dir.path()),
+            Err(Error::InUse { .. })
+        ));
         drop(serving);
         let _reading = DirLock::acquire_read_only(dir.path()).unwrap().unwrap();
-        assert!(matches!(DirLock::acquire(dir.path()), Err(Error::InUse { .. })));
+        assert!(matches!(
+            DirLock::acquire(dir.path()),
+            Err(Error::InUse { .. })
+        ));
     }
 
     #[test]
@@ -247,13 +292,18 @@ mod tests {
         let reopened = LocalFileSystem.open_segment(&path, 64 * 1024).unwrap();
         reopened.read(5000, &mut read).unwrap();
         assert_eq!(&read, b"stored into its blocks");
-        assert!(LocalFileSystem.open_segment(&path, 32 * 1024).is_err(), "a length mismatch must be rejected");
+        assert!(
+            LocalFileSystem.open_segment(&path, 32 * 1024).is_err(),
+            "a length mismatch must be rejected"
+        );
     }
 
     #[test]
     fn out_of_bounds_segment_access_fails() {
         let dir = tempfile::tempdir().unwrap();
-        let segment = LocalFileSystem.open_segment(&dir.path().join("segment"), 8192).unwrap();
+        let segment = LocalFileSystem
+            .open_segment(&dir.path().join("segment"), 8192)
+            .unwrap();
         assert!(segment.write_at(8190, b"four").is_err());
         assert!(segment.write_at(u64::MAX, b"four").is_err());
         assert!(segment.sync(8192, 1).is_err());

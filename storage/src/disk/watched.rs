@@ -44,7 +44,12 @@ impl CallTracker {
             now
         };
         let result = call();
-        *self.0.lock().by_start_tick.get_mut(&start_tick).expect("entries with in-flight calls are never removed") -= 1;
+        *self
+            .0
+            .lock()
+            .by_start_tick
+            .get_mut(&start_tick)
+            .expect("entries with in-flight calls are never removed") -= 1;
         result
     }
 }
@@ -52,20 +57,29 @@ impl CallTracker {
 impl MonitoredFileSystem {
     /// Wraps `fs`.
     pub fn new(fs: Arc<dyn FileSystem>) -> MonitoredFileSystem {
-        MonitoredFileSystem(MonitoredHandle { inner: fs, calls: Arc::default() })
+        MonitoredFileSystem(MonitoredHandle {
+            inner: fs,
+            calls: Arc::default(),
+        })
     }
 
     /// Advances time by one tick. Returns the age of the oldest in-flight call in complete ticks.
     pub fn tick(&self) -> u64 {
         let mut in_flight = self.0.calls.0.lock();
         in_flight.by_start_tick.retain(|_, calls| *calls > 0);
-        let age = in_flight.by_start_tick.first_key_value().map_or(0, |(start_tick, _)| in_flight.ticks - start_tick);
+        let age = in_flight
+            .by_start_tick
+            .first_key_value()
+            .map_or(0, |(start_tick, _)| in_flight.ticks - start_tick);
         in_flight.ticks += 1;
         age
     }
 
     fn wrap<T>(&self, inner: T) -> MonitoredHandle<T> {
-        MonitoredHandle { inner, calls: self.0.calls.clone() }
+        MonitoredHandle {
+            inner,
+            calls: self.0.calls.clone(),
+        }
     }
 }
 
@@ -91,7 +105,9 @@ impl FileSystem for MonitoredFileSystem {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
-        Ok(Box::new(self.wrap(self.0.calls.track(|| self.0.inner.create(path))?)))
+        Ok(Box::new(
+            self.wrap(self.0.calls.track(|| self.0.inner.create(path))?),
+        ))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -123,7 +139,13 @@ impl FileSystem for MonitoredFileSystem {
     }
 
     fn open_segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
-        Ok(Arc::new(self.wrap(self.0.calls.track(|| self.0.inner.open_segment(path, len))?)))
+        Ok(Arc::new(
+            self.wrap(
+                self.0
+                    .calls
+                    .track(|| self.0.inner.open_segment(path, len))?,
+            ),
+        ))
     }
 
     fn nonce(&self) -> io::Result<u64> {
@@ -183,7 +205,11 @@ mod tests {
         assert_eq!([fs.tick(), fs.tick()], [0, 0]);
         calls.track(|| {
             assert_eq!([fs.tick(), fs.tick()], [0, 1]);
-            assert_eq!(calls.track(|| fs.tick()), 2, "other calls do not reset the age");
+            assert_eq!(
+                calls.track(|| fs.tick()),
+                2,
+                "other calls do not reset the age"
+            );
             assert_eq!(fs.tick(), 3);
         });
         assert_eq!(fs.tick(), 0);

@@ -82,12 +82,21 @@ impl Chunk {
             if let (Values::Str(strings), Values::Str(full)) = (&mut values, &c.values) {
                 strings.bytes.reserve(full.bytes.len());
             }
-            FieldColumn { id: c.id, values, valid: None }
+            FieldColumn {
+                id: c.id,
+                values,
+                valid: None,
+            }
         };
         Chunk {
             series: Vec::with_capacity(CHUNK_ROWS),
             times: Vec::with_capacity(CHUNK_ROWS),
-            columns: full.columns.iter().filter(|c| c.values.len() > CHUNK_ROWS / 2).map(column).collect(),
+            columns: full
+                .columns
+                .iter()
+                .filter(|c| c.values.len() > CHUNK_ROWS / 2)
+                .map(column)
+                .collect(),
             ..Chunk::default()
         }
     }
@@ -100,30 +109,56 @@ impl Chunk {
     /// Returns whether appending `values` values from `batch` keeps null padding within its
     /// allowance.
     pub(super) fn stays_dense_with(&self, batch: &PointBatch, values: usize) -> bool {
-        let allowed = (BASE_PADDING + PADDING_PER_VALUE * (self.values + values)).saturating_sub(self.padding);
-        let missing_rows = |from: &FieldColumn| self.rows() - self.column(from.id).map_or(0, |column| column.values.len());
-        self.rows() * batch.columns.len() <= allowed || batch.columns.iter().map(missing_rows).sum::<usize>() <= allowed
+        let allowed = (BASE_PADDING + PADDING_PER_VALUE * (self.values + values))
+            .saturating_sub(self.padding);
+        let missing_rows = |from: &FieldColumn| {
+            self.rows() - self.column(from.id).map_or(0, |column| column.values.len())
+        };
+        self.rows() * batch.columns.len() <= allowed
+            || batch.columns.iter().map(missing_rows).sum::<usize>() <= allowed
     }
 
     /// Appends the rows `start..end` of `batch`, which contain about `values` values. `series_ids`
     /// maps the batch's series indexes to the table's series ids.
-    pub(super) fn append(&mut self, batch: &PointBatch, series_ids: &[u32], Range { start, end }: Range<usize>, values: usize) {
+    pub(super) fn append(
+        &mut self,
+        batch: &PointBatch,
+        series_ids: &[u32],
+        Range { start, end }: Range<usize>,
+        values: usize,
+    ) {
         let rows_before = self.rows();
         self.values += values;
-        self.series.extend(batch.row_series[start..end].iter().map(|&s| series_ids[s as usize]));
+        self.series.extend(
+            batch.row_series[start..end]
+                .iter()
+                .map(|&s| series_ids[s as usize]),
+        );
         let times = &batch.times[start..end];
         self.times.extend_from_slice(times);
-        (self.min_time, self.max_time) = times.iter().fold((self.min_time, self.max_time), |(min, max), &t| (min.min(t), max.max(t)));
+        (self.min_time, self.max_time) = times
+            .iter()
+            .fold((self.min_time, self.max_time), |(min, max), &t| {
+                (min.min(t), max.max(t))
+            });
         self.bytes += (end - start) * (size_of::<u32>() + size_of::<i64>());
         for (i, from) in batch.columns.iter().enumerate() {
             // Batches of one table usually have the same columns in the same order.
             let index = match self.columns.get(i) {
                 Some(column) if column.id == from.id => i,
-                _ => self.columns.iter().position(|c| c.id == from.id).unwrap_or_else(|| {
-                    self.columns.push(FieldColumn { id: from.id, values: Values::new(from.values.kind()), valid: None });
-                    self.bytes += size_of::<FieldColumn>();
-                    self.columns.len() - 1
-                }),
+                _ => self
+                    .columns
+                    .iter()
+                    .position(|c| c.id == from.id)
+                    .unwrap_or_else(|| {
+                        self.columns.push(FieldColumn {
+                            id: from.id,
+                            values: Values::new(from.values.kind()),
+                            valid: None,
+                        });
+                        self.bytes += size_of::<FieldColumn>();
+                        self.columns.len() - 1
+                    }),
             };
             let column = &mut self.columns[index];
             self.padding += rows_before - column.values.len();
@@ -174,7 +209,10 @@ impl Chunk {
 
     /// Returns the index of a field's column.
     pub(super) fn column_index(&self, id: ColumnId) -> Option<u16> {
-        self.columns.iter().position(|c| c.id == id).map(|index| index as u16)
+        self.columns
+            .iter()
+            .position(|c| c.id == id)
+            .map(|index| index as u16)
     }
 
     pub(super) fn column_at(&self, index: u16) -> &FieldColumn {
@@ -188,7 +226,10 @@ fn pad(column: &mut FieldColumn, rows: usize) -> usize {
     if len >= rows {
         return 0;
     }
-    column.valid.get_or_insert_with(|| Bitmap::filled(len, true)).extend(rows - len, false);
+    column
+        .valid
+        .get_or_insert_with(|| Bitmap::filled(len, true))
+        .extend(rows - len, false);
     column.values.extend_empty(rows - len);
     let value_bytes = match column.values {
         Values::F64(_) | Values::I64(_) | Values::U64(_) => 8,

@@ -69,12 +69,16 @@ impl Memtable {
     /// than inserting them separately.
     pub(crate) fn insert(&mut self, batches: &[&PointBatch]) {
         let lookups = batches.iter().flat_map(|batch| {
-            let table = self.series.get(&batch.table).zip(self.tables.get(&batch.table).map(|rows| &rows.keys[..]));
+            let table = self
+                .series
+                .get(&batch.table)
+                .zip(self.tables.get(&batch.table).map(|rows| &rows.keys[..]));
             (0..batch.series()).map(move |i| (batch.key(i), table))
         });
         self.existing_ids.clear();
         series::lookup_many(lookups, &mut self.existing_ids);
-        let (tables, mut existing_ids) = (Arc::make_mut(&mut self.tables), self.existing_ids.iter());
+        let (tables, mut existing_ids) =
+            (Arc::make_mut(&mut self.tables), self.existing_ids.iter());
         for batch in batches {
             let table = tables.entry(batch.table).or_insert_with(|| {
                 self.bytes += TABLE_OVERHEAD_BYTES;
@@ -86,7 +90,9 @@ impl Memtable {
             self.series_ids.clear();
             let series_ids = (0..batch.series())
                 .zip(&mut existing_ids)
-                .map(|(i, existing_ids)| existing_ids.unwrap_or_else(|| table.get_or_add_series(index, batch.key(i))));
+                .map(|(i, existing_ids)| {
+                    existing_ids.unwrap_or_else(|| table.get_or_add_series(index, batch.key(i)))
+                });
             self.series_ids.extend(series_ids);
             table.append(batch, &self.series_ids);
             self.rows += batch.rows();
@@ -128,7 +134,14 @@ impl Memtable {
 
 impl TableRows {
     fn new() -> TableRows {
-        TableRows { chunks: Vec::new(), keys: Vec::new(), series: 0, rows: 0, bytes: TABLE_OVERHEAD_BYTES, schema_version: 0 }
+        TableRows {
+            chunks: Vec::new(),
+            keys: Vec::new(),
+            series: 0,
+            rows: 0,
+            bytes: TABLE_OVERHEAD_BYTES,
+            schema_version: 0,
+        }
     }
 
     /// Returns the id of the series with this key, adding the series if it is new.
@@ -143,14 +156,23 @@ impl TableRows {
 
     fn append(&mut self, batch: &PointBatch, series_ids: &[u32]) {
         self.schema_version = self.schema_version.max(batch.schema_version);
-        let values: usize = batch.columns.iter().map(|column| column.valid.as_ref().map_or(batch.rows(), Bitmap::count)).sum();
+        let values: usize = batch
+            .columns
+            .iter()
+            .map(|column| column.valid.as_ref().map_or(batch.rows(), Bitmap::count))
+            .sum();
         let values_per_row = values.div_ceil(batch.rows().max(1));
         let mut start = 0;
         while start < batch.rows() {
             let chunk = self.open_chunk(batch, batch.rows() - start, values_per_row);
             let end = batch.rows().min(start + CHUNK_ROWS - chunk.rows());
             let before = chunk.bytes();
-            chunk.append(batch, series_ids, start..end, (end - start) * values_per_row);
+            chunk.append(
+                batch,
+                series_ids,
+                start..end,
+                (end - start) * values_per_row,
+            );
             self.bytes += chunk.bytes() - before;
             self.rows += end - start;
             start = end;
@@ -163,7 +185,9 @@ impl TableRows {
         let near_chunk_limit = self.chunks.len() >= MAX_CHUNKS / 2;
         let usable = self.chunks.last_mut().is_some_and(|last| {
             let free_rows = CHUNK_ROWS - last.rows();
-            let fits = free_rows > 0 && (near_chunk_limit || last.stays_dense_with(batch, rows.min(free_rows) * values_per_row));
+            let fits = free_rows > 0
+                && (near_chunk_limit
+                    || last.stays_dense_with(batch, rows.min(free_rows) * values_per_row));
             // If a reader holds the chunk, copy it only if it is small.
             fits && (last.rows() < COPY_ON_WRITE_ROWS || Arc::get_mut(last).is_some())
         });
@@ -174,7 +198,11 @@ impl TableRows {
             };
             self.chunks.push(Arc::new(next));
         }
-        Arc::make_mut(self.chunks.last_mut().expect("the table has at least one chunk"))
+        Arc::make_mut(
+            self.chunks
+                .last_mut()
+                .expect("the table has at least one chunk"),
+        )
     }
 
     /// Returns the number of rows, including duplicates.
@@ -194,12 +222,19 @@ impl TableRows {
 
     /// Returns the fields that may be non-null in some row.
     pub(crate) fn fields(&self) -> BTreeSet<ColumnId> {
-        self.chunks.iter().flat_map(|chunk| chunk.fields()).collect()
+        self.chunks
+            .iter()
+            .flat_map(|chunk| chunk.fields())
+            .collect()
     }
 
     /// Returns the minimum and maximum timestamps.
     pub(crate) fn time_range(&self) -> (i64, i64) {
-        self.chunks.iter().fold((i64::MAX, i64::MIN), |(min, max), c| (min.min(c.min_time()), max.max(c.max_time())))
+        self.chunks
+            .iter()
+            .fold((i64::MAX, i64::MIN), |(min, max), c| {
+                (min.min(c.min_time()), max.max(c.max_time()))
+            })
     }
 
     /// Returns the number of rows per UTC day, including duplicates.
@@ -210,7 +245,10 @@ impl TableRows {
             if first == Timestamp(chunk.max_time()).day() {
                 *rows_per_day.entry(first).or_default() += chunk.rows() as u64;
             } else {
-                chunk.times().iter().for_each(|&t| *rows_per_day.entry(Timestamp(t).day()).or_default() += 1);
+                chunk
+                    .times()
+                    .iter()
+                    .for_each(|&t| *rows_per_day.entry(Timestamp(t).day()).or_default() += 1);
             }
         }
         rows_per_day

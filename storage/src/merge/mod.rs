@@ -30,7 +30,9 @@ use crate::{Result, scan};
 /// Returns the columns that merge sources must have: `time`, all tags in key order, then `fields`.
 pub fn layout(table: &TableSchema, fields: impl IntoIterator<Item = ColumnId>) -> Vec<ScanColumn> {
     let tags = table.tags().into_iter().map(|c| c.id);
-    std::iter::once(ScanColumn::Time).chain(tags.chain(fields).map(ScanColumn::Column)).collect()
+    std::iter::once(ScanColumn::Time)
+        .chain(tags.chain(fields).map(ScanColumn::Column))
+        .collect()
 }
 
 /// Returns the layout with all fields, which is also the column order of [`scan::arrow_schema`] and
@@ -41,7 +43,15 @@ pub fn full_layout(table: &TableSchema) -> Vec<ScanColumn> {
 
 /// Returns the index in `layout` of each projected column.
 pub(crate) fn projection_indices(layout: &[ScanColumn], projection: &[ScanColumn]) -> Vec<usize> {
-    projection.iter().map(|column| layout.iter().position(|c| c == column).expect("the layout contains every projected column")).collect()
+    projection
+        .iter()
+        .map(|column| {
+            layout
+                .iter()
+                .position(|c| c == column)
+                .expect("the layout contains every projected column")
+        })
+        .collect()
 }
 
 /// Merges `sources`, which are given in write order, oldest first.
@@ -59,9 +69,11 @@ pub fn merge(
     let column_indices = projection_indices(layout, projection);
     match sources.len() {
         0 => Box::new(std::iter::empty()),
-        1 => Box::new(
-            sources.swap_remove(0).map(move |batch| Ok(batch?.project(&column_indices).expect("a source has the layout's columns"))),
-        ),
+        1 => Box::new(sources.swap_remove(0).map(move |batch| {
+            Ok(batch?
+                .project(&column_indices)
+                .expect("a source has the layout's columns"))
+        })),
         _ => Box::new(MergeIterator::new(
             scan::projected_schema(table, projection),
             column_indices,
@@ -92,10 +104,23 @@ struct CurrentBatch {
 
 impl CurrentBatch {
     fn new(batch: RecordBatch, tags: KeyColumns) -> CurrentBatch {
-        let times = batch.column(0).as_primitive::<TimestampNanosecondType>().values().clone();
+        let times = batch
+            .column(0)
+            .as_primitive::<TimestampNanosecondType>()
+            .values()
+            .clone();
         let runs = SeriesRuns::with_keys(&batch, tags);
-        debug_assert!(is_strictly_sorted(&times, &runs), "a source must be sorted and have no duplicate rows");
-        CurrentBatch { batch: Arc::new(batch), times, runs, run: 0, position: 0 }
+        debug_assert!(
+            is_strictly_sorted(&times, &runs),
+            "a source must be sorted and have no duplicate rows"
+        );
+        CurrentBatch {
+            batch: Arc::new(batch),
+            times,
+            runs,
+            run: 0,
+            position: 0,
+        }
     }
 
     fn key(&self) -> &[u8] {
@@ -113,7 +138,9 @@ impl CurrentBatch {
 
 fn is_strictly_sorted(times: &[i64], runs: &SeriesRuns) -> bool {
     (0..runs.len()).all(|r| {
-        let ordered = times[runs.start(r)..runs.end(r)].windows(2).all(|w| w[0] < w[1]);
+        let ordered = times[runs.start(r)..runs.end(r)]
+            .windows(2)
+            .all(|w| w[0] < w[1]);
         ordered && (r == 0 || runs.key(r - 1) < runs.key(r))
     })
 }
@@ -135,21 +162,42 @@ enum MergeState {
 }
 
 impl MergeIterator {
-    fn new(schema: SchemaRef, column_indices: Vec<usize>, tags: KeyColumns, sources: Vec<BatchIter>, batch_rows: usize) -> MergeIterator {
+    fn new(
+        schema: SchemaRef,
+        column_indices: Vec<usize>,
+        tags: KeyColumns,
+        sources: Vec<BatchIter>,
+        batch_rows: usize,
+    ) -> MergeIterator {
         // The output may retain as many bytes again as the current batches of all sources.
         let max_retained_bytes = sources.len() * BATCH_BYTES;
         MergeIterator {
             tags,
-            cursors: sources.into_iter().map(|rows| SourceCursor { rows, current: None }).collect(),
+            cursors: sources
+                .into_iter()
+                .map(|rows| SourceCursor {
+                    rows,
+                    current: None,
+                })
+                .collect(),
             active: Vec::new(),
-            output: MergeBatchBuilder::new(schema, column_indices, 1 + tags.count(), batch_rows, max_retained_bytes),
+            output: MergeBatchBuilder::new(
+                schema,
+                column_indices,
+                1 + tags.count(),
+                batch_rows,
+                max_retained_bytes,
+            ),
             state: MergeState::New,
         }
     }
 
     /// Advances a cursor by `n` rows, which must be within its current batch.
     fn advance(&mut self, cursor: usize, n: usize) -> Result<()> {
-        let current = self.cursors[cursor].current.as_mut().expect("an exhausted cursor is not advanced");
+        let current = self.cursors[cursor]
+            .current
+            .as_mut()
+            .expect("an exhausted cursor is not advanced");
         current.position += n;
         if current.position == current.rows() {
             self.output.note_retained(&current.batch);
@@ -181,7 +229,9 @@ impl MergeIterator {
         let mut min_key: Option<&[u8]> = None;
         let mut next: Option<&[u8]> = None;
         for (i, cursor) in self.cursors.iter().enumerate() {
-            let Some(current) = &cursor.current else { continue };
+            let Some(current) = &cursor.current else {
+                continue;
+            };
             let key = current.key();
             match min_key.map(|min_key| key.cmp(min_key)) {
                 None => min_key = Some(key),
@@ -202,10 +252,15 @@ impl MergeIterator {
         match self.active[..] {
             [] => Ok(false),
             [only] => {
-                let current = self.cursors[only].current.as_ref().expect("the cursor has a current batch");
+                let current = self.cursors[only]
+                    .current
+                    .as_ref()
+                    .expect("the cursor has a current batch");
                 let until = match next {
                     // The series before `next` are only in this source.
-                    Some(next) => current.runs.end(current.runs.last_before(next, current.run)),
+                    Some(next) => current
+                        .runs
+                        .end(current.runs.last_before(next, current.run)),
                     None => current.rows(),
                 };
                 let n = (until - current.position).min(self.output.remaining_rows());
@@ -223,9 +278,13 @@ impl MergeIterator {
         loop {
             // Find the earliest timestamp, the first cursor that has it, and the next later
             // timestamp.
-            let (mut earliest, mut first, mut ties, mut bound) = (i64::MAX, usize::MAX, 0, None::<i64>);
+            let (mut earliest, mut first, mut ties, mut bound) =
+                (i64::MAX, usize::MAX, 0, None::<i64>);
             for &i in &self.active {
-                let current = self.cursors[i].current.as_ref().expect("an active cursor has a current batch");
+                let current = self.cursors[i]
+                    .current
+                    .as_ref()
+                    .expect("an active cursor has a current batch");
                 let time = current.times[current.position];
                 if first == usize::MAX || time < earliest {
                     if first != usize::MAX {
@@ -239,10 +298,14 @@ impl MergeIterator {
                 }
             }
             let run_ended = if ties == 1 {
-                let current = self.cursors[first].current.as_ref().expect("an active cursor has a current batch");
+                let current = self.cursors[first]
+                    .current
+                    .as_ref()
+                    .expect("an active cursor has a current batch");
                 let end = current.run_end();
                 let bound = bound.expect("at least two cursors are active");
-                let n = count_before(&current.times[current.position..end], bound).min(self.output.remaining_rows());
+                let n = count_before(&current.times[current.position..end], bound)
+                    .min(self.output.remaining_rows());
                 self.output.push(&current.batch, current.position, n);
                 let run_ended = current.position + n == end;
                 self.advance(first, n)?;
@@ -251,7 +314,10 @@ impl MergeIterator {
                 let mut run_ended = false;
                 self.output.begin_merged();
                 for &i in self.active.iter().rev() {
-                    let current = self.cursors[i].current.as_ref().expect("an active cursor has a current batch");
+                    let current = self.cursors[i]
+                        .current
+                        .as_ref()
+                        .expect("an active cursor has a current batch");
                     if current.times[current.position] == earliest {
                         self.output.push_version(&current.batch, current.position);
                         run_ended |= current.position + 1 == current.run_end();
@@ -259,7 +325,10 @@ impl MergeIterator {
                 }
                 for k in 0..self.active.len() {
                     let i = self.active[k];
-                    let current = self.cursors[i].current.as_ref().expect("an active cursor has a current batch");
+                    let current = self.cursors[i]
+                        .current
+                        .as_ref()
+                        .expect("an active cursor has a current batch");
                     if current.times[current.position] == earliest {
                         self.advance(i, 1)?;
                     }

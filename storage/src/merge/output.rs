@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayData, ArrayRef, MutableArrayData, RecordBatch, RecordBatchOptions, make_array};
+use arrow::array::{
+    Array, ArrayData, ArrayRef, MutableArrayData, RecordBatch, RecordBatchOptions, make_array,
+};
 use arrow::compute::interleave;
 use arrow::datatypes::SchemaRef;
 
@@ -65,7 +67,11 @@ impl MergeBatchBuilder {
 
     /// Returns the number of rows that can still be appended.
     pub(super) fn remaining_rows(&self) -> usize {
-        if self.retained_bytes >= self.max_retained_bytes { 0 } else { self.batch_rows - self.rows }
+        if self.retained_bytes >= self.max_retained_bytes {
+            0
+        } else {
+            self.batch_rows - self.rows
+        }
     }
 
     /// Appends `len` rows of a batch.
@@ -82,7 +88,12 @@ impl MergeBatchBuilder {
             return;
         }
         let versions_end = self.versions.len() as u32;
-        self.ranges.push(SourceRange { batch_index, start: start as u32, len: len as u32, older: (versions_end, versions_end) });
+        self.ranges.push(SourceRange {
+            batch_index,
+            start: start as u32,
+            len: len as u32,
+            older: (versions_end, versions_end),
+        });
     }
 
     /// Starts a row that is in several sources. Follow with
@@ -90,7 +101,12 @@ impl MergeBatchBuilder {
     pub(super) fn begin_merged(&mut self) {
         debug_assert!(self.remaining_rows() > 0);
         let versions_end = self.versions.len() as u32;
-        self.ranges.push(SourceRange { batch_index: u32::MAX, start: 0, len: 1, older: (versions_end, versions_end) });
+        self.ranges.push(SourceRange {
+            batch_index: u32::MAX,
+            start: 0,
+            len: 1,
+            older: (versions_end, versions_end),
+        });
         self.rows += 1;
     }
 
@@ -112,7 +128,10 @@ impl MergeBatchBuilder {
 
     fn register_batch(&mut self, batch: &Arc<RecordBatch>) -> u32 {
         // Sources alternate, so the batch is almost always among the last few.
-        let existing = self.batches.iter().rposition(|other| Arc::ptr_eq(other, batch));
+        let existing = self
+            .batches
+            .iter()
+            .rposition(|other| Arc::ptr_eq(other, batch));
         existing.unwrap_or_else(|| {
             self.batches.push(batch.clone());
             self.batches.len() - 1
@@ -127,15 +146,25 @@ impl MergeBatchBuilder {
         let columns: Vec<ArrayRef> = match self.ranges[..] {
             [range] if range.older.0 == range.older.1 => {
                 let source = &self.batches[range.batch_index as usize];
-                self.column_indices.iter().map(|&index| source.column(index).slice(range.start as usize, range.len as usize)).collect()
+                self.column_indices
+                    .iter()
+                    .map(|&index| {
+                        source
+                            .column(index)
+                            .slice(range.start as usize, range.len as usize)
+                    })
+                    .collect()
             }
-            _ if self.rows >= self.ranges.len() * MIN_COPY_RANGE_ROWS => {
-                self.column_indices.iter().map(|&index| self.copy_column(index)).collect()
-            }
+            _ if self.rows >= self.ranges.len() * MIN_COPY_RANGE_ROWS => self
+                .column_indices
+                .iter()
+                .map(|&index| self.copy_column(index))
+                .collect(),
             _ => self.gather_columns(),
         };
         let rows = RecordBatchOptions::new().with_row_count(Some(self.rows));
-        let batch = RecordBatch::try_new_with_options(self.schema.clone(), columns, &rows).expect("all sources have the layout's columns");
+        let batch = RecordBatch::try_new_with_options(self.schema.clone(), columns, &rows)
+            .expect("all sources have the layout's columns");
         self.batches.clear();
         self.retained_bytes = 0;
         self.ranges.clear();
@@ -146,12 +175,20 @@ impl MergeBatchBuilder {
 
     /// Builds one column by copying ranges.
     fn copy_column(&self, column: usize) -> ArrayRef {
-        let arrays: Vec<ArrayData> = self.batches.iter().map(|b| b.column(column).to_data()).collect();
+        let arrays: Vec<ArrayData> = self
+            .batches
+            .iter()
+            .map(|b| b.column(column).to_data())
+            .collect();
         let mut out = MutableArrayData::new(arrays.iter().collect(), false, self.rows);
         for range in &self.ranges {
             let (batch_index, row) = self.winning_version(range, column);
-            out.try_extend(batch_index as usize, row as usize, (row + range.len) as usize)
-                .expect("a batch has less than 2 GiB of string data");
+            out.try_extend(
+                batch_index as usize,
+                row as usize,
+                (row + range.len) as usize,
+            )
+            .expect("a batch has less than 2 GiB of string data");
         }
         make_array(out.freeze())
     }
@@ -164,14 +201,26 @@ impl MergeBatchBuilder {
             if range.older.0 != range.older.1 {
                 merged.push((rows.len(), range));
             }
-            rows.extend((range.start..range.start + range.len).map(|row| (range.batch_index as usize, row as usize)));
+            rows.extend(
+                (range.start..range.start + range.len)
+                    .map(|row| (range.batch_index as usize, row as usize)),
+            );
         }
         (self.column_indices.iter())
             .map(|&column| {
-                let arrays: Vec<&dyn Array> = self.batches.iter().map(|b| b.column(column).as_ref()).collect();
-                let has_nulls = column >= self.first_field && arrays.iter().any(|a| a.null_count() > 0);
+                let arrays: Vec<&dyn Array> = self
+                    .batches
+                    .iter()
+                    .map(|b| b.column(column).as_ref())
+                    .collect();
+                let has_nulls =
+                    column >= self.first_field && arrays.iter().any(|a| a.null_count() > 0);
                 for &(position, range) in &merged {
-                    let (batch_index, row) = if has_nulls { self.winning_version(range, column) } else { (range.batch_index, range.start) };
+                    let (batch_index, row) = if has_nulls {
+                        self.winning_version(range, column)
+                    } else {
+                        (range.batch_index, range.start)
+                    };
                     rows[position] = (batch_index as usize, row as usize);
                 }
                 interleave(&arrays, &rows).expect("a column has the same type in all sources")
@@ -185,8 +234,15 @@ impl MergeBatchBuilder {
         if range.older.0 == range.older.1 || column < self.first_field {
             return newest;
         }
-        let has_value = |&(batch_index, row): &(u32, u32)| self.batches[batch_index as usize].column(column).is_valid(row as usize);
+        let has_value = |&(batch_index, row): &(u32, u32)| {
+            self.batches[batch_index as usize]
+                .column(column)
+                .is_valid(row as usize)
+        };
         let older = &self.versions[range.older.0 as usize..range.older.1 as usize];
-        std::iter::once(newest).chain(older.iter().copied()).find(has_value).unwrap_or(newest)
+        std::iter::once(newest)
+            .chain(older.iter().copied())
+            .find(has_value)
+            .unwrap_or(newest)
     }
 }

@@ -77,7 +77,11 @@ impl SeriesRuns {
 
     /// Returns the series key of run `i`.
     pub(crate) fn key(&self, i: usize) -> &[u8] {
-        let start = if i == 0 { 0 } else { self.key_ends[i - 1] as usize };
+        let start = if i == 0 {
+            0
+        } else {
+            self.key_ends[i - 1] as usize
+        };
         &self.keys[start..self.key_ends[i] as usize]
     }
 
@@ -96,7 +100,11 @@ impl SeriesRuns {
         let (mut low, mut high) = (from + step / 2, (from + step).min(self.len()));
         while low + 1 < high {
             let middle = low + (high - low) / 2;
-            if self.key(middle) < bound { low = middle } else { high = middle }
+            if self.key(middle) < bound {
+                low = middle
+            } else {
+                high = middle
+            }
         }
         low
     }

@@ -9,10 +9,23 @@ use super::*;
 
 fn table() -> TableSchema {
     let mut table = TableSchema::new(TableId(1), DatabaseId(1), "t".into());
-    for (name, field) in
-        [("device_id", None), ("os", None), ("a", Some(ColumnType::F64)), ("b", Some(ColumnType::Bool)), ("c", Some(ColumnType::Str))]
-    {
-        table.add(&NewColumn { name: name.into(), field }, "device_id", 10).unwrap();
+    for (name, field) in [
+        ("device_id", None),
+        ("os", None),
+        ("a", Some(ColumnType::F64)),
+        ("b", Some(ColumnType::Bool)),
+        ("c", Some(ColumnType::Str)),
+    ] {
+        table
+            .add(
+                &NewColumn {
+                    name: name.into(),
+                    field,
+                },
+                "device_id",
+                10,
+            )
+            .unwrap();
     }
     table
 }
@@ -33,12 +46,22 @@ fn batches(rows: &BTreeMap<RowKey, Fields>, batch_size: usize) -> BatchIter {
         .chunks(batch_size)
         .map(|rows| {
             let columns: Vec<Arc<dyn Array>> = vec![
-                Arc::new(TimestampNanosecondArray::from_iter_values(rows.iter().map(|r| r.0.2))),
-                Arc::new(StringViewArray::from_iter(rows.iter().map(|r| r.0.0.clone()))),
-                Arc::new(StringViewArray::from_iter(rows.iter().map(|r| r.0.1.clone()))),
-                Arc::new(Float64Array::from_iter(rows.iter().map(|r| r.1.0.map(f64::from)))),
+                Arc::new(TimestampNanosecondArray::from_iter_values(
+                    rows.iter().map(|r| r.0.2),
+                )),
+                Arc::new(StringViewArray::from_iter(
+                    rows.iter().map(|r| r.0.0.clone()),
+                )),
+                Arc::new(StringViewArray::from_iter(
+                    rows.iter().map(|r| r.0.1.clone()),
+                )),
+                Arc::new(Float64Array::from_iter(
+                    rows.iter().map(|r| r.1.0.map(f64::from)),
+                )),
                 Arc::new(BooleanArray::from_iter(rows.iter().map(|r| r.1.1))),
-                Arc::new(StringViewArray::from_iter(rows.iter().map(|r| r.1.2.clone()))),
+                Arc::new(StringViewArray::from_iter(
+                    rows.iter().map(|r| r.1.2.clone()),
+                )),
             ];
             Ok(RecordBatch::try_new(scan::arrow_schema(&table), columns).unwrap())
         })
@@ -56,10 +79,19 @@ fn read(rows: BatchIter, batch_rows: usize) -> Vec<(RowKey, Fields)> {
             column.is_valid(r).then(|| column.value(r).to_owned())
         };
         for r in 0..batch.num_rows() {
-            let time = batch.column(0).as_primitive::<TimestampNanosecondType>().value(r);
-            let a = batch.column(3).as_primitive::<arrow::datatypes::Float64Type>();
+            let time = batch
+                .column(0)
+                .as_primitive::<TimestampNanosecondType>()
+                .value(r);
+            let a = batch
+                .column(3)
+                .as_primitive::<arrow::datatypes::Float64Type>();
             let b = batch.column(4).as_boolean();
-            let fields = (a.is_valid(r).then(|| a.value(r) as i32), b.is_valid(r).then(|| b.value(r)), text(5, r));
+            let fields = (
+                a.is_valid(r).then(|| a.value(r) as i32),
+                b.is_valid(r).then(|| b.value(r)),
+                text(5, r),
+            );
             all.push(((text(1, r), text(2, r), time), fields));
         }
     }
@@ -67,10 +99,25 @@ fn read(rows: BatchIter, batch_rows: usize) -> Vec<(RowKey, Fields)> {
 }
 
 fn any_source() -> impl Strategy<Value = BTreeMap<RowKey, Fields>> {
-    let device = prop::option::of(prop::sample::select(vec!["d1", "d2", "device-with-a-long-name-1", "device-with-a-long-name-2"]));
-    let key = (device, prop::option::of(prop::sample::select(vec!["x", "an operating system"])), 0i64..40);
-    let fields = (prop::option::of(0..9), prop::option::of(any::<bool>()), prop::option::of("[a-z]{0,20}"));
-    let row = (key, fields).prop_map(|((device, os, time), f)| ((device.map(str::to_owned), os.map(str::to_owned), time), f));
+    let device = prop::option::of(prop::sample::select(vec![
+        "d1",
+        "d2",
+        "device-with-a-long-name-1",
+        "device-with-a-long-name-2",
+    ]));
+    let key = (
+        device,
+        prop::option::of(prop::sample::select(vec!["x", "an operating system"])),
+        0i64..40,
+    );
+    let fields = (
+        prop::option::of(0..9),
+        prop::option::of(any::<bool>()),
+        prop::option::of("[a-z]{0,20}"),
+    );
+    let row = (key, fields).prop_map(|((device, os, time), f)| {
+        ((device.map(str::to_owned), os.map(str::to_owned), time), f)
+    });
     prop::collection::vec(row, 0..120).prop_map(|rows| rows.into_iter().collect())
 }
 
@@ -116,7 +163,10 @@ proptest! {
 #[test]
 fn merge_ends_after_an_error() {
     let failing_source = || -> BatchIter {
-        Box::new(std::iter::once(Err(crate::Error::Stopped { resource: "the file".to_owned(), reason: "a test".to_owned() })))
+        Box::new(std::iter::once(Err(crate::Error::Stopped {
+            resource: "the file".to_owned(),
+            reason: "a test".to_owned(),
+        })))
     };
     let mut rows = merge_all_columns(vec![failing_source(), failing_source()], 10);
     assert!(rows.next().is_some_and(|batch| batch.is_err()));
@@ -128,12 +178,20 @@ fn output_batch_retains_few_large_source_batches() {
     const ROWS: i64 = 40;
     const TEXT_BYTES: usize = BATCH_BYTES / 4;
     let source = |n: i64| -> BatchIter {
-        let rows = (0..ROWS).map(|i| ((Some("camera".to_owned()), None, 2 * i + n), (None, None, Some("x".repeat(TEXT_BYTES)))));
+        let rows = (0..ROWS).map(|i| {
+            (
+                (Some("camera".to_owned()), None, 2 * i + n),
+                (None, None, Some("x".repeat(TEXT_BYTES))),
+            )
+        });
         batches(&rows.collect(), 4)
     };
     let merged = merge_all_columns(vec![source(0), source(1)], 8_192);
     let rows: Vec<usize> = merged.map(|batch| batch.unwrap().num_rows()).collect();
     assert_eq!(rows.iter().sum::<usize>(), 2 * ROWS as usize);
     // At most two batches per source (the current one and one retained), of four rows each.
-    assert!(rows.len() > 1 && rows.iter().all(|&rows| rows <= 16), "{rows:?}");
+    assert!(
+        rows.len() > 1 && rows.iter().all(|&rows| rows <= 16),
+        "{rows:?}"
+    );
 }

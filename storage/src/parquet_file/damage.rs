@@ -28,14 +28,29 @@ impl CorruptionTracker {
     /// Records the file if `error` is a corruption error. Returns the error to report to the
     /// reader.
     pub(crate) fn record_error(&self, path: &str, error: Error) -> Error {
-        let Error::Corrupt { path: full_path, offset, reason } = error else { return error };
+        let Error::Corrupt {
+            path: full_path,
+            offset,
+            reason,
+        } = error
+        else {
+            return error;
+        };
         let mut files = self.files.lock();
         if files.len() < MAX_FILES && !files.contains_key(path) {
             files.insert(path.to_owned(), false);
         }
         match self.repairs_expected.load(Ordering::Relaxed) {
-            true => Error::Repairing { path: full_path, offset, reason },
-            false => Error::Corrupt { path: full_path, offset, reason },
+            true => Error::Repairing {
+                path: full_path,
+                offset,
+                reason,
+            },
+            false => Error::Corrupt {
+                path: full_path,
+                offset,
+                reason,
+            },
         }
     }
 

@@ -69,14 +69,20 @@ fn candidates(kind: EncodingKind) -> &'static [ColumnEncoding] {
     match kind {
         None => &[DELTA, ColumnEncoding::Dictionary],
         Some(ColumnKind::Tag { .. }) => &[ColumnEncoding::Dictionary],
-        Some(ColumnKind::Field(ColumnType::F64)) => {
-            &[PLAIN, ColumnEncoding::Dictionary, ColumnEncoding::NonDictionary(Encoding::BYTE_STREAM_SPLIT)]
+        Some(ColumnKind::Field(ColumnType::F64)) => &[
+            PLAIN,
+            ColumnEncoding::Dictionary,
+            ColumnEncoding::NonDictionary(Encoding::BYTE_STREAM_SPLIT),
+        ],
+        Some(ColumnKind::Field(ColumnType::I64 | ColumnType::U64)) => {
+            &[DELTA, ColumnEncoding::Dictionary, PLAIN]
         }
-        Some(ColumnKind::Field(ColumnType::I64 | ColumnType::U64)) => &[DELTA, ColumnEncoding::Dictionary, PLAIN],
         Some(ColumnKind::Field(ColumnType::Bool)) => &[PLAIN],
-        Some(ColumnKind::Field(ColumnType::Str)) => {
-            &[ColumnEncoding::Dictionary, ColumnEncoding::NonDictionary(Encoding::DELTA_LENGTH_BYTE_ARRAY), PLAIN]
-        }
+        Some(ColumnKind::Field(ColumnType::Str)) => &[
+            ColumnEncoding::Dictionary,
+            ColumnEncoding::NonDictionary(Encoding::DELTA_LENGTH_BYTE_ARRAY),
+            PLAIN,
+        ],
     }
 }
 
@@ -88,7 +94,9 @@ pub(super) fn compression(profile: EncodingProfile, kind: EncodingKind) -> Compr
         (EncodingProfile::Fast, Some(ColumnKind::Field(ColumnType::Str))) => Compression::LZ4_RAW,
         (EncodingProfile::Fast, _) => Compression::UNCOMPRESSED,
         // On fleet data, level 3 is 3% smaller than level 1 but makes compaction use 25% more CPU.
-        (EncodingProfile::Compact, _) => Compression::ZSTD(ZstdLevel::try_new(1).expect("1 is a valid zstd level")),
+        (EncodingProfile::Compact, _) => {
+            Compression::ZSTD(ZstdLevel::try_new(1).expect("1 is a valid zstd level"))
+        }
     }
 }
 
@@ -102,7 +110,10 @@ fn column_kinds(table: &TableSchema) -> Vec<EncodingKind> {
 
 /// Returns the fastest encoding for each column.
 pub(crate) fn default_encodings(table: &TableSchema) -> Vec<ColumnEncoding> {
-    column_kinds(table).into_iter().map(fastest_encoding).collect()
+    column_kinds(table)
+        .into_iter()
+        .map(fastest_encoding)
+        .collect()
 }
 
 /// Returns the smallest encoding for each column, measured on `columns`, the first rows of the
@@ -113,7 +124,11 @@ pub(crate) fn choose_by_sampling(
     columns: &[Vec<ArrayRef>],
 ) -> Result<Vec<ColumnEncoding>, ParquetError> {
     let mut chosen = Vec::with_capacity(columns.len());
-    for ((kind, field), arrays) in column_kinds(table).into_iter().zip(schema.fields()).zip(columns) {
+    for ((kind, field), arrays) in column_kinds(table)
+        .into_iter()
+        .zip(schema.fields())
+        .zip(columns)
+    {
         let candidates = candidates(kind);
         let mut best = (u64::MAX, candidates[0]);
         if candidates.len() > 1 {
@@ -129,7 +144,12 @@ pub(crate) fn choose_by_sampling(
     Ok(chosen)
 }
 
-fn encoded_size(field: &Arc<Field>, kind: EncodingKind, arrays: &[ArrayRef], choice: ColumnEncoding) -> Result<u64, ParquetError> {
+fn encoded_size(
+    field: &Arc<Field>,
+    kind: EncodingKind,
+    arrays: &[ArrayRef],
+    choice: ColumnEncoding,
+) -> Result<u64, ParquetError> {
     let schema = Arc::new(Schema::new(vec![field.clone()]));
     let builder = WriterProperties::builder()
         .set_compression(compression(EncodingProfile::Compact, kind))
@@ -137,9 +157,13 @@ fn encoded_size(field: &Arc<Field>, kind: EncodingKind, arrays: &[ArrayRef], cho
         .set_statistics_enabled(EnabledStatistics::None);
     let properties = Arc::new(with_encoding(builder, field, choice).build());
     let parquet_schema = ArrowSchemaConverter::new().convert(&schema)?;
-    let writer = SerializedFileWriter::new(io::sink(), parquet_schema.root_schema_ptr(), properties)?;
+    let writer =
+        SerializedFileWriter::new(io::sink(), parquet_schema.root_schema_ptr(), properties)?;
     let factory = ArrowRowGroupWriterFactory::new(&writer, schema);
-    let mut column = factory.create_column_writers(0)?.pop().ok_or(ParquetError::General("no column".to_owned()))?;
+    let mut column = factory
+        .create_column_writers(0)?
+        .pop()
+        .ok_or(ParquetError::General("no column".to_owned()))?;
     for array in arrays {
         for leaf in compute_leaves(field, array)? {
             column.write(&leaf)?;
@@ -148,13 +172,17 @@ fn encoded_size(field: &Arc<Field>, kind: EncodingKind, arrays: &[ArrayRef], cho
     Ok(column.close()?.close().bytes_written)
 }
 
-fn with_encoding(builder: WriterPropertiesBuilder, field: &Field, choice: ColumnEncoding) -> WriterPropertiesBuilder {
+fn with_encoding(
+    builder: WriterPropertiesBuilder,
+    field: &Field,
+    choice: ColumnEncoding,
+) -> WriterPropertiesBuilder {
     let path = ColumnPath::new(vec![field.name().clone()]);
     match choice {
         ColumnEncoding::Dictionary => builder.set_column_dictionary_enabled(path, true),
-        ColumnEncoding::NonDictionary(encoding) => {
-            builder.set_column_dictionary_enabled(path.clone(), false).set_column_encoding(path, encoding)
-        }
+        ColumnEncoding::NonDictionary(encoding) => builder
+            .set_column_dictionary_enabled(path.clone(), false)
+            .set_column_encoding(path, encoding),
     }
 }
 
@@ -168,7 +196,11 @@ pub(crate) fn writer_properties(
     // Rows are sorted by tags in key order, then time; time is the first column, tags follow in key
     // order.
     let tags = table.tags().len() as i32;
-    let sorting = (1..=tags).chain([0]).map(|column_idx| SortingColumn { column_idx, descending: false, nulls_first: true });
+    let sorting = (1..=tags).chain([0]).map(|column_idx| SortingColumn {
+        column_idx,
+        descending: false,
+        nulls_first: true,
+    });
     let mut builder = WriterProperties::builder()
         .set_created_by(concat!("alluvium ", env!("CARGO_PKG_VERSION")).to_owned())
         .set_max_row_group_row_count(Some(ROW_GROUP_ROWS))
@@ -177,8 +209,16 @@ pub(crate) fn writer_properties(
         .set_statistics_enabled(EnabledStatistics::Page)
         .set_write_page_header_statistics(false)
         .set_sorting_columns(Some(sorting.collect()));
-    for ((field, kind), &choice) in schema.fields().iter().zip(column_kinds(table)).zip(encodings) {
-        debug_assert!(!matches!(field.data_type(), DataType::Struct(_)), "columns are never nested");
+    for ((field, kind), &choice) in schema
+        .fields()
+        .iter()
+        .zip(column_kinds(table))
+        .zip(encodings)
+    {
+        debug_assert!(
+            !matches!(field.data_type(), DataType::Struct(_)),
+            "columns are never nested"
+        );
         builder = with_encoding(builder, field, choice);
         let path = ColumnPath::new(vec![field.name().clone()]);
         if kind == Some(ColumnKind::Field(ColumnType::Str)) {

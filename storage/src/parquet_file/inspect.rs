@@ -78,15 +78,25 @@ pub fn inspect(fs: &dyn FileSystem, path: &Path) -> Result<FileReport> {
     let raw = RawFile::open(fs, path)?;
     let bytes = raw.len;
     let metadata = catch_corruption(path, bytes, || {
-        let parsed = ParquetMetaDataReader::new().with_page_index_policy(PageIndexPolicy::Optional).parse_and_finish(&raw);
+        let parsed = ParquetMetaDataReader::new()
+            .with_page_index_policy(PageIndexPolicy::Optional)
+            .parse_and_finish(&raw);
         parsed.map_err(|e| format!("invalid footer: {e}"))
     })?;
-    let key_values: Vec<(String, String)> = (metadata.file_metadata().key_value_metadata().into_iter().flatten())
-        .map(|pair| (pair.key.clone(), pair.value.clone().unwrap_or_default()))
-        .collect();
+    let key_values: Vec<(String, String)> = (metadata
+        .file_metadata()
+        .key_value_metadata()
+        .into_iter()
+        .flatten())
+    .map(|pair| (pair.key.clone(), pair.value.clone().unwrap_or_default()))
+    .collect();
     // Tools that rewrite our files (pyarrow) copy the key-value metadata, which is then stale.
     // Identify our files by writer or name instead.
-    let is_ours = metadata.file_metadata().created_by().is_some_and(|by| by.starts_with("alluvium ")) || names::is_file_name(path);
+    let is_ours = metadata
+        .file_metadata()
+        .created_by()
+        .is_some_and(|by| by.starts_with("alluvium "))
+        || names::is_file_name(path);
     let (pages, pages_end) = match is_ours {
         true => verify_pages(&raw, &key_values).map(|(pages, end)| (Some(pages), end))?,
         false => (None, 0),
@@ -96,7 +106,11 @@ pub fn inspect(fs: &dyn FileSystem, path: &Path) -> Result<FileReport> {
     if let Some(meta) = &manifest_entry
         && (meta.bytes, meta.checksum) != (bytes, checksum)
     {
-        return Err(corrupt(path, pages_end, "file checksum does not match the manifest"));
+        return Err(corrupt(
+            path,
+            pages_end,
+            "file checksum does not match the manifest",
+        ));
     }
     Ok(FileReport {
         path: path.to_owned(),
@@ -116,14 +130,29 @@ pub fn inspect(fs: &dyn FileSystem, path: &Path) -> Result<FileReport> {
 /// last page.
 fn verify_pages(raw: &RawFile, key_values: &[(String, String)]) -> Result<(u64, u64)> {
     let (path, bytes) = (&*raw.path, raw.len);
-    let table_offset = key_values.iter().find(|(key, _)| key == pages::FOOTER_KEY).and_then(|(_, offset)| offset.parse::<u64>().ok());
+    let table_offset = key_values
+        .iter()
+        .find(|(key, _)| key == pages::FOOTER_KEY)
+        .and_then(|(_, offset)| offset.parse::<u64>().ok());
     let table_offset = table_offset.filter(|&offset| offset <= bytes);
-    let table_offset = table_offset.ok_or_else(|| corrupt(path, bytes, "the footer has no valid offset of the page checksum table"))?;
-    let table =
-        pages::decode(&raw.read(table_offset, (bytes - table_offset) as usize)?).map_err(|error| error.into_error(path, table_offset))?;
+    let table_offset = table_offset.ok_or_else(|| {
+        corrupt(
+            path,
+            bytes,
+            "the footer has no valid offset of the page checksum table",
+        )
+    })?;
+    let table = pages::decode(&raw.read(table_offset, (bytes - table_offset) as usize)?)
+        .map_err(|error| error.into_error(path, table_offset))?;
     for page in &table {
-        if page.offset + u64::from(page.len) > table_offset || xxh3_64(&raw.read(page.offset, page.len as usize)?) != page.checksum {
-            return Err(corrupt(path, page.offset, format!("checksum mismatch in a page of {} bytes", page.len)));
+        if page.offset + u64::from(page.len) > table_offset
+            || xxh3_64(&raw.read(page.offset, page.len as usize)?) != page.checksum
+        {
+            return Err(corrupt(
+                path,
+                page.offset,
+                format!("checksum mismatch in a page of {} bytes", page.len),
+            ));
         }
     }
     Ok((table.len() as u64, table_offset))
@@ -131,7 +160,9 @@ fn verify_pages(raw: &RawFile, key_values: &[(String, String)]) -> Result<(u64, 
 
 fn time_range(metadata: &ParquetMetaData) -> Option<(i64, i64)> {
     let columns = metadata.file_metadata().schema_descr().columns();
-    let leaf = columns.iter().position(|c| c.name() == model::schema::TIME_COLUMN)?;
+    let leaf = columns
+        .iter()
+        .position(|c| c.name() == model::schema::TIME_COLUMN)?;
     let unit_ns = match columns[leaf].logical_type_ref() {
         Some(LogicalType::Timestamp(time)) => match time.unit {
             TimeUnit::MILLIS => 1_000_000,
@@ -140,10 +171,14 @@ fn time_range(metadata: &ParquetMetaData) -> Option<(i64, i64)> {
         },
         _ => return None,
     };
-    let ranges = metadata.row_groups().iter().filter_map(|group| match group.column(leaf).statistics() {
-        Some(Statistics::Int64(s)) => Some((*s.min_opt()?, *s.max_opt()?)),
-        _ => None,
-    });
+    let ranges =
+        metadata
+            .row_groups()
+            .iter()
+            .filter_map(|group| match group.column(leaf).statistics() {
+                Some(Statistics::Int64(s)) => Some((*s.min_opt()?, *s.max_opt()?)),
+                _ => None,
+            });
     let (first, last) = ranges.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
     Some((first.checked_mul(unit_ns)?, last.checked_mul(unit_ns)?))
 }
@@ -151,18 +186,31 @@ fn time_range(metadata: &ParquetMetaData) -> Option<(i64, i64)> {
 fn column_reports(metadata: &ParquetMetaData) -> Vec<ColumnReport> {
     let leaves = metadata.file_metadata().schema_descr().columns();
     let report = |(leaf, column): (usize, &ColumnDescPtr)| {
-        let chunks = || metadata.row_groups().iter().map(move |group| group.column(leaf));
-        let mut encodings: Vec<String> = chunks().flat_map(|c| c.encodings()).map(|e| e.to_string()).collect();
+        let chunks = || {
+            metadata
+                .row_groups()
+                .iter()
+                .map(move |group| group.column(leaf))
+        };
+        let mut encodings: Vec<String> = chunks()
+            .flat_map(|c| c.encodings())
+            .map(|e| e.to_string())
+            .collect();
         encodings.sort();
         encodings.dedup();
         ColumnReport {
             name: column.name().to_owned(),
             kind: type_name(column),
             encodings: encodings.join(" "),
-            compression: chunks().next().map(|c| c.compression().to_string()).unwrap_or_default(),
+            compression: chunks()
+                .next()
+                .map(|c| c.compression().to_string())
+                .unwrap_or_default(),
             bytes: chunks().map(|c| c.compressed_size() as u64).sum(),
             uncompressed_bytes: chunks().map(|c| c.uncompressed_size() as u64).sum(),
-            nulls: chunks().filter_map(|c| c.statistics()?.null_count_opt()).sum(),
+            nulls: chunks()
+                .filter_map(|c| c.statistics()?.null_count_opt())
+                .sum(),
         }
     };
     leaves.iter().enumerate().map(report).collect()
@@ -178,10 +226,17 @@ fn type_name(column: &ColumnDescriptor) -> String {
 
 /// Returns the file's entry in the manifest of the nearest ancestor directory.
 fn find_manifest_entry(fs: &dyn FileSystem, path: &Path) -> Result<Option<FileMeta>> {
-    for dir in path.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty()) {
+    for dir in path
+        .ancestors()
+        .skip(1)
+        .filter(|dir| !dir.as_os_str().is_empty())
+    {
         // An unreadable ancestor directory does not make this file corrupt.
         let names = fs.list(dir).unwrap_or_default();
-        if names.iter().any(|name| name.file_name().is_some_and(|n| n == manifest::FILE_NAME)) {
+        if names
+            .iter()
+            .any(|name| name.file_name().is_some_and(|n| n == manifest::FILE_NAME))
+        {
             let loaded = Manifest::load(fs, dir)?.unwrap_or_default();
             let relative = path.strip_prefix(dir).ok().and_then(Path::to_str);
             return Ok(relative.and_then(|relative| loaded.files.get(relative).cloned()));
@@ -200,13 +255,21 @@ struct RawFile {
 impl RawFile {
     fn open(fs: &dyn FileSystem, path: &Path) -> Result<RawFile> {
         let file = fs.open(path).map_err(|e| Error::io("open", path, e))?;
-        let len = file.len().map_err(|e| Error::io("read the length of", path, e))?;
-        Ok(RawFile { path: path.into(), file, len })
+        let len = file
+            .len()
+            .map_err(|e| Error::io("read the length of", path, e))?;
+        Ok(RawFile {
+            path: path.into(),
+            file,
+            len,
+        })
     }
 
     fn read(&self, offset: u64, len: usize) -> Result<Bytes> {
         let mut bytes = vec![0; len];
-        self.file.read_exact_at(&mut bytes, offset).map_err(|e| Error::io("read", &*self.path, e))?;
+        self.file
+            .read_exact_at(&mut bytes, offset)
+            .map_err(|e| Error::io("read", &*self.path, e))?;
         Ok(bytes.into())
     }
 
@@ -230,13 +293,23 @@ impl ChunkReader for RawFile {
     type T = Cursor<Bytes>;
 
     fn get_read(&self, start: u64) -> std::result::Result<Self::T, ParquetError> {
-        Ok(Cursor::new(self.get_bytes(start, self.len.saturating_sub(start) as usize)?))
+        Ok(Cursor::new(self.get_bytes(
+            start,
+            self.len.saturating_sub(start) as usize,
+        )?))
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> std::result::Result<Bytes, ParquetError> {
-        if start.checked_add(length as u64).is_none_or(|end| end > self.len) {
-            return Err(ParquetError::EOF(format!("read of {length} bytes at offset {start} exceeds the file size of {}", self.len)));
+        if start
+            .checked_add(length as u64)
+            .is_none_or(|end| end > self.len)
+        {
+            return Err(ParquetError::EOF(format!(
+                "read of {length} bytes at offset {start} exceeds the file size of {}",
+                self.len
+            )));
         }
-        self.read(start, length).map_err(|e| ParquetError::General(e.to_string()))
+        self.read(start, length)
+            .map_err(|e| ParquetError::General(e.to_string()))
     }
 }

@@ -65,13 +65,25 @@ impl FilePurger {
     /// Adds a file that was dropped before this process started and has been retained for `hours`
     /// hours.
     pub(crate) fn restore_dropped(&mut self, path: String, hours: u32) {
-        self.dropped.push(DroppedFile { path, file: None, since: Instant::now(), previously_retained: HOUR * hours });
+        self.dropped.push(DroppedFile {
+            path,
+            file: None,
+            since: Instant::now(),
+            previously_retained: HOUR * hours,
+        });
     }
 
     /// Returns the file if it is awaiting deletion.
     pub(crate) fn find(&self, path: &str) -> Option<Arc<FileMeta>> {
-        let dropped = self.dropped.iter().filter_map(|dropped| dropped.file.as_ref());
-        self.compacted.iter().chain(dropped).find(|file| file.path == path).cloned()
+        let dropped = self
+            .dropped
+            .iter()
+            .filter_map(|dropped| dropped.file.as_ref());
+        self.compacted
+            .iter()
+            .chain(dropped)
+            .find(|file| file.path == path)
+            .cloned()
     }
 
     /// Cancels the deletion of a path that is in use again.
@@ -82,16 +94,28 @@ impl FilePurger {
 
     /// Removes and returns the paths of compacted files that are no longer pinned.
     pub(crate) fn take_compacted(&mut self) -> Vec<String> {
-        self.compacted.extract_if(.., |file| Arc::strong_count(file) == 1).map(|file| file.path.clone()).collect()
+        self.compacted
+            .extract_if(.., |file| Arc::strong_count(file) == 1)
+            .map(|file| file.path.clone())
+            .collect()
     }
 
     /// Removes and returns the paths of dropped files that are unpinned, have been retained for
     /// `grace_period`, and satisfy `can_delete`.
-    pub(crate) fn take_dropped(&mut self, now: Instant, grace_period: Duration, can_delete: impl Fn(&str) -> bool) -> Vec<String> {
+    pub(crate) fn take_dropped(
+        &mut self,
+        now: Instant,
+        grace_period: Duration,
+        can_delete: impl Fn(&str) -> bool,
+    ) -> Vec<String> {
         let mut deletable = Vec::new();
         self.dropped.retain(|dropped| {
-            let pinned = dropped.file.as_ref().is_some_and(|file| Arc::strong_count(file) > 1);
-            let should_keep = pinned || dropped.retained_for(now) < grace_period || !can_delete(&dropped.path);
+            let pinned = dropped
+                .file
+                .as_ref()
+                .is_some_and(|file| Arc::strong_count(file) > 1);
+            let should_keep =
+                pinned || dropped.retained_for(now) < grace_period || !can_delete(&dropped.path);
             if !should_keep {
                 deletable.push(dropped.path.clone());
             }
@@ -107,8 +131,15 @@ impl FilePurger {
             return None;
         }
         self.last_reported = Some(now);
-        let hours = |dropped: &DroppedFile| u32::try_from(dropped.retained_for(now).as_secs() / HOUR.as_secs()).unwrap_or(u32::MAX);
-        Some(self.dropped.iter().map(|dropped| (dropped.path.clone(), hours(dropped))).collect())
+        let hours = |dropped: &DroppedFile| {
+            u32::try_from(dropped.retained_for(now).as_secs() / HOUR.as_secs()).unwrap_or(u32::MAX)
+        };
+        Some(
+            self.dropped
+                .iter()
+                .map(|dropped| (dropped.path.clone(), hours(dropped)))
+                .collect(),
+        )
     }
 }
 
@@ -134,9 +165,13 @@ mod tests {
     fn a_dropped_file_stays_for_a_day() {
         let (mut purger, start) = (FilePurger::default(), Instant::now());
         purger.add_dropped(Arc::new(file("a", 1, 1..=2)));
-        let take_deletable = |purger: &mut FilePurger, now| purger.take_dropped(now, DROP_GRACE_PERIOD, |_| true);
+        let take_deletable =
+            |purger: &mut FilePurger, now| purger.take_dropped(now, DROP_GRACE_PERIOD, |_| true);
         assert!(take_deletable(&mut purger, start + DROP_GRACE_PERIOD - HOUR).is_empty());
-        assert_eq!(take_deletable(&mut purger, Instant::now() + DROP_GRACE_PERIOD).len(), 1);
+        assert_eq!(
+            take_deletable(&mut purger, Instant::now() + DROP_GRACE_PERIOD).len(),
+            1
+        );
         assert!(take_deletable(&mut purger, Instant::now() + DROP_GRACE_PERIOD).is_empty());
     }
 
@@ -149,7 +184,10 @@ mod tests {
             purger.restore_dropped(path.clone(), hours);
             assert_eq!(purger.hours_to_persist(start), None);
             processes += 1;
-            if !purger.take_dropped(Instant::now() + uptime, DROP_GRACE_PERIOD, |_| true).is_empty() {
+            if !purger
+                .take_dropped(Instant::now() + uptime, DROP_GRACE_PERIOD, |_| true)
+                .is_empty()
+            {
                 break;
             }
             hours = purger.hours_to_persist(Instant::now() + uptime).unwrap()[&path];

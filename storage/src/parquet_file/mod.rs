@@ -145,10 +145,19 @@ impl ParquetFiles {
     }
 
     /// Scans a file listed in the manifest. Records any corruption it encounters.
-    pub(crate) fn scan(self: &Arc<Self>, meta: &FileMeta, request: &ScanRequest) -> Result<BatchIter> {
-        let rows = self.open(meta).and_then(|file| file.scan(request)).map_err(|error| self.corruption.record_error(&meta.path, error))?;
+    pub(crate) fn scan(
+        self: &Arc<Self>,
+        meta: &FileMeta,
+        request: &ScanRequest,
+    ) -> Result<BatchIter> {
+        let rows = self
+            .open(meta)
+            .and_then(|file| file.scan(request))
+            .map_err(|error| self.corruption.record_error(&meta.path, error))?;
         let (files, path) = (self.clone(), meta.path.clone());
-        Ok(Box::new(rows.map(move |batch| batch.map_err(|error| files.corruption.record_error(&path, error)))))
+        Ok(Box::new(rows.map(move |batch| {
+            batch.map_err(|error| files.corruption.record_error(&path, error))
+        })))
     }
 
     /// Returns the tags and fields that may be non-null in any of `files`. Records any corruption
@@ -156,7 +165,11 @@ impl ParquetFiles {
     pub(crate) fn columns(&self, files: &[FileMeta]) -> Result<BTreeSet<ColumnId>> {
         let mut columns = BTreeSet::new();
         for meta in files {
-            columns.extend(self.open(meta).map_err(|error| self.corruption.record_error(&meta.path, error))?.columns());
+            columns.extend(
+                self.open(meta)
+                    .map_err(|error| self.corruption.record_error(&meta.path, error))?
+                    .columns(),
+            );
         }
         Ok(columns)
     }
@@ -205,11 +218,17 @@ impl ParquetFiles {
         // Make the source entry durable first. Otherwise a crash could lose the new name along with
         // it.
         let source_dir = from.parent().expect("a file path has a parent");
-        self.fs.sync_dir(source_dir).map_err(|e| Error::io("sync", source_dir, e))?;
+        self.fs
+            .sync_dir(source_dir)
+            .map_err(|e| Error::io("sync", source_dir, e))?;
         {
             let _guard = self.dir_lock.lock();
-            self.fs.create_dir_all(dir).map_err(|e| Error::io("create", dir, e))?;
-            self.fs.rename(from, &path).map_err(|e| Error::io("rename", from, e))?;
+            self.fs
+                .create_dir_all(dir)
+                .map_err(|e| Error::io("create", dir, e))?;
+            self.fs
+                .rename(from, &path)
+                .map_err(|e| Error::io("rename", from, e))?;
         }
         self.mark_intact(&meta.path);
         self.sync_dirs([meta])
@@ -226,10 +245,17 @@ impl ParquetFiles {
         let mut dirs = BTreeSet::new();
         for file in files {
             let path = self.dir.join(&file.path);
-            dirs.extend(path.ancestors().skip(1).take_while(|p| p.starts_with(&self.dir)).map(Path::to_owned));
+            dirs.extend(
+                path.ancestors()
+                    .skip(1)
+                    .take_while(|p| p.starts_with(&self.dir))
+                    .map(Path::to_owned),
+            );
         }
         // Deepest first: a directory is durable once its parent is synced.
-        dirs.iter().rev().try_for_each(|dir| self.fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e)))
+        dirs.iter()
+            .rev()
+            .try_for_each(|dir| self.fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e)))
     }
 
     /// Deletes unreferenced files and any directories that become empty. A file that cannot be
@@ -244,7 +270,9 @@ impl ParquetFiles {
             match self.fs.remove(&path) {
                 Ok(()) => {}
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => tracing::warn!(path = %path.display(), %error, "could not remove obsolete file"),
+                Err(error) => {
+                    tracing::warn!(path = %path.display(), %error, "could not remove obsolete file")
+                }
             }
         }
         // The day, table and database directories.
@@ -257,7 +285,9 @@ impl ParquetFiles {
     fn remove_if_empty(&self, dir: &Path) -> bool {
         use std::io::ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound};
         let _guard = self.dir_lock.lock();
-        let Err(error) = self.fs.remove_dir(&self.dir.join(dir)) else { return true };
+        let Err(error) = self.fs.remove_dir(&self.dir.join(dir)) else {
+            return true;
+        };
         if !matches!(error.kind(), DirectoryNotEmpty | NotADirectory | NotFound) {
             tracing::warn!(folder = %dir.display(), %error, "could not remove empty directory; will retry at next start");
         }
@@ -271,7 +301,11 @@ impl ParquetFiles {
         let databases = self.list_children(names::PARQUET_DIR)?;
         for table in self.list_children_of_all(&databases)? {
             for dir in self.list_children(&table)? {
-                paths.extend(self.list_children(&dir)?.into_iter().filter(|path| path.ends_with(".parquet")));
+                paths.extend(
+                    self.list_children(&dir)?
+                        .into_iter()
+                        .filter(|path| path.ends_with(".parquet")),
+                );
             }
         }
         Ok(paths)
@@ -301,7 +335,9 @@ impl ParquetFiles {
         let names = match self.fs.list(&path) {
             Ok(names) => names,
             // A stray file where a directory is expected.
-            Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => return Ok(Vec::new()),
+            Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => {
+                return Ok(Vec::new());
+            }
             Err(error) => return Err(Error::io("list", &path, error)),
         };
         let names = names.iter().filter_map(|name| name.file_name()?.to_str());
@@ -323,5 +359,7 @@ pub fn verify(fs: &dyn FileSystem, dir: &Path, meta: &FileMeta) -> Result<()> {
 
 /// Returns the maximum number of files in the file cache.
 fn max_open_files() -> usize {
-    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize / FD_LIMIT_DIVISOR)
+    getrlimit(Resource::Nofile)
+        .current
+        .map_or(usize::MAX, |limit| limit as usize / FD_LIMIT_DIVISOR)
 }

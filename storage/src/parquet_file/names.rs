@@ -38,7 +38,10 @@ fn encode_name(name: &str) -> String {
         }
     }
     if encoded.len() > MAX_ENCODED_BYTES {
-        let cut = encoded[..MAX_ENCODED_BYTES].rfind('%').filter(|&p| p + 3 > MAX_ENCODED_BYTES).unwrap_or(MAX_ENCODED_BYTES);
+        let cut = encoded[..MAX_ENCODED_BYTES]
+            .rfind('%')
+            .filter(|&p| p + 3 > MAX_ENCODED_BYTES)
+            .unwrap_or(MAX_ENCODED_BYTES);
         encoded.truncate(cut);
         encoded.push_str(&format!("~{:016x}", xxh3_64(name.as_bytes())));
     }
@@ -48,7 +51,11 @@ fn encode_name(name: &str) -> String {
 /// Returns a partition's directory relative to the shard directory. A `day` of `None` selects
 /// `late/`.
 pub fn partition_dir(database: &str, table: &str, day: Option<i32>) -> String {
-    let base = format!("{PARQUET_DIR}/{}/{}", encode_name(database), encode_name(table));
+    let base = format!(
+        "{PARQUET_DIR}/{}/{}",
+        encode_name(database),
+        encode_name(table)
+    );
     match day {
         Some(day) => format!("{base}/day={}", format_day(day)),
         None => format!("{base}/late"),
@@ -65,16 +72,24 @@ fn format_day(day: i32) -> String {
 
 /// Returns the name of a file within its partition directory.
 pub fn file_name(level: u8, from: LogIndex, to: LogIndex, replica: ReplicaId, n: u64) -> String {
-    format!("{level}-{from}-{to}-{}-{n}.parquet", Uuid::from_u128(replica.0).simple())
+    format!(
+        "{level}-{from}-{to}-{}-{n}.parquet",
+        Uuid::from_u128(replica.0).simple()
+    )
 }
 
 /// Returns whether the file name follows the pattern of [`file_name`].
 pub(crate) fn is_file_name(path: &Path) -> bool {
-    let name = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".parquet")).unwrap_or_default();
+    let name = path
+        .file_name()
+        .and_then(|name| name.to_str()?.strip_suffix(".parquet"))
+        .unwrap_or_default();
     let parts: Vec<&str> = name.split('-').collect();
     let is_number = |text: &str| text.parse::<u64>().is_ok();
     match parts[..] {
-        [level, from, to, replica, n] => [level, from, to, n].into_iter().all(is_number) && Uuid::try_parse(replica).is_ok(),
+        [level, from, to, replica, n] => {
+            [level, from, to, n].into_iter().all(is_number) && Uuid::try_parse(replica).is_ok()
+        }
         _ => false,
     }
 }
@@ -92,21 +107,39 @@ mod tests {
         let encoded = encode_name(&long);
         assert!(encoded.len() <= MAX_ENCODED_BYTES + 17, "{}", encoded.len());
         assert!(encoded.contains('~'));
-        assert_ne!(encode_name(&format!("{long}a")), encode_name(&format!("{long}b")));
+        assert_ne!(
+            encode_name(&format!("{long}a")),
+            encode_name(&format!("{long}b"))
+        );
         for cut in 0..4 {
             let name = format!("{}{}", "a".repeat(196 + cut), "ü".repeat(20));
             let encoded = encode_name(&name);
             let prefix = encoded.split('~').next().unwrap();
-            assert!(prefix.rfind('%').is_none_or(|p| p + 3 <= prefix.len()), "{encoded}");
+            assert!(
+                prefix.rfind('%').is_none_or(|p| p + 3 <= prefix.len()),
+                "{encoded}"
+            );
         }
     }
 
     #[test]
     fn days_are_calendar_days() {
-        assert_eq!(partition_dir("default", "phone", Some(0)), "parquet/default/phone/day=1970-01-01");
-        assert_eq!(partition_dir("default", "phone", Some(-1)), "parquet/default/phone/day=1969-12-31");
-        assert_eq!(partition_dir("default", "phone", Some(20_780)), "parquet/default/phone/day=2026-11-23");
-        assert_eq!(partition_dir("default", "phone", None), "parquet/default/phone/late");
+        assert_eq!(
+            partition_dir("default", "phone", Some(0)),
+            "parquet/default/phone/day=1970-01-01"
+        );
+        assert_eq!(
+            partition_dir("default", "phone", Some(-1)),
+            "parquet/default/phone/day=1969-12-31"
+        );
+        assert_eq!(
+            partition_dir("default", "phone", Some(20_780)),
+            "parquet/default/phone/day=2026-11-23"
+        );
+        assert_eq!(
+            partition_dir("default", "phone", None),
+            "parquet/default/phone/late"
+        );
     }
 
     #[test]
@@ -114,7 +147,12 @@ mod tests {
         let name = file_name(1, LogIndex(7), LogIndex(90), ReplicaId(0xabc), 3);
         assert_eq!(name, "1-7-90-00000000000000000000000000000abc-3.parquet");
         assert!(is_file_name(&Path::new("day=2026-11-23").join(name)));
-        for other in ["phone.parquet", "2026-11-23-00-00.parquet", "1-7-90-00000000000000000000000000000abc-3.csv", ""] {
+        for other in [
+            "phone.parquet",
+            "2026-11-23-00-00.parquet",
+            "1-7-90-00000000000000000000000000000abc-3.csv",
+            "",
+        ] {
             assert!(!is_file_name(Path::new(other)), "{other}");
         }
     }

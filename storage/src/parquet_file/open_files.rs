@@ -35,13 +35,26 @@ impl<T> FileCache<T> {
     /// Creates a cache with the given limits. The most recent file is retained even if it exceeds
     /// them.
     pub(super) fn new(max_files: usize, max_bytes: usize) -> FileCache<T> {
-        FileCache { entries: HashMap::new(), lru: BTreeMap::new(), in_use: HashMap::new(), tick: 0, bytes: 0, max_files, max_bytes }
+        FileCache {
+            entries: HashMap::new(),
+            lru: BTreeMap::new(),
+            in_use: HashMap::new(),
+            tick: 0,
+            bytes: 0,
+            max_files,
+            max_bytes,
+        }
     }
 
     /// Returns an open file and marks it as recently used.
     pub(super) fn get(&mut self, key: &FileCacheKey) -> Option<Arc<T>> {
-        let Some(entry) = self.entries.get_mut(key) else { return self.in_use.get(key)?.upgrade() };
-        let key = self.lru.remove(&entry.last_used).expect("every cached file is in the LRU order");
+        let Some(entry) = self.entries.get_mut(key) else {
+            return self.in_use.get(key)?.upgrade();
+        };
+        let key = self
+            .lru
+            .remove(&entry.last_used)
+            .expect("every cached file is in the LRU order");
         self.tick += 1;
         entry.last_used = self.tick;
         self.lru.insert(self.tick, key);
@@ -55,9 +68,23 @@ impl<T> FileCache<T> {
         self.tick += 1;
         self.bytes += bytes;
         self.lru.insert(self.tick, key.clone());
-        self.entries.insert(key, CacheEntry { file, bytes, last_used: self.tick });
-        while self.entries.len() > 1 && (self.entries.len() > self.max_files || self.bytes > self.max_bytes) {
-            let oldest = self.lru.values().next().expect("every cached file is in the LRU order").clone();
+        self.entries.insert(
+            key,
+            CacheEntry {
+                file,
+                bytes,
+                last_used: self.tick,
+            },
+        );
+        while self.entries.len() > 1
+            && (self.entries.len() > self.max_files || self.bytes > self.max_bytes)
+        {
+            let oldest = self
+                .lru
+                .values()
+                .next()
+                .expect("every cached file is in the LRU order")
+                .clone();
             let file = self.remove(&oldest).expect("the oldest file is cached");
             self.in_use.retain(|_, file| file.strong_count() > 0);
             if Arc::strong_count(&file) > 1 {
@@ -80,7 +107,12 @@ impl<T> FileCache<T> {
     /// Removes all files of one owner.
     pub(super) fn remove_owner(&mut self, owner: u64) -> Vec<Arc<T>> {
         self.in_use.retain(|key, _| key.0 != owner);
-        let keys: Vec<FileCacheKey> = self.entries.keys().filter(|key| key.0 == owner).cloned().collect();
+        let keys: Vec<FileCacheKey> = self
+            .entries
+            .keys()
+            .filter(|key| key.0 == owner)
+            .cloned()
+            .collect();
         keys.iter().filter_map(|key| self.remove(key)).collect()
     }
 }
@@ -97,17 +129,36 @@ mod tests {
     fn limits_are_shared_and_least_recently_used_file_is_evicted() {
         let mut cache = FileCache::new(3, 100);
         for (owner, path) in [(1, "a"), (2, "a"), (1, "b")] {
-            assert!(cache.insert(key(owner, path), Arc::new((owner, path)), 10).is_empty());
+            assert!(
+                cache
+                    .insert(key(owner, path), Arc::new((owner, path)), 10)
+                    .is_empty()
+            );
         }
         assert_eq!(cache.get(&key(1, "a")).as_deref(), Some(&(1, "a")));
         let evicted = cache.insert(key(2, "b"), Arc::new((2, "b")), 10);
-        assert_eq!(evicted, [Arc::new((2, "a"))], "a fourth file exceeds the file limit");
+        assert_eq!(
+            evicted,
+            [Arc::new((2, "a"))],
+            "a fourth file exceeds the file limit"
+        );
         let evicted = cache.insert(key(3, "a"), Arc::new((3, "a")), 85);
-        assert_eq!(evicted, [Arc::new((1, "b")), Arc::new((1, "a"))], "evicts until the byte limit is met");
+        assert_eq!(
+            evicted,
+            [Arc::new((1, "b")), Arc::new((1, "a"))],
+            "evicts until the byte limit is met"
+        );
         let evicted = cache.insert(key(3, "b"), Arc::new((3, "b")), 1_000);
-        assert_eq!(evicted, [Arc::new((2, "b")), Arc::new((3, "a"))], "the newest file is retained regardless of size");
+        assert_eq!(
+            evicted,
+            [Arc::new((2, "b")), Arc::new((3, "a"))],
+            "the newest file is retained regardless of size"
+        );
         assert_eq!(cache.remove_owner(3), [Arc::new((3, "b"))]);
-        assert_eq!((cache.bytes, cache.entries.len(), cache.lru.len()), (0, 0, 0));
+        assert_eq!(
+            (cache.bytes, cache.entries.len(), cache.lru.len()),
+            (0, 0, 0)
+        );
     }
 
     #[test]
@@ -116,7 +167,11 @@ mod tests {
         let in_use = Arc::new("a");
         cache.insert(key(1, "a"), in_use.clone(), 10);
         cache.insert(key(1, "b"), Arc::new("b"), 10);
-        assert!(cache.get(&key(1, "a")).is_some_and(|file| Arc::ptr_eq(&file, &in_use)));
+        assert!(
+            cache
+                .get(&key(1, "a"))
+                .is_some_and(|file| Arc::ptr_eq(&file, &in_use))
+        );
         drop(in_use);
         assert_eq!(cache.get(&key(1, "a")), None);
     }

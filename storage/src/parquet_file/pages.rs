@@ -44,8 +44,16 @@ impl ChecksumTableError {
     /// Converts to an [`Error`] for the table at `offset` in `path`.
     pub(crate) fn into_error(self, path: &Path, offset: u64) -> Error {
         match self {
-            ChecksumTableError::Corrupt(reason) => Error::Corrupt { path: path.to_owned(), offset, reason: reason.to_owned() },
-            ChecksumTableError::NewerFormat(found) => Error::NewerFormat { path: path.to_owned(), found, supported: FORMAT },
+            ChecksumTableError::Corrupt(reason) => Error::Corrupt {
+                path: path.to_owned(),
+                offset,
+                reason: reason.to_owned(),
+            },
+            ChecksumTableError::NewerFormat(found) => Error::NewerFormat {
+                path: path.to_owned(),
+                found,
+                supported: FORMAT,
+            },
         }
     }
 }
@@ -77,20 +85,28 @@ pub(crate) enum ChecksumTableError {
 
 /// Decodes the table at the start of `bytes`.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<PageChecksum>, ChecksumTableError> {
-    const TRUNCATED: ChecksumTableError = ChecksumTableError::Corrupt("truncated page checksum table");
+    const TRUNCATED: ChecksumTableError =
+        ChecksumTableError::Corrupt("truncated page checksum table");
     let header = bytes.get(..16).ok_or(TRUNCATED)?;
     if &header[..8] != MAGIC {
-        return Err(ChecksumTableError::Corrupt("no page checksum table at the offset given in the footer"));
+        return Err(ChecksumTableError::Corrupt(
+            "no page checksum table at the offset given in the footer",
+        ));
     }
     let format = u32_at(header, 8);
     if format != FORMAT {
         return Err(ChecksumTableError::NewerFormat(format));
     }
     let count = u32_at(header, 12) as usize;
-    let end = count.checked_mul(ENTRY_BYTES).map(|n| n + 16).filter(|&n| n + 8 <= bytes.len());
+    let end = count
+        .checked_mul(ENTRY_BYTES)
+        .map(|n| n + 16)
+        .filter(|&n| n + 8 <= bytes.len());
     let end = end.ok_or(TRUNCATED)?;
     if xxh3_64(&bytes[..end]) != u64_at(bytes, end) {
-        return Err(ChecksumTableError::Corrupt("checksum mismatch in the page checksum table"));
+        return Err(ChecksumTableError::Corrupt(
+            "checksum mismatch in the page checksum table",
+        ));
     }
     let page = |offset: usize| PageChecksum {
         offset: u64_at(bytes, offset),
@@ -114,7 +130,13 @@ mod tests {
 
     #[test]
     fn table_round_trips_and_detects_every_bit_flip() {
-        let pages: Vec<PageChecksum> = (0..5).map(|i| PageChecksum { offset: 4 + i * 100, len: 100, checksum: i * 77 }).collect();
+        let pages: Vec<PageChecksum> = (0..5)
+            .map(|i| PageChecksum {
+                offset: 4 + i * 100,
+                len: 100,
+                checksum: i * 77,
+            })
+            .collect();
         let bytes = encode(&pages);
         assert_eq!(decode(&bytes), Ok(pages));
         for bit in 0..bytes.len() * 8 {

@@ -26,28 +26,46 @@ pub(crate) struct PruningPredicate<'a> {
 }
 
 /// Returns the row groups that may contain matching rows.
-pub(crate) fn prune_row_groups(meta: &ParquetMetaData, predicate: &PruningPredicate<'_>) -> Vec<usize> {
-    (0..meta.num_row_groups()).filter(|&i| may_match(meta.row_group(i), predicate)).collect()
+pub(crate) fn prune_row_groups(
+    meta: &ParquetMetaData,
+    predicate: &PruningPredicate<'_>,
+) -> Vec<usize> {
+    (0..meta.num_row_groups())
+        .filter(|&i| may_match(meta.row_group(i), predicate))
+        .collect()
 }
 
 fn may_match(group: &RowGroupMetaData, predicate: &PruningPredicate<'_>) -> bool {
     let time = match group.column(predicate.time_leaf).statistics() {
         Some(Statistics::Int64(s)) => match (s.min_opt(), s.max_opt()) {
-            (Some(min), Some(max)) => min <= predicate.times.end() && max >= predicate.times.start(),
+            (Some(min), Some(max)) => {
+                min <= predicate.times.end() && max >= predicate.times.start()
+            }
             _ => true,
         },
         _ => true,
     };
-    time && predicate.tags.iter().all(|(leaf, filter)| match group.column(*leaf).statistics() {
-        Some(statistics) => {
-            tag_may_match(filter, statistics.min_bytes_opt(), statistics.max_bytes_opt(), statistics.null_count_opt().is_none_or(|n| n > 0))
-        }
-        None => true,
-    })
+    time && predicate
+        .tags
+        .iter()
+        .all(|(leaf, filter)| match group.column(*leaf).statistics() {
+            Some(statistics) => tag_may_match(
+                filter,
+                statistics.min_bytes_opt(),
+                statistics.max_bytes_opt(),
+                statistics.null_count_opt().is_none_or(|n| n > 0),
+            ),
+            None => true,
+        })
 }
 
 /// `min` and `max` may be truncated. They are still valid lower and upper bounds.
-fn tag_may_match(filter: &TagFilter, min: Option<&[u8]>, max: Option<&[u8]>, has_null: bool) -> bool {
+fn tag_may_match(
+    filter: &TagFilter,
+    min: Option<&[u8]>,
+    max: Option<&[u8]>,
+    has_null: bool,
+) -> bool {
     filter.values.iter().any(|value| match (value, min, max) {
         (None, ..) => has_null,
         (Some(value), Some(min), Some(max)) => min <= value.as_bytes() && value.as_bytes() <= max,
@@ -57,40 +75,76 @@ fn tag_may_match(filter: &TagFilter, min: Option<&[u8]>, max: Option<&[u8]>, has
 
 /// Selects the rows of `groups`, numbered consecutively, that are in pages which may match. Returns
 /// `None` if every page must be read.
-pub(crate) fn prune_pages(meta: &ParquetMetaData, groups: &[usize], predicate: &PruningPredicate<'_>) -> Option<RowSelection> {
+pub(crate) fn prune_pages(
+    meta: &ParquetMetaData,
+    groups: &[usize],
+    predicate: &PruningPredicate<'_>,
+) -> Option<RowSelection> {
     let (columns, offsets) = (meta.column_index()?, meta.offset_index()?);
     let mut ranges: Vec<Range<usize>> = Vec::new();
     let (mut row_offset, mut selects_all) = (0, true);
     for &group in groups {
         let rows = meta.row_group(group).num_rows() as usize;
         let mut selected: Vec<Range<usize>> = std::iter::once(0..rows).collect();
-        let leaves = std::iter::once((predicate.time_leaf, None)).chain(predicate.tags.iter().map(|(leaf, filter)| (*leaf, Some(*filter))));
+        let leaves = std::iter::once((predicate.time_leaf, None)).chain(
+            predicate
+                .tags
+                .iter()
+                .map(|(leaf, filter)| (*leaf, Some(*filter))),
+        );
         for (leaf, filter) in leaves {
-            let (Some(index), Some(offset)) = (columns[group].get(leaf), offsets[group].get(leaf)) else { continue };
-            let starts: Vec<usize> = offset.page_locations().iter().map(|p| p.first_row_index as usize).collect();
-            let matching = (0..starts.len()).filter(|&page| page_may_match(index, page, predicate, filter));
-            let matching = matching.map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
+            let (Some(index), Some(offset)) = (columns[group].get(leaf), offsets[group].get(leaf))
+            else {
+                continue;
+            };
+            let starts: Vec<usize> = offset
+                .page_locations()
+                .iter()
+                .map(|p| p.first_row_index as usize)
+                .collect();
+            let matching =
+                (0..starts.len()).filter(|&page| page_may_match(index, page, predicate, filter));
+            let matching =
+                matching.map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
             selected = intersect(&selected, &coalesce(matching));
         }
         selects_all &= selected.len() == 1 && selected[0] == (0..rows);
-        ranges.extend(selected.into_iter().map(|r| r.start + row_offset..r.end + row_offset));
+        ranges.extend(
+            selected
+                .into_iter()
+                .map(|r| r.start + row_offset..r.end + row_offset),
+        );
         row_offset += rows;
     }
     (!selects_all).then(|| RowSelection::from_consecutive_ranges(ranges.into_iter(), row_offset))
 }
 
-fn page_may_match(index: &ColumnIndexMetaData, page: usize, predicate: &PruningPredicate<'_>, filter: Option<&TagFilter>) -> bool {
+fn page_may_match(
+    index: &ColumnIndexMetaData,
+    page: usize,
+    predicate: &PruningPredicate<'_>,
+    filter: Option<&TagFilter>,
+) -> bool {
     match (index, filter) {
-        (ColumnIndexMetaData::INT64(index), None) => match (index.min_value(page), index.max_value(page)) {
-            (Some(min), Some(max)) => min <= predicate.times.end() && max >= predicate.times.start(),
-            _ => true,
-        },
+        (ColumnIndexMetaData::INT64(index), None) => {
+            match (index.min_value(page), index.max_value(page)) {
+                (Some(min), Some(max)) => {
+                    min <= predicate.times.end() && max >= predicate.times.start()
+                }
+                _ => true,
+            }
+        }
         (ColumnIndexMetaData::BYTE_ARRAY(index), Some(filter)) => {
             let has_null = index.null_count(page).is_none_or(|n| n > 0);
             if index.is_null_page(page) {
                 return filter.values.iter().any(Option::is_none);
             }
-            tag_may_match(filter, index.min_value(page), index.max_value(page), has_null)
+            tag_may_match(
+                filter,
+                index.min_value(page),
+                index.max_value(page),
+                has_null,
+            )
         }
         _ => true,
     }
@@ -134,17 +188,28 @@ mod tests {
 
     #[test]
     fn ranges_intersect_and_coalesce() {
-        assert_eq!(intersect(&[0..10, 20..30], &[5..25, 29..40]), [5..10, 20..25, 29..30]);
+        assert_eq!(
+            intersect(&[0..10, 20..30], &[5..25, 29..40]),
+            [5..10, 20..25, 29..30]
+        );
         assert_eq!(coalesce([0..2, 2..4, 6..7].into_iter()), [0..4, 6..7]);
         assert!(intersect(&[0..5, 9..10], &[]).is_empty());
     }
 
     #[test]
     fn tag_filter_matches_within_bounds() {
-        let filter =
-            |values: &[Option<&str>]| TagFilter { column: ColumnId(0), values: values.iter().map(|v| v.map(str::to_owned)).collect() };
+        let filter = |values: &[Option<&str>]| TagFilter {
+            column: ColumnId(0),
+            values: values.iter().map(|v| v.map(str::to_owned)).collect(),
+        };
         /// Filter values, minimum, maximum, whether there are nulls, expected result.
-        type Case = (&'static [Option<&'static str>], Option<&'static str>, Option<&'static str>, bool, bool);
+        type Case = (
+            &'static [Option<&'static str>],
+            Option<&'static str>,
+            Option<&'static str>,
+            bool,
+            bool,
+        );
         let cases: [Case; 7] = [
             (&[Some("b")], Some("a"), Some("c"), false, true),
             (&[Some("a"), Some("z")], Some("b"), Some("c"), false, false),
@@ -156,7 +221,11 @@ mod tests {
         ];
         for (values, min, max, has_null, expected) in cases {
             let bytes = |v: Option<&'static str>| v.map(str::as_bytes);
-            assert_eq!(tag_may_match(&filter(values), bytes(min), bytes(max), has_null), expected, "{values:?} in {min:?}..={max:?}");
+            assert_eq!(
+                tag_may_match(&filter(values), bytes(min), bytes(max), has_null),
+                expected,
+                "{values:?} in {min:?}..={max:?}"
+            );
         }
     }
 }

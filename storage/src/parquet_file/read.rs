@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, RecordBatchOptions, new_null_array};
+use arrow::array::{
+    Array, ArrayRef, AsArray, BooleanArray, RecordBatch, RecordBatchOptions, new_null_array,
+};
 use arrow::buffer::BooleanBuffer;
 use arrow::datatypes::{DataType, Schema, SchemaRef, TimestampNanosecondType};
 use arrow::error::ArrowError;
@@ -23,8 +25,8 @@ use parking_lot::Mutex;
 use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
-    ArrowPredicate, ArrowPredicateFn, ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder,
-    RowFilter, RowSelection,
+    ArrowPredicate, ArrowPredicateFn, ArrowReaderMetadata, ArrowReaderOptions,
+    ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder, RowFilter, RowSelection,
 };
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
@@ -76,22 +78,40 @@ enum FileHandle {
 
 impl fmt::Debug for ParquetFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ParquetFile").field("path", &self.path).field("pages", &self.pages.len()).finish_non_exhaustive()
+        f.debug_struct("ParquetFile")
+            .field("path", &self.path)
+            .field("pages", &self.pages.len())
+            .finish_non_exhaustive()
     }
 }
 
 /// Creates an [`Error::Corrupt`].
 pub(super) fn corrupt(path: &Path, offset: u64, reason: impl Into<String>) -> Error {
-    Error::Corrupt { path: path.to_owned(), offset, reason: reason.into() }
+    Error::Corrupt {
+        path: path.to_owned(),
+        offset,
+        reason: reason.into(),
+    }
 }
 
 /// Converts an error from opening or reading a file. Unreadable, missing and truncated files count
 /// as corrupt.
-pub(crate) fn read_error(operation: &'static str, path: &Path, offset: u64, error: io::Error) -> Error {
+pub(crate) fn read_error(
+    operation: &'static str,
+    path: &Path,
+    offset: u64,
+    error: io::Error,
+) -> Error {
     match Errno::from_io_error(&error) {
-        Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN) => corrupt(path, offset, format!("unreadable data ({error})")),
-        _ if error.kind() == io::ErrorKind::NotFound => corrupt(path, offset, "the file is missing"),
-        _ if error.kind() == io::ErrorKind::UnexpectedEof => corrupt(path, offset, "the file is truncated"),
+        Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN) => {
+            corrupt(path, offset, format!("unreadable data ({error})"))
+        }
+        _ if error.kind() == io::ErrorKind::NotFound => {
+            corrupt(path, offset, "the file is missing")
+        }
+        _ if error.kind() == io::ErrorKind::UnexpectedEof => {
+            corrupt(path, offset, "the file is truncated")
+        }
         _ => Error::io(operation, path, error),
     }
 }
@@ -107,7 +127,11 @@ pub fn is_catching_decode_panics() -> bool {
 }
 
 /// Runs `decode` on data from disk, converting its errors and panics to [`Error::Corrupt`].
-pub(super) fn catch_corruption<T>(path: &Path, offset: u64, decode: impl FnOnce() -> std::result::Result<T, String>) -> Result<T> {
+pub(super) fn catch_corruption<T>(
+    path: &Path,
+    offset: u64,
+    decode: impl FnOnce() -> std::result::Result<T, String>,
+) -> Result<T> {
     let previous = CATCHING_DECODE_PANICS.replace(true);
     let decoded = catch_unwind(AssertUnwindSafe(decode));
     CATCHING_DECODE_PANICS.set(previous);
@@ -115,8 +139,18 @@ pub(super) fn catch_corruption<T>(path: &Path, offset: u64, decode: impl FnOnce(
         Ok(Ok(value)) => Ok(value),
         Ok(Err(reason)) => Err(corrupt(path, offset, reason)),
         Err(panic) => {
-            let reason = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-            Err(corrupt(path, offset, format!("decoding failed: {}", reason.unwrap_or("the Parquet library panicked"))))
+            let reason = panic
+                .downcast_ref::<String>()
+                .map(String::as_str)
+                .or(panic.downcast_ref::<&str>().copied());
+            Err(corrupt(
+                path,
+                offset,
+                format!(
+                    "decoding failed: {}",
+                    reason.unwrap_or("the Parquet library panicked")
+                ),
+            ))
         }
     }
 }
@@ -143,10 +177,14 @@ impl ChunkReader for FileTail {
 
     fn get_bytes(&self, start: u64, length: usize) -> std::result::Result<Bytes, ParquetError> {
         let from = start.checked_sub(self.start).map(|s| s as usize);
-        let range = from.and_then(|from| Some(from..from.checked_add(length)?)).filter(|r| r.end <= self.bytes.len());
+        let range = from
+            .and_then(|from| Some(from..from.checked_add(length)?))
+            .filter(|r| r.end <= self.bytes.len());
         match range {
             Some(range) => Ok(self.bytes.slice(range)),
-            None => Err(ParquetError::General(format!("the footer references {length} bytes at offset {start}, outside the tail"))),
+            None => Err(ParquetError::General(format!(
+                "the footer references {length} bytes at offset {start}, outside the tail"
+            ))),
         }
     }
 }
@@ -161,10 +199,20 @@ impl FileTail {
                 .map_err(|e| format!("invalid footer: {e}"))
         })?;
         let keys = metadata.file_metadata().key_value_metadata();
-        let value = keys.and_then(|keys| keys.iter().find(|k| k.key == pages::FOOTER_KEY)).and_then(|k| k.value.as_deref());
-        let at = value.and_then(|v| v.parse::<u64>().ok()).and_then(|at| at.checked_sub(self.start));
+        let value = keys
+            .and_then(|keys| keys.iter().find(|k| k.key == pages::FOOTER_KEY))
+            .and_then(|k| k.value.as_deref());
+        let at = value
+            .and_then(|v| v.parse::<u64>().ok())
+            .and_then(|at| at.checked_sub(self.start));
         let table = at.and_then(|at| self.bytes.get(at as usize..));
-        let table = table.ok_or_else(|| corrupt(path, self.start, "the footer has no valid offset of the page checksum table"))?;
+        let table = table.ok_or_else(|| {
+            corrupt(
+                path,
+                self.start,
+                "the footer has no valid offset of the page checksum table",
+            )
+        })?;
         let pages = pages::decode(table).map_err(|error| error.into_error(path, self.start))?;
         Ok((metadata, pages))
     }
@@ -173,26 +221,48 @@ impl FileTail {
 impl ParquetFile {
     /// Opens a file and checks its length and tail against `meta`.
     pub(super) fn open(fs: &dyn FileSystem, path: PathBuf, meta: &FileMeta) -> Result<ParquetFile> {
-        let file = fs.open(&path).map_err(|e| read_error("open", &path, 0, e))?;
-        let len = file.len().map_err(|e| Error::io("read the length of", &path, e))?;
+        let file = fs
+            .open(&path)
+            .map_err(|e| read_error("open", &path, 0, e))?;
+        let len = file
+            .len()
+            .map_err(|e| Error::io("read the length of", &path, e))?;
         if len != meta.bytes || meta.tail_bytes > len {
-            return Err(corrupt(&path, len, format!("file has {len} bytes, expected {}", meta.bytes)));
+            return Err(corrupt(
+                &path,
+                len,
+                format!("file has {len} bytes, expected {}", meta.bytes),
+            ));
         }
         let start = len - meta.tail_bytes;
         let mut bytes = vec![0; meta.tail_bytes as usize];
-        file.read_exact_at(&mut bytes, start).map_err(|e| read_error("read", &path, start, e))?;
+        file.read_exact_at(&mut bytes, start)
+            .map_err(|e| read_error("read", &path, start, e))?;
         if xxh3_64(&bytes) != meta.tail_checksum {
             return Err(corrupt(&path, start, "checksum mismatch in the file tail"));
         }
-        let (metadata, pages) = FileTail { bytes: bytes.into(), start }.parse(&path)?;
-        let arrow = catch_corruption(&path, start, || load_arrow_metadata(metadata).map_err(|e| format!("invalid footer: {e}")))?;
+        let (metadata, pages) = FileTail {
+            bytes: bytes.into(),
+            start,
+        }
+        .parse(&path)?;
+        let arrow = catch_corruption(&path, start, || {
+            load_arrow_metadata(metadata).map_err(|e| format!("invalid footer: {e}"))
+        })?;
         let mut leaves = Vec::with_capacity(arrow.schema().fields().len());
         for field in arrow.schema().fields() {
-            let id = field.metadata().get(PARQUET_FIELD_ID_META_KEY).and_then(|id| id.parse::<u32>().ok());
-            let id = id.ok_or_else(|| corrupt(&path, start, format!("column {} has no id", field.name())))?;
+            let id = field
+                .metadata()
+                .get(PARQUET_FIELD_ID_META_KEY)
+                .and_then(|id| id.parse::<u32>().ok());
+            let id = id.ok_or_else(|| {
+                corrupt(&path, start, format!("column {} has no id", field.name()))
+            })?;
             leaves.push(id.checked_sub(1).map(|id| ColumnId(id as u16)));
         }
-        let string_bytes_per_row = (0..leaves.len()).map(|leaf| sections::max_string_bytes_per_row(arrow.metadata(), leaf)).collect();
+        let string_bytes_per_row = (0..leaves.len())
+            .map(|leaf| sections::max_string_bytes_per_row(arrow.metadata(), leaf))
+            .collect();
         let (min_time, max_time) = (meta.min_time, meta.max_time);
         Ok(ParquetFile {
             path: path.into(),
@@ -228,9 +298,18 @@ impl ParquetFile {
     pub(super) fn columns(&self) -> impl Iterator<Item = ColumnId> {
         let is_empty = |leaf: usize| {
             let mut groups = self.arrow.metadata().row_groups().iter();
-            groups.all(|group| group.column(leaf).statistics().and_then(|stats| stats.null_count_opt()) == Some(group.num_rows() as u64))
+            groups.all(|group| {
+                group
+                    .column(leaf)
+                    .statistics()
+                    .and_then(|stats| stats.null_count_opt())
+                    == Some(group.num_rows() as u64)
+            })
         };
-        self.leaves.iter().enumerate().filter_map(move |(leaf, column)| column.filter(|_| !is_empty(leaf)))
+        self.leaves
+            .iter()
+            .enumerate()
+            .filter_map(move |(leaf, column)| column.filter(|_| !is_empty(leaf)))
     }
 
     /// Returns the number of rows.
@@ -246,13 +325,18 @@ impl ParquetFile {
         let mut hash = Xxh3::new();
         let mut bytes = Vec::new();
         let mut at = 0;
-        let magic = PageChecksum { offset: 0, len: MAGIC.len() as u32, checksum: xxh3_64(MAGIC) };
+        let magic = PageChecksum {
+            offset: 0,
+            len: MAGIC.len() as u32,
+            checksum: xxh3_64(MAGIC),
+        };
         for page in std::iter::once(&magic).chain(&*self.pages) {
             if page.offset != at {
                 return corrupt(at, "no page starts at this offset");
             }
             bytes.resize(page.len as usize, 0);
-            self.read_at(&mut bytes, at).map_err(|e| read_error("read", &self.path, at, e))?;
+            self.read_at(&mut bytes, at)
+                .map_err(|e| read_error("read", &self.path, at, e))?;
             if xxh3_64(&bytes) != page.checksum {
                 return corrupt(at, "page checksum mismatch");
             }
@@ -263,33 +347,52 @@ impl ParquetFile {
             return corrupt(at, "the tail does not start at the end of the last page");
         }
         bytes.resize(meta.tail_bytes as usize, 0);
-        self.read_at(&mut bytes, at).map_err(|e| read_error("read", &self.path, at, e))?;
+        self.read_at(&mut bytes, at)
+            .map_err(|e| read_error("read", &self.path, at, e))?;
         hash.update(&bytes);
         if hash.digest() != meta.checksum {
             return corrupt(0, "file checksum mismatch");
         }
         let metadata = self.arrow.metadata();
-        for (group, indexes) in metadata.row_groups().iter().zip(metadata.offset_index().into_iter().flatten()) {
+        for (group, indexes) in metadata
+            .row_groups()
+            .iter()
+            .zip(metadata.offset_index().into_iter().flatten())
+        {
             for (column, index) in group.columns().iter().zip(indexes) {
                 let (start, first) = (column.byte_range().0, index.page_locations().first());
-                let dictionary = first.filter(|p| p.offset as u64 != start).map(|p| (start, p.offset as u64 - start));
-                let pages = index.page_locations().iter().map(|p| (p.offset as u64, p.compressed_page_size as u64));
+                let dictionary = first
+                    .filter(|p| p.offset as u64 != start)
+                    .map(|p| (start, p.offset as u64 - start));
+                let pages = index
+                    .page_locations()
+                    .iter()
+                    .map(|p| (p.offset as u64, p.compressed_page_size as u64));
                 for (offset, len) in dictionary.into_iter().chain(pages) {
                     if self.find_page(offset, len as usize).is_none() {
-                        return corrupt(offset, "the offset index references a page without a checksum");
+                        return corrupt(
+                            offset,
+                            "the offset index references a page without a checksum",
+                        );
                     }
                 }
             }
         }
         match self.rows() == meta.rows {
             true => Ok(()),
-            false => corrupt(self.len, &format!("file has {} rows, expected {}", self.rows(), meta.rows)),
+            false => corrupt(
+                self.len,
+                &format!("file has {} rows, expected {}", self.rows(), meta.rows),
+            ),
         }
     }
 
     fn find_page(&self, offset: u64, len: usize) -> Option<PageChecksum> {
         let found = self.pages.binary_search_by_key(&offset, |page| page.offset);
-        found.ok().map(|i| self.pages[i]).filter(|page| page.len as usize == len)
+        found
+            .ok()
+            .map(|i| self.pages[i])
+            .filter(|page| page.len as usize == len)
     }
 
     /// Returns the approximate memory use of the open file in bytes.
@@ -304,33 +407,67 @@ impl ParquetFile {
     /// plus one page per column.
     pub fn scan(self: &Arc<Self>, request: &ScanRequest) -> Result<BatchIter> {
         let metadata = self.arrow.metadata();
-        let Some(predicate) = self.pruning_predicate(request)? else { return Ok(Box::new(std::iter::empty())) };
+        let Some(predicate) = self.pruning_predicate(request)? else {
+            return Ok(Box::new(std::iter::empty()));
+        };
         let groups = prune::prune_row_groups(metadata, &predicate);
         if groups.is_empty() {
             return Ok(Box::new(std::iter::empty()));
         }
-        let leaves: Vec<usize> = request.projection.iter().filter_map(|column| self.leaf_index(*column)).collect();
+        let leaves: Vec<usize> = request
+            .projection
+            .iter()
+            .filter_map(|column| self.leaf_index(*column))
+            .collect();
         // Columns added after the file was written are all null, but still take memory.
         let fixed_bytes = (request.projection.len() * VALUE_BYTES) as u64;
-        let min_batch_rows =
-            rows_per_batch(fixed_bytes + leaves.iter().map(|&leaf| self.string_bytes_per_row[leaf]).sum::<u64>(), request.batch_rows);
+        let min_batch_rows = rows_per_batch(
+            fixed_bytes
+                + leaves
+                    .iter()
+                    .map(|&leaf| self.string_bytes_per_row[leaf])
+                    .sum::<u64>(),
+            request.batch_rows,
+        );
         if min_batch_rows * BATCH_SHRINK_FACTOR > rows_per_batch(fixed_bytes, request.batch_rows) {
-            return self.decode(request, &predicate, &groups, prune::prune_pages(metadata, &groups, &predicate), min_batch_rows);
+            return self.decode(
+                request,
+                &predicate,
+                &groups,
+                prune::prune_pages(metadata, &groups, &predicate),
+                min_batch_rows,
+            );
         }
         let mut ranges = Vec::new();
         for group in groups {
-            let (rows, pages) = (metadata.row_group(group).num_rows() as usize, prune::prune_pages(metadata, &[group], &predicate));
-            for range in sections::split_row_group(metadata, group, &leaves, fixed_bytes, request.batch_rows) {
+            let (rows, pages) = (
+                metadata.row_group(group).num_rows() as usize,
+                prune::prune_pages(metadata, &[group], &predicate),
+            );
+            for range in
+                sections::split_row_group(metadata, group, &leaves, fixed_bytes, request.batch_rows)
+            {
                 let all = RowSelection::from_consecutive_ranges([range.rows].into_iter(), rows);
-                ranges.push((group, pages.as_ref().map(|pages| pages.intersection(&all)).unwrap_or(all), range.batch_rows));
+                ranges.push((
+                    group,
+                    pages
+                        .as_ref()
+                        .map(|pages| pages.intersection(&all))
+                        .unwrap_or(all),
+                    range.batch_rows,
+                ));
             }
         }
         ranges.retain(|(_, rows, _)| rows.selects_any());
         let (file, request) = (self.clone(), request.clone());
-        Ok(chain_streams(ranges.into_iter().map(move |(group, rows, batch_rows)| {
-            let predicate = file.pruning_predicate(&request)?.expect("the predicate was resolved before");
-            file.decode(&request, &predicate, &[group], Some(rows), batch_rows)
-        })))
+        Ok(chain_streams(ranges.into_iter().map(
+            move |(group, rows, batch_rows)| {
+                let predicate = file
+                    .pruning_predicate(&request)?
+                    .expect("the predicate was resolved before");
+                file.decode(&request, &predicate, &[group], Some(rows), batch_rows)
+            },
+        )))
     }
 
     fn leaf_index(&self, column: ScanColumn) -> Option<usize> {
@@ -343,8 +480,13 @@ impl ParquetFile {
 
     /// Resolves the request's filters for this file. Returns `None` if a filter requires a tag that
     /// the file does not have.
-    fn pruning_predicate<'a>(&self, request: &'a ScanRequest) -> Result<Option<PruningPredicate<'a>>> {
-        let time_leaf = self.leaf_index(ScanColumn::Time).ok_or_else(|| corrupt(&self.path, self.len, "the time column is missing"))?;
+    fn pruning_predicate<'a>(
+        &self,
+        request: &'a ScanRequest,
+    ) -> Result<Option<PruningPredicate<'a>>> {
+        let time_leaf = self
+            .leaf_index(ScanColumn::Time)
+            .ok_or_else(|| corrupt(&self.path, self.len, "the time column is missing"))?;
         let mut tags = Vec::new();
         for filter in &request.tags {
             match self.leaf_index(ScanColumn::Column(filter.column)) {
@@ -353,7 +495,11 @@ impl ParquetFile {
                 None => return Ok(None),
             }
         }
-        Ok(Some(PruningPredicate { times: request.times.clone(), time_leaf, tags }))
+        Ok(Some(PruningPredicate {
+            times: request.times.clone(),
+            time_leaf,
+            tags,
+        }))
     }
 
     /// Decodes the matching rows of `groups`, restricted to the selection `rows` if given.
@@ -365,42 +511,74 @@ impl ParquetFile {
         rows: Option<RowSelection>,
         batch_rows: usize,
     ) -> Result<BatchIter> {
-        let leaves: Vec<Option<usize>> = request.projection.iter().map(|column| self.leaf_index(*column)).collect();
+        let leaves: Vec<Option<usize>> = request
+            .projection
+            .iter()
+            .map(|column| self.leaf_index(*column))
+            .collect();
         let mut projected: Vec<usize> = leaves.iter().copied().flatten().collect();
         projected.sort_unstable();
         projected.dedup();
-        let position = |leaf: usize| projected.binary_search(&leaf).expect("every leaf of the output is projected");
+        let position = |leaf: usize| {
+            projected
+                .binary_search(&leaf)
+                .expect("every leaf of the output is projected")
+        };
         let sources = leaves.into_iter().map(|leaf| leaf.map(position)).collect();
 
         let first_error = Arc::new(Mutex::new(None));
-        let reader = VerifyingReader { file: self.clone(), first_error: first_error.clone(), cancelled: request.cancelled.clone() };
+        let reader = VerifyingReader {
+            file: self.clone(),
+            first_error: first_error.clone(),
+            cancelled: request.cancelled.clone(),
+        };
         let parquet_schema = self.arrow.metadata().file_metadata().schema_descr();
-        let needs_time_filter = self.min_time < *request.times.start() || self.max_time > *request.times.end();
+        let needs_time_filter =
+            self.min_time < *request.times.start() || self.max_time > *request.times.end();
         let decoded = catch_corruption(&self.path, 0, || {
-            let mut builder = ParquetRecordBatchReaderBuilder::new_with_metadata(reader, self.arrow.clone())
-                .with_projection(ProjectionMask::leaves(parquet_schema, projected.iter().copied()))
-                .with_batch_size(batch_rows);
+            let mut builder =
+                ParquetRecordBatchReaderBuilder::new_with_metadata(reader, self.arrow.clone())
+                    .with_projection(ProjectionMask::leaves(
+                        parquet_schema,
+                        projected.iter().copied(),
+                    ))
+                    .with_batch_size(batch_rows);
             if let Some(rows) = rows {
                 builder = builder.with_row_selection(rows);
             }
             let mut predicates: Vec<Box<dyn ArrowPredicate>> = Vec::new();
             for (leaf, filter) in &predicate.tags {
-                predicates.push(tag_predicate(ProjectionMask::leaves(parquet_schema, [*leaf]), filter));
+                predicates.push(tag_predicate(
+                    ProjectionMask::leaves(parquet_schema, [*leaf]),
+                    filter,
+                ));
             }
             if needs_time_filter {
-                predicates.push(time_predicate(ProjectionMask::leaves(parquet_schema, [predicate.time_leaf]), request.times.clone()));
+                predicates.push(time_predicate(
+                    ProjectionMask::leaves(parquet_schema, [predicate.time_leaf]),
+                    request.times.clone(),
+                ));
             }
             if !predicates.is_empty() {
                 builder = builder.with_row_filter(RowFilter::new(predicates));
             }
-            builder.with_row_groups(groups.to_vec()).build().map_err(|e| e.to_string())
+            builder
+                .with_row_groups(groups.to_vec())
+                .build()
+                .map_err(|e| e.to_string())
         });
         let decoded = match (decoded, first_error.lock().take()) {
             (Ok(decoded), _) => decoded,
             (Err(_), Some(error)) | (Err(error), None) => return Err(error),
         };
         let schema = projected_schema(&request.table, &request.projection);
-        let rows = FileRows { file: self.clone(), reader: Some(decoded), first_error, schema, sources };
+        let rows = FileRows {
+            file: self.clone(),
+            reader: Some(decoded),
+            first_error,
+            schema,
+            sources,
+        };
         // A few selected rows retain their entire page, and the decoder references the page once
         // per run, so memory accounting would count it repeatedly.
         Ok(if needs_time_filter || !predicate.tags.is_empty() {
@@ -411,22 +589,36 @@ impl ParquetFile {
     }
 }
 
-fn load_arrow_metadata(metadata: ParquetMetaData) -> std::result::Result<ArrowReaderMetadata, ParquetError> {
+fn load_arrow_metadata(
+    metadata: ParquetMetaData,
+) -> std::result::Result<ArrowReaderMetadata, ParquetError> {
     let metadata = Arc::new(metadata);
-    let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true).with_page_index_policy(PageIndexPolicy::Required);
+    let options = ArrowReaderOptions::new()
+        .with_skip_arrow_metadata(true)
+        .with_page_index_policy(PageIndexPolicy::Required);
     let inferred = ArrowReaderMetadata::try_new(metadata.clone(), options.clone())?;
     // Read strings as views into the decoded pages, the representation used throughout the engine.
-    let fields = inferred.schema().fields().iter().map(|field| match field.data_type() {
-        DataType::Utf8 => Arc::new(field.as_ref().clone().with_data_type(DataType::Utf8View)),
-        _ => field.clone(),
-    });
+    let fields = inferred
+        .schema()
+        .fields()
+        .iter()
+        .map(|field| match field.data_type() {
+            DataType::Utf8 => Arc::new(field.as_ref().clone().with_data_type(DataType::Utf8View)),
+            _ => field.clone(),
+        });
     let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
     ArrowReaderMetadata::try_new(metadata, options.with_schema(schema))
 }
 
-fn time_predicate(mask: ProjectionMask, times: std::ops::RangeInclusive<i64>) -> Box<dyn ArrowPredicate> {
+fn time_predicate(
+    mask: ProjectionMask,
+    times: std::ops::RangeInclusive<i64>,
+) -> Box<dyn ArrowPredicate> {
     Box::new(ArrowPredicateFn::new(mask, move |batch: RecordBatch| {
-        let column = batch.column(0).as_primitive::<TimestampNanosecondType>().values();
+        let column = batch
+            .column(0)
+            .as_primitive::<TimestampNanosecondType>()
+            .values();
         let bits = BooleanBuffer::collect_bool(column.len(), |i| times.contains(&column[i]));
         Ok(BooleanArray::new(bits, None))
     }))
@@ -445,7 +637,9 @@ fn tag_predicate(mask: ProjectionMask, filter: &TagFilter) -> Box<dyn ArrowPredi
             match last {
                 Some((seen, matches)) if seen == value => matches,
                 _ => {
-                    let matches = values.binary_search_by(|v| v.as_deref().cmp(&value)).is_ok();
+                    let matches = values
+                        .binary_search_by(|v| v.as_deref().cmp(&value))
+                        .is_ok();
                     last = Some((value, matches));
                     matches
                 }
@@ -484,22 +678,36 @@ impl ChunkReader for VerifyingReader {
     type T = Cursor<Bytes>;
 
     fn get_read(&self, start: u64) -> std::result::Result<Self::T, ParquetError> {
-        Err(self.fail(corrupt(&self.file.path, start, "the offset index is missing")))
+        Err(self.fail(corrupt(
+            &self.file.path,
+            start,
+            "the offset index is missing",
+        )))
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> std::result::Result<Bytes, ParquetError> {
         if self.cancelled.load(Ordering::Relaxed) {
-            return Err(self.fail(Error::Closed { resource: format!("a scan of {}", self.file.path.display()) }));
+            return Err(self.fail(Error::Closed {
+                resource: format!("a scan of {}", self.file.path.display()),
+            }));
         }
         let Some(page) = self.file.find_page(start, length) else {
-            return Err(self.fail(corrupt(&self.file.path, start, format!("no page of {length} bytes starts at this offset"))));
+            return Err(self.fail(corrupt(
+                &self.file.path,
+                start,
+                format!("no page of {length} bytes starts at this offset"),
+            )));
         };
         let mut bytes = vec![0; length];
         if let Err(error) = self.file.read_at(&mut bytes, start) {
             return Err(self.fail(read_error("read", &self.file.path, start, error)));
         }
         if xxh3_64(&bytes) != page.checksum {
-            return Err(self.fail(corrupt(&self.file.path, start, format!("checksum mismatch in a page of {length} bytes"))));
+            return Err(self.fail(corrupt(
+                &self.file.path,
+                start,
+                format!("checksum mismatch in a page of {length} bytes"),
+            )));
         }
         Ok(bytes.into())
     }
@@ -524,7 +732,11 @@ impl FileRows {
                 None => new_null_array(field.data_type(), rows),
             })
             .collect();
-        RecordBatch::try_new_with_options(self.schema.clone(), columns, &RecordBatchOptions::new().with_row_count(Some(rows)))
+        RecordBatch::try_new_with_options(
+            self.schema.clone(),
+            columns,
+            &RecordBatchOptions::new().with_row_count(Some(rows)),
+        )
     }
 }
 
@@ -533,9 +745,13 @@ impl Iterator for FileRows {
 
     fn next(&mut self) -> Option<Self::Item> {
         let reader = self.reader.as_mut()?;
-        let next = catch_corruption(&self.file.path, 0, || reader.next().transpose().map_err(|e| e.to_string()));
+        let next = catch_corruption(&self.file.path, 0, || {
+            reader.next().transpose().map_err(|e| e.to_string())
+        });
         let output = match next {
-            Ok(Some(batch)) => self.project(batch).map_err(|e| corrupt(&self.file.path, 0, e.to_string())),
+            Ok(Some(batch)) => self
+                .project(batch)
+                .map_err(|e| corrupt(&self.file.path, 0, e.to_string())),
             Ok(None) => {
                 self.reader = None;
                 return None;
@@ -558,7 +774,10 @@ mod tests {
     #[test]
     fn bad_sector_is_corruption_but_fd_exhaustion_is_not() {
         let convert = |errno: Errno| read_error("read", Path::new("f"), 7, errno.into());
-        assert!(matches!(convert(Errno::IO), Error::Corrupt { offset: 7, .. }));
+        assert!(matches!(
+            convert(Errno::IO),
+            Error::Corrupt { offset: 7, .. }
+        ));
         assert!(matches!(convert(Errno::MFILE), Error::Io { .. }));
     }
 }

@@ -23,7 +23,9 @@ use parquet::column::page::{CompressedPage, Page, PageWriter};
 use parquet::column::writer::ColumnCloseResult;
 use parquet::data_type::ByteArray;
 use parquet::errors::ParquetError;
-use parquet::file::metadata::{ColumnChunkMetaData, ColumnIndexBuilder, OffsetIndexBuilder, PageEncodingStats};
+use parquet::file::metadata::{
+    ColumnChunkMetaData, ColumnIndexBuilder, OffsetIndexBuilder, PageEncodingStats,
+};
 use parquet::file::page_index::column_index::ColumnIndexMetaData;
 use parquet::file::page_index::offset_index::OffsetIndexMetaData;
 use parquet::file::statistics::{Statistics, ValueStatistics};
@@ -138,12 +140,19 @@ impl TagEncoder {
     /// Returns the dictionary code of a string, inserting it if needed.
     fn intern(&mut self, value: &str) -> u32 {
         let hash = keyed_hash(value.as_bytes());
-        let TagEncoder { dictionary, offsets, lookup, .. } = self;
+        let TagEncoder {
+            dictionary,
+            offsets,
+            lookup,
+            ..
+        } = self;
         let range_of = |offsets: &[(u32, u32)], code: u32| {
             let (start, end) = offsets[code as usize];
             start as usize..end as usize
         };
-        if let Some(&code) = lookup.find(hash, |&n| dictionary[range_of(offsets, n)] == *value.as_bytes()) {
+        if let Some(&code) = lookup.find(hash, |&n| {
+            dictionary[range_of(offsets, n)] == *value.as_bytes()
+        }) {
             return code;
         }
         let code = offsets.len() as u32;
@@ -151,7 +160,9 @@ impl TagEncoder {
         let start = dictionary.len() as u32;
         dictionary.extend_from_slice(value.as_bytes());
         offsets.push((start, dictionary.len() as u32));
-        lookup.insert_unique(hash, code, |&n| keyed_hash(&dictionary[range_of(offsets, n)]));
+        lookup.insert_unique(hash, code, |&n| {
+            keyed_hash(&dictionary[range_of(offsets, n)])
+        });
         code
     }
 
@@ -191,22 +202,39 @@ impl TagEncoder {
             string_bytes += i64::from(rows) * value.len() as i64;
             let (min, max) = bounds.unwrap_or((code, code));
             bounds = Some((
-                if value < self.dictionary_value(min) { code } else { min },
-                if value > self.dictionary_value(max) { code } else { max },
+                if value < self.dictionary_value(min) {
+                    code
+                } else {
+                    min
+                },
+                if value > self.dictionary_value(max) {
+                    code
+                } else {
+                    max
+                },
             ));
         }
         let body = encode_page_body(&runs, rows, self.offsets.len());
         let body_bytes = body.len();
         let body = self.compress(body)?;
         self.page_bytes += body.len();
-        self.pages.push(DataPage { body, body_bytes, rows, null_count, string_bytes, bounds });
+        self.pages.push(DataPage {
+            body,
+            body_bytes,
+            rows,
+            null_count,
+            string_bytes,
+            bounds,
+        });
         Ok(())
     }
 
     fn compress(&self, body: Vec<u8>) -> Result<Bytes> {
         match self.compression {
             Compression::UNCOMPRESSED => Ok(body.into()),
-            Compression::ZSTD(level) => Ok(zstd::bulk::compress(&body, level.compression_level())?.into()),
+            Compression::ZSTD(level) => {
+                Ok(zstd::bulk::compress(&body, level.compression_level())?.into())
+            }
             other => Err(ParquetError::NYI(format!("tag compression {other}"))),
         }
     }
@@ -217,8 +245,17 @@ impl TagEncoder {
             self.finish_page()?;
         }
         let chunk = self.write_pages()?;
-        let bound = |(min, max)| (lower_bound(self.dictionary_value(min)), upper_bound(self.dictionary_value(max)));
-        let bounds: Vec<Option<Bounds>> = self.pages.iter().map(|page| page.bounds.map(bound)).collect();
+        let bound = |(min, max)| {
+            (
+                lower_bound(self.dictionary_value(min)),
+                upper_bound(self.dictionary_value(max)),
+            )
+        };
+        let bounds: Vec<Option<Bounds>> = self
+            .pages
+            .iter()
+            .map(|page| page.bounds.map(bound))
+            .collect();
         let close = ColumnCloseResult {
             bytes_written: chunk.bytes.len() as u64,
             rows_written: self.pages.iter().map(|page| u64::from(page.rows)).sum(),
@@ -255,10 +292,18 @@ impl TagEncoder {
         for (page, body_bytes) in std::iter::once((dictionary, self.dictionary.len())).chain(data) {
             let written = writer.write_page(CompressedPage::new(page, body_bytes))?;
             offsets.push(written.offset as i64);
-            sizes.push(u32::try_from(written.bytes_written).map_err(|_| ParquetError::General("page size exceeds 4 GiB".to_owned()))?);
+            sizes.push(
+                u32::try_from(written.bytes_written)
+                    .map_err(|_| ParquetError::General("page size exceeds 4 GiB".to_owned()))?,
+            );
             uncompressed += written.uncompressed_size as i64;
         }
-        Ok(ColumnChunk { bytes: sink.into_inner()?.into(), offsets, sizes, uncompressed })
+        Ok(ColumnChunk {
+            bytes: sink.into_inner()?.into(),
+            offsets,
+            sizes,
+            uncompressed,
+        })
     }
 
     /// Builds the column index, which readers use to prune pages.
@@ -271,8 +316,14 @@ impl TagEncoder {
         // Readers can binary search only if both the minimums and the maximums of the non-null
         // pages ascend.
         let non_null_pages: Vec<&Bounds> = bounds.iter().flatten().collect();
-        let ascending = non_null_pages.windows(2).all(|pair| pair[0].0 <= pair[1].0 && pair[0].1 <= pair[1].1);
-        index.set_boundary_order(if ascending { BoundaryOrder::ASCENDING } else { BoundaryOrder::UNORDERED });
+        let ascending = non_null_pages
+            .windows(2)
+            .all(|pair| pair[0].0 <= pair[1].0 && pair[0].1 <= pair[1].1);
+        index.set_boundary_order(if ascending {
+            BoundaryOrder::ASCENDING
+        } else {
+            BoundaryOrder::UNORDERED
+        });
         index.build()
     }
 
@@ -280,7 +331,12 @@ impl TagEncoder {
     fn offset_index(&self, chunk: &ColumnChunk) -> OffsetIndexMetaData {
         let mut index = OffsetIndexBuilder::new();
         // Skip the dictionary page.
-        for ((page, &offset), &size) in self.pages.iter().zip(&chunk.offsets[1..]).zip(&chunk.sizes[1..]) {
+        for ((page, &offset), &size) in self
+            .pages
+            .iter()
+            .zip(&chunk.offsets[1..])
+            .zip(&chunk.sizes[1..])
+        {
             index.append_row_count(i64::from(page.rows));
             index.append_unencoded_byte_array_data_bytes(Some(page.string_bytes));
             index.append_offset_and_size(offset, size as i32);
@@ -289,28 +345,56 @@ impl TagEncoder {
     }
 
     /// Builds the column chunk's footer metadata.
-    fn metadata(&self, chunk: &ColumnChunk, bounds: &[Option<Bounds>]) -> Result<ColumnChunkMetaData> {
+    fn metadata(
+        &self,
+        chunk: &ColumnChunk,
+        bounds: &[Option<Bounds>],
+    ) -> Result<ColumnChunkMetaData> {
         let min = bounds.iter().flatten().map(|(min, _)| min).min().cloned();
         let max = bounds.iter().flatten().map(|(_, max)| max).max().cloned();
-        let null_count = self.pages.iter().map(|page| u64::from(page.null_count)).sum();
+        let null_count = self
+            .pages
+            .iter()
+            .map(|page| u64::from(page.null_count))
+            .sum();
         // The bounds may be truncated, so they are not exact.
-        let statistics = ValueStatistics::new(min.map(ByteArray::from), max.map(ByteArray::from), None, Some(null_count), false)
-            .with_min_is_exact(false)
-            .with_max_is_exact(false);
-        let stats = |page_type, encoding, count: usize| PageEncodingStats { page_type, encoding, count: count as i32 };
+        let statistics = ValueStatistics::new(
+            min.map(ByteArray::from),
+            max.map(ByteArray::from),
+            None,
+            Some(null_count),
+            false,
+        )
+        .with_min_is_exact(false)
+        .with_max_is_exact(false);
+        let stats = |page_type, encoding, count: usize| PageEncodingStats {
+            page_type,
+            encoding,
+            count: count as i32,
+        };
         ColumnChunkMetaData::builder(self.descr.clone())
             .set_compression(self.compression)
-            .set_encodings(vec![Encoding::PLAIN, Encoding::RLE, Encoding::RLE_DICTIONARY])
+            .set_encodings(vec![
+                Encoding::PLAIN,
+                Encoding::RLE,
+                Encoding::RLE_DICTIONARY,
+            ])
             .set_page_encoding_stats(vec![
                 stats(PageType::DICTIONARY_PAGE, Encoding::PLAIN, 1),
-                stats(PageType::DATA_PAGE, Encoding::RLE_DICTIONARY, self.pages.len()),
+                stats(
+                    PageType::DATA_PAGE,
+                    Encoding::RLE_DICTIONARY,
+                    self.pages.len(),
+                ),
             ])
             .set_total_compressed_size(chunk.bytes.len() as i64)
             .set_total_uncompressed_size(chunk.uncompressed)
             .set_num_values(self.pages.iter().map(|page| i64::from(page.rows)).sum())
             .set_dictionary_page_offset(chunk.offsets.first().copied())
             .set_data_page_offset(chunk.offsets.get(1).copied().unwrap_or(0))
-            .set_unencoded_byte_array_data_bytes(Some(self.pages.iter().map(|page| page.string_bytes).sum()))
+            .set_unencoded_byte_array_data_bytes(Some(
+                self.pages.iter().map(|page| page.string_bytes).sum(),
+            ))
             .set_statistics(Statistics::ByteArray(statistics))
             .build()
     }
@@ -320,7 +404,8 @@ impl TagEncoder {
 fn encode_page_body(runs: &[(u32, u32)], rows: u32, dictionary_len: usize) -> Vec<u8> {
     let mut body = vec![0; 4];
     let mut levels = RleEncoder::new(1);
-    let mut indexes = RleEncoder::new(u32::BITS - (dictionary_len.max(2) as u32 - 1).leading_zeros());
+    let mut indexes =
+        RleEncoder::new(u32::BITS - (dictionary_len.max(2) as u32 - 1).leading_zeros());
     for &(code, rows) in runs {
         levels.push(u32::from(code != NULL_CODE), rows);
         if code != NULL_CODE {
@@ -345,7 +430,11 @@ struct RleEncoder {
 
 impl RleEncoder {
     fn new(width: u32) -> RleEncoder {
-        RleEncoder { width, bytes: Vec::new(), current_run: (0, 0) }
+        RleEncoder {
+            width,
+            bytes: Vec::new(),
+            current_run: (0, 0),
+        }
     }
 
     fn push(&mut self, value: u32, rows: u32) {
@@ -363,7 +452,8 @@ impl RleEncoder {
             return;
         }
         push_varint(&mut self.bytes, u64::from(rows << 1));
-        self.bytes.extend_from_slice(&value.to_le_bytes()[..self.width.div_ceil(8) as usize]);
+        self.bytes
+            .extend_from_slice(&value.to_le_bytes()[..self.width.div_ceil(8) as usize]);
     }
 
     fn finish(&mut self, out: &mut Vec<u8>) {
@@ -385,8 +475,13 @@ fn upper_bound(value: &[u8]) -> Vec<u8> {
     }
     // Increment the last character that has a successor and drop the rest. The result is valid
     // UTF-8.
-    let chars = std::str::from_utf8(start).unwrap_or_default().char_indices();
-    match chars.rev().find_map(|(at, ch)| Some((at, (ch..=char::MAX).nth(1)?))) {
+    let chars = std::str::from_utf8(start)
+        .unwrap_or_default()
+        .char_indices();
+    match chars
+        .rev()
+        .find_map(|(at, ch)| Some((at, (ch..=char::MAX).nth(1)?)))
+    {
         Some((at, next)) => [&start[..at], next.to_string().as_bytes()].concat(),
         None => value.to_vec(),
     }
@@ -419,55 +514,117 @@ mod tests {
 
     /// Writes a file with one tag column and one row group.
     fn file(batches: &[Vec<Option<String>>], compression: Compression) -> Bytes {
-        let schema = Arc::new(Schema::new(vec![Field::new("tag", DataType::Utf8View, true)]));
+        let schema = Arc::new(Schema::new(vec![Field::new(
+            "tag",
+            DataType::Utf8View,
+            true,
+        )]));
         let parquet_schema = ArrowSchemaConverter::new().convert(&schema).unwrap();
         let mut tag = TagEncoder::new(parquet_schema.column(0), compression);
-        batches.iter().for_each(|rows| tag.append(&StringViewArray::from_iter(rows.iter().map(Option::as_deref))).unwrap());
-        let properties = Arc::new(WriterProperties::builder().set_compression(compression).build());
-        let mut writer = SerializedFileWriter::new(Vec::new(), parquet_schema.root_schema_ptr(), properties).unwrap();
+        batches.iter().for_each(|rows| {
+            tag.append(&StringViewArray::from_iter(
+                rows.iter().map(Option::as_deref),
+            ))
+            .unwrap()
+        });
+        let properties = Arc::new(
+            WriterProperties::builder()
+                .set_compression(compression)
+                .build(),
+        );
+        let mut writer =
+            SerializedFileWriter::new(Vec::new(), parquet_schema.root_schema_ptr(), properties)
+                .unwrap();
         let mut group = writer.next_row_group().unwrap();
         let (bytes, close, sizes) = tag.close().unwrap();
-        assert_eq!(sizes.iter().map(|&s| s as usize).sum::<usize>(), bytes.len());
+        assert_eq!(
+            sizes.iter().map(|&s| s as usize).sum::<usize>(),
+            bytes.len()
+        );
         group.append_column(&bytes, close).unwrap();
         group.close().unwrap();
         writer.into_inner().unwrap().into()
     }
 
     fn read(file: &Bytes) -> Vec<Option<String>> {
-        let reader = ParquetRecordBatchReaderBuilder::try_new(file.clone()).unwrap().build().unwrap();
+        let reader = ParquetRecordBatchReaderBuilder::try_new(file.clone())
+            .unwrap()
+            .build()
+            .unwrap();
         let batches: Vec<RecordBatch> = reader.map(|batch| batch.unwrap()).collect();
-        batches.iter().flat_map(|b| b.column(0).as_string::<i32>().iter().map(|v| v.map(str::to_owned)).collect::<Vec<_>>()).collect()
+        batches
+            .iter()
+            .flat_map(|b| {
+                b.column(0)
+                    .as_string::<i32>()
+                    .iter()
+                    .map(|v| v.map(str::to_owned))
+                    .collect::<Vec<_>>()
+            })
+            .collect()
     }
 
     /// Checks each page's bounds and null count, and the declared boundary order.
     fn check_index(file: &Bytes, rows: &[Option<String>]) {
         let options = ArrowReaderOptions::new().with_page_index_policy(PageIndexPolicy::Required);
-        let reader = ParquetRecordBatchReaderBuilder::try_new_with_options(file.clone(), options).unwrap();
+        let reader =
+            ParquetRecordBatchReaderBuilder::try_new_with_options(file.clone(), options).unwrap();
         let metadata = reader.metadata();
-        let ColumnIndexMetaData::BYTE_ARRAY(index) = &metadata.column_index().unwrap()[0][0] else { panic!("expected a byte array index") };
-        let starts: Vec<usize> =
-            metadata.offset_index().unwrap()[0][0].page_locations().iter().map(|p| p.first_row_index as usize).collect();
+        let ColumnIndexMetaData::BYTE_ARRAY(index) = &metadata.column_index().unwrap()[0][0] else {
+            panic!("expected a byte array index")
+        };
+        let starts: Vec<usize> = metadata.offset_index().unwrap()[0][0]
+            .page_locations()
+            .iter()
+            .map(|p| p.first_row_index as usize)
+            .collect();
         for (page, &start) in starts.iter().enumerate() {
             let rows = &rows[start..starts.get(page + 1).copied().unwrap_or(rows.len())];
-            assert_eq!(index.null_count(page), Some(rows.iter().filter(|r| r.is_none()).count() as i64));
+            assert_eq!(
+                index.null_count(page),
+                Some(rows.iter().filter(|r| r.is_none()).count() as i64)
+            );
             for value in rows.iter().flatten() {
-                assert!(index.min_value(page).unwrap() <= value.as_bytes() && value.as_bytes() <= index.max_value(page).unwrap());
+                assert!(
+                    index.min_value(page).unwrap() <= value.as_bytes()
+                        && value.as_bytes() <= index.max_value(page).unwrap()
+                );
             }
         }
         let non_null_pages = || (0..starts.len()).filter(|&page| !index.is_null_page(page));
         let ascend = |bounds: Vec<&[u8]>| bounds.windows(2).all(|w| w[0] <= w[1]);
-        let both = ascend(non_null_pages().map(|p| index.min_value(p).unwrap()).collect())
-            && ascend(non_null_pages().map(|p| index.max_value(p).unwrap()).collect());
+        let both = ascend(
+            non_null_pages()
+                .map(|p| index.min_value(p).unwrap())
+                .collect(),
+        ) && ascend(
+            non_null_pages()
+                .map(|p| index.max_value(p).unwrap())
+                .collect(),
+        );
         let order = metadata.column_index().unwrap()[0][0].get_boundary_order();
-        assert_eq!(order, Some(if both { BoundaryOrder::ASCENDING } else { BoundaryOrder::UNORDERED }));
+        assert_eq!(
+            order,
+            Some(if both {
+                BoundaryOrder::ASCENDING
+            } else {
+                BoundaryOrder::UNORDERED
+            })
+        );
         let statistics = metadata.row_group(0).column(0).statistics().unwrap();
         for value in rows.iter().flatten() {
-            assert!(statistics.min_bytes_opt().unwrap() <= value.as_bytes() && value.as_bytes() <= statistics.max_bytes_opt().unwrap());
+            assert!(
+                statistics.min_bytes_opt().unwrap() <= value.as_bytes()
+                    && value.as_bytes() <= statistics.max_bytes_opt().unwrap()
+            );
         }
     }
 
     fn compression() -> impl Strategy<Value = Compression> {
-        prop::sample::select(vec![Compression::UNCOMPRESSED, Compression::ZSTD(ZstdLevel::default())])
+        prop::sample::select(vec![
+            Compression::UNCOMPRESSED,
+            Compression::ZSTD(ZstdLevel::default()),
+        ])
     }
 
     proptest! {
@@ -500,18 +657,40 @@ mod tests {
 
     #[test]
     fn pages_are_unordered_if_only_maximums_ascend() {
-        let page = |first: &str, last: &str| [vec![Some(first.to_owned()); PAGE_ROWS - 1], vec![Some(last.to_owned())]].concat();
-        for second in [page("a", "d"), page("c", "d"), page("c", "b"), vec![None; PAGE_ROWS]] {
+        let page = |first: &str, last: &str| {
+            [
+                vec![Some(first.to_owned()); PAGE_ROWS - 1],
+                vec![Some(last.to_owned())],
+            ]
+            .concat()
+        };
+        for second in [
+            page("a", "d"),
+            page("c", "d"),
+            page("c", "b"),
+            vec![None; PAGE_ROWS],
+        ] {
             let rows = [page("b", "c"), second, page("d", "e")].concat();
-            check_index(&file(std::slice::from_ref(&rows), Compression::UNCOMPRESSED), &rows);
+            check_index(
+                &file(std::slice::from_ref(&rows), Compression::UNCOMPRESSED),
+                &rows,
+            );
         }
     }
 
     #[test]
     fn row_group_of_distinct_values_round_trips() {
-        let rows: Vec<Option<String>> = (0..100_000).map(|i| Some(format!("device-{i:06}"))).collect();
-        for compression in [Compression::UNCOMPRESSED, Compression::ZSTD(ZstdLevel::default())] {
-            let file = file(&[rows[..70_000].to_vec(), rows[70_000..].to_vec()], compression);
+        let rows: Vec<Option<String>> = (0..100_000)
+            .map(|i| Some(format!("device-{i:06}")))
+            .collect();
+        for compression in [
+            Compression::UNCOMPRESSED,
+            Compression::ZSTD(ZstdLevel::default()),
+        ] {
+            let file = file(
+                &[rows[..70_000].to_vec(), rows[70_000..].to_vec()],
+                compression,
+            );
             assert_eq!(read(&file), rows);
             check_index(&file, &rows);
         }

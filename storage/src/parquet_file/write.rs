@@ -67,7 +67,8 @@ fn file_schema(table: &TableSchema) -> SchemaRef {
             ScanColumn::Time => 0,
             ScanColumn::Column(id) => u32::from(id.0) + 1,
         };
-        arrow_field(table, column).with_metadata([(PARQUET_FIELD_ID_META_KEY.to_owned(), id.to_string())].into())
+        arrow_field(table, column)
+            .with_metadata([(PARQUET_FIELD_ID_META_KEY.to_owned(), id.to_string())].into())
     });
     Arc::new(Schema::new(fields.collect::<Vec<_>>()))
 }
@@ -142,7 +143,10 @@ pub struct FileWriter {
 
 impl std::fmt::Debug for FileWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FileWriter").field("path", &self.path).field("rows", &self.rows).finish_non_exhaustive()
+        f.debug_struct("FileWriter")
+            .field("path", &self.path)
+            .field("rows", &self.rows)
+            .finish_non_exhaustive()
     }
 }
 
@@ -150,11 +154,20 @@ impl FileWriter {
     pub(super) fn create(files: &Arc<ParquetFiles>, spec: FileSpec) -> Result<FileWriter> {
         let partition = names::partition_dir(&spec.database, &spec.table.name, spec.day);
         let dir = files.dir.join(&partition);
-        files.fs.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
+        files
+            .fs
+            .create_dir_all(&dir)
+            .map_err(|e| Error::io("create", &dir, e))?;
         // An existing file belongs to an earlier attempt whose edit may still be applied, so try
         // the next name.
         let (relative_path, path, file) = loop {
-            let name = names::file_name(spec.level, spec.from, spec.to, files.replica, files.allocate_file_number());
+            let name = names::file_name(
+                spec.level,
+                spec.from,
+                spec.to,
+                files.replica,
+                files.allocate_file_number(),
+            );
             let path = dir.join(&name);
             match files.fs.create(&path) {
                 Ok(file) => break (format!("{partition}/{name}"), path, file),
@@ -209,7 +222,11 @@ impl FileWriter {
         if batch.num_rows() == 0 {
             return Ok(());
         }
-        assert_eq!(batch.num_columns(), self.schema.fields().len(), "a batch must have the table's columns");
+        assert_eq!(
+            batch.num_columns(),
+            self.schema.fields().len(),
+            "a batch must have the table's columns"
+        );
         self.update_stats(batch);
         match (&mut self.encoder, self.spec.profile) {
             (None, EncodingProfile::Compact) => {
@@ -232,13 +249,21 @@ impl FileWriter {
 
     /// Updates the statistics recorded in the manifest.
     fn update_stats(&mut self, batch: &RecordBatch) {
-        let times = batch.column(0).as_primitive::<TimestampNanosecondType>().values();
-        let (min, max) = times.iter().fold(self.time_range, |(lo, hi), &t| (lo.min(t), hi.max(t)));
+        let times = batch
+            .column(0)
+            .as_primitive::<TimestampNanosecondType>()
+            .values();
+        let (min, max) = times
+            .iter()
+            .fold(self.time_range, |(lo, hi), &t| (lo.min(t), hi.max(t)));
         self.time_range = (min, max);
         match self.spec.day {
             Some(day) => {
                 let is_in_day = |t: i64| model::Timestamp(t).day() == day;
-                assert!(is_in_day(min) && is_in_day(max), "all rows of a single-day file must be in that day");
+                assert!(
+                    is_in_day(min) && is_in_day(max),
+                    "all rows of a single-day file must be in that day"
+                );
             }
             None => {
                 for &time in times {
@@ -252,7 +277,10 @@ impl FileWriter {
         let tags = KeyColumns::for_table(&self.spec.table);
         let first = tags.key(batch, 0);
         let last = tags.key(batch, batch.num_rows() - 1);
-        debug_assert!(first <= last && (self.rows == 0 || self.key_range.1 <= first), "rows must be sorted by series key");
+        debug_assert!(
+            first <= last && (self.rows == 0 || self.key_range.1 <= first),
+            "rows must be sorted by series key"
+        );
         if self.rows == 0 {
             self.key_range.0 = first;
         }
@@ -276,24 +304,48 @@ impl FileWriter {
                         column.push(array.slice(0, rows));
                     }
                 }
-                encoding::choose_by_sampling(&self.spec.table, &self.schema, &columns).map_err(|e| self.encode_error(e))?
+                encoding::choose_by_sampling(&self.spec.table, &self.schema, &columns)
+                    .map_err(|e| self.encode_error(e))?
             }
         };
-        self.encoder = Some(self.create_encoder(&encodings).map_err(|e| self.encode_error(e))?);
+        self.encoder = Some(
+            self.create_encoder(&encodings)
+                .map_err(|e| self.encode_error(e))?,
+        );
         sample.iter().try_for_each(|batch| self.encode(batch))
     }
 
-    fn create_encoder(&self, encodings: &[encoding::ColumnEncoding]) -> std::result::Result<Encoder, ParquetError> {
-        let properties = encoding::writer_properties(&self.spec.table, &self.schema, encodings, self.spec.profile);
+    fn create_encoder(
+        &self,
+        encodings: &[encoding::ColumnEncoding],
+    ) -> std::result::Result<Encoder, ParquetError> {
+        let properties = encoding::writer_properties(
+            &self.spec.table,
+            &self.schema,
+            encodings,
+            self.spec.profile,
+        );
         let parquet_schema = ArrowSchemaConverter::new().convert(&self.schema)?;
-        let mut parquet = SerializedFileWriter::new(OutputBuffer::default(), parquet_schema.root_schema_ptr(), Arc::new(properties))?;
+        let mut parquet = SerializedFileWriter::new(
+            OutputBuffer::default(),
+            parquet_schema.root_schema_ptr(),
+            Arc::new(properties),
+        )?;
         // Flush the library's internal buffer, so that all bytes are in the `OutputBuffer` that
         // offsets refer to.
         parquet.flush()?;
         let factory = ArrowRowGroupWriterFactory::new(&parquet, self.schema.clone());
         let tags = self.spec.table.tags().len();
-        let tag_compression = encoding::compression(self.spec.profile, Some(ColumnKind::Tag { position: 0 }));
-        Ok(Encoder { parquet, factory, group: Vec::new(), group_rows: 0, tags, tag_compression })
+        let tag_compression =
+            encoding::compression(self.spec.profile, Some(ColumnKind::Tag { position: 0 }));
+        Ok(Encoder {
+            parquet,
+            factory,
+            group: Vec::new(),
+            group_rows: 0,
+            tags,
+            tag_compression,
+        })
     }
 
     fn encode(&mut self, batch: &RecordBatch) -> Result<()> {
@@ -323,7 +375,11 @@ impl FileWriter {
         let buffer = self.take_buffer();
         for (offset, len) in ranges {
             let at = (offset - self.written) as usize;
-            self.pages.push(PageChecksum { offset, len, checksum: xxh3_64(&buffer[at..at + len as usize]) });
+            self.pages.push(PageChecksum {
+                offset,
+                len,
+                checksum: xxh3_64(&buffer[at..at + len as usize]),
+            });
         }
         self.write_out(&buffer)?;
         self.recycle_buffer(buffer);
@@ -331,7 +387,10 @@ impl FileWriter {
     }
 
     fn take_buffer(&mut self) -> Vec<u8> {
-        self.encoder.as_mut().map(|e| std::mem::take(&mut e.parquet.inner_mut().0)).unwrap_or_default()
+        self.encoder
+            .as_mut()
+            .map(|e| std::mem::take(&mut e.parquet.inner_mut().0))
+            .unwrap_or_default()
     }
 
     /// Returns the buffer for reuse by the next row group.
@@ -343,15 +402,23 @@ impl FileWriter {
     }
 
     fn write_out(&mut self, bytes: &[u8]) -> Result<()> {
-        let file = self.file.as_mut().expect("the file is open until it is finished");
-        file.write_all(bytes).map_err(|e| Error::io("write", &self.path, e))?;
+        let file = self
+            .file
+            .as_mut()
+            .expect("the file is open until it is finished");
+        file.write_all(bytes)
+            .map_err(|e| Error::io("write", &self.path, e))?;
         self.hash.update(bytes);
         self.written += bytes.len() as u64;
         Ok(())
     }
 
     fn encode_error(&self, error: ParquetError) -> Error {
-        Error::Parquet { operation: "encode", path: self.path.clone(), message: error.to_string() }
+        Error::Parquet {
+            operation: "encode",
+            path: self.path.clone(),
+            message: error.to_string(),
+        }
     }
 
     /// Finishes and syncs the file, then reads it back to verify it. The caller must still sync its
@@ -371,7 +438,10 @@ impl FileWriter {
         let tail = self.take_buffer();
         let tail_checksum = xxh3_64(&tail);
         self.write_out(&tail)?;
-        let mut file = self.file.take().expect("the file is open until it is finished");
+        let mut file = self
+            .file
+            .take()
+            .expect("the file is open until it is finished");
         // A failed sync is not fatal here: nothing references the file yet, so it is removed and
         // rewritten.
         let synced = file.sync().map_err(|e| Error::io("sync", &self.path, e));
@@ -425,11 +495,20 @@ impl Drop for FileWriter {
 }
 
 impl Encoder {
-    fn append(&mut self, schema: &Schema, batch: &RecordBatch) -> std::result::Result<(), ParquetError> {
+    fn append(
+        &mut self,
+        schema: &Schema,
+        batch: &RecordBatch,
+    ) -> std::result::Result<(), ParquetError> {
         if self.group.is_empty() {
             self.start_row_group()?;
         }
-        for ((field, array), writer) in schema.fields().iter().zip(batch.columns()).zip(&mut self.group) {
+        for ((field, array), writer) in schema
+            .fields()
+            .iter()
+            .zip(batch.columns())
+            .zip(&mut self.group)
+        {
             match writer {
                 ColumnWriter::Tag(tag) => tag.append(array.as_string_view())?,
                 ColumnWriter::Other(writer) => {
@@ -445,10 +524,14 @@ impl Encoder {
 
     fn start_row_group(&mut self) -> std::result::Result<(), ParquetError> {
         let schema = self.parquet.schema_descr();
-        let writers = self.factory.create_column_writers(self.parquet.flushed_row_groups().len())?;
+        let writers = self
+            .factory
+            .create_column_writers(self.parquet.flushed_row_groups().len())?;
         self.group = (writers.into_iter().enumerate())
             .map(|(leaf, writer)| match (1..=self.tags).contains(&leaf) {
-                true => ColumnWriter::Tag(TagEncoder::new(schema.column(leaf), self.tag_compression)),
+                true => {
+                    ColumnWriter::Tag(TagEncoder::new(schema.column(leaf), self.tag_compression))
+                }
                 false => ColumnWriter::Other(Box::new(writer)),
             })
             .collect();
@@ -457,9 +540,10 @@ impl Encoder {
 
     /// Returns whether the row group has reached a size limit.
     fn is_full(&self) -> bool {
-        let has_large_dictionary =
-            |writer: &ColumnWriter| matches!(writer, ColumnWriter::Tag(tag) if tag.dictionary_bytes() >= MAX_TAG_BYTES);
-        self.group_rows == ROW_GROUP_ROWS || self.group.iter().any(has_large_dictionary) || self.group_bytes() >= ROW_GROUP_BYTES
+        let has_large_dictionary = |writer: &ColumnWriter| matches!(writer, ColumnWriter::Tag(tag) if tag.dictionary_bytes() >= MAX_TAG_BYTES);
+        self.group_rows == ROW_GROUP_ROWS
+            || self.group.iter().any(has_large_dictionary)
+            || self.group_bytes() >= ROW_GROUP_BYTES
     }
 
     /// Returns the bytes buffered for the current row group.
@@ -473,7 +557,10 @@ impl Encoder {
 
     /// Closes the row group, which starts at file offset `start`. Returns the offset and length of
     /// each page.
-    fn finish_row_group(&mut self, start: u64) -> std::result::Result<Vec<(u64, u32)>, ParquetError> {
+    fn finish_row_group(
+        &mut self,
+        start: u64,
+    ) -> std::result::Result<Vec<(u64, u32)>, ParquetError> {
         let mut ranges = Vec::new();
         let mut row_group = self.parquet.next_row_group()?;
         let mut at = start;
@@ -502,7 +589,12 @@ impl Encoder {
         Ok(ranges)
     }
 
-    fn finish_file(&mut self, table: &[u8], tail_start: u64, spec: &FileSpec) -> std::result::Result<(), ParquetError> {
+    fn finish_file(
+        &mut self,
+        table: &[u8],
+        tail_start: u64,
+        spec: &FileSpec,
+    ) -> std::result::Result<(), ParquetError> {
         let key_values = [
             (pages::FOOTER_KEY, tail_start.to_string()),
             ("alluvium.database", spec.database.to_string()),
@@ -510,7 +602,8 @@ impl Encoder {
             ("alluvium.log", format!("{}..={}", spec.from, spec.to)),
         ];
         for (key, value) in key_values {
-            self.parquet.append_key_value_metadata(KeyValue::new(key.to_owned(), value));
+            self.parquet
+                .append_key_value_metadata(KeyValue::new(key.to_owned(), value));
         }
         self.parquet.write_all(table)?;
         self.parquet.finish()?;
@@ -521,10 +614,20 @@ impl Encoder {
 /// Returns the page sizes of a column chunk in order, starting with the dictionary page if there is
 /// one.
 fn page_sizes(chunk: &ColumnCloseResult) -> std::result::Result<Vec<u32>, ParquetError> {
-    let index = chunk.offset_index.as_ref().ok_or(ParquetError::General("no offset index".to_owned()))?;
-    let pages = index.page_locations().iter().map(|p| p.compressed_page_size as u32);
+    let index = chunk
+        .offset_index
+        .as_ref()
+        .ok_or(ParquetError::General("no offset index".to_owned()))?;
+    let pages = index
+        .page_locations()
+        .iter()
+        .map(|p| p.compressed_page_size as u32);
     let dictionary = chunk.bytes_written - pages.clone().map(u64::from).sum::<u64>();
-    Ok((dictionary > 0).then_some(dictionary as u32).into_iter().chain(pages).collect())
+    Ok((dictionary > 0)
+        .then_some(dictionary as u32)
+        .into_iter()
+        .chain(pages)
+        .collect())
 }
 
 /// Truncates the key bounds of an edit's files, and omits excess day lists, so that the edit fits
@@ -553,7 +656,10 @@ fn lower_bound(mut smallest: Vec<u8>, bytes: usize) -> Vec<u8> {
 fn upper_bound(mut largest: Vec<u8>, bytes: usize) -> Vec<u8> {
     if largest.len() > bytes {
         // Every key starts with a small marker byte, so there is always a byte to increment.
-        let last = largest[..bytes].iter().rposition(|byte| *byte < u8::MAX).unwrap_or(0);
+        let last = largest[..bytes]
+            .iter()
+            .rposition(|byte| *byte < u8::MAX)
+            .unwrap_or(0);
         largest.truncate(last + 1);
         largest[last] = largest[last].saturating_add(1);
     }
@@ -568,24 +674,56 @@ mod tests {
     fn omitted_day_list_falls_back_to_the_full_time_range() {
         let days: Vec<i32> = (0..100_000).step_by(2).collect();
         let (min_time, max_time) = (0, 99_998 * model::Timestamp::DAY);
-        let mut files =
-            vec![FileMeta { day: None, days: Some(days.clone()), min_time, max_time, ..crate::manifest::tests::file("f", 0, 1..=9) }; 30];
+        let mut files = vec![
+            FileMeta {
+                day: None,
+                days: Some(days.clone()),
+                min_time,
+                max_time,
+                ..crate::manifest::tests::file("f", 0, 1..=9)
+            };
+            30
+        ];
         truncate_bounds(&mut files);
-        assert!(files.iter().flat_map(|file| &file.days).map(Vec::len).sum::<usize>() <= MAX_EDIT_DAYS);
+        assert!(
+            files
+                .iter()
+                .flat_map(|file| &file.days)
+                .map(Vec::len)
+                .sum::<usize>()
+                <= MAX_EDIT_DAYS
+        );
         let json = serde_json::to_string(&files[29]).unwrap();
-        assert!(json.contains(r#""days":null"#) && serde_json::from_str::<FileMeta>(&json).unwrap() == files[29], "{json}");
-        assert_eq!((&*files[0].days(), files[29].days().len()), (&*days, 99_999));
+        assert!(
+            json.contains(r#""days":null"#)
+                && serde_json::from_str::<FileMeta>(&json).unwrap() == files[29],
+            "{json}"
+        );
+        assert_eq!(
+            (&*files[0].days(), files[29].days().len()),
+            (&*days, 99_999)
+        );
     }
 
     #[test]
     fn truncated_bounds_are_short_and_enclose_the_key() {
-        for key in [vec![1, 7], [&[1u8][..], &[9; 5_000]].concat(), [&[1u8][..], &[255; 5_000]].concat()] {
+        for key in [
+            vec![1, 7],
+            [&[1u8][..], &[9; 5_000]].concat(),
+            [&[1u8][..], &[255; 5_000]].concat(),
+        ] {
             for bytes in [1, 20, MAX_BOUND_BYTES] {
-                let (min, max) = (lower_bound(key.clone(), bytes), upper_bound(key.clone(), bytes));
+                let (min, max) = (
+                    lower_bound(key.clone(), bytes),
+                    upper_bound(key.clone(), bytes),
+                );
                 assert!(min <= key && key <= max, "{min:?} {max:?}");
                 assert!(min.len() <= bytes && max.len() <= bytes);
             }
         }
-        assert_eq!((lower_bound(vec![1, 7], 2), upper_bound(vec![1, 7], 2)), (vec![1, 7], vec![1, 7]));
+        assert_eq!(
+            (lower_bound(vec![1, 7], 2), upper_bound(vec![1, 7], 2)),
+            (vec![1, 7], vec![1, 7])
+        );
     }
 }

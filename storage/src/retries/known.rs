@@ -22,7 +22,9 @@ impl DedupIndex {
         match self {
             DedupIndex::Ordered(producers) => {
                 let writes = producers.get(&producer_id)?;
-                search(writes, sequence).ok().map(|position| writes[position].1)
+                search(writes, sequence)
+                    .ok()
+                    .map(|position| writes[position].1)
             }
             DedupIndex::Hashed(writes) => writes.get(&(producer_id, sequence)).copied(),
         }
@@ -33,7 +35,9 @@ impl DedupIndex {
         match self {
             DedupIndex::Ordered(producers) => {
                 let writes = producers.entry(producer_id).or_default();
-                let Err(position) = search(writes, sequence) else { return false };
+                let Err(position) = search(writes, sequence) else {
+                    return false;
+                };
                 writes.insert(position, (sequence, rows));
                 true
             }
@@ -51,7 +55,9 @@ impl DedupIndex {
     pub(super) fn remove(&mut self, producer_id: u128, sequence: u64) {
         match self {
             DedupIndex::Ordered(producers) => {
-                let Entry::Occupied(mut writes) = producers.entry(producer_id) else { return };
+                let Entry::Occupied(mut writes) = producers.entry(producer_id) else {
+                    return;
+                };
                 if let Ok(position) = search(writes.get(), sequence) {
                     writes.get_mut().remove(position);
                 }

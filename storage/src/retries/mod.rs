@@ -95,8 +95,16 @@ struct DedupRecord {
 impl Default for IdempotencyTable {
     fn default() -> IdempotencyTable {
         IdempotencyTable {
-            recent: DedupWindow::new(RECENT_MAX_AGE_NS, RECENT_MAX_COUNT, DedupIndex::Ordered(HashMap::new())),
-            day: DedupWindow::new(DAY_MAX_AGE_NS, DAY_MAX_COUNT, DedupIndex::Hashed(HashMap::new())),
+            recent: DedupWindow::new(
+                RECENT_MAX_AGE_NS,
+                RECENT_MAX_COUNT,
+                DedupIndex::Ordered(HashMap::new()),
+            ),
+            day: DedupWindow::new(
+                DAY_MAX_AGE_NS,
+                DAY_MAX_COUNT,
+                DedupIndex::Hashed(HashMap::new()),
+            ),
         }
     }
 }
@@ -108,7 +116,10 @@ impl IdempotencyTable {
             RetryWindow::Recent => &self.recent,
             RetryWindow::Day => &self.day,
         };
-        window.index.rows(write.producer_id, write.sequence).map(|rows| ApplyOutcome::Stored { rows })
+        window
+            .index
+            .rows(write.producer_id, write.sequence)
+            .map(|rows| ApplyOutcome::Stored { rows })
     }
 
     /// Records a stored write and evicts records that exceed the limits.
@@ -118,7 +129,12 @@ impl IdempotencyTable {
             RetryWindow::Day => &mut self.day,
         };
         window.advance(write.arrived_at.0);
-        window.push(DedupRecord { producer_id: write.producer_id, sequence: write.sequence, time: window.now, rows });
+        window.push(DedupRecord {
+            producer_id: write.producer_id,
+            sequence: write.sequence,
+            time: window.now,
+            rows,
+        });
         window.evict();
     }
 
@@ -134,7 +150,10 @@ impl IdempotencyTable {
 
     /// Returns a snapshot that is unaffected by later writes.
     pub fn snapshot(&self) -> IdempotencySnapshot {
-        IdempotencySnapshot { windows: [&self.recent, &self.day].map(|window| (window.last_arrival, window.records.clone())) }
+        IdempotencySnapshot {
+            windows: [&self.recent, &self.day]
+                .map(|window| (window.last_arrival, window.records.clone())),
+        }
     }
 
     /// Decodes a table. Empty input is an empty table. Never panics on malformed input.
@@ -146,7 +165,10 @@ impl IdempotencyTable {
         let mut reader = ByteReader::new(bytes);
         let [format] = reader.take("idempotency table format")?;
         if !(1..=FORMAT).contains(&format) {
-            return Err(DecodeError { element: "idempotency table format (written by a newer alluvium)", offset: 0 });
+            return Err(DecodeError {
+                element: "idempotency table format (written by a newer alluvium)",
+                offset: 0,
+            });
         }
         let count = u32::from_le_bytes(reader.take("producer count")?);
         let mut producers = Vec::with_capacity((count as usize).min(bytes.len() / 16));
@@ -158,12 +180,23 @@ impl IdempotencyTable {
             let mut previous = (0, 0);
             for _ in 0..u32::from_le_bytes(reader.take("record count")?) {
                 let offset = reader.offset;
-                let (producer_index, sequence, time, rows) =
-                    if format == 1 { read_record_v1(&mut reader)? } else { read_record(&mut reader, previous)? };
-                let producer_id = *producers.get(producer_index as usize).ok_or(DecodeError { element: "producer index", offset })?;
+                let (producer_index, sequence, time, rows) = if format == 1 {
+                    read_record_v1(&mut reader)?
+                } else {
+                    read_record(&mut reader, previous)?
+                };
+                let producer_id = *producers.get(producer_index as usize).ok_or(DecodeError {
+                    element: "producer index",
+                    offset,
+                })?;
                 previous = (sequence, time);
                 window.now = time;
-                window.push(DedupRecord { producer_id, sequence, time: time, rows });
+                window.push(DedupRecord {
+                    producer_id,
+                    sequence,
+                    time: time,
+                    rows,
+                });
             }
         }
         reader.expect_end("end of idempotency table")?;
@@ -186,14 +219,18 @@ impl IdempotencySnapshot {
         let mut out = Vec::with_capacity(32 + list.len() * 16 + count * 8);
         out.push(FORMAT);
         out.extend_from_slice(&(list.len() as u32).to_le_bytes());
-        list.iter().for_each(|producer_id| out.extend_from_slice(&producer_id.to_le_bytes()));
+        list.iter()
+            .for_each(|producer_id| out.extend_from_slice(&producer_id.to_le_bytes()));
         for (last, records) in &self.windows {
             out.extend_from_slice(&last.to_le_bytes());
             out.extend_from_slice(&(records.count as u32).to_le_bytes());
             let mut previous = (0, 0);
             for record in records.iter() {
                 push_varint(&mut out, u64::from(producers[&record.producer_id]));
-                push_varint(&mut out, zigzag(record.sequence.wrapping_sub(previous.0) as i64));
+                push_varint(
+                    &mut out,
+                    zigzag(record.sequence.wrapping_sub(previous.0) as i64),
+                );
                 push_varint(&mut out, zigzag(record.time.wrapping_sub(previous.1)));
                 push_varint(&mut out, u64::from(record.rows));
                 previous = (record.sequence, record.time);
@@ -205,13 +242,21 @@ impl IdempotencySnapshot {
 
 /// Reads a record's producer index, sequence, time and row count. `previous` is the sequence and
 /// time of the preceding record.
-fn read_record(reader: &mut ByteReader<'_>, previous: (u64, i64)) -> Result<(u32, u64, i64, u32), DecodeError> {
+fn read_record(
+    reader: &mut ByteReader<'_>,
+    previous: (u64, i64),
+) -> Result<(u32, u64, i64, u32), DecodeError> {
     let read_u32 = |reader: &mut ByteReader<'_>, what| {
         let offset = reader.offset;
-        u32::try_from(reader.varint(what)?).map_err(|_| DecodeError { element: what, offset })
+        u32::try_from(reader.varint(what)?).map_err(|_| DecodeError {
+            element: what,
+            offset,
+        })
     };
     let producer_index = read_u32(reader, "producer index")?;
-    let sequence = previous.0.wrapping_add(unzigzag(reader.varint("sequence")?) as u64);
+    let sequence = previous
+        .0
+        .wrapping_add(unzigzag(reader.varint("sequence")?) as u64);
     let time = previous.1.wrapping_add(unzigzag(reader.varint("time")?));
     Ok((producer_index, sequence, time, read_u32(reader, "rows")?))
 }
@@ -221,7 +266,12 @@ fn read_record_v1(reader: &mut ByteReader<'_>) -> Result<(u32, u64, i64, u32), D
     let producer_index = u32::from_le_bytes(reader.take("producer index")?);
     let sequence = u64::from_le_bytes(reader.take("sequence")?);
     let time = i64::from_le_bytes(reader.take("time")?);
-    Ok((producer_index, sequence, time, u32::from_le_bytes(reader.take("rows")?)))
+    Ok((
+        producer_index,
+        sequence,
+        time,
+        u32::from_le_bytes(reader.take("rows")?),
+    ))
 }
 
 /// Moves the sign to the lowest bit, so that values of small magnitude become short varints.
@@ -235,20 +285,34 @@ fn unzigzag(value: u64) -> i64 {
 
 impl DedupWindow {
     fn new(max_age_ns: i64, max_count: usize, index: DedupIndex) -> DedupWindow {
-        DedupWindow { max_age_ns, max_count, index, records: RecordQueue::default(), now: 0, last_arrival: i64::MIN }
+        DedupWindow {
+            max_age_ns,
+            max_count,
+            index,
+            records: RecordQueue::default(),
+            now: 0,
+            last_arrival: i64::MIN,
+        }
     }
 
     /// Advances the window time for a write that arrived at `arrived_at`.
     fn advance(&mut self, arrived_at: i64) {
         self.now = match self.last_arrival {
             i64::MIN => arrived_at,
-            last => self.now.saturating_add(arrived_at.saturating_sub(last).clamp(0, self.max_age_ns / MIN_STEPS_PER_WINDOW)),
+            last => self.now.saturating_add(
+                arrived_at
+                    .saturating_sub(last)
+                    .clamp(0, self.max_age_ns / MIN_STEPS_PER_WINDOW),
+            ),
         };
         self.last_arrival = arrived_at;
     }
 
     fn push(&mut self, record: DedupRecord) {
-        if self.index.insert(record.producer_id, record.sequence, record.rows) {
+        if self
+            .index
+            .insert(record.producer_id, record.sequence, record.rows)
+        {
             self.records.push(record);
         }
     }
@@ -268,7 +332,11 @@ impl DedupWindow {
 impl RecordQueue {
     fn push(&mut self, record: DedupRecord) {
         self.count += 1;
-        match self.blocks.back_mut().filter(|block| block.len() < RECORDS_PER_BLOCK) {
+        match self
+            .blocks
+            .back_mut()
+            .filter(|block| block.len() < RECORDS_PER_BLOCK)
+        {
             Some(block) => Arc::make_mut(block).push(record),
             None => self.blocks.push_back(Arc::new(vec![record])),
         }
@@ -281,14 +349,21 @@ impl RecordQueue {
     fn pop_front(&mut self) {
         self.evicted += 1;
         self.count -= 1;
-        if self.blocks.front().is_some_and(|block| block.len() == self.evicted) {
+        if self
+            .blocks
+            .front()
+            .is_some_and(|block| block.len() == self.evicted)
+        {
             self.blocks.pop_front();
             self.evicted = 0;
         }
     }
 
     fn iter(&self) -> impl Iterator<Item = &DedupRecord> {
-        self.blocks.iter().flat_map(|block| block.iter()).skip(self.evicted)
+        self.blocks
+            .iter()
+            .flat_map(|block| block.iter())
+            .skip(self.evicted)
     }
 }
 
@@ -301,9 +376,21 @@ mod tests {
 
     const SECOND: i64 = 1_000_000_000;
 
-    fn write(producer_id: u128, sequence: u64, arrived_s: i64, retry_window: RetryWindow) -> ShardWrite {
+    fn write(
+        producer_id: u128,
+        sequence: u64,
+        arrived_s: i64,
+        retry_window: RetryWindow,
+    ) -> ShardWrite {
         let arrived_at = Timestamp(arrived_s * SECOND);
-        ShardWrite { producer_id, sequence, arrived_at, range_version: Epoch(1), retry_window, batches: Vec::new() }
+        ShardWrite {
+            producer_id,
+            sequence,
+            arrived_at,
+            range_version: Epoch(1),
+            retry_window,
+            batches: Vec::new(),
+        }
     }
 
     #[test]
@@ -312,14 +399,23 @@ mod tests {
         table.insert(&write(1, 1, 0, RetryWindow::Recent), 7);
         table.insert(&write(2, 1, 0, RetryWindow::Day), 8);
         table.insert(&write(1, 2, 59, RetryWindow::Recent), 9);
-        assert_eq!(table.lookup(&write(1, 1, 59, RetryWindow::Recent)), Some(ApplyOutcome::Stored { rows: 7 }));
+        assert_eq!(
+            table.lookup(&write(1, 1, 59, RetryWindow::Recent)),
+            Some(ApplyOutcome::Stored { rows: 7 })
+        );
         // One write per second in the recent window, and one per hour in the day window.
         (60..=119).for_each(|s| table.insert(&write(1, 100 + s as u64, s, RetryWindow::Recent), 1));
-        assert_eq!(table.lookup(&write(1, 2, 119, RetryWindow::Recent)), Some(ApplyOutcome::Stored { rows: 9 }));
+        assert_eq!(
+            table.lookup(&write(1, 2, 119, RetryWindow::Recent)),
+            Some(ApplyOutcome::Stored { rows: 9 })
+        );
         table.insert(&write(1, 3, 120, RetryWindow::Recent), 1);
         assert_eq!(table.lookup(&write(1, 1, 120, RetryWindow::Recent)), None);
         (1..=24).for_each(|h| table.insert(&write(3, h as u64, h * 3_600, RetryWindow::Day), 1));
-        assert_eq!(table.lookup(&write(2, 1, 86_400, RetryWindow::Day)), Some(ApplyOutcome::Stored { rows: 8 }));
+        assert_eq!(
+            table.lookup(&write(2, 1, 86_400, RetryWindow::Day)),
+            Some(ApplyOutcome::Stored { rows: 8 })
+        );
         table.insert(&write(3, 25, 86_401, RetryWindow::Day), 1);
         assert_eq!(table.lookup(&write(2, 1, 86_401, RetryWindow::Day)), None);
     }
@@ -331,10 +427,20 @@ mod tests {
             table.insert(&write(1, 1, 0, RetryWindow::Recent), 7);
             table.insert(&write(2, 1, 0, RetryWindow::Day), 8);
             let mut table = IdempotencyTable::decode(&table.snapshot().encode()).unwrap();
-            (0..9).for_each(|s| table.insert(&write(1, 10 + s as u64, jump + s, RetryWindow::Recent), 1));
+            (0..9).for_each(|s| {
+                table.insert(&write(1, 10 + s as u64, jump + s, RetryWindow::Recent), 1)
+            });
             table.insert(&write(2, 2, jump, RetryWindow::Day), 1);
-            assert_eq!(table.lookup(&write(1, 1, jump, RetryWindow::Recent)), Some(ApplyOutcome::Stored { rows: 7 }), "{jump}");
-            assert_eq!(table.lookup(&write(2, 1, jump, RetryWindow::Day)), Some(ApplyOutcome::Stored { rows: 8 }), "{jump}");
+            assert_eq!(
+                table.lookup(&write(1, 1, jump, RetryWindow::Recent)),
+                Some(ApplyOutcome::Stored { rows: 7 }),
+                "{jump}"
+            );
+            assert_eq!(
+                table.lookup(&write(2, 1, jump, RetryWindow::Day)),
+                Some(ApplyOutcome::Stored { rows: 8 }),
+                "{jump}"
+            );
         }
     }
 
@@ -345,7 +451,10 @@ mod tests {
         let mut table = IdempotencyTable::decode(&table.snapshot().encode()).unwrap();
         table.insert(&write(1, 2, 0, RetryWindow::Day), 5);
         table.insert(&write(1, 3, 1, RetryWindow::Day), 6);
-        assert_eq!(table.lookup(&write(1, 2, 2, RetryWindow::Day)), Some(ApplyOutcome::Stored { rows: 5 }));
+        assert_eq!(
+            table.lookup(&write(1, 2, 2, RetryWindow::Day)),
+            Some(ApplyOutcome::Stored { rows: 5 })
+        );
     }
 
     #[test]
@@ -357,14 +466,18 @@ mod tests {
         }
         assert_eq!(table.len(), RECENT_MAX_COUNT + 1);
         assert_eq!(table.lookup(&write(1, 9, 0, RetryWindow::Recent)), None);
-        assert_eq!(table.lookup(&write(9, 0, 0, RetryWindow::Day)), Some(ApplyOutcome::Stored { rows: 3 }));
+        assert_eq!(
+            table.lookup(&write(9, 0, 0, RetryWindow::Day)),
+            Some(ApplyOutcome::Stored { rows: 3 })
+        );
     }
 
     #[test]
     fn snapshot_is_immutable_and_shares_blocks() {
         let mut table = IdempotencyTable::default();
         let store = |table: &mut IdempotencyTable, sequences: std::ops::Range<u64>| {
-            sequences.for_each(|sequence| table.insert(&write(1, sequence, 0, RetryWindow::Recent), 1));
+            sequences
+                .for_each(|sequence| table.insert(&write(1, sequence, 0, RetryWindow::Recent), 1));
         };
         let full = RECENT_MAX_COUNT as u64;
         store(&mut table, 0..full - 5);
@@ -375,10 +488,21 @@ mod tests {
         assert!(captured.encode() == saved);
         let restored = IdempotencyTable::decode(&saved).unwrap();
         assert_eq!(restored.len(), RECENT_MAX_COUNT - 5);
-        assert_eq!(restored.lookup(&write(1, 0, 0, RetryWindow::Recent)), Some(ApplyOutcome::Stored { rows: 1 }));
-        assert!(restored.lookup(&write(1, full - 5, 0, RetryWindow::Recent)).is_none());
+        assert_eq!(
+            restored.lookup(&write(1, 0, 0, RetryWindow::Recent)),
+            Some(ApplyOutcome::Stored { rows: 1 })
+        );
+        assert!(
+            restored
+                .lookup(&write(1, full - 5, 0, RetryWindow::Recent))
+                .is_none()
+        );
         let (previous, now) = (&captured.windows[0].1.blocks, &table.recent.records.blocks);
-        let copied = previous.iter().zip(now).filter(|(previous, now)| !Arc::ptr_eq(previous, now)).count();
+        let copied = previous
+            .iter()
+            .zip(now)
+            .filter(|(previous, now)| !Arc::ptr_eq(previous, now))
+            .count();
         assert_eq!(copied, 1, "only the block that was appended to is copied");
     }
 
@@ -394,8 +518,19 @@ mod tests {
         let mut table = IdempotencyTable::default();
         for sequence in 0..RECENT_MAX_COUNT as u64 {
             // Two ingest nodes, 10,000 writes per second in total.
-            let write = write(u128::MAX - u128::from(sequence % 2), sequence / 2, 0, RetryWindow::Recent);
-            table.insert(&ShardWrite { arrived_at: Timestamp(sequence as i64 * 100_000), ..write }, 10);
+            let write = write(
+                u128::MAX - u128::from(sequence % 2),
+                sequence / 2,
+                0,
+                RetryWindow::Recent,
+            );
+            table.insert(
+                &ShardWrite {
+                    arrived_at: Timestamp(sequence as i64 * 100_000),
+                    ..write
+                },
+                10,
+            );
         }
         let bytes = table.snapshot().encode().len();
         assert!(bytes < RECENT_MAX_COUNT * 8, "{bytes}");

@@ -24,15 +24,22 @@ struct KeyPrefixes {
 
 impl<'a> KeyFilter<'a> {
     pub(crate) fn new(request: &'a ScanRequest) -> KeyFilter<'a> {
-        let mut filter = KeyFilter { prefixes: None, other_tags: Vec::new() };
+        let mut filter = KeyFilter {
+            prefixes: None,
+            other_tags: Vec::new(),
+        };
         for tag in &request.tags {
-            let column = request.table.column_by_id(tag.column).expect("a request refers only to columns of its table");
+            let column = request
+                .table
+                .column_by_id(tag.column)
+                .expect("a request refers only to columns of its table");
             match column.kind {
                 ColumnKind::Tag { position: 0 } if filter.prefixes.is_none() => {
                     filter.prefixes = Some(KeyPrefixes::from_values(&tag.values));
                 }
                 ColumnKind::Tag { position } => {
-                    let mut values: Vec<Option<&str>> = tag.values.iter().map(Option::as_deref).collect();
+                    let mut values: Vec<Option<&str>> =
+                        tag.values.iter().map(Option::as_deref).collect();
                     values.sort_unstable();
                     filter.other_tags.push((position as usize, values));
                 }
@@ -55,17 +62,25 @@ impl<'a> KeyFilter<'a> {
             return false;
         }
         self.other_tags.iter().all(|(position, values)| {
-            let tag = KeyTags::new(key).nth(*position).and_then(|tag| tag.expect("series keys are well-formed"));
+            let tag = KeyTags::new(key)
+                .nth(*position)
+                .and_then(|tag| tag.expect("series keys are well-formed"));
             values.binary_search(&tag.as_deref()).is_ok()
         })
     }
 
     /// Returns whether a matching series may be in `min..=max`. May return false positives.
     pub(crate) fn may_match_range(&self, min: &[u8], max: &[u8]) -> bool {
-        let Some(prefixes) = &self.prefixes else { return true };
+        let Some(prefixes) = &self.prefixes else {
+            return true;
+        };
         // Keys without the routing tag sort first.
         let matches_absent = prefixes.matches_absent && min.first() != Some(&1);
-        matches_absent || prefixes.components.iter().any(|c| max >= c.as_slice() && (min <= c.as_slice() || min.starts_with(c)))
+        matches_absent
+            || prefixes
+                .components
+                .iter()
+                .any(|c| max >= c.as_slice() && (min <= c.as_slice() || min.starts_with(c)))
     }
 }
 

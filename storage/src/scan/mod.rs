@@ -88,9 +88,16 @@ impl ScanRequest {
     /// Estimates how many of `series` series match, assuming one series per routing tag value.
     /// Filters on other tags are assumed to match everything.
     pub(crate) fn estimate_matching_series(&self, series: usize) -> usize {
-        let is_routing_tag =
-            |tag: &&TagFilter| self.table.column_by_id(tag.column).is_some_and(|c| c.kind == ColumnKind::Tag { position: 0 });
-        self.tags.iter().filter(is_routing_tag).map(|tag| tag.values.len()).fold(series, usize::min)
+        let is_routing_tag = |tag: &&TagFilter| {
+            self.table
+                .column_by_id(tag.column)
+                .is_some_and(|c| c.kind == ColumnKind::Tag { position: 0 })
+        };
+        self.tags
+            .iter()
+            .filter(is_routing_tag)
+            .map(|tag| tag.values.len())
+            .fold(series, usize::min)
     }
 }
 
@@ -106,15 +113,26 @@ pub fn arrow_schema(table: &TableSchema) -> SchemaRef {
 
 /// Returns the Arrow schema of the given columns of a table.
 pub(crate) fn projected_schema(table: &TableSchema, columns: &[ScanColumn]) -> SchemaRef {
-    Arc::new(Schema::new(columns.iter().map(|c| arrow_field(table, *c)).collect::<Vec<_>>()))
+    Arc::new(Schema::new(
+        columns
+            .iter()
+            .map(|c| arrow_field(table, *c))
+            .collect::<Vec<_>>(),
+    ))
 }
 
 /// Returns the Arrow field of one column of a table.
 pub(crate) fn arrow_field(table: &TableSchema, column: ScanColumn) -> Field {
     let ScanColumn::Column(id) = column else {
-        return Field::new(model::schema::TIME_COLUMN, DataType::Timestamp(TimeUnit::Nanosecond, None), false);
+        return Field::new(
+            model::schema::TIME_COLUMN,
+            DataType::Timestamp(TimeUnit::Nanosecond, None),
+            false,
+        );
     };
-    let column = table.column_by_id(id).expect("a request refers only to columns of its table");
+    let column = table
+        .column_by_id(id)
+        .expect("a request refers only to columns of its table");
     let kind = match column.kind {
         ColumnKind::Tag { .. } | ColumnKind::Field(ColumnType::Str) => DataType::Utf8View,
         ColumnKind::Field(ColumnType::F64) => DataType::Float64,

@@ -48,7 +48,11 @@ impl ScanSource {
     }
 
     /// Reads the source. If it predates a split, the request must use the merge layout.
-    pub(super) fn read(self, parquet: &Arc<ParquetFiles>, request: &ScanRequest) -> Result<BatchIter> {
+    pub(super) fn read(
+        self,
+        parquet: &Arc<ParquetFiles>,
+        request: &ScanRequest,
+    ) -> Result<BatchIter> {
         let rows: BatchIter = match self.data {
             SourceData::File(file) => {
                 let rows = parquet.scan(&file, request)?;
@@ -79,8 +83,15 @@ impl Iterator for PinnedFileScan {
 
 /// Groups sources whose key or time ranges overlap. Groups are sorted by range, and the sources in
 /// a group are in write order.
-pub(super) fn group_overlapping<T: Ord>(sources: Vec<ScanSource>, range: impl Fn(&ScanSource) -> (T, T)) -> Vec<Vec<ScanSource>> {
-    let mut by_range: Vec<_> = sources.into_iter().enumerate().map(|(order, source)| (range(&source), (order, source))).collect();
+pub(super) fn group_overlapping<T: Ord>(
+    sources: Vec<ScanSource>,
+    range: impl Fn(&ScanSource) -> (T, T),
+) -> Vec<Vec<ScanSource>> {
+    let mut by_range: Vec<_> = sources
+        .into_iter()
+        .enumerate()
+        .map(|(order, source)| (range(&source), (order, source)))
+        .collect();
     by_range.sort_by(|(a, _), (b, _)| a.cmp(b));
     let mut groups: Vec<Vec<(usize, ScanSource)>> = Vec::new();
     let mut group_end: Option<T> = None;
@@ -102,13 +113,23 @@ pub(super) fn group_overlapping<T: Ord>(sources: Vec<ScanSource>, range: impl Fn
 
 /// Reads the groups sequentially. Only one group is open at a time, which limits open files and
 /// memory.
-pub(super) fn read_groups(groups: Vec<Vec<ScanSource>>, parquet: Arc<ParquetFiles>, request: ScanRequest) -> BatchIter {
-    chain_streams(groups.into_iter().map(move |group| read_group(group, &parquet, &request)))
+pub(super) fn read_groups(
+    groups: Vec<Vec<ScanSource>>,
+    parquet: Arc<ParquetFiles>,
+    request: ScanRequest,
+) -> BatchIter {
+    chain_streams(
+        groups
+            .into_iter()
+            .map(move |group| read_group(group, &parquet, &request)),
+    )
 }
 
 /// Concatenates streams, opening each when the previous one ends. The result ends after the first
 /// error.
-pub(crate) fn chain_streams(mut streams: impl Iterator<Item = Result<BatchIter>> + Send + 'static) -> BatchIter {
+pub(crate) fn chain_streams(
+    mut streams: impl Iterator<Item = Result<BatchIter>> + Send + 'static,
+) -> BatchIter {
     let mut current: Option<BatchIter> = None;
     let mut failed = false;
     Box::new(std::iter::from_fn(move || {
@@ -142,7 +163,10 @@ pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter 
         let mut batches = vec![first];
         while count < batch_rows / 2
             && let Some(Ok(next)) = rows.next_if(|next| {
-                next.as_ref().is_ok_and(|next| count + next.num_rows() <= batch_rows && bytes + estimate_batch_bytes(next) <= BATCH_BYTES)
+                next.as_ref().is_ok_and(|next| {
+                    count + next.num_rows() <= batch_rows
+                        && bytes + estimate_batch_bytes(next) <= BATCH_BYTES
+                })
             })
         {
             count += next.num_rows();
@@ -151,23 +175,43 @@ pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter 
         }
         // Each input references the page that holds its strings, so memory accounting would count
         // the page repeatedly.
-        Some(Ok(compact_batch(concat_batches(&batches[0].schema(), &batches).expect("batches of one scan have one schema"))))
+        Some(Ok(compact_batch(
+            concat_batches(&batches[0].schema(), &batches)
+                .expect("batches of one scan have one schema"),
+        )))
     }))
 }
 
-fn read_group(mut group: Vec<ScanSource>, parquet: &Arc<ParquetFiles>, request: &ScanRequest) -> Result<BatchIter> {
+fn read_group(
+    mut group: Vec<ScanSource>,
+    parquet: &Arc<ParquetFiles>,
+    request: &ScanRequest,
+) -> Result<BatchIter> {
     if group.len() == 1 && group[0].hash_filter.is_none() {
         return group.swap_remove(0).read(parquet, request);
     }
-    let input_request = ScanRequest { batch_rows: merge_input_rows(request.batch_rows, group.len()), ..merge_request(request) };
-    let sources = group.into_iter().map(|source| source.read(parquet, &input_request)).collect::<Result<Vec<BatchIter>>>()?;
-    Ok(merge(&input_request.table, &input_request.projection, &request.projection, sources, request.batch_rows))
+    let input_request = ScanRequest {
+        batch_rows: merge_input_rows(request.batch_rows, group.len()),
+        ..merge_request(request)
+    };
+    let sources = group
+        .into_iter()
+        .map(|source| source.read(parquet, &input_request))
+        .collect::<Result<Vec<BatchIter>>>()?;
+    Ok(merge(
+        &input_request.table,
+        &input_request.projection,
+        &request.projection,
+        sources,
+        request.batch_rows,
+    ))
 }
 
 /// Returns the input batch size for a merge of `sources` sources, such that all inputs together
 /// hold only a few full batches.
 pub(super) fn merge_input_rows(batch_rows: usize, sources: usize) -> usize {
-    (batch_rows * MERGE_INPUT_BATCHES / sources.max(MERGE_INPUT_BATCHES)).max(MIN_MERGE_INPUT_ROWS.min(batch_rows))
+    (batch_rows * MERGE_INPUT_BATCHES / sources.max(MERGE_INPUT_BATCHES))
+        .max(MIN_MERGE_INPUT_ROWS.min(batch_rows))
 }
 
 /// Returns the request with the projection that merging needs: time, all tags and the requested
@@ -182,5 +226,8 @@ pub(super) fn merge_request(request: &ScanRequest) -> ScanRequest {
             fields.push(id);
         }
     }
-    ScanRequest { projection: layout(&request.table, fields), ..request.clone() }
+    ScanRequest {
+        projection: layout(&request.table, fields),
+        ..request.clone()
+    }
 }

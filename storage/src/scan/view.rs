@@ -11,8 +11,8 @@ use arrow::record_batch::RecordBatch;
 use model::{ColumnKind, ColumnType, Epoch, LogIndex, TableId, Timestamp};
 
 use super::parts::{
-    MERGE_INPUT_BATCHES, ScanSource, SourceData, chain_streams, coalesce_batches, group_overlapping, merge_input_rows, merge_request,
-    read_groups,
+    MERGE_INPUT_BATCHES, ScanSource, SourceData, chain_streams, coalesce_batches,
+    group_overlapping, merge_input_rows, merge_request, read_groups,
 };
 use super::{BatchIter, KeyFilter, ScanColumn, ScanRequest};
 use crate::batch_bytes::compact_batch;
@@ -62,7 +62,11 @@ pub struct ReadView {
 impl fmt::Debug for ReadView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let files: usize = self.files.values().map(Vec::len).sum();
-        f.debug_struct("ReadView").field("applied", &self.applied).field("files", &files).field("memtables", &self.memtables.len()).finish()
+        f.debug_struct("ReadView")
+            .field("applied", &self.applied)
+            .field("files", &files)
+            .field("memtables", &self.memtables.len())
+            .finish()
     }
 }
 
@@ -102,10 +106,18 @@ impl ReadView {
         let request = self.prepare_request(request)?;
         let (ranges, batch_rows) = (self.split_by_file_count(&request), request.batch_rows);
         if ranges.len() == 1 {
-            return Ok(coalesce_batches(self.scan_range_by_time(request), batch_rows));
+            return Ok(coalesce_batches(
+                self.scan_range_by_time(request),
+                batch_rows,
+            ));
         }
         let view = self.clone();
-        let rows = ranges.into_iter().map(move |times| Ok(view.scan_range_by_time(ScanRequest { times, ..request.clone() })));
+        let rows = ranges.into_iter().map(move |times| {
+            Ok(view.scan_range_by_time(ScanRequest {
+                times,
+                ..request.clone()
+            }))
+        });
         Ok(coalesce_batches(chain_streams(rows), batch_rows))
     }
 
@@ -114,8 +126,12 @@ impl ReadView {
     /// single merge of all of them. The cost is that such a source's timestamps are read once per
     /// range in which it has rows.
     fn split_by_file_count(&self, request: &ScanRequest) -> Vec<RangeInclusive<i64>> {
-        let limit = (MAX_DECODERS_PER_RANGE / merge_request(request).projection.len()).min(MAX_FILES_PER_RANGE);
-        let mut days: Vec<i32> = self.matching_files(request).filter_map(|file| file.day).collect();
+        let limit = (MAX_DECODERS_PER_RANGE / merge_request(request).projection.len())
+            .min(MAX_FILES_PER_RANGE);
+        let mut days: Vec<i32> = self
+            .matching_files(request)
+            .filter_map(|file| file.day)
+            .collect();
         days.sort_unstable();
         let (mut ranges, mut start, mut files) = (Vec::new(), *request.times.start(), 0);
         for same_day in days.chunk_by(i32::eq) {
@@ -139,7 +155,10 @@ impl ReadView {
         }
         // Sources with disjoint time ranges cannot contain the same row.
         let ranges = group_overlapping(sources, ScanSource::time_range);
-        let groups = ranges.into_iter().flat_map(|group| group_overlapping(group, ScanSource::key_range)).collect();
+        let groups = ranges
+            .into_iter()
+            .flat_map(|group| group_overlapping(group, ScanSource::key_range))
+            .collect();
         read_groups(groups, self.parquet.clone(), request)
     }
 
@@ -148,9 +167,15 @@ impl ReadView {
     fn may_have_rows(&self, source: &ScanSource, request: &ScanRequest) -> bool {
         match &source.data {
             SourceData::File(file) if file.day.is_none() => {
-                let times = ScanRequest { projection: vec![ScanColumn::Time], ..request.clone() };
+                let times = ScanRequest {
+                    projection: vec![ScanColumn::Time],
+                    ..request.clone()
+                };
                 // An error is reported later, when the file is read.
-                !matches!(self.parquet.scan(file, &times).map(|mut rows| rows.next()), Ok(None))
+                !matches!(
+                    self.parquet.scan(file, &times).map(|mut rows| rows.next()),
+                    Ok(None)
+                )
             }
             _ => true,
         }
@@ -162,15 +187,26 @@ impl ReadView {
     /// Returns `None` if the table is not in the last-value cache, in which case the caller must
     /// scan (docs/rules.md#11).
     pub fn latest(&self, request: &ScanRequest) -> Result<Option<Vec<RecordBatch>>> {
-        let request = self.prepare_request(&ScanRequest { times: *request.times.start()..=i64::MAX, ..request.clone() })?;
+        let request = self.prepare_request(&ScanRequest {
+            times: *request.times.start()..=i64::MAX,
+            ..request.clone()
+        })?;
         if !self.has_cached_latest(request.table.id) {
             return Ok(None);
         }
         let input_request = merge_request(&request);
-        let mut sources: Vec<BatchIter> =
-            self.last_cache.get(request.table.id).map(|cached| cached.read(&input_request)).into_iter().collect();
+        let mut sources: Vec<BatchIter> = self
+            .last_cache
+            .get(request.table.id)
+            .map(|cached| cached.read(&input_request))
+            .into_iter()
+            .collect();
         for memtable in &self.memtables {
-            if let Some(rows) = memtable.tables.get(&request.table.id).filter(|rows| rows.may_match(&request)) {
+            if let Some(rows) = memtable
+                .tables
+                .get(&request.table.id)
+                .filter(|rows| rows.may_match(&request))
+            {
                 let source = ScanSource {
                     data: SourceData::Memory(rows.last_rows(&input_request)),
                     hash_filter: self.hash_filter_for(memtable.range_version),
@@ -178,12 +214,24 @@ impl ReadView {
                 sources.push(source.read(&self.parquet, &input_request)?);
             }
         }
-        let merged = merge(&input_request.table, &input_request.projection, &input_request.projection, sources, input_request.batch_rows);
+        let merged = merge(
+            &input_request.table,
+            &input_request.projection,
+            &input_request.projection,
+            sources,
+            input_request.batch_rows,
+        );
         let column_indices = projection_indices(&input_request.projection, &request.projection);
         let newest = last_rows::last_row_per_series(&input_request.table, merged);
         let batches = newest.map(|batch| match request.cancelled.load(Ordering::Relaxed) {
-            true => Err(Error::Closed { resource: format!("the latest-row lookup in {}", request.table.name) }),
-            false => Ok(compact_batch(batch?.project(&column_indices).expect("column indices are in range"))),
+            true => Err(Error::Closed {
+                resource: format!("the latest-row lookup in {}", request.table.name),
+            }),
+            false => Ok(compact_batch(
+                batch?
+                    .project(&column_indices)
+                    .expect("column indices are in range"),
+            )),
         });
         batches.collect::<Result<_>>().map(Some)
     }
@@ -197,31 +245,47 @@ impl ReadView {
     /// Returns an upper bound on the rows that [`scan`](ReadView::scan) returns, based on
     /// statistics only.
     pub fn estimate_rows(&self, request: &ScanRequest) -> u64 {
-        let Ok(request) = self.prepare_request(request) else { return u64::MAX };
+        let Ok(request) = self.prepare_request(request) else {
+            return u64::MAX;
+        };
         let files: u64 = self.matching_files(&request).map(|f| f.rows).sum();
         let in_memory = self.memtable_rows(request.table.id);
-        files + in_memory.filter(|rows| rows.may_match(&request)).map(|rows| rows.rows() as u64).sum::<u64>()
+        files
+            + in_memory
+                .filter(|rows| rows.may_match(&request))
+                .map(|rows| rows.rows() as u64)
+                .sum::<u64>()
     }
 
     /// Returns the maximum number of file columns that [`scan`](ReadView::scan) decodes
     /// concurrently. Each holds a page and a decompressor, a few hundred KB.
     pub fn max_decoders(&self, request: &ScanRequest) -> usize {
-        self.prepare_request(request).map_or(0, |request| self.matching_files(&request).count() * merge_request(&request).projection.len())
+        self.prepare_request(request).map_or(0, |request| {
+            self.matching_files(&request).count() * merge_request(&request).projection.len()
+        })
     }
 
     /// Estimates the memory in bytes that [`scan`](ReadView::scan) uses, excluding the batches it
     /// returns: the sort order of the memtables, and one batch per source of the largest merge.
     /// Based on statistics only. Returns 0 for a request that a scan would reject.
     pub fn estimate_scan_bytes(&self, request: &ScanRequest) -> usize {
-        let Ok(request) = self.prepare_request(request) else { return 0 };
+        let Ok(request) = self.prepare_request(request) else {
+            return 0;
+        };
         let width = row_bytes(&merge_request(&request));
         let mut files: Vec<&Arc<FileMeta>> = self.matching_files(&request).collect();
         files.sort_by(|a, b| a.min_key.cmp(&b.min_key));
         let (mut group, mut group_end): (Vec<usize>, &[u8]) = (Vec::new(), &[]);
         let merge_bytes = |group: &[usize]| {
             // `scan_by_time` may merge fewer sources at once, in larger batches.
-            let limit = merge_input_rows(request.batch_rows, group.len()) * group.len().max(MERGE_INPUT_BATCHES);
-            group.iter().map(|rows| request.batch_rows.min(*rows)).sum::<usize>().min(limit).saturating_mul(width)
+            let limit = merge_input_rows(request.batch_rows, group.len())
+                * group.len().max(MERGE_INPUT_BATCHES);
+            group
+                .iter()
+                .map(|rows| request.batch_rows.min(*rows))
+                .sum::<usize>()
+                .min(limit)
+                .saturating_mul(width)
         };
         let mut largest = 0;
         for file in files {
@@ -232,8 +296,11 @@ impl ReadView {
             group.push(file.rows as usize);
             group_end = group_end.max(&file.max_key);
         }
-        let in_memory = self.memtable_rows(request.table.id).filter(|rows| rows.may_match(&request));
-        let memtable_bytes = |rows: &Arc<TableRows>| rows.sort_index_bytes(&request) + merge_bytes(&[rows.rows()]);
+        let in_memory = self
+            .memtable_rows(request.table.id)
+            .filter(|rows| rows.may_match(&request));
+        let memtable_bytes =
+            |rows: &Arc<TableRows>| rows.sort_index_bytes(&request) + merge_bytes(&[rows.rows()]);
         largest.max(merge_bytes(&group)) + in_memory.map(memtable_bytes).sum::<usize>()
     }
 
@@ -243,9 +310,14 @@ impl ReadView {
         if !self.has_cached_latest(request.table.id) {
             return self.estimate_scan_bytes(request);
         }
-        let cached = self.last_cache.get(request.table.id).map_or(0, |cached| cached.len());
+        let cached = self
+            .last_cache
+            .get(request.table.id)
+            .map_or(0, |cached| cached.len());
         let row_bytes = row_bytes(&merge_request(request));
-        let in_memory = self.memtable_rows(request.table.id).map(|rows| rows.last_rows_bytes(request, row_bytes));
+        let in_memory = self
+            .memtable_rows(request.table.id)
+            .map(|rows| rows.last_rows_bytes(request, row_bytes));
         request.estimate_matching_series(cached) * row_bytes + in_memory.sum::<usize>()
     }
 
@@ -256,13 +328,24 @@ impl ReadView {
     /// fails if the table was dropped, because another table may now have its name.
     pub(super) fn prepare_request(&self, request: &ScanRequest) -> Result<ScanRequest> {
         let table = &request.table;
-        let in_files = self.files.get(&table.id).into_iter().flatten().map(|f| f.schema_version);
-        let in_memory = self.memtable_rows(table.id).map(|rows| rows.schema_version());
+        let in_files = self
+            .files
+            .get(&table.id)
+            .into_iter()
+            .flatten()
+            .map(|f| f.schema_version);
+        let in_memory = self
+            .memtable_rows(table.id)
+            .map(|rows| rows.schema_version());
         let newest = in_files.chain(in_memory).max().unwrap_or(0);
         let is_dropped = self.dropped_tables.contains_key(&table.id.0);
         if is_dropped || newest > table.version {
             let newest = (!is_dropped).then_some(newest);
-            return Err(Error::StaleSchema { table: table.name.clone(), planned: table.version, newest });
+            return Err(Error::StaleSchema {
+                table: table.name.clone(),
+                planned: table.version,
+                newest,
+            });
         }
         let mut request = request.clone();
         if let Some(&cutoff) = self.cutoffs.get(&table.database.0) {
@@ -273,14 +356,24 @@ impl ReadView {
 
     /// Returns the table's rows in each memtable.
     pub(super) fn memtable_rows(&self, table: TableId) -> impl Iterator<Item = &Arc<TableRows>> {
-        self.memtables.iter().filter_map(move |memtable| memtable.tables.get(&table))
+        self.memtables
+            .iter()
+            .filter_map(move |memtable| memtable.tables.get(&table))
     }
 
-    pub(super) fn matching_files<'a>(&'a self, request: &'a ScanRequest) -> impl Iterator<Item = &'a Arc<FileMeta>> {
+    pub(super) fn matching_files<'a>(
+        &'a self,
+        request: &'a ScanRequest,
+    ) -> impl Iterator<Item = &'a Arc<FileMeta>> {
         let filter = KeyFilter::new(request);
-        let may_match =
-            move |file: &&Arc<FileMeta>| file.may_overlap(&request.times) && filter.may_match_range(&file.min_key, &file.max_key);
-        self.files.get(&request.table.id).into_iter().flatten().filter(may_match)
+        let may_match = move |file: &&Arc<FileMeta>| {
+            file.may_overlap(&request.times) && filter.may_match_range(&file.min_key, &file.max_key)
+        };
+        self.files
+            .get(&request.table.id)
+            .into_iter()
+            .flatten()
+            .filter(may_match)
     }
 
     /// Returns all sources that may have matching rows, in write order.
@@ -294,11 +387,17 @@ impl ReadView {
         };
         let mut sources: Vec<ScanSource> = self.matching_files(request).map(file).collect();
         for memtable in &self.memtables {
-            if let Some(rows) = memtable.tables.get(&request.table.id).filter(|rows| rows.may_match(request)) {
+            if let Some(rows) = memtable
+                .tables
+                .get(&request.table.id)
+                .filter(|rows| rows.may_match(request))
+            {
                 let sorted = rows.sorted(request);
                 if sorted.len() > 0 {
-                    sources
-                        .push(ScanSource { data: SourceData::Memory(sorted), hash_filter: self.hash_filter_for(memtable.range_version) });
+                    sources.push(ScanSource {
+                        data: SourceData::Memory(sorted),
+                        hash_filter: self.hash_filter_for(memtable.range_version),
+                    });
                 }
             }
         }

@@ -15,8 +15,17 @@ use crate::range::HashRange;
 
 /// Keeps the rows whose routing hash is in `range`. The input must be laid out by
 /// [`crate::merge::layout`].
-pub(crate) fn filter_by_hash_range(range: HashRange, table: &TableSchema, rows: BatchIter) -> BatchIter {
-    Box::new(HashRangeFilter { range, database: table.database, tags: KeyColumns::for_table(table), rows })
+pub(crate) fn filter_by_hash_range(
+    range: HashRange,
+    table: &TableSchema,
+    rows: BatchIter,
+) -> BatchIter {
+    Box::new(HashRangeFilter {
+        range,
+        database: table.database,
+        tags: KeyColumns::for_table(table),
+        rows,
+    })
 }
 
 struct HashRangeFilter {
@@ -30,7 +39,12 @@ impl HashRangeFilter {
     /// Filters one batch. Returns `None` if no rows remain.
     fn filter_batch(&self, batch: RecordBatch) -> Option<RecordBatch> {
         let runs = SeriesRuns::with_keys(&batch, self.tags);
-        let keep: Vec<bool> = (0..runs.len()).map(|run| self.range.contains(routing_hash(self.database, runs.key(run)))).collect();
+        let keep: Vec<bool> = (0..runs.len())
+            .map(|run| {
+                self.range
+                    .contains(routing_hash(self.database, runs.key(run)))
+            })
+            .collect();
         if keep.iter().all(|keep| *keep) {
             return (batch.num_rows() > 0).then_some(batch);
         }
@@ -44,7 +58,10 @@ impl HashRangeFilter {
             }
             keep[run]
         });
-        Some(filter_record_batch(&batch, &BooleanArray::new(bits, None)).expect("the filter is as long as the batch"))
+        Some(
+            filter_record_batch(&batch, &BooleanArray::new(bits, None))
+                .expect("the filter is as long as the batch"),
+        )
     }
 }
 

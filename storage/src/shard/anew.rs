@@ -34,7 +34,11 @@ impl RebuildExtent {
     /// boundary.
     fn covering(state: &ShardState, lost: &[&FileMeta]) -> RebuildExtent {
         let (table, first) = (lost[0].table, lost[0]);
-        let mut extent = RebuildExtent { from: first.from, to: first.to, days: BTreeSet::new() };
+        let mut extent = RebuildExtent {
+            from: first.from,
+            to: first.to,
+            days: BTreeSet::new(),
+        };
         lost.iter().for_each(|file| extent.include(file));
         loop {
             let before = (extent.from, extent.to, extent.days.len());
@@ -48,7 +52,10 @@ impl RebuildExtent {
                     extent.widen(file.from, file.to);
                 }
             }
-            for sealed in state.flushed_memtables().filter(|sealed| sealed.tables.contains_key(&table)) {
+            for sealed in state
+                .flushed_memtables()
+                .filter(|sealed| sealed.tables.contains_key(&table))
+            {
                 if extent.from <= sealed.end.1 && sealed.start <= extent.to {
                     extent.widen(sealed.start, sealed.end.1);
                 }
@@ -84,24 +91,47 @@ impl Shard {
         let (lost, extent, view, splitting) = {
             let state = self.state.lock();
             let missing = state.missing_manifest_files();
-            let Some(first) = missing.first() else { return Ok(None) };
+            let Some(first) = missing.first() else {
+                return Ok(None);
+            };
             // Files from before a split contain both halves. Files from after it do not belong to
             // the child.
             let splitting = state.split_in_progress();
-            let is_before_split = |file: &FileMeta| splitting.is_some_and(|(split, _)| file.to <= split);
-            let range = splitting.filter(|_| is_before_split(first)).map_or(state.range(), |(_, old_range)| old_range);
-            let is_same_group = |file: &&FileMeta| file.table == first.table && is_before_split(file) == is_before_split(first);
+            let is_before_split =
+                |file: &FileMeta| splitting.is_some_and(|(split, _)| file.to <= split);
+            let range = splitting
+                .filter(|_| is_before_split(first))
+                .map_or(state.range(), |(_, old_range)| old_range);
+            let is_same_group = |file: &&FileMeta| {
+                file.table == first.table && is_before_split(file) == is_before_split(first)
+            };
             let group: Vec<&FileMeta> = missing.iter().filter(is_same_group).collect();
             let extent = RebuildExtent::covering(&state, &group);
-            let referenced =
-                state.manifest_files().filter(|file| file.table == first.table && extent.overlaps(file.from, file.to, &file.days()));
+            let referenced = state.manifest_files().filter(|file| {
+                file.table == first.table && extent.overlaps(file.from, file.to, &file.days())
+            });
             let lost: Vec<FileMeta> = referenced.cloned().collect();
-            let is_in_extent = |file: &&Arc<FileMeta>| extent.overlaps(file.from, file.to, &file.days());
-            let files: Vec<Arc<FileMeta>> = state.live_files(first.table).filter(is_in_extent).cloned().collect();
-            let sealed = state.flushed_memtables().filter(|sealed| extent.from <= sealed.start && sealed.end.1 <= extent.to);
-            let memtables = sealed.map(|sealed| MemtableView { tables: sealed.tables.clone(), range_version: sealed.range_version });
+            let is_in_extent =
+                |file: &&Arc<FileMeta>| extent.overlaps(file.from, file.to, &file.days());
+            let files: Vec<Arc<FileMeta>> = state
+                .live_files(first.table)
+                .filter(is_in_extent)
+                .cloned()
+                .collect();
+            let sealed = state
+                .flushed_memtables()
+                .filter(|sealed| extent.from <= sealed.start && sealed.end.1 <= extent.to);
+            let memtables = sealed.map(|sealed| MemtableView {
+                tables: sealed.tables.clone(),
+                range_version: sealed.range_version,
+            });
             let files = LiveFiles::new([(first.table, files)].into());
-            let view = ReadView { files, memtables: memtables.collect(), range, ..self.capture_files(&state) };
+            let view = ReadView {
+                files,
+                memtables: memtables.collect(),
+                range,
+                ..self.capture_files(&state)
+            };
             (lost, extent, view, splitting)
         };
         let outputs = match catalog.table(lost[0].table) {
@@ -116,15 +146,33 @@ impl Shard {
                     to: extent.to,
                     range_version: view.range.version,
                     // Only level 0 files are certain to be compacted again.
-                    profile: if level == 0 { EncodingProfile::Fast } else { EncodingProfile::Compact },
+                    profile: if level == 0 {
+                        EncodingProfile::Fast
+                    } else {
+                        EncodingProfile::Compact
+                    },
                 };
-                let own_file_days: Vec<i32> = lost.iter().filter_map(|file| file.day).collect::<BTreeSet<_>>().into_iter().collect();
-                self.write_days(&view, schema, &extent.days, DayPartitionedWriter::with_days(&self.parquet, spec, &own_file_days))?
+                let own_file_days: Vec<i32> = lost
+                    .iter()
+                    .filter_map(|file| file.day)
+                    .collect::<BTreeSet<_>>()
+                    .into_iter()
+                    .collect();
+                self.write_days(
+                    &view,
+                    schema,
+                    &extent.days,
+                    DayPartitionedWriter::with_days(&self.parquet, spec, &own_file_days),
+                )?
             }
             None if catalog.is_dropped(lost[0].table) => Vec::new(),
             None => {
                 let newest = Some(lost[0].schema_version);
-                return Err(Error::StaleSchema { table: format!("id {}", lost[0].table).into(), planned: 0, newest });
+                return Err(Error::StaleSchema {
+                    table: format!("id {}", lost[0].table).into(),
+                    planned: 0,
+                    newest,
+                });
             }
         };
         tracing::warn!(
@@ -132,11 +180,22 @@ impl Shard {
             "rebuilt lost files from local data"
         );
         self.state.lock().stage_written(&outputs);
-        let (inputs, replica) = (lost.into_iter().map(|file| file.path).collect(), self.options.replica);
+        let (inputs, replica) = (
+            lost.into_iter().map(|file| file.path).collect(),
+            self.options.replica,
+        );
         Ok(Some(match splitting {
-            Some(_) => ManifestEdit::Rebuild { inputs, outputs, replica },
+            Some(_) => ManifestEdit::Rebuild {
+                inputs,
+                outputs,
+                replica,
+            },
             // Outside a split, use an edit that older versions can read.
-            None => ManifestEdit::Compact { inputs, outputs, replica },
+            None => ManifestEdit::Compact {
+                inputs,
+                outputs,
+                replica,
+            },
         }))
     }
 
@@ -152,13 +211,21 @@ impl Shard {
         let rows = view.scan(&full_scan_request(table)).and_then(|mut rows| {
             rows.try_for_each(|batch| {
                 let batch = batch?;
-                let times = batch.column(0).as_primitive::<TimestampNanosecondType>().values();
-                writer.write(&filter_rows(&batch, |row| days.contains(&Timestamp(times[row]).day())))
+                let times = batch
+                    .column(0)
+                    .as_primitive::<TimestampNanosecondType>()
+                    .values();
+                writer.write(&filter_rows(&batch, |row| {
+                    days.contains(&Timestamp(times[row]).day())
+                }))
             })
         });
-        let result = rows.and_then(|()| writer.finish(&mut written)).and_then(|()| self.parquet.sync_dirs(&written));
+        let result = rows
+            .and_then(|()| writer.finish(&mut written))
+            .and_then(|()| self.parquet.sync_dirs(&written));
         if let Err(error) = result {
-            self.parquet.remove(written.iter().map(|file| file.path.as_str()));
+            self.parquet
+                .remove(written.iter().map(|file| file.path.as_str()));
             return Err(error);
         }
         Ok(written)

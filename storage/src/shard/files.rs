@@ -28,7 +28,9 @@ const INCOMING_DIR: &str = "incoming";
 /// Removes partially received files left by an earlier process.
 pub(super) fn remove_partial_files(fs: &dyn FileSystem, dir: &Path) -> Result<()> {
     let incoming = dir.join(INCOMING_DIR);
-    let leftovers = fs.list(&incoming).map_err(|e| Error::io("list", &incoming, e))?;
+    let leftovers = fs
+        .list(&incoming)
+        .map_err(|e| Error::io("list", &incoming, e))?;
     leftovers.iter().try_for_each(|path| match fs.remove(path) {
         // A replica that was just closed may still be finishing a transfer.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -40,9 +42,19 @@ impl Shard {
     /// Returns those of `files` that must be fetched: files that are missing, or are corrupt and
     /// not yet live. Orphan files with a matching path are verified in full and reused if intact.
     pub fn missing_files(&self, files: &[FileMeta]) -> Vec<FileMeta> {
-        let orphans: Vec<FileMeta> = self.state.lock().matching_orphans(files).into_iter().cloned().collect();
+        let orphans: Vec<FileMeta> = self
+            .state
+            .lock()
+            .matching_orphans(files)
+            .into_iter()
+            .cloned()
+            .collect();
         for file in orphans {
-            match self.parquet.verify(&file).and_then(|()| self.parquet.sync_dirs([&file])) {
+            match self
+                .parquet
+                .verify(&file)
+                .and_then(|()| self.parquet.sync_dirs([&file]))
+            {
                 Ok(()) => self.state.lock().stage_orphan(&file),
                 Err(Error::Corrupt { .. }) => {
                     let _guard = self.rename_lock.lock();
@@ -51,12 +63,19 @@ impl Shard {
                     }
                 }
                 // The error may be transient. Treat the file as missing for now.
-                Err(error) => tracing::warn!(shard = %self.options.shard, path = file.path, %error, "could not verify file"),
+                Err(error) => {
+                    tracing::warn!(shard = %self.options.shard, path = file.path, %error, "could not verify file")
+                }
             }
         }
         let (corrupt, state) = (self.parquet.corruption().paths(), self.state.lock());
         let mut missing = state.missing(files);
-        missing.extend(files.iter().filter(|file| corrupt.contains(&file.path) && state.is_staged(file)).cloned());
+        missing.extend(
+            files
+                .iter()
+                .filter(|file| corrupt.contains(&file.path) && state.is_staged(file))
+                .cloned(),
+        );
         missing
     }
 
@@ -70,10 +89,15 @@ impl Shard {
             });
         }
         let (fs, incoming_dir) = (&self.options.fs, self.options.dir.join(INCOMING_DIR));
-        fs.create_dir_all(&incoming_dir).map_err(|e| Error::io("create", &incoming_dir, e))?;
-        let nonce = fs.nonce().map_err(|e| Error::io("generate a file name in", &incoming_dir, e))?;
+        fs.create_dir_all(&incoming_dir)
+            .map_err(|e| Error::io("create", &incoming_dir, e))?;
+        let nonce = fs
+            .nonce()
+            .map_err(|e| Error::io("generate a file name in", &incoming_dir, e))?;
         let path = incoming_dir.join(format!("{nonce:016x}"));
-        let temp_file = fs.create(&path).map_err(|e| Error::io("create", &path, e))?;
+        let temp_file = fs
+            .create(&path)
+            .map_err(|e| Error::io("create", &path, e))?;
         Ok(FileReceiver {
             meta: file.clone(),
             path,
@@ -90,17 +114,30 @@ impl Shard {
     /// been applied yet.
     pub fn open_for_sending(&self, path: &str) -> Result<FileSender> {
         let meta = self.state.lock().pin(path);
-        let meta = meta.ok_or_else(|| Error::NoSuchFile { shard: self.options.shard, path: path.to_owned() })?;
+        let meta = meta.ok_or_else(|| Error::NoSuchFile {
+            shard: self.options.shard,
+            path: path.to_owned(),
+        })?;
         let full_path = self.options.dir.join(&meta.path);
         if self.parquet.corruption().contains(path) {
-            return Err(Error::Corrupt { path: full_path, offset: 0, reason: "the file was previously found corrupt".to_owned() });
+            return Err(Error::Corrupt {
+                path: full_path,
+                offset: 0,
+                reason: "the file was previously found corrupt".to_owned(),
+            });
         }
-        let file = self
-            .options
-            .fs
-            .open(&full_path)
-            .map_err(|e| self.parquet.corruption().record_error(path, read_error("open", &full_path, 0, e)))?;
-        Ok(FileSender { meta, path: full_path, file, parquet: self.parquet.clone(), sequential: Mutex::default() })
+        let file = self.options.fs.open(&full_path).map_err(|e| {
+            self.parquet
+                .corruption()
+                .record_error(path, read_error("open", &full_path, 0, e))
+        })?;
+        Ok(FileSender {
+            meta,
+            path: full_path,
+            file,
+            parquet: self.parquet.clone(),
+            sequential: Mutex::default(),
+        })
     }
 
     /// Returns the live files in which reads found corruption. Each must be
@@ -113,7 +150,9 @@ impl Shard {
         for (path, confirmed) in self.parquet.corruption().files() {
             let file = {
                 let state = self.state.lock();
-                state.pin(&path).map(|file| (state.live_file(&file).is_some(), file))
+                state
+                    .pin(&path)
+                    .map(|file| (state.live_file(&file).is_some(), file))
             };
             let Some((is_live, file)) = file else {
                 self.parquet.corruption().remove(&path);
@@ -127,7 +166,10 @@ impl Shard {
             if !confirmed {
                 match self.parquet.confirm_corruption(&file) {
                     Err(error @ Error::Corrupt { .. }) => {
-                        let (from, to) = (Timestamp(file.min_time).to_rfc3339(), Timestamp(file.max_time).to_rfc3339());
+                        let (from, to) = (
+                            Timestamp(file.min_time).to_rfc3339(),
+                            Timestamp(file.max_time).to_rfc3339(),
+                        );
                         tracing::error!(shard = %self.options.shard, %error, rows = file.rows, from, to, "file is corrupt; its rows are unavailable");
                     }
                     // The file is intact, or cannot be verified right now.
@@ -148,9 +190,19 @@ impl Shard {
     /// Reuses orphan files that match `files`. Only the tail is checked; other corruption is
     /// detected on read.
     pub(super) fn reuse_orphans(&self, files: &[FileMeta]) {
-        let orphans: Vec<FileMeta> = self.state.lock().matching_orphans(files).into_iter().cloned().collect();
+        let orphans: Vec<FileMeta> = self
+            .state
+            .lock()
+            .matching_orphans(files)
+            .into_iter()
+            .cloned()
+            .collect();
         for file in orphans {
-            match self.parquet.check_tail(&file).and_then(|()| self.parquet.sync_dirs([&file])) {
+            match self
+                .parquet
+                .check_tail(&file)
+                .and_then(|()| self.parquet.sync_dirs([&file]))
+            {
                 Ok(()) => self.state.lock().stage_orphan(&file),
                 Err(error) => {
                     tracing::warn!(shard = %self.options.shard, path = file.path, %error, "existing file does not match its manifest entry")
@@ -175,7 +227,10 @@ pub struct FileReceiver {
 
 impl std::fmt::Debug for FileReceiver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FileReceiver").field("path", &self.meta.path).field("written", &self.written).finish_non_exhaustive()
+        f.debug_struct("FileReceiver")
+            .field("path", &self.meta.path)
+            .field("written", &self.written)
+            .finish_non_exhaustive()
     }
 }
 
@@ -184,10 +239,18 @@ impl FileReceiver {
     pub fn write(&mut self, bytes: &[u8]) -> Result<()> {
         let written = self.written + bytes.len() as u64;
         if written > self.meta.bytes {
-            return Err(self.validation_error(format!("file is larger than the expected {} bytes", self.meta.bytes)));
+            return Err(self.validation_error(format!(
+                "file is larger than the expected {} bytes",
+                self.meta.bytes
+            )));
         }
-        let temp_file = self.temp_file.as_mut().expect("the file is open until it is finished");
-        temp_file.write_all(bytes).map_err(|e| Error::io("write", &self.path, e))?;
+        let temp_file = self
+            .temp_file
+            .as_mut()
+            .expect("the file is open until it is finished");
+        temp_file
+            .write_all(bytes)
+            .map_err(|e| Error::io("write", &self.path, e))?;
         self.hash.update(bytes);
         self.written = written;
         Ok(())
@@ -200,15 +263,23 @@ impl FileReceiver {
     /// [`Error::ValidationFailed`] if the length or checksum does not match the manifest entry.
     pub fn finish(mut self) -> Result<()> {
         if self.written != self.meta.bytes {
-            return Err(self.validation_error(format!("file has {} bytes, expected {}", self.written, self.meta.bytes)));
+            return Err(self.validation_error(format!(
+                "file has {} bytes, expected {}",
+                self.written, self.meta.bytes
+            )));
         }
         if self.hash.digest() != self.meta.checksum {
             return Err(self.validation_error("checksum mismatch".to_owned()));
         }
-        let mut temp_file = self.temp_file.take().expect("the file is open until it is finished");
+        let mut temp_file = self
+            .temp_file
+            .take()
+            .expect("the file is open until it is finished");
         // A failed sync is not fatal here: nothing references the file yet, so it is removed and
         // fetched again.
-        let synced = temp_file.sync().map_err(|e| Error::io("sync", &self.path, e));
+        let synced = temp_file
+            .sync()
+            .map_err(|e| Error::io("sync", &self.path, e));
         drop(temp_file);
         synced?;
         self.parquet.verify_at(&self.path, &self.meta)?;
@@ -224,7 +295,10 @@ impl FileReceiver {
     }
 
     fn validation_error(&self, reason: String) -> Error {
-        Error::ValidationFailed { resource: format!("received file {}", self.meta.path), reason }
+        Error::ValidationFailed {
+            resource: format!("received file {}", self.meta.path),
+            reason,
+        }
     }
 }
 
@@ -254,14 +328,19 @@ pub struct FileSender {
 
 impl std::fmt::Debug for FileSender {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FileSender").field("path", &self.path).finish_non_exhaustive()
+        f.debug_struct("FileSender")
+            .field("path", &self.path)
+            .finish_non_exhaustive()
     }
 }
 
 impl FileSender {
     /// Stops pinning the file on disk. For slow readers that must not delay its deletion.
     pub(super) fn unpinned(self) -> FileSender {
-        FileSender { meta: Arc::new(FileMeta::clone(&self.meta)), ..self }
+        FileSender {
+            meta: Arc::new(FileMeta::clone(&self.meta)),
+            ..self
+        }
     }
 
     /// Returns the file's manifest entry.
@@ -278,8 +357,14 @@ impl FileSender {
         if bytes.is_empty() {
             return Ok(Bytes::new());
         }
-        let record_error = |error| self.parquet.corruption().record_error(&self.meta.path, error);
-        self.file.read_exact_at(&mut bytes, offset).map_err(|e| record_error(read_error("read", &self.path, offset, e)))?;
+        let record_error = |error| {
+            self.parquet
+                .corruption()
+                .record_error(&self.meta.path, error)
+        };
+        self.file
+            .read_exact_at(&mut bytes, offset)
+            .map_err(|e| record_error(read_error("read", &self.path, offset, e)))?;
         let mut sequential = self.sequential.lock();
         let (read, hash) = &mut *sequential;
         if *read == offset {
@@ -287,7 +372,11 @@ impl FileSender {
             *read += bytes.len() as u64;
             if *read == self.meta.bytes && hash.digest() != self.meta.checksum {
                 let reason = "file checksum mismatch".to_owned();
-                return Err(record_error(Error::Corrupt { path: self.path.clone(), offset: 0, reason }));
+                return Err(record_error(Error::Corrupt {
+                    path: self.path.clone(),
+                    offset: 0,
+                    reason,
+                }));
             }
         }
         Ok(bytes.into())

@@ -35,7 +35,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use model::{Catalog, DatabaseId, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term, Timestamp};
+use model::{
+    Catalog, DatabaseId, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term, Timestamp,
+};
 use parking_lot::Mutex;
 
 pub use self::files::{FileReceiver, FileSender};
@@ -130,7 +132,10 @@ pub struct Shard {
 
 impl fmt::Debug for Shard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shard").field("shard", &self.options.shard).field("dir", &self.options.dir).finish_non_exhaustive()
+        f.debug_struct("Shard")
+            .field("shard", &self.options.shard)
+            .field("dir", &self.options.dir)
+            .finish_non_exhaustive()
     }
 }
 
@@ -139,7 +144,8 @@ impl Shard {
     /// and the caller must replay the log from there.
     pub fn open(options: ShardOptions) -> Result<Shard> {
         let (fs, dir) = (&options.fs, &options.dir);
-        fs.create_dir_all(dir).map_err(|e| Error::io("create", dir, e))?;
+        fs.create_dir_all(dir)
+            .map_err(|e| Error::io("create", dir, e))?;
         let manifest = Manifest::load(&**fs, dir)?.unwrap_or_default();
         // A killed process may have renamed the manifest without syncing the directory. It must be
         // durable before the log is purged based on it.
@@ -148,7 +154,11 @@ impl Shard {
         let parquet = ParquetFiles::new(fs.clone(), dir.clone(), options.replica);
         parquet.remove_empty_dirs()?;
         let paths = parquet.list()?;
-        let orphans = manifest.orphans(paths.iter().map(String::as_str)).into_iter().map(str::to_owned).collect();
+        let orphans = manifest
+            .orphans(paths.iter().map(String::as_str))
+            .into_iter()
+            .map(str::to_owned)
+            .collect();
         let state = ShardState::restore(manifest, orphans).map_err(|e| Error::Corrupt {
             path: dir.join(crate::manifest::FILE_NAME),
             offset: e.offset as u64,
@@ -176,7 +186,10 @@ impl Shard {
     /// it.
     pub fn flushed(&self) -> (Option<(Term, LogIndex)>, Vec<u8>) {
         let state = self.state.lock();
-        (state.local_manifest().flushed, state.local_manifest().membership.clone())
+        (
+            state.local_manifest().flushed,
+            state.local_manifest().membership.clone(),
+        )
     }
 
     /// Sets the last index of the log as an earlier process left it. Orphan files are deleted some
@@ -217,11 +230,14 @@ impl Shard {
                     (state.edit(index, edit), before, state.edits_behind())
                 };
                 if before == 0 && behind > 0 {
-                    tracing::warn!(shard = %self.options.shard, %index, "manifest edit references missing files; replica is behind until they are fetched");
+                    tracing::warn!(shard = %self.options.shard, %index, "manifest edit references missing files; replica is behind until they \
+                         are fetched");
                 }
                 outcome
             }
-            Entry::Retention { database, cutoff } => self.state.lock().apply_retention(index, *database, *cutoff),
+            Entry::Retention { database, cutoff } => {
+                self.state.lock().apply_retention(index, *database, *cutoff)
+            }
             Entry::DropTables(tables) => self.state.lock().apply_drop_tables(index, tables),
             Entry::Split(split) => self.state.lock().split(term, index, split),
             Entry::Range(range) => self.state.lock().apply_range(term, index, *range),
@@ -271,8 +287,14 @@ impl Shard {
         self.ensure_not_behind()?;
         let (start, sealed, view) = {
             let state = self.state.lock();
-            let Some(sealed) = state.oldest_sealed() else { return Ok(None) };
-            (state.local_manifest().flushed.map(|(_, index)| index), sealed, self.capture_files(&state))
+            let Some(sealed) = state.oldest_sealed() else {
+                return Ok(None);
+            };
+            (
+                state.local_manifest().flushed.map(|(_, index)| index),
+                sealed,
+                self.capture_files(&state),
+            )
         };
         let tables = sealed.tables.iter().filter_map(|(&id, rows)| {
             let Some((database, schema)) = catalog.table(id) else {
@@ -294,14 +316,25 @@ impl Shard {
                 .then(|| Ok(FlushTable { database: database.name.clone(), schema, days: rows.rows_per_day(), rows: sorted.read(&request) }))
         });
         let (term, end) = sealed.end;
-        let files = flush::flush(&self.parquet, (sealed.start, end), sealed.range_version, tables)?;
+        let files = flush::flush(
+            &self.parquet,
+            (sealed.start, end),
+            sealed.range_version,
+            tables,
+        )?;
         let last_cache = self.last_cache_after_flush(&view, &sealed, catalog)?;
         // Encode now, so that writes do not wait for it when the edit is applied.
         sealed.idempotency_bytes();
         let mut state = self.state.lock();
         state.stage_written(&files);
         state.set_pending_flush(end, &view, last_cache, self.options.last_cache_bytes);
-        Ok(Some(ManifestEdit::Flush { start, end, term, files, replica: self.options.replica }))
+        Ok(Some(ManifestEdit::Flush {
+            start,
+            end,
+            term,
+            files,
+            replica: self.options.replica,
+        }))
     }
 
     /// Runs the next compaction of `table`, or of any table if it is `None`. Returns the edit to
@@ -312,7 +345,12 @@ impl Shard {
     ///
     /// [`Error::Behind`] if this replica is behind. [`Error::Splitting`] if a full compaction is
     /// requested during a split.
-    pub fn compact(&self, catalog: &Catalog, table: Option<TableId>, eagerness: CompactionMode) -> Result<Option<ManifestEdit>> {
+    pub fn compact(
+        &self,
+        catalog: &Catalog,
+        table: Option<TableId>,
+        eagerness: CompactionMode,
+    ) -> Result<Option<ManifestEdit>> {
         let mut last_compacted = self.compaction_lock.lock();
         self.checkpoint()?;
         self.ensure_not_behind()?;
@@ -322,8 +360,12 @@ impl Shard {
             let state = self.state.lock();
             if state.is_splitting() {
                 return match eagerness {
-                    CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => Ok(None),
-                    CompactionMode::Full { .. } => Err(Error::Splitting { shard: self.options.shard }),
+                    CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
+                        Ok(None)
+                    }
+                    CompactionMode::Full { .. } => Err(Error::Splitting {
+                        shard: self.options.shard,
+                    }),
                 };
             }
             self.capture_files(&state)
@@ -331,40 +373,84 @@ impl Shard {
         // Skip tables whose files have a newer schema than the catalog.
         let is_schema_current = |files: &&Vec<Arc<FileMeta>>| {
             let table_entry = files.first().and_then(|file| catalog.table(file.table));
-            table_entry.is_some_and(|(_, schema)| files.iter().all(|file| file.schema_version <= schema.version))
+            table_entry.is_some_and(|(_, schema)| {
+                files
+                    .iter()
+                    .all(|file| file.schema_version <= schema.version)
+            })
         };
-        let mut round_robin: Vec<TableId> = view.files.keys().copied().filter(|id| table.is_none_or(|table| table == *id)).collect();
+        let mut round_robin: Vec<TableId> = view
+            .files
+            .keys()
+            .copied()
+            .filter(|id| table.is_none_or(|table| table == *id))
+            .collect();
         round_robin.sort_unstable_by_key(|&id| (Some(id) <= *last_compacted, id));
         let choose = |available_bytes| {
             let obstacles = match eagerness {
                 CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
-                    CompactionConstraints { corrupt_files: self.parquet.corruption().paths(), max_input_bytes: available_bytes }
+                    CompactionConstraints {
+                        corrupt_files: self.parquet.corruption().paths(),
+                        max_input_bytes: available_bytes,
+                    }
                 }
                 // A full compaction reports corrupt files and insufficient space as errors instead
                 // of skipping them.
                 CompactionMode::Full { .. } => CompactionConstraints::default(),
             };
             let next = |eagerness| {
-                let tables = round_robin.iter().map(|id| &view.files[id]).filter(is_schema_current);
+                let tables = round_robin
+                    .iter()
+                    .map(|id| &view.files[id])
+                    .filter(is_schema_current);
                 let mut tables = tables.map(|files| files.iter().map(|file| &**file));
-                tables.find_map(|files| compaction::pick_compaction(files, &view.cutoffs, &view.range, table, eagerness, &obstacles))
+                tables.find_map(|files| {
+                    compaction::pick_compaction(
+                        files,
+                        &view.cutoffs,
+                        &view.range,
+                        table,
+                        eagerness,
+                        &obstacles,
+                    )
+                })
             };
             match eagerness {
                 // Regular compactions go first, so that the files of a busy table do not pile up
                 // behind the idle days of others.
-                CompactionMode::IncludeIdleDays { .. } => next(CompactionMode::Incremental).or_else(|| next(eagerness)),
+                CompactionMode::IncludeIdleDays { .. } => {
+                    next(CompactionMode::Incremental).or_else(|| next(eagerness))
+                }
                 _ => next(eagerness),
             }
         };
-        let Some((plan, _reservation)) = self.options.compaction_budget.reserve(self.free_bytes(), choose) else {
+        let Some((plan, _reservation)) = self
+            .options
+            .compaction_budget
+            .reserve(self.free_bytes(), choose)
+        else {
             // Delete obsolete files now, so that external readers of the directory see each row
             // once after the last compaction.
             return self.checkpoint_now().map(|()| None);
         };
         *last_compacted = Some(plan.table);
-        let (database, schema) = catalog.table(plan.table).expect("only tables in the catalog were candidates");
-        let cutoff = Timestamp(view.cutoffs.get(&database.id.0).copied().unwrap_or(i64::MIN));
-        let edit = compaction::compact(&self.parquet, &plan, database.name.clone(), schema, cutoff, view.range)?;
+        let (database, schema) = catalog
+            .table(plan.table)
+            .expect("only tables in the catalog were candidates");
+        let cutoff = Timestamp(
+            view.cutoffs
+                .get(&database.id.0)
+                .copied()
+                .unwrap_or(i64::MIN),
+        );
+        let edit = compaction::compact(
+            &self.parquet,
+            &plan,
+            database.name.clone(),
+            schema,
+            cutoff,
+            view.range,
+        )?;
         self.state.lock().stage_written(edit.files());
         Ok(Some(edit))
     }
@@ -383,7 +469,10 @@ impl Shard {
     /// Returns the retention cutoff of each database as of the last applied entry.
     pub fn cutoffs(&self) -> BTreeMap<DatabaseId, Timestamp> {
         let view = self.view();
-        view.cutoffs.iter().map(|(&database, &cutoff)| (DatabaseId(database), Timestamp(cutoff))).collect()
+        view.cutoffs
+            .iter()
+            .map(|(&database, &cutoff)| (DatabaseId(database), Timestamp(cutoff)))
+            .collect()
     }
 
     /// Returns a snapshot of the state at the flushed index. If this replica is behind, returns the
@@ -413,12 +502,14 @@ impl Shard {
             let snapshot_index = snapshot.flushed().map(|(_, index)| index);
             if snapshot_index > applied {
                 return Err(snapshot_rejected(format!(
-                    "its index {snapshot_index:?} is after the applied index {applied:?}; install it instead"
+                    "its index {snapshot_index:?} is after the applied index {applied:?}; \
+                     install it instead"
                 )));
             }
             if snapshot.flushed() < flushed {
                 return Err(snapshot_rejected(format!(
-                    "its index {snapshot_index:?} is before the flushed index {flushed:?}; request a newer one"
+                    "its index {snapshot_index:?} is before the flushed index {flushed:?}; \
+                     request a newer one"
                 )));
             }
             state.missing_manifest_files()
@@ -451,17 +542,29 @@ impl Shard {
         let _guard = self.save_lock.lock();
         let (mut manifest, idempotency, _pins) = {
             let state = self.state.lock();
-            let (applied, snapshot_index) = (state.stats().applied, snapshot.flushed().map(|(_, index)| index));
+            let (applied, snapshot_index) = (
+                state.stats().applied,
+                snapshot.flushed().map(|(_, index)| index),
+            );
             if snapshot_index < applied {
                 return Err(snapshot_rejected(format!(
-                    "its index {snapshot_index:?} is before the applied index {applied:?}; use it to catch up instead"
+                    "its index {snapshot_index:?} is before the applied index {applied:?}; use \
+                     it to catch up instead"
                 )));
             }
             let missing = state.missing(snapshot.files());
             if let Some(first) = missing.first() {
-                return Err(Error::MissingFiles { shard: self.options.shard, files: missing.len(), first: first.path.clone() });
+                return Err(Error::MissingFiles {
+                    shard: self.options.shard,
+                    files: missing.len(),
+                    first: first.path.clone(),
+                });
             }
-            let pins: Vec<_> = snapshot.files().iter().filter_map(|file| state.pin(&file.path)).collect();
+            let pins: Vec<_> = snapshot
+                .files()
+                .iter()
+                .filter_map(|file| state.pin(&file.path))
+                .collect();
             let (manifest, idempotency) = snapshot.into_parts();
             (state.manifest_for_install(manifest), idempotency, pins)
         };
@@ -496,7 +599,10 @@ impl Shard {
 
     /// Returns the shard's statistics.
     pub fn stats(&self) -> ShardStats {
-        ShardStats { corrupt_files: self.parquet.corruption().len() as u64, ..self.state.lock().stats() }
+        ShardStats {
+            corrupt_files: self.parquet.corruption().len() as u64,
+            ..self.state.lock().stats()
+        }
     }
 
     /// Returns the size of the memtables in bytes. Cheaper than [`stats`](Shard::stats), which
@@ -516,7 +622,11 @@ impl Shard {
     /// compactions.
     pub fn checkpoint(&self) -> Result<()> {
         let can_defer = self.state.lock().can_defer_save(Instant::now());
-        if can_defer && self.free_bytes() >= LOW_SPACE_BYTES { Ok(()) } else { self.checkpoint_now() }
+        if can_defer && self.free_bytes() >= LOW_SPACE_BYTES {
+            Ok(())
+        } else {
+            self.checkpoint_now()
+        }
     }
 
     fn checkpoint_now(&self) -> Result<()> {
@@ -529,13 +639,23 @@ impl Shard {
 
     /// Returns the free disk space, or `u64::MAX` if it cannot be determined.
     fn free_bytes(&self) -> u64 {
-        self.options.fs.free_bytes(&self.options.dir).unwrap_or(u64::MAX)
+        self.options
+            .fs
+            .free_bytes(&self.options.dir)
+            .unwrap_or(u64::MAX)
     }
 
     fn purge_obsolete_files(&self) {
-        let grace_period = if self.free_bytes() < LOW_SPACE_BYTES { LOW_SPACE_DROP_GRACE_PERIOD } else { DROP_GRACE_PERIOD };
+        let grace_period = if self.free_bytes() < LOW_SPACE_BYTES {
+            LOW_SPACE_DROP_GRACE_PERIOD
+        } else {
+            DROP_GRACE_PERIOD
+        };
         let _guard = self.rename_lock.lock();
-        let obsolete = self.state.lock().collect_obsolete(Instant::now(), grace_period);
+        let obsolete = self
+            .state
+            .lock()
+            .collect_obsolete(Instant::now(), grace_period);
         if !obsolete.is_empty() {
             tracing::debug!(shard = %self.options.shard, files = obsolete.len(), "removing obsolete files");
             self.parquet.remove(obsolete.iter().map(String::as_str));
@@ -545,13 +665,18 @@ impl Shard {
     fn ensure_not_behind(&self) -> Result<()> {
         match self.state.lock().edits_behind() {
             0 => Ok(()),
-            edits => Err(Error::Behind { shard: self.options.shard, edits }),
+            edits => Err(Error::Behind {
+                shard: self.options.shard,
+                edits,
+            }),
         }
     }
 
     fn save_manifest(&self) -> Result<()> {
         let _guard = self.save_lock.lock();
-        let Some(mut manifest) = self.state.lock().begin_save() else { return Ok(()) };
+        let Some(mut manifest) = self.state.lock().begin_save() else {
+            return Ok(());
+        };
         let saved = manifest.save(&*self.options.fs, &self.options.dir);
         self.state.lock().end_save(&manifest, saved.is_ok());
         saved
@@ -559,7 +684,10 @@ impl Shard {
 }
 
 fn snapshot_rejected(reason: String) -> Error {
-    Error::ValidationFailed { resource: "snapshot".to_owned(), reason }
+    Error::ValidationFailed {
+        resource: "snapshot".to_owned(),
+        reason,
+    }
 }
 
 fn full_scan_request(table: &Arc<TableSchema>) -> ScanRequest {
@@ -568,6 +696,13 @@ fn full_scan_request(table: &Arc<TableSchema>) -> ScanRequest {
 
 /// Returns a request for all rows of a table that have not expired.
 fn unexpired_scan_request(view: &ReadView, table: &Arc<TableSchema>) -> ScanRequest {
-    let cutoff = view.cutoffs.get(&table.database.0).copied().unwrap_or(i64::MIN);
-    ScanRequest { times: cutoff..=i64::MAX, ..full_scan_request(table) }
+    let cutoff = view
+        .cutoffs
+        .get(&table.database.0)
+        .copied()
+        .unwrap_or(i64::MIN);
+    ScanRequest {
+        times: cutoff..=i64::MAX,
+        ..full_scan_request(table)
+    }
 }

@@ -32,18 +32,27 @@ impl Scrubber {
         let files = shard.files();
         let total_bytes: u64 = files.iter().map(|file| file.bytes).sum();
         let due = u128::from(total_bytes) * elapsed.as_millis() / SCRUB_CYCLE.as_millis();
-        let due = u64::try_from(due).unwrap_or(u64::MAX).clamp(*STEP_BYTES.start(), *STEP_BYTES.end()).min(total_bytes);
+        let due = u64::try_from(due)
+            .unwrap_or(u64::MAX)
+            .clamp(*STEP_BYTES.start(), *STEP_BYTES.end())
+            .min(total_bytes);
         let mut read = 0;
         while read < due {
             // Skip the current file if it is no longer live.
-            let current = self.current.take().filter(|(file, _)| files.iter().any(|live| live.path == file.meta().path));
+            let current = self
+                .current
+                .take()
+                .filter(|(file, _)| files.iter().any(|live| live.path == file.meta().path));
             let (file, offset) = match current {
                 Some(current) => current,
                 None => {
                     // Start at a random file, so that all files are covered even if the process
                     // restarts often.
-                    let random_start = || shard.options.fs.nonce().unwrap_or_default() as usize % files.len();
-                    let next = self.last_path.as_ref().map_or_else(random_start, |last| files.partition_point(|file| file.path <= *last));
+                    let random_start =
+                        || shard.options.fs.nonce().unwrap_or_default() as usize % files.len();
+                    let next = self.last_path.as_ref().map_or_else(random_start, |last| {
+                        files.partition_point(|file| file.path <= *last)
+                    });
                     let path = &files[next % files.len()].path;
                     self.last_path = Some(path.clone());
                     match shard.open_for_sending(path) {

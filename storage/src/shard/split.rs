@@ -38,20 +38,30 @@ impl Shard {
     /// # Errors
     ///
     /// Fails if the split has completed meanwhile and its files were deleted.
-    pub fn create_child_shard(&self, split: &SplitChild, dir: &Path, replica: ReplicaId, membership: Vec<u8>) -> Result<()> {
+    pub fn create_child_shard(
+        &self,
+        split: &SplitChild,
+        dir: &Path,
+        replica: ReplicaId,
+        membership: Vec<u8>,
+    ) -> Result<()> {
         let fs = &self.options.fs;
         if Manifest::load(&**fs, dir)?.is_some() {
             // The earlier attempt may have failed to sync the directory.
             return fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e));
         }
-        let mut manifest = Manifest { membership, ..split.manifest.clone() };
+        let mut manifest = Manifest {
+            membership,
+            ..split.manifest.clone()
+        };
         // Files may be deleted once the split completes or a rebuild replaces them in the child's
         // manifest.
         let is_current = || self.state.lock().pending_split() == Some(split);
         for file in manifest.files.values() {
             let (from, to) = (self.options.dir.join(&file.path), dir.join(&file.path));
             let parent_dir = to.parent().expect("a file path has a parent");
-            fs.create_dir_all(parent_dir).map_err(|e| Error::io("create", parent_dir, e))?;
+            fs.create_dir_all(parent_dir)
+                .map_err(|e| Error::io("create", parent_dir, e))?;
             match fs.hard_link(&from, &to) {
                 Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
                 // The file was lost, not deleted, so reading its rows fails in the child too.
@@ -62,8 +72,10 @@ impl Shard {
                 linked => linked.map_err(|e| Error::io("link", from, e))?,
             }
         }
-        fs.create_dir_all(dir).map_err(|e| Error::io("create", dir, e))?;
-        ParquetFiles::new(fs.clone(), dir.to_owned(), replica).sync_dirs(manifest.files.values())?;
+        fs.create_dir_all(dir)
+            .map_err(|e| Error::io("create", dir, e))?;
+        ParquetFiles::new(fs.clone(), dir.to_owned(), replica)
+            .sync_dirs(manifest.files.values())?;
         manifest.save(&**fs, dir)
     }
 }

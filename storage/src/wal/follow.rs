@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 
 use model::{LogIndex, Term};
 
-use super::record::{self, CRC_BYTES, DecodedRecord, MARK, MARK_BYTES, RECORD_HEADER_BYTES, RecordError};
+use super::record::{
+    self, CRC_BYTES, DecodedRecord, MARK, MARK_BYTES, RECORD_HEADER_BYTES, RecordError,
+};
 use super::segment::{HEADER_BYTES, ReadFn, SegmentHeader};
 use super::sums::PrefixCrcs;
 use crate::{Error, Result};
@@ -35,13 +37,24 @@ impl RecordChain {
         if let Some(previous) = self.segment_number
             && previous + 1 != header.number
         {
-            let message = format!("missing segments: segment {} follows segment {previous}", header.number);
-            return Err(Error::Corrupt { path: path.to_owned(), offset: 0, reason: message });
+            let message = format!(
+                "missing segments: segment {} follows segment {previous}",
+                header.number
+            );
+            return Err(Error::Corrupt {
+                path: path.to_owned(),
+                offset: 0,
+                reason: message,
+            });
         }
         if let Some((path, at, reason)) = self.stop.take()
             && (self.next != Some(header.first) || self.crc != header.previous_crc)
         {
-            return Err(Error::Corrupt { path, offset: at, reason: format!("{reason}, and later segments exist") });
+            return Err(Error::Corrupt {
+                path,
+                offset: at,
+                reason: format!("{reason}, and later segments exist"),
+            });
         }
         self.segment_number = Some(header.number);
         self.crc = header.previous_crc;
@@ -102,7 +115,14 @@ pub(super) struct RecordScanner<'a> {
 
 impl<'a> RecordScanner<'a> {
     pub(super) fn new(path: &'a Path, seed: u32, len: u64, read: ReadFn<'a>) -> RecordScanner<'a> {
-        RecordScanner { path, seed, len, read, bytes: Vec::new(), start: 0 }
+        RecordScanner {
+            path,
+            seed,
+            len,
+            read,
+            bytes: Vec::new(),
+            start: 0,
+        }
     }
 
     /// Returns `len` bytes at offset `at`, or fewer at the end of the segment.
@@ -118,7 +138,10 @@ impl<'a> RecordScanner<'a> {
         Ok(&self.bytes[from..from + (end - at) as usize])
     }
 
-    fn read_record(&mut self, at: u64) -> Result<std::result::Result<DecodedRecord<'_>, RecordError>> {
+    fn read_record(
+        &mut self,
+        at: u64,
+    ) -> Result<std::result::Result<DecodedRecord<'_>, RecordError>> {
         if at >= self.len {
             return Ok(Err(RecordError::Empty));
         }
@@ -131,8 +154,13 @@ impl<'a> RecordScanner<'a> {
     }
 
     pub(super) fn scan_records(&mut self, chain: &mut RecordChain) -> Result<SegmentRecords> {
-        let mut result =
-            SegmentRecords { offsets: Vec::new(), marks: 0, last_end: HEADER_BYTES, end: HEADER_BYTES, stop: RecordError::Empty };
+        let mut result = SegmentRecords {
+            offsets: Vec::new(),
+            marks: 0,
+            last_end: HEADER_BYTES,
+            end: HEADER_BYTES,
+            stop: RecordError::Empty,
+        };
         loop {
             let next = self.read_record(result.end)?;
             let next = next.and_then(|record| chain.advance(&record).map(|()| record));
@@ -142,7 +170,9 @@ impl<'a> RecordScanner<'a> {
                     if is_mark {
                         result.marks += 1;
                     } else {
-                        result.offsets.push(u32::try_from(result.end).expect("a segment is smaller than 4 GiB"));
+                        result.offsets.push(
+                            u32::try_from(result.end).expect("a segment is smaller than 4 GiB"),
+                        );
                         result.last_end = result.end + size;
                     }
                     result.end += size;
@@ -156,11 +186,17 @@ impl<'a> RecordScanner<'a> {
     }
 
     /// Scans everything after `end`.
-    pub(super) fn scan_tail(&mut self, end: u64, chain: &RecordChain, recycled: bool) -> Result<TailScan> {
+    pub(super) fn scan_tail(
+        &mut self,
+        end: u64,
+        chain: &RecordChain,
+        recycled: bool,
+    ) -> Result<TailScan> {
         let mut result = TailScan::default();
         let mut torn_end = end;
         if self.starts_next_record(end, chain)? {
-            let size = record::peek_size(self.get(end, 4)?).unwrap_or(RECORD_HEADER_BYTES + CRC_BYTES);
+            let size =
+                record::peek_size(self.get(end, 4)?).unwrap_or(RECORD_HEADER_BYTES + CRC_BYTES);
             torn_end = (end + size as u64).min(self.len);
         }
         let mut prefix_crcs = None;
@@ -202,7 +238,11 @@ impl<'a> RecordScanner<'a> {
             return Ok(false);
         }
         let header = record::decode_header(bytes);
-        Ok(header.previous_crc == chain.crc && Some(header.index) == chain.next && header.kind != 0)
+        Ok(
+            header.previous_crc == chain.crc
+                && Some(header.index) == chain.next
+                && header.kind != 0,
+        )
     }
 
     /// A cheap check before the checksum. A record after `end` must have a plausible header, since
@@ -219,17 +259,29 @@ impl<'a> RecordScanner<'a> {
             return Ok(false);
         }
         if header.kind == MARK {
-            return Ok(size == Ok(MARK_BYTES) && (header.term, header.index) == (Term(0), LogIndex(0)));
+            return Ok(
+                size == Ok(MARK_BYTES) && (header.term, header.index) == (Term(0), LogIndex(0))
+            );
         }
-        let next = chain.next.expect("the segment header sets the next index").0;
+        let next = chain
+            .next
+            .expect("the segment header sets the next index")
+            .0;
         let max_skipped = (at - end) / MARK_BYTES as u64;
         let follows = (next..=next.saturating_add(max_skipped)).contains(&header.index.0);
-        Ok((1..MARK).contains(&header.kind) && follows && chain.last.is_none_or(|(term, _)| header.term >= term))
+        Ok((1..MARK).contains(&header.kind)
+            && follows
+            && chain.last.is_none_or(|(term, _)| header.term >= term))
     }
 
     /// Verifies a candidate record's checksum without reading all of it. Crafted lengths can
     /// describe a huge number of overlapping records.
-    fn has_valid_checksum(&mut self, at: u64, end: u64, prefix_crcs: &mut Option<PrefixCrcs>) -> Result<bool> {
+    fn has_valid_checksum(
+        &mut self,
+        at: u64,
+        end: u64,
+        prefix_crcs: &mut Option<PrefixCrcs>,
+    ) -> Result<bool> {
         let (path, read, len) = (self.path, self.read, self.len);
         let read_error = |e| Error::io("read", path, e);
         let prefix_crcs = match prefix_crcs {
@@ -240,7 +292,10 @@ impl<'a> RecordScanner<'a> {
         let crc_at = at + size - CRC_BYTES as u64;
         let mut crc = [0; CRC_BYTES];
         read(crc_at, &mut crc).map_err(read_error)?;
-        Ok(prefix_crcs.crc(at..crc_at, self.seed, read).map_err(read_error)? == u32::from_le_bytes(crc))
+        Ok(prefix_crcs
+            .crc(at..crc_at, self.seed, read)
+            .map_err(read_error)?
+            == u32::from_le_bytes(crc))
     }
 }
 
@@ -265,8 +320,15 @@ mod tests {
             Ok(())
         };
         let last = Some((Term(5), LogIndex(NEXT - 1)));
-        let chain = RecordChain { crc: 3, next: Some(LogIndex(NEXT)), last, ..RecordChain::default() };
-        let result = RecordScanner::new(Path::new("test"), SEED, segment.len() as u64, &read).scan_tail(END, &chain, true).unwrap();
+        let chain = RecordChain {
+            crc: 3,
+            next: Some(LogIndex(NEXT)),
+            last,
+            ..RecordChain::default()
+        };
+        let result = RecordScanner::new(Path::new("test"), SEED, segment.len() as u64, &read)
+            .scan_tail(END, &chain, true)
+            .unwrap();
         (result, bytes_read.get())
     }
 
@@ -275,7 +337,13 @@ mod tests {
     fn crafted(bytes: u64, size: usize, index: u64) -> Vec<u8> {
         let mut segment = vec![0; bytes as usize];
         for at in (END..bytes - 64).step_by(32) {
-            let header = RecordHeader { kind: 1, term: Term(5), index: LogIndex(index), durable_offset: 0, previous_crc: 0 };
+            let header = RecordHeader {
+                kind: 1,
+                term: Term(5),
+                index: LogIndex(index),
+                durable_offset: 0,
+                previous_crc: 0,
+            };
             let payload = size - RECORD_HEADER_BYTES - CRC_BYTES;
             segment[at as usize..at as usize + 32].copy_from_slice(&header.encode(payload)[..32]);
         }
@@ -295,29 +363,87 @@ mod tests {
         // An implausible index, and one that an attacker guessed correctly.
         for (index, times) in [(7, 3), (NEXT, 8)] {
             let (result, bytes_read) = scan_tail_of(&crafted(BYTES, SIZE, index));
-            assert!(result.durability_proof.is_none() && result.is_dirty, "index {index}");
-            assert!(bytes_read as u64 <= times * BYTES, "index {index}: {bytes_read} bytes were read");
+            assert!(
+                result.durability_proof.is_none() && result.is_dirty,
+                "index {index}"
+            );
+            assert!(
+                bytes_read as u64 <= times * BYTES,
+                "index {index}: {bytes_read} bytes were read"
+            );
         }
     }
 
     #[test]
     fn record_or_mark_in_crafted_tail_is_found() {
         let at = END + 64 * 1024;
-        let record = RecordHeader { kind: 1, term: Term(6), index: LogIndex(NEXT + 4), durable_offset: END + 8, previous_crc: 9 };
-        let mark = RecordHeader { kind: MARK, term: Term(0), index: LogIndex(0), ..record };
-        for (header, payload) in [(record, &[7; 5_000][..]), (RecordHeader { term: Term(5), ..record }, &[]), (mark, &[])] {
+        let record = RecordHeader {
+            kind: 1,
+            term: Term(6),
+            index: LogIndex(NEXT + 4),
+            durable_offset: END + 8,
+            previous_crc: 9,
+        };
+        let mark = RecordHeader {
+            kind: MARK,
+            term: Term(0),
+            index: LogIndex(0),
+            ..record
+        };
+        for (header, payload) in [
+            (record, &[7; 5_000][..]),
+            (
+                RecordHeader {
+                    term: Term(5),
+                    ..record
+                },
+                &[],
+            ),
+            (mark, &[]),
+        ] {
             let mut segment = crafted(256 * 1024, 128 * 1024, NEXT);
             put(&mut segment, at, header, payload);
-            assert_eq!(scan_tail_of(&segment).0.durability_proof, Some(at), "{header:?}");
+            assert_eq!(
+                scan_tail_of(&segment).0.durability_proof,
+                Some(at),
+                "{header:?}"
+            );
             // Simulate a record of another epoch.
             segment[at as usize + 36] ^= 1;
-            assert_eq!(scan_tail_of(&segment).0.durability_proof, None, "{header:?}");
+            assert_eq!(
+                scan_tail_of(&segment).0.durability_proof,
+                None,
+                "{header:?}"
+            );
         }
         // The missing record may be the first after the end, and the surviving one the second.
         let mut segment = vec![0; 64 * 1024];
-        put(&mut segment, END + MARK_BYTES as u64, RecordHeader { index: LogIndex(NEXT + 1), ..record }, &[]);
-        assert_eq!(scan_tail_of(&segment).0.durability_proof, Some(END + MARK_BYTES as u64));
-        put(&mut segment, END + MARK_BYTES as u64, RecordHeader { index: LogIndex(NEXT + 2), ..record }, &[]);
-        assert_eq!(scan_tail_of(&segment).0.durability_proof, None, "two records cannot fit before it");
+        put(
+            &mut segment,
+            END + MARK_BYTES as u64,
+            RecordHeader {
+                index: LogIndex(NEXT + 1),
+                ..record
+            },
+            &[],
+        );
+        assert_eq!(
+            scan_tail_of(&segment).0.durability_proof,
+            Some(END + MARK_BYTES as u64)
+        );
+        put(
+            &mut segment,
+            END + MARK_BYTES as u64,
+            RecordHeader {
+                index: LogIndex(NEXT + 2),
+                ..record
+            },
+            &[],
+        );
+        assert_eq!(
+            scan_tail_of(&segment).0.durability_proof,
+            None,
+            "two records cannot fit before it"
+        );
     }
 }

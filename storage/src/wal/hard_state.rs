@@ -53,7 +53,12 @@ impl HardStateSlot {
         out.extend_from_slice(&FORMAT.to_le_bytes());
         out.extend_from_slice(&(self.blob.len() as u32).to_le_bytes());
         out.extend_from_slice(&self.identity.to_le_bytes());
-        for number in [self.counter, self.durable_end, truncation_segment, truncation_offset] {
+        for number in [
+            self.counter,
+            self.durable_end,
+            truncation_segment,
+            truncation_offset,
+        ] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&self.blob);
@@ -65,16 +70,28 @@ impl HardStateSlot {
 
     /// Decodes a slot. Returns `None` if it is torn, corrupt or was never written.
     fn decode(bytes: &[u8], path: &Path) -> Result<Option<HardStateSlot>> {
-        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"));
-        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"));
+        let u32_at = |offset: usize| {
+            u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
+        };
+        let u64_at = |offset: usize| {
+            u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
+        };
         if &bytes[..8] != MAGIC || crc32c::crc32c(&bytes[..CRC_OFFSET]) != u32_at(CRC_OFFSET) {
             return Ok(None);
         }
         let version = u32_at(8);
         if version > FORMAT {
-            return Err(Error::NewerFormat { path: path.to_owned(), found: version, supported: FORMAT });
+            return Err(Error::NewerFormat {
+                path: path.to_owned(),
+                found: version,
+                supported: FORMAT,
+            });
         }
-        let Some(blob) = bytes[..CRC_OFFSET].get(BLOB_OFFSET..BLOB_OFFSET.saturating_add(u32_at(12) as usize)) else { return Ok(None) };
+        let Some(blob) =
+            bytes[..CRC_OFFSET].get(BLOB_OFFSET..BLOB_OFFSET.saturating_add(u32_at(12) as usize))
+        else {
+            return Ok(None);
+        };
         let truncation = (u64_at(48) != 0).then(|| (u64_at(48), u64_at(56)));
         Ok(Some(HardStateSlot {
             identity: u128::from_le_bytes(bytes[16..32].try_into().expect("sixteen bytes")),
@@ -106,12 +123,25 @@ impl HardStateFile {
     pub(super) fn create(fs: &dyn FileSystem, dir: &Path, identity: u128) -> Result<HardStateFile> {
         let path = HardStateFile::path_in(dir);
         let temp_path = dir.join("hard_state.new");
-        let file = fs.open_segment(&temp_path, FILE_BYTES).map_err(|e| Error::io("create", &temp_path, e))?;
-        let mut state =
-            HardStateFile { file, path: temp_path.clone(), saved: HardStateSlot { identity, ..HardStateSlot::default() }, first_slot: 0 };
+        let file = fs
+            .open_segment(&temp_path, FILE_BYTES)
+            .map_err(|e| Error::io("create", &temp_path, e))?;
+        let mut state = HardStateFile {
+            file,
+            path: temp_path.clone(),
+            saved: HardStateSlot {
+                identity,
+                ..HardStateSlot::default()
+            },
+            first_slot: 0,
+        };
         state.save(|_| {})?;
-        fs.rename(&temp_path, &path).map_err(|e| Error::io("rename", &temp_path, e))?;
-        fs.sync_dir(dir).map_err(|e| Error::SyncFailed { path: dir.to_owned(), source: e })?;
+        fs.rename(&temp_path, &path)
+            .map_err(|e| Error::io("rename", &temp_path, e))?;
+        fs.sync_dir(dir).map_err(|e| Error::SyncFailed {
+            path: dir.to_owned(),
+            source: e,
+        })?;
         state.path = path;
         Ok(state)
     }
@@ -119,9 +149,19 @@ impl HardStateFile {
     /// Opens the file and repairs a stale or corrupt slot.
     pub(super) fn open(fs: &dyn FileSystem, dir: &Path) -> Result<HardStateFile> {
         let path = HardStateFile::path_in(dir);
-        let file = fs.open_segment(&path, FILE_BYTES).map_err(|e| Error::io("open", &path, e))?;
-        let (saved, stale) = current_slot(&path, &read_slots(&path, |offset, bytes| file.read(offset, bytes))?)?;
-        let mut state = HardStateFile { file, path, saved, first_slot: stale.unwrap_or(0) };
+        let file = fs
+            .open_segment(&path, FILE_BYTES)
+            .map_err(|e| Error::io("open", &path, e))?;
+        let (saved, stale) = current_slot(
+            &path,
+            &read_slots(&path, |offset, bytes| file.read(offset, bytes))?,
+        )?;
+        let mut state = HardStateFile {
+            file,
+            path,
+            saved,
+            first_slot: stale.unwrap_or(0),
+        };
         if stale.is_some() {
             state.save(|_| {})?;
         }
@@ -138,7 +178,8 @@ impl HardStateFile {
         let slot_error = slots.iter().position(Option::is_none).map(|slot| Error::Corrupt {
             path,
             offset: slot as u64 * SLOT_BYTES as u64,
-            reason: format!("checksum mismatch in slot {slot}: the other slot is used, but the log cannot be opened if that is lost too (starting the node repairs the slot)"),
+            reason: format!("checksum mismatch in slot {slot}: the other slot is used, but the log cannot be \
+                 opened if that is lost too (starting the node repairs the slot)"),
         });
         Ok((saved, slot_error))
     }
@@ -152,13 +193,22 @@ impl HardStateFile {
     pub(super) fn save(&mut self, change: impl FnOnce(&mut HardStateSlot)) -> Result<()> {
         let mut next = self.saved.clone();
         change(&mut next);
-        assert!(next.blob.len() <= MAX_HARD_STATE_BYTES, "the hard state must not exceed {MAX_HARD_STATE_BYTES} bytes");
+        assert!(
+            next.blob.len() <= MAX_HARD_STATE_BYTES,
+            "the hard state must not exceed {MAX_HARD_STATE_BYTES} bytes"
+        );
         next.counter += 1;
         let bytes = next.encode();
         for slot in [self.first_slot, 1 - self.first_slot] {
             let offset = slot * SLOT_BYTES as u64;
-            let written = self.file.write_at(offset, &bytes).and_then(|()| self.file.sync(offset, SLOT_BYTES as u64));
-            written.map_err(|e| Error::SyncFailed { path: self.path.clone(), source: e })?;
+            let written = self
+                .file
+                .write_at(offset, &bytes)
+                .and_then(|()| self.file.sync(offset, SLOT_BYTES as u64));
+            written.map_err(|e| Error::SyncFailed {
+                path: self.path.clone(),
+                source: e,
+            })?;
         }
         self.saved = next;
         Ok(())
@@ -166,7 +216,10 @@ impl HardStateFile {
 }
 
 /// Reads both slots. A torn or corrupt slot is `None`.
-fn read_slots(path: &Path, read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> Result<Vec<Option<HardStateSlot>>> {
+fn read_slots(
+    path: &Path,
+    read: impl Fn(u64, &mut [u8]) -> io::Result<()>,
+) -> Result<Vec<Option<HardStateSlot>>> {
     let slot = |slot: u64| {
         let mut bytes = vec![0; SLOT_BYTES];
         read(slot * SLOT_BYTES as u64, &mut bytes).map_err(|e| Error::io("read", path, e))?;
@@ -176,9 +229,21 @@ fn read_slots(path: &Path, read: impl Fn(u64, &mut [u8]) -> io::Result<()>) -> R
 }
 
 /// Returns the current slot, and the index of a slot that differs from it.
-fn current_slot(path: &Path, slots: &[Option<HardStateSlot>]) -> Result<(HardStateSlot, Option<u64>)> {
-    let Some(saved) = slots.iter().flatten().max_by_key(|saved| saved.counter).cloned() else {
-        return Err(Error::Corrupt { path: path.to_owned(), offset: 0, reason: "checksum mismatch in both slots".to_owned() });
+fn current_slot(
+    path: &Path,
+    slots: &[Option<HardStateSlot>],
+) -> Result<(HardStateSlot, Option<u64>)> {
+    let Some(saved) = slots
+        .iter()
+        .flatten()
+        .max_by_key(|saved| saved.counter)
+        .cloned()
+    else {
+        return Err(Error::Corrupt {
+            path: path.to_owned(),
+            offset: 0,
+            reason: "checksum mismatch in both slots".to_owned(),
+        });
     };
     let stale = slots.iter().position(|slot| slot.as_ref() != Some(&saved));
     Ok((saved, stale.map(|slot| slot as u64)))
@@ -206,11 +271,33 @@ mod tests {
             let mut state = create_with_vote(&fs);
             state.save(|s| s.blob = b"vote 2".to_vec()).unwrap();
             let after = fs.power_loss(seed);
-            after.flip_bit(&HardStateFile::path_in(Path::new(DIR)), (seed % 2) * 4096 + seed, 3);
-            assert_eq!(HardStateFile::open(&after, Path::new(DIR)).unwrap().saved().blob, b"vote 2", "seed {seed}");
+            after.flip_bit(
+                &HardStateFile::path_in(Path::new(DIR)),
+                (seed % 2) * 4096 + seed,
+                3,
+            );
+            assert_eq!(
+                HardStateFile::open(&after, Path::new(DIR))
+                    .unwrap()
+                    .saved()
+                    .blob,
+                b"vote 2",
+                "seed {seed}"
+            );
             // The slot was repaired, so corruption of the other one is survivable.
-            after.flip_bit(&HardStateFile::path_in(Path::new(DIR)), ((seed + 1) % 2) * 4096 + seed, 3);
-            assert_eq!(HardStateFile::open(&after, Path::new(DIR)).unwrap().saved().blob, b"vote 2", "seed {seed}");
+            after.flip_bit(
+                &HardStateFile::path_in(Path::new(DIR)),
+                ((seed + 1) % 2) * 4096 + seed,
+                3,
+            );
+            assert_eq!(
+                HardStateFile::open(&after, Path::new(DIR))
+                    .unwrap()
+                    .saved()
+                    .blob,
+                b"vote 2",
+                "seed {seed}"
+            );
         }
     }
 
@@ -221,10 +308,20 @@ mod tests {
                 let fs = FaultInjectionFileSystem::new(seed);
                 let mut state = create_with_vote(&fs);
                 fs.fail_from(n, ErrorKind::Other);
-                assert!(matches!(state.save(|s| s.blob = b"vote 2".to_vec()), Err(Error::SyncFailed { .. })));
+                assert!(matches!(
+                    state.save(|s| s.blob = b"vote 2".to_vec()),
+                    Err(Error::SyncFailed { .. })
+                ));
                 let after = fs.power_loss(seed);
-                let blob = HardStateFile::open(&after, Path::new(DIR)).unwrap().saved().blob.clone();
-                assert!(blob == b"vote 1" || blob == b"vote 2", "seed {seed}, I/O {n}: {blob:?}");
+                let blob = HardStateFile::open(&after, Path::new(DIR))
+                    .unwrap()
+                    .saved()
+                    .blob
+                    .clone();
+                assert!(
+                    blob == b"vote 1" || blob == b"vote 2",
+                    "seed {seed}, I/O {n}: {blob:?}"
+                );
             }
         }
     }
@@ -236,6 +333,9 @@ mod tests {
         let path = HardStateFile::path_in(Path::new(DIR));
         fs.flip_bit(&path, 70, 0);
         fs.flip_bit(&path, 4096 + 70, 0);
-        assert!(matches!(HardStateFile::open(&fs, Path::new(DIR)), Err(Error::Corrupt { .. })));
+        assert!(matches!(
+            HardStateFile::open(&fs, Path::new(DIR)),
+            Err(Error::Corrupt { .. })
+        ));
     }
 }

@@ -44,7 +44,12 @@ pub(super) struct RecordRun {
 
 impl IndexedSegment {
     pub(super) fn new(segment: Arc<LogSegment>, first: LogIndex) -> IndexedSegment {
-        IndexedSegment { segment, first, offsets: Vec::new(), end: HEADER_BYTES }
+        IndexedSegment {
+            segment,
+            first,
+            offsets: Vec::new(),
+            end: HEADER_BYTES,
+        }
     }
 
     /// Returns one past the index of its last record.
@@ -55,14 +60,21 @@ impl IndexedSegment {
     /// Returns an upper bound on the end offset of the `i`-th record. A mark may precede the next
     /// record.
     fn end_of(&self, i: usize) -> u64 {
-        self.offsets.get(i + 1).map_or(self.end, |&next_offset| u64::from(next_offset))
+        self.offsets
+            .get(i + 1)
+            .map_or(self.end, |&next_offset| u64::from(next_offset))
     }
 }
 
 impl WalIndex {
     pub(super) fn push(&mut self, offset: u64, end: u64) {
-        let active = self.segments.back_mut().expect("appending requires an active segment");
-        active.offsets.push(u32::try_from(offset).expect("a segment is smaller than 4 GiB"));
+        let active = self
+            .segments
+            .back_mut()
+            .expect("appending requires an active segment");
+        active
+            .offsets
+            .push(u32::try_from(offset).expect("a segment is smaller than 4 GiB"));
         active.end = end;
     }
 
@@ -77,7 +89,12 @@ impl WalIndex {
 
     /// Returns a prefix of `start..end` that lies in one segment: one record, plus as many as fit
     /// in `max_bytes`.
-    pub(super) fn find_run(&self, start: LogIndex, end: LogIndex, max_bytes: usize) -> Option<RecordRun> {
+    pub(super) fn find_run(
+        &self,
+        start: LogIndex,
+        end: LogIndex,
+        max_bytes: usize,
+    ) -> Option<RecordRun> {
         if start >= end {
             return None;
         }
@@ -93,7 +110,10 @@ impl WalIndex {
         Some(RecordRun {
             segment: indexed.segment.clone(),
             first: start,
-            offsets: indexed.offsets[from..from + count].iter().map(|&o| (u64::from(o) - begin) as usize).collect(),
+            offsets: indexed.offsets[from..from + count]
+                .iter()
+                .map(|&o| (u64::from(o) - begin) as usize)
+                .collect(),
             bytes: begin..indexed.end_of(from + count - 1),
         })
     }

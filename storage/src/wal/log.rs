@@ -19,7 +19,9 @@ use parking_lot::{Mutex, RwLock};
 use super::hard_state::HardStateFile;
 use super::index::{IndexedSegment, WalIndex};
 use super::metrics::WalMetrics;
-use super::record::{self, CRC_BYTES, MARK, MARK_BYTES, MAX_PAYLOAD_BYTES, RECORD_HEADER_BYTES, RecordHeader};
+use super::record::{
+    self, CRC_BYTES, MARK, MARK_BYTES, MAX_PAYLOAD_BYTES, RECORD_HEADER_BYTES, RecordHeader,
+};
 use super::segment::{self, HEADER_BYTES, LogSegment, SegmentFile, SegmentHeader};
 use super::spares::{FreeSegment, SegmentPool};
 use super::syncer::{SegmentJob, Syncer};
@@ -99,12 +101,21 @@ impl WalInner {
     /// for every caller, because it must terminate the process.
     pub(super) fn stopped_error(&self, first: &Error) -> Error {
         match first {
-            Error::SyncFailed { path, source } => {
-                Error::SyncFailed { path: path.clone(), source: io::Error::new(source.kind(), source.to_string()) }
-            }
-            Error::Closed { .. } => Error::Closed { resource: self.name() },
-            Error::Stopped { resource, reason } => Error::Stopped { resource: resource.clone(), reason: reason.clone() },
-            other => Error::Stopped { resource: self.name(), reason: other.to_string() },
+            Error::SyncFailed { path, source } => Error::SyncFailed {
+                path: path.clone(),
+                source: io::Error::new(source.kind(), source.to_string()),
+            },
+            Error::Closed { .. } => Error::Closed {
+                resource: self.name(),
+            },
+            Error::Stopped { resource, reason } => Error::Stopped {
+                resource: resource.clone(),
+                reason: reason.clone(),
+            },
+            other => Error::Stopped {
+                resource: self.name(),
+                reason: other.to_string(),
+            },
         }
     }
 
@@ -113,7 +124,11 @@ impl WalInner {
         let error = match error {
             // Space was reserved in advance, but a copy-on-write file system can still run out.
             // Unlike `DiskFull`, this does not resolve itself.
-            Error::DiskFull { path } => Error::Io { operation: "write", path, source: io::ErrorKind::StorageFull.into() },
+            Error::DiskFull { path } => Error::Io {
+                operation: "write",
+                path,
+                source: io::ErrorKind::StorageFull.into(),
+            },
             error => error,
         };
         let copy = self.stopped_error(&error);
@@ -128,9 +143,22 @@ impl WalInner {
         let mut tail = self.tail.lock();
         let mut next = tail.next;
         for record in records {
-            assert!((1..MARK).contains(&record.kind), "record kind {} is reserved", record.kind);
-            assert!(record.payload.len() <= MAX_PAYLOAD_BYTES, "a payload of {} bytes is too large", record.payload.len());
-            assert!(next.is_none_or(|next| next == record.index), "record {} does not follow {:?}", record.index, tail.next);
+            assert!(
+                (1..MARK).contains(&record.kind),
+                "record kind {} is reserved",
+                record.kind
+            );
+            assert!(
+                record.payload.len() <= MAX_PAYLOAD_BYTES,
+                "a payload of {} bytes is too large",
+                record.payload.len()
+            );
+            assert!(
+                next.is_none_or(|next| next == record.index),
+                "record {} does not follow {:?}",
+                record.index,
+                tail.next
+            );
             next = Some(record.index.next());
         }
         // Acquire all needed segments before writing anything, so that a full disk leaves the WAL
@@ -141,7 +169,8 @@ impl WalInner {
             let size = record::size(record.payload.len());
             if !tail.has_space(size) {
                 let free_segment = new_segments.next().expect("segments were acquired above");
-                self.roll(&mut tail, free_segment, record.index).map_err(|e| self.stop(e))?;
+                self.roll(&mut tail, free_segment, record.index)
+                    .map_err(|e| self.stop(e))?;
             }
             let active = tail.active.clone().expect("the active segment has space");
             let header = RecordHeader {
@@ -152,7 +181,8 @@ impl WalInner {
                 previous_crc: tail.previous_crc,
             };
             let offset = tail.end;
-            tail.write_record(&active, &header, record.payload).map_err(|e| self.stop(Error::io("write", active.current_path(), e)))?;
+            tail.write_record(&active, &header, record.payload)
+                .map_err(|e| self.stop(Error::io("write", active.current_path(), e)))?;
             tail.ends_with_mark = false;
             tail.next = Some(record.index.next());
             self.index.write().push(offset, tail.end);
@@ -162,10 +192,16 @@ impl WalInner {
         self.metrics().appended_records.inc_by(records.len() as u64);
         self.request_preallocation(&mut tail);
         let last = tail.next.map(|next| LogIndex(next.0 - 1));
-        Ok(AppendReceipt { last: last.unwrap_or_default() })
+        Ok(AppendReceipt {
+            last: last.unwrap_or_default(),
+        })
     }
 
-    fn acquire_segments(&self, tail: &WalTail, records: &[NewRecord<'_>]) -> Result<Vec<FreeSegment>> {
+    fn acquire_segments(
+        &self,
+        tail: &WalTail,
+        records: &[NewRecord<'_>],
+    ) -> Result<Vec<FreeSegment>> {
         let mut new_segments: Vec<FreeSegment> = Vec::new();
         let mut position = tail.active.as_ref().map(|active| (active.len(), tail.end));
         for record in records {
@@ -194,15 +230,27 @@ impl WalInner {
         let header = SegmentHeader {
             identity: self.identity,
             number: tail.segment_number + 1,
-            epoch: self.fs.nonce().map_err(|e| Error::io("generate an epoch for", &free_segment.path, e))?,
+            epoch: self
+                .fs
+                .nonce()
+                .map_err(|e| Error::io("generate an epoch for", &free_segment.path, e))?,
             first,
             previous_crc: tail.previous_crc,
             length: free_segment.file.len(),
             recycled: free_segment.recycled,
         };
-        free_segment.file.write_at(0, &header.encode()).map_err(|e| Error::io("write", &free_segment.path, e))?;
+        free_segment
+            .file
+            .write_at(0, &header.encode())
+            .map_err(|e| Error::io("write", &free_segment.path, e))?;
         let path = segment::segment_path(&self.dir, header.number);
-        let segment = Arc::new(LogSegment::new(SegmentFile::Writable(free_segment.file), path, Some(free_segment.path), &header, 0));
+        let segment = Arc::new(LogSegment::new(
+            SegmentFile::Writable(free_segment.file),
+            path,
+            Some(free_segment.path),
+            &header,
+            0,
+        ));
         if let Some(full) = tail.active.replace(segment.clone()) {
             let end = tail.end;
             tail.unsynced_full.push_back((full, end));
@@ -211,7 +259,10 @@ impl WalInner {
         tail.saved_end = HEADER_BYTES;
         tail.segment_number = header.number;
         tail.preallocation_requested = false;
-        self.index.write().segments.push_back(IndexedSegment::new(segment, first));
+        self.index
+            .write()
+            .segments
+            .push_back(IndexedSegment::new(segment, first));
         Ok(())
     }
 
@@ -241,14 +292,25 @@ impl WalInner {
         let (segments, next) = {
             let tail = self.tail.lock();
             let active = tail.active.iter().map(|active| (active.clone(), tail.end));
-            (tail.unsynced_full.iter().cloned().chain(active).collect::<Vec<_>>(), tail.next)
+            (
+                tail.unsynced_full
+                    .iter()
+                    .cloned()
+                    .chain(active)
+                    .collect::<Vec<_>>(),
+                tail.next,
+            )
         };
         let has_new_segment = segments.iter().any(|(segment, _)| !segment.is_published());
         // Oldest first: a segment gets its final name only after all earlier data is durable.
         for (segment, end) in &segments {
-            self.sync_segment(segment, *end).map_err(|e| Arc::new(self.stop(e)))?;
+            self.sync_segment(segment, *end)
+                .map_err(|e| Arc::new(self.stop(e)))?;
         }
-        self.tail.lock().unsynced_full.retain(|(segment, end)| segment.synced() < *end);
+        self.tail
+            .lock()
+            .unsynced_full
+            .retain(|(segment, end)| segment.synced() < *end);
         if let Some(next) = next {
             self.durable_end.store(next.0, Ordering::Release);
         }
@@ -265,21 +327,35 @@ impl WalInner {
         let mut hard_state = self.hard_state.lock();
         let durable_end = self.durable_end.load(Ordering::Acquire);
         if durable_end > hard_state.saved().durable_end {
-            hard_state.save(|saved| saved.durable_end = durable_end).map_err(|e| self.stop(e))?;
+            hard_state
+                .save(|saved| saved.durable_end = durable_end)
+                .map_err(|e| self.stop(e))?;
         }
         Ok(())
     }
 
     fn sync_segment(&self, segment: &LogSegment, end: u64) -> Result<()> {
-        let failed = |source| Error::SyncFailed { path: segment.current_path().to_owned(), source };
+        let failed = |source| Error::SyncFailed {
+            path: segment.current_path().to_owned(),
+            source,
+        };
         let start = segment.synced();
         if start < end {
             let start_time = Instant::now();
-            segment.writable().sync(start, end - start).map_err(failed)?;
-            self.metrics().sync_duration.observe(start_time.elapsed().as_secs_f64());
+            segment
+                .writable()
+                .sync(start, end - start)
+                .map_err(failed)?;
+            self.metrics()
+                .sync_duration
+                .observe(start_time.elapsed().as_secs_f64());
             self.metrics().syncs.inc();
         }
-        if let Some(temp_path) = segment.temp_path.as_ref().filter(|_| !segment.is_published()) {
+        if let Some(temp_path) = segment
+            .temp_path
+            .as_ref()
+            .filter(|_| !segment.is_published())
+        {
             self.fs.rename(temp_path, &segment.path).map_err(failed)?;
             self.dir_handle.sync().map_err(failed)?;
             segment.set_published();
@@ -296,15 +372,26 @@ impl WalInner {
         }
         let should_save_end = {
             let mut tail = self.tail.lock();
-            let Some(active) = tail.active.clone() else { return Ok(()) };
+            let Some(active) = tail.active.clone() else {
+                return Ok(());
+            };
             let nothing_new = tail.ends_with_mark || tail.end == HEADER_BYTES;
-            if nothing_new || active.synced() != tail.end || tail.end + MARK_BYTES as u64 > active.len() {
+            if nothing_new
+                || active.synced() != tail.end
+                || tail.end + MARK_BYTES as u64 > active.len()
+            {
                 return Ok(());
             }
-            let header =
-                RecordHeader { kind: MARK, term: Term(0), index: LogIndex(0), durable_offset: tail.end, previous_crc: tail.previous_crc };
+            let header = RecordHeader {
+                kind: MARK,
+                term: Term(0),
+                index: LogIndex(0),
+                durable_offset: tail.end,
+                previous_crc: tail.previous_crc,
+            };
             let result = tail.write_record(&active, &header, &[]);
-            result.map_err(|e| Arc::new(self.stop(Error::io("write", active.current_path(), e))))?;
+            result
+                .map_err(|e| Arc::new(self.stop(Error::io("write", active.current_path(), e))))?;
             tail.ends_with_mark = true;
             let should_save_end = tail.end.saturating_sub(tail.saved_end) >= SAVE_DURABLE_END_BYTES;
             if should_save_end {
@@ -322,7 +409,9 @@ impl WalInner {
     pub(super) fn truncate(&self, from: LogIndex) -> Result<()> {
         self.ensure_running()?;
         let _sync_guard = self.sync_lock.lock();
-        let Some(from) = self.truncation_start(from) else { return Ok(()) };
+        let Some(from) = self.truncation_start(from) else {
+            return Ok(());
+        };
         // Publish every segment, so that recovery can find the truncation point.
         self.sync_locked().map_err(|e| self.stopped_error(&e))?;
         let mut tail = self.tail.lock();
@@ -335,20 +424,33 @@ impl WalInner {
             saved.truncation = Some((truncation.last_segment.number, truncation.offset));
         });
         result.map_err(stop)?;
-        let last_segment = self.ensure_writable(&truncation.last_segment).map_err(stop)?;
+        let last_segment = self
+            .ensure_writable(&truncation.last_segment)
+            .map_err(stop)?;
         let previous_crc = {
             let mut header = [0; RECORD_HEADER_BYTES];
-            last_segment.read(truncation.offset, &mut header).map_err(stop)?;
+            last_segment
+                .read(truncation.offset, &mut header)
+                .map_err(stop)?;
             record::decode_header(&header).previous_crc
         };
         let _recycle_guard = self.recycle_lock.lock();
         for segment in truncation.removed.into_iter().rev() {
             self.retire(segment)?;
         }
-        write_zeros(&last_segment, truncation.offset, truncation.end)
-            .map_err(|e| stop(Error::SyncFailed { path: last_segment.path.clone(), source: e }))?;
-        self.hard_state.lock().save(|saved| saved.truncation = None).map_err(stop)?;
-        last_segment.prepare_append_at(truncation.offset).map_err(stop)?;
+        write_zeros(&last_segment, truncation.offset, truncation.end).map_err(|e| {
+            stop(Error::SyncFailed {
+                path: last_segment.path.clone(),
+                source: e,
+            })
+        })?;
+        self.hard_state
+            .lock()
+            .save(|saved| saved.truncation = None)
+            .map_err(stop)?;
+        last_segment
+            .prepare_append_at(truncation.offset)
+            .map_err(stop)?;
         last_segment.set_synced(truncation.offset);
         self.durable_end.store(from.0, Ordering::Release);
         tail.segment_number = last_segment.number;
@@ -376,13 +478,25 @@ impl WalInner {
         let mut index = self.index.write();
         let (position, record_position) = index.locate(from).expect("the record is in the log");
         index.truncations += 1;
-        let removed = index.segments.drain(position + 1..).map(|s| s.segment).collect();
+        let removed = index
+            .segments
+            .drain(position + 1..)
+            .map(|s| s.segment)
+            .collect();
         let last_segment = &mut index.segments[position];
         // Marks may follow the last record.
-        let (offset, end) = (u64::from(last_segment.offsets[record_position]), last_segment.segment.synced());
+        let (offset, end) = (
+            u64::from(last_segment.offsets[record_position]),
+            last_segment.segment.synced(),
+        );
         last_segment.offsets.truncate(record_position);
         last_segment.end = offset;
-        Truncation { last_segment: last_segment.segment.clone(), offset, end, removed }
+        Truncation {
+            last_segment: last_segment.segment.clone(),
+            offset,
+            end,
+            removed,
+        }
     }
 
     /// Returns the segment in writable form, reopening it if it is read-only.
@@ -390,26 +504,46 @@ impl WalInner {
         if segment.is_writable() {
             return Ok(segment.clone());
         }
-        let file = self.fs.open_segment(&segment.path, segment.len()).map_err(|e| Error::io("open", &segment.path, e))?;
+        let file = self
+            .fs
+            .open_segment(&segment.path, segment.len())
+            .map_err(|e| Error::io("open", &segment.path, e))?;
         let reopened = Arc::new(segment.with_writable_file(file));
         let mut index = self.index.write();
-        let indexed = index.segments.back_mut().expect("the truncated segment is the last");
+        let indexed = index
+            .segments
+            .back_mut()
+            .expect("the truncated segment is the last");
         indexed.segment = reopened.clone();
         Ok(reopened)
     }
 
     pub(super) fn purge(self: &Arc<WalInner>, upto: LogIndex) -> Result<()> {
         self.ensure_running()?;
-        if self.index.read().segments.back().is_some_and(|last| upto > last.next_index()) {
+        if self
+            .index
+            .read()
+            .segments
+            .back()
+            .is_some_and(|last| upto > last.next_index())
+        {
             return self.clear();
         }
         let purged: Vec<Arc<LogSegment>> = {
             let tail = self.tail.lock();
             let mut index = self.index.write();
             // Keep the active segment and any segment that is not yet synced.
-            let oldest_unsynced = tail.unsynced_full.front().map(|(segment, _)| segment).or(tail.active.as_ref());
+            let oldest_unsynced = tail
+                .unsynced_full
+                .front()
+                .map(|(segment, _)| segment)
+                .or(tail.active.as_ref());
             let keep = oldest_unsynced.map_or(u64::MAX, |segment| segment.number);
-            let count = index.segments.iter().take_while(|s| s.next_index() <= upto && s.segment.number < keep).count();
+            let count = index
+                .segments
+                .iter()
+                .take_while(|s| s.next_index() <= upto && s.segment.number < keep)
+                .count();
             index.segments.drain(..count).map(|s| s.segment).collect()
         };
         if !purged.is_empty() {
@@ -423,14 +557,20 @@ impl WalInner {
     fn clear(&self) -> Result<()> {
         let _sync_guard = self.sync_lock.lock();
         self.sync_locked().map_err(|e| self.stopped_error(&e))?;
-        self.hard_state.lock().save(|saved| saved.durable_end = 0).map_err(|e| self.stop(e))?;
+        self.hard_state
+            .lock()
+            .save(|saved| saved.durable_end = 0)
+            .map_err(|e| self.stop(e))?;
         let mut tail = self.tail.lock();
         let segments: Vec<Arc<LogSegment>> = {
             let mut index = self.index.write();
             index.truncations += 1;
             index.segments.drain(..).map(|s| s.segment).collect()
         };
-        *tail = WalTail { segment_number: tail.segment_number, ..WalTail::default() };
+        *tail = WalTail {
+            segment_number: tail.segment_number,
+            ..WalTail::default()
+        };
         drop(tail);
         self.durable_end.store(0, Ordering::Release);
         // Retire previously purged segments first. If that fails, removing a later one would leave
@@ -446,8 +586,14 @@ impl WalInner {
 
     /// Rejects further operations and waits for those in progress.
     pub(super) fn close(&self) {
-        let _ = self.stopped.set(Arc::new(Error::Closed { resource: self.name() }));
-        drop((self.sync_lock.lock(), self.prepare_lock.lock(), self.recycle_lock.lock()));
+        let _ = self.stopped.set(Arc::new(Error::Closed {
+            resource: self.name(),
+        }));
+        drop((
+            self.sync_lock.lock(),
+            self.prepare_lock.lock(),
+            self.recycle_lock.lock(),
+        ));
     }
 }
 
@@ -475,28 +621,41 @@ pub(super) fn write_zeros(segment: &LogSegment, start: u64, end: u64) -> io::Res
 
 impl WalTail {
     fn has_space(&self, size: usize) -> bool {
-        self.active.as_ref().is_some_and(|active| LogSegment::fits(active.len(), self.end, size))
+        self.active
+            .as_ref()
+            .is_some_and(|active| LogSegment::fits(active.len(), self.end, size))
     }
 
     /// Returns the unsynced bytes in the active segment.
     pub(super) fn unsynced_bytes(&self) -> u64 {
-        self.active.as_ref().map_or(0, |active| self.end.saturating_sub(active.synced()))
+        self.active
+            .as_ref()
+            .map_or(0, |active| self.end.saturating_sub(active.synced()))
     }
 
     /// Returns the free bytes in the active segment.
     pub(super) fn free_bytes(&self) -> u64 {
-        self.active.as_ref().map_or(0, |active| active.len() - self.end)
+        self.active
+            .as_ref()
+            .map_or(0, |active| active.len() - self.end)
     }
 
     /// Writes a record at the append position.
-    fn write_record(&mut self, active: &LogSegment, header: &RecordHeader, payload: &[u8]) -> io::Result<()> {
+    fn write_record(
+        &mut self,
+        active: &LogSegment,
+        header: &RecordHeader,
+        payload: &[u8],
+    ) -> io::Result<()> {
         let file = active.writable();
         let size = record::size(payload.len());
         let header = header.encode(payload.len());
         let mut trailer = [0; 7 + CRC_BYTES];
         let trailer = &mut trailer[..size - RECORD_HEADER_BYTES - payload.len()];
         let (padding, crc_bytes) = trailer.split_at_mut(trailer.len() - CRC_BYTES);
-        let crc = [&header, payload, padding].into_iter().fold(active.seed, crc32c::crc32c_append);
+        let crc = [&header, payload, padding]
+            .into_iter()
+            .fold(active.seed, crc32c::crc32c_append);
         crc_bytes.copy_from_slice(&crc.to_le_bytes());
         let mut at = self.end;
         for chunk in [&header, payload, trailer] {

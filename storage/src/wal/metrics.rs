@@ -32,7 +32,12 @@ impl Default for WalMetrics {
 impl WalMetrics {
     /// Registers the metrics.
     pub fn register(&self, registry: &mut Registry) {
-        registry.register_with_unit("alluvium_wal_sync_duration", "Duration of a WAL sync", Unit::Seconds, self.sync_duration.clone());
+        registry.register_with_unit(
+            "alluvium_wal_sync_duration",
+            "Duration of a WAL sync",
+            Unit::Seconds,
+            self.sync_duration.clone(),
+        );
         registry.register("alluvium_wal_syncs", "WAL syncs", self.syncs.clone());
         registry.register_with_unit(
             "alluvium_wal_appended",
@@ -40,8 +45,20 @@ impl WalMetrics {
             Unit::Bytes,
             self.appended_bytes.clone(),
         );
-        registry.register("alluvium_wal_appended_records", "Records appended to the WAL", self.appended_records.clone());
-        registry.register("alluvium_wal_segments_created", "WAL segments created and zero-filled", self.segments_created.clone());
-        registry.register("alluvium_wal_segments_recycled", "WAL segments reused after being purged", self.segments_recycled.clone());
+        registry.register(
+            "alluvium_wal_appended_records",
+            "Records appended to the WAL",
+            self.appended_records.clone(),
+        );
+        registry.register(
+            "alluvium_wal_segments_created",
+            "WAL segments created and zero-filled",
+            self.segments_created.clone(),
+        );
+        registry.register(
+            "alluvium_wal_segments_recycled",
+            "WAL segments reused after being purged",
+            self.segments_recycled.clone(),
+        );
     }
 }

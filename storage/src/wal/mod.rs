@@ -167,8 +167,12 @@ impl Wal {
 
     /// Returns whether appending `records` may block because too much data is unsynced.
     pub fn append_may_block(&self, records: &[NewRecord<'_>]) -> bool {
-        let bytes: usize = records.iter().map(|new| record::size(new.payload.len())).sum();
-        self.log.tail.lock().unsynced_bytes() + (bytes + BLOCK_BYTES) as u64 >= MAX_WAITING_BYTES as u64
+        let bytes: usize = records
+            .iter()
+            .map(|new| record::size(new.payload.len()))
+            .sum();
+        self.log.tail.lock().unsynced_bytes() + (bytes + BLOCK_BYTES) as u64
+            >= MAX_WAITING_BYTES as u64
     }
 
     /// Syncs the records up to `upto` on a sync thread, then calls `done` on that thread. The
@@ -177,7 +181,11 @@ impl Wal {
     /// After a failed sync, all later appends and syncs of this WAL fail, and the process must
     /// exit.
     pub fn sync_async(&self, upto: AppendReceipt, done: SyncCallback) {
-        self.log.syncer.request(SyncRequest { log: self.log.clone(), upto: upto.last, done });
+        self.log.syncer.request(SyncRequest {
+            log: self.log.clone(),
+            upto: upto.last,
+            done,
+        });
     }
 
     /// Makes all appended records durable before returning. Use this to order other writes after
@@ -220,18 +228,24 @@ impl Wal {
     /// tail. Call this on clean shutdown; the sync threads also append a mark after 100 ms of
     /// inactivity.
     pub fn write_mark(&mut self) -> Result<()> {
-        self.log.write_mark().map_err(|e| self.log.stopped_error(&e))?;
+        self.log
+            .write_mark()
+            .map_err(|e| self.log.stopped_error(&e))?;
         self.log.save_durable_end()
     }
 
     /// Returns a handle for reserving space concurrently with the owner.
     pub fn space(&self) -> WalSpace {
-        WalSpace { log: self.log.clone() }
+        WalSpace {
+            log: self.log.clone(),
+        }
     }
 
     /// Returns a handle for reading concurrently with the owner.
     pub fn reader(&self) -> WalReader {
-        WalReader { log: self.log.clone() }
+        WalReader {
+            log: self.log.clone(),
+        }
     }
 }
 

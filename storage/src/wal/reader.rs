@@ -31,7 +31,11 @@ impl WalReader {
 
     /// Returns the last index known to be durable.
     pub fn durable_index(&self) -> Option<LogIndex> {
-        self.log.durable_end.load(Ordering::Acquire).checked_sub(1).map(LogIndex)
+        self.log
+            .durable_end
+            .load(Ordering::Acquire)
+            .checked_sub(1)
+            .map(LogIndex)
     }
 
     /// Reads records in `start..end`: the first one, plus as many as fit in `max_bytes` including

@@ -123,10 +123,15 @@ impl fmt::Display for RecordError {
 /// Returns the encoded size of the record at the start of `bytes` from its length field, which is
 /// the amount to read before [`decode`].
 pub fn peek_size(bytes: &[u8]) -> Result<usize, RecordError> {
-    let length = bytes.first_chunk::<4>().map_or(0, |b| u32::from_le_bytes(*b));
+    let length = bytes
+        .first_chunk::<4>()
+        .map_or(0, |b| u32::from_le_bytes(*b));
     match length as usize {
         0 => Err(RecordError::Empty),
-        l if (RECORD_HEADER_BYTES + CRC_BYTES..=RECORD_HEADER_BYTES + CRC_BYTES + MAX_PAYLOAD_BYTES).contains(&l) => {
+        l if (RECORD_HEADER_BYTES + CRC_BYTES
+            ..=RECORD_HEADER_BYTES + CRC_BYTES + MAX_PAYLOAD_BYTES)
+            .contains(&l) =>
+        {
             Ok(l.next_multiple_of(8))
         }
         _ => Err(RecordError::InvalidLength(length)),
@@ -137,7 +142,9 @@ pub fn peek_size(bytes: &[u8]) -> Result<usize, RecordError> {
 pub fn decode(bytes: &[u8], seed: u32) -> Result<DecodedRecord<'_>, RecordError> {
     let size = peek_size(bytes)?;
     let length = read_u32(bytes, 0);
-    let Some(record) = bytes.get(..size) else { return Err(RecordError::InvalidLength(length)) };
+    let Some(record) = bytes.get(..size) else {
+        return Err(RecordError::InvalidLength(length));
+    };
     let header = decode_header(record);
     let kind_is_known = (1..=MARK).contains(&header.kind);
     if !kind_is_known || record[5..8] != [0; 3] {
@@ -147,7 +154,12 @@ pub fn decode(bytes: &[u8], seed: u32) -> Result<DecodedRecord<'_>, RecordError>
     if crc32c::crc32c_append(seed, &record[..size - CRC_BYTES]) != crc {
         return Err(RecordError::ChecksumMismatch);
     }
-    Ok(DecodedRecord { header, payload: &record[RECORD_HEADER_BYTES..length as usize - CRC_BYTES], crc, size })
+    Ok(DecodedRecord {
+        header,
+        payload: &record[RECORD_HEADER_BYTES..length as usize - CRC_BYTES],
+        crc,
+        size,
+    })
 }
 
 /// Decodes a header without validating it. `bytes` must have at least [`RECORD_HEADER_BYTES`].
@@ -188,7 +200,13 @@ mod tests {
 
     use super::*;
 
-    const HEADER: RecordHeader = RecordHeader { kind: 7, term: Term(3), index: LogIndex(41), durable_offset: 4096, previous_crc: 0xfeed };
+    const HEADER: RecordHeader = RecordHeader {
+        kind: 7,
+        term: Term(3),
+        index: LogIndex(41),
+        durable_offset: 4096,
+        previous_crc: 0xfeed,
+    };
 
     proptest! {
         #[test]
@@ -238,7 +256,10 @@ mod tests {
         let bytes = encode(&HEADER, b"abc", seed(1));
         assert_eq!(
             bytes[..36],
-            [43, 0, 0, 0, 7, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 41, 0, 0, 0, 0, 0, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 0xed, 0xfe, 0, 0]
+            [
+                43, 0, 0, 0, 7, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 41, 0, 0, 0, 0, 0, 0, 0, 0, 16, 0,
+                0, 0, 0, 0, 0, 0xed, 0xfe, 0, 0
+            ]
         );
         assert_eq!(&bytes[36..44], b"abc\0\0\0\0\0".get(..8).unwrap());
         assert_eq!(bytes.len(), 48);

@@ -41,18 +41,35 @@ pub(super) struct RecoveredWal {
 }
 
 pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
-    let WalOptions { fs, syncer, dir, first_segment_bytes, max_segment_bytes } = options;
-    assert!(first_segment_bytes >= 2 * HEADER_BYTES && first_segment_bytes <= max_segment_bytes, "invalid segment sizes");
-    assert!(max_segment_bytes <= u64::from(u32::MAX), "segment offsets must fit in 32 bits");
-    fs.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
+    let WalOptions {
+        fs,
+        syncer,
+        dir,
+        first_segment_bytes,
+        max_segment_bytes,
+    } = options;
+    assert!(
+        first_segment_bytes >= 2 * HEADER_BYTES && first_segment_bytes <= max_segment_bytes,
+        "invalid segment sizes"
+    );
+    assert!(
+        max_segment_bytes <= u64::from(u32::MAX),
+        "segment offsets must fit in 32 bits"
+    );
+    fs.create_dir_all(&dir)
+        .map_err(|e| Error::io("create", &dir, e))?;
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        fs.sync_dir(parent).map_err(|e| Error::io("sync", parent, e))?;
+        fs.sync_dir(parent)
+            .map_err(|e| Error::io("sync", parent, e))?;
     }
     let listing = WalDirListing::list(&*fs, &dir)?;
     // A killed process may have renamed a segment without syncing the directory. Future
     // acknowledgements must not depend on an unsynced rename.
     let dir_handle = fs.open_dir(&dir).map_err(|e| Error::io("open", &dir, e))?;
-    dir_handle.sync().map_err(|e| Error::SyncFailed { path: dir.clone(), source: e })?;
+    dir_handle.sync().map_err(|e| Error::SyncFailed {
+        path: dir.clone(),
+        source: e,
+    })?;
     let mut hard_state = match listing.has_hard_state {
         true => HardStateFile::open(&*fs, &dir)?,
         false => create_hard_state(&*fs, &dir, &listing)?,
@@ -75,7 +92,14 @@ pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
                 (indexed, end)
             }
             true => {
-                let last = recover_newest_segment(&*fs, path, *number, identity, &mut chain, hard_state.saved().durable_end)?;
+                let last = recover_newest_segment(
+                    &*fs,
+                    path,
+                    *number,
+                    identity,
+                    &mut chain,
+                    hard_state.saved().durable_end,
+                )?;
                 torn_bytes = last.torn_bytes;
                 (last.indexed, last.end)
             }
@@ -96,7 +120,9 @@ pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
     let info = RecoveryInfo {
         first: chain.first,
         last: chain.last,
-        hard_state: Some(&hard_state.saved().blob).filter(|blob| !blob.is_empty()).map(|blob| blob.clone().into()),
+        hard_state: Some(&hard_state.saved().blob)
+            .filter(|blob| !blob.is_empty())
+            .map(|blob| blob.clone().into()),
         torn_bytes,
     };
     let log = Arc::new(WalInner {
@@ -136,25 +162,43 @@ struct WalDirListing {
 impl WalDirListing {
     /// Lists the directory and removes temporary files left by a crash.
     fn list(fs: &dyn FileSystem, dir: &Path) -> Result<WalDirListing> {
-        let mut listing = WalDirListing { segments: BTreeMap::new(), pool: SegmentPool::default(), has_hard_state: false };
+        let mut listing = WalDirListing {
+            segments: BTreeMap::new(),
+            pool: SegmentPool::default(),
+            has_hard_state: false,
+        };
         for path in fs.list(dir).map_err(|e| Error::io("list", dir, e))? {
             if let Some(number) = segment::parse_segment_number(&path) {
                 listing.segments.insert(number, path);
             } else if let Some(number) = spares::parse_pool_file_number(&path) {
                 listing.pool.last_file_number = listing.pool.last_file_number.max(number);
-                let len = fs.open(&path).and_then(|file| file.len()).map_err(|e| Error::io("open", &path, e))?;
+                let len = fs
+                    .open(&path)
+                    .and_then(|file| file.len())
+                    .map_err(|e| Error::io("open", &path, e))?;
                 listing.pool.unopened.push((path, len));
             } else if path == HardStateFile::path_in(dir) {
                 listing.has_hard_state = true;
             } else if path.extension().is_some_and(|extension| extension == "new") {
-                fs.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
+                fs.remove(&path)
+                    .map_err(|e| Error::io("remove", &path, e))?;
             }
         }
         // Keep the largest pooled segments.
-        listing.pool.unopened.sort_unstable_by_key(|(_, len)| std::cmp::Reverse(*len));
-        let kept = listing.pool.unopened.iter().take(MAX_POOLED_SEGMENTS).filter(|(_, len)| *len >= 2 * HEADER_BYTES).count();
+        listing
+            .pool
+            .unopened
+            .sort_unstable_by_key(|(_, len)| std::cmp::Reverse(*len));
+        let kept = listing
+            .pool
+            .unopened
+            .iter()
+            .take(MAX_POOLED_SEGMENTS)
+            .filter(|(_, len)| *len >= 2 * HEADER_BYTES)
+            .count();
         for (path, _) in listing.pool.unopened.split_off(kept) {
-            fs.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
+            fs.remove(&path)
+                .map_err(|e| Error::io("remove", &path, e))?;
         }
         Ok(listing)
     }
@@ -166,23 +210,48 @@ pub(super) fn ensure_no_records_lost(dir: &Path, durable_end: u64) -> Result<()>
         return Ok(());
     }
     let reason = format!("no segments found, but records before index {durable_end} were durable");
-    Err(Error::Corrupt { path: dir.to_owned(), offset: 0, reason })
+    Err(Error::Corrupt {
+        path: dir.to_owned(),
+        offset: 0,
+        reason,
+    })
 }
 
-fn create_hard_state(fs: &dyn FileSystem, dir: &Path, listing: &WalDirListing) -> Result<HardStateFile> {
+fn create_hard_state(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    listing: &WalDirListing,
+) -> Result<HardStateFile> {
     if !listing.segments.is_empty() {
         // The hard state is created before the first segment, so it has been lost.
-        let reason = "the hard state file, which holds the Raft vote, is missing although segments exist".to_owned();
-        return Err(Error::Corrupt { path: HardStateFile::path_in(dir), offset: 0, reason });
+        let reason =
+            "the hard state file, which holds the Raft vote, is missing although segments exist"
+                .to_owned();
+        return Err(Error::Corrupt {
+            path: HardStateFile::path_in(dir),
+            offset: 0,
+            reason,
+        });
     }
-    let nonce = || fs.nonce().map(u128::from).map_err(|e| Error::io("generate an identity for", dir, e));
+    let nonce = || {
+        fs.nonce()
+            .map(u128::from)
+            .map_err(|e| Error::io("generate an identity for", dir, e))
+    };
     let identity = nonce()? << 64 | nonce()?;
     HardStateFile::create(fs, dir, identity)
 }
 
 /// Completes a truncation that was interrupted by a crash.
-fn finish_truncation(fs: &dyn FileSystem, dir: &Path, hard_state: &mut HardStateFile, segments: &mut BTreeMap<u64, PathBuf>) -> Result<()> {
-    let Some((number, offset)) = hard_state.saved().truncation else { return Ok(()) };
+fn finish_truncation(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    hard_state: &mut HardStateFile,
+    segments: &mut BTreeMap<u64, PathBuf>,
+) -> Result<()> {
+    let Some((number, offset)) = hard_state.saved().truncation else {
+        return Ok(());
+    };
     let Some(path) = segments.get(&number).cloned() else {
         return Err(Error::Corrupt {
             path: segment::segment_path(dir, number),
@@ -191,19 +260,41 @@ fn finish_truncation(fs: &dyn FileSystem, dir: &Path, hard_state: &mut HardState
         });
     };
     for later_path in segments.split_off(&(number + 1)).values() {
-        fs.remove(later_path).map_err(|e| Error::io("remove", later_path, e))?;
+        fs.remove(later_path)
+            .map_err(|e| Error::io("remove", later_path, e))?;
     }
-    let len = fs.open(&path).and_then(|file| file.len()).map_err(|e| Error::io("open", &path, e))?;
-    let file = fs.open_segment(&path, len).map_err(|e| Error::io("open", &path, e))?;
-    let header = read_header(&path, number, hard_state.saved().identity, &|at, buf| file.read(at, buf))?;
-    let segment = LogSegment::new(SegmentFile::Writable(file), path.clone(), None, &header, offset);
-    let failed = |source| Error::SyncFailed { path: path.clone(), source };
+    let len = fs
+        .open(&path)
+        .and_then(|file| file.len())
+        .map_err(|e| Error::io("open", &path, e))?;
+    let file = fs
+        .open_segment(&path, len)
+        .map_err(|e| Error::io("open", &path, e))?;
+    let header = read_header(&path, number, hard_state.saved().identity, &|at, buf| {
+        file.read(at, buf)
+    })?;
+    let segment = LogSegment::new(
+        SegmentFile::Writable(file),
+        path.clone(),
+        None,
+        &header,
+        offset,
+    );
+    let failed = |source| Error::SyncFailed {
+        path: path.clone(),
+        source,
+    };
     write_zeros(&segment, offset, len).map_err(failed)?;
     fs.sync_dir(dir).map_err(failed)?;
     hard_state.save(|saved| saved.truncation = None)
 }
 
-fn read_header(path: &Path, number: u64, identity: u128, read: ReadFn<'_>) -> Result<SegmentHeader> {
+fn read_header(
+    path: &Path,
+    number: u64,
+    identity: u128,
+    read: ReadFn<'_>,
+) -> Result<SegmentHeader> {
     let mut bytes = [0; HEADER_BYTES as usize];
     match read(0, &mut bytes) {
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
@@ -217,11 +308,22 @@ fn read_header(path: &Path, number: u64, identity: u128, read: ReadFn<'_>) -> Re
     }
     let header = SegmentHeader::decode(&bytes, path)?;
     if header.identity != identity {
-        return Err(Error::Corrupt { path: path.to_owned(), offset: 16, reason: "the segment belongs to another WAL".to_owned() });
+        return Err(Error::Corrupt {
+            path: path.to_owned(),
+            offset: 16,
+            reason: "the segment belongs to another WAL".to_owned(),
+        });
     }
     if header.number != number {
-        let reason = format!("the header has segment number {}, which does not match the file name", header.number);
-        return Err(Error::Corrupt { path: path.to_owned(), offset: 32, reason });
+        let reason = format!(
+            "the header has segment number {}, which does not match the file name",
+            header.number
+        );
+        return Err(Error::Corrupt {
+            path: path.to_owned(),
+            offset: 32,
+            reason,
+        });
     }
     Ok(header)
 }
@@ -238,8 +340,22 @@ fn recover_sealed_segment(
     let read = |at, buf: &mut [u8]| file.read_exact_at(buf, at);
     let (header, records) = scan_sealed_segment(path, number, identity, chain, len, &read)?;
     let end = records.end;
-    let segment = LogSegment::new(SegmentFile::ReadOnly { file: file.clone(), len }, path.to_owned(), None, &header, end);
-    Ok(IndexedSegment { segment: Arc::new(segment), first: header.first, offsets: records.offsets, end: records.last_end })
+    let segment = LogSegment::new(
+        SegmentFile::ReadOnly {
+            file: file.clone(),
+            len,
+        },
+        path.to_owned(),
+        None,
+        &header,
+        end,
+    );
+    Ok(IndexedSegment {
+        segment: Arc::new(segment),
+        first: header.first,
+        offsets: records.offsets,
+        end: records.last_end,
+    })
 }
 
 /// Scans a segment that is not the newest. Its completeness is checked against the next segment's
@@ -254,7 +370,8 @@ pub(super) fn scan_sealed_segment(
 ) -> Result<(SegmentHeader, SegmentRecords)> {
     let header = read_header(path, number, identity, read)?;
     chain.enter_segment(&header, path)?;
-    let records = RecordScanner::new(path, record::seed(header.epoch), len, read).scan_records(chain)?;
+    let records =
+        RecordScanner::new(path, record::seed(header.epoch), len, read).scan_records(chain)?;
     chain.stop = Some((path.to_owned(), records.end, records.stop));
     Ok((header, records))
 }
@@ -275,28 +392,56 @@ fn recover_newest_segment(
     durable_end: u64,
 ) -> Result<ActiveSegment> {
     let len = segment_len(fs, path)?;
-    let file = fs.open_segment(path, len).map_err(|e| Error::io("open", path, e))?;
+    let file = fs
+        .open_segment(path, len)
+        .map_err(|e| Error::io("open", path, e))?;
     // Opening the segment above dropped stale pages. This handle uses the page cache, because the
     // scan may make many small reads.
     let cached = fs.open(path).map_err(|e| Error::io("open", path, e))?;
     let read = |at, buf: &mut [u8]| cached.read_exact_at(buf, at);
-    let (header, records, tail) = scan_newest_segment(path, number, identity, chain, durable_end, len, &read)?;
-    let segment = LogSegment::new(SegmentFile::Writable(file.clone()), path.to_owned(), None, &header, records.end);
-    let failed = |source| Error::SyncFailed { path: path.to_owned(), source };
+    let (header, records, tail) =
+        scan_newest_segment(path, number, identity, chain, durable_end, len, &read)?;
+    let segment = LogSegment::new(
+        SegmentFile::Writable(file.clone()),
+        path.to_owned(),
+        None,
+        &header,
+        records.end,
+    );
+    let failed = |source| Error::SyncFailed {
+        path: path.to_owned(),
+        source,
+    };
     if tail.is_dirty {
         write_zeros(&segment, records.end, len).map_err(failed)?;
     }
     // A killed process may have left records that were written but not synced.
     file.sync(0, records.end).map_err(failed)?;
     segment.prepare_append_at(records.end)?;
-    let indexed = IndexedSegment { segment: Arc::new(segment), first: header.first, offsets: records.offsets, end: records.last_end };
-    Ok(ActiveSegment { indexed, end: records.end, torn_bytes: tail.torn_bytes })
+    let indexed = IndexedSegment {
+        segment: Arc::new(segment),
+        first: header.first,
+        offsets: records.offsets,
+        end: records.last_end,
+    };
+    Ok(ActiveSegment {
+        indexed,
+        end: records.end,
+        torn_bytes: tail.torn_bytes,
+    })
 }
 
 pub(super) fn segment_len(fs: &dyn FileSystem, path: &Path) -> Result<u64> {
-    let len = fs.open(path).and_then(|file| file.len()).map_err(|e| Error::io("open", path, e))?;
+    let len = fs
+        .open(path)
+        .and_then(|file| file.len())
+        .map_err(|e| Error::io("open", path, e))?;
     if len <= HEADER_BYTES {
-        return Err(Error::Corrupt { path: path.to_owned(), offset: 0, reason: format!("the file is truncated to {len} bytes") });
+        return Err(Error::Corrupt {
+            path: path.to_owned(),
+            offset: 0,
+            reason: format!("the file is truncated to {len} bytes"),
+        });
     }
     Ok(len)
 }
@@ -315,20 +460,41 @@ pub(super) fn scan_newest_segment(
     let header = read_header(path, number, identity, read)?;
     if len < header.length {
         let reason = format!("the file is truncated to {len} of {} bytes", header.length);
-        return Err(Error::Corrupt { path: path.to_owned(), offset: len, reason });
+        return Err(Error::Corrupt {
+            path: path.to_owned(),
+            offset: len,
+            reason,
+        });
     }
     chain.enter_segment(&header, path)?;
     let mut scanner = RecordScanner::new(path, record::seed(header.epoch), len, read);
     let records = scanner.scan_records(chain)?;
     let tail = scanner.scan_tail(records.end, chain, header.recycled)?;
     if let Some(proof) = tail.durability_proof {
-        let reason = format!("{}, but the record at byte {proof} shows that this offset was durable", records.stop);
-        return Err(Error::Corrupt { path: path.to_owned(), offset: records.end, reason });
+        let reason = format!(
+            "{}, but the record at byte {proof} shows that this offset was durable",
+            records.stop
+        );
+        return Err(Error::Corrupt {
+            path: path.to_owned(),
+            offset: records.end,
+            reason,
+        });
     }
-    let expected = chain.next.expect("the segment header sets the next index").0;
+    let expected = chain
+        .next
+        .expect("the segment header sets the next index")
+        .0;
     if durable_end > expected {
-        let reason = format!("{}; record {expected} is missing, but all records before {durable_end} were durable", records.stop);
-        return Err(Error::Corrupt { path: path.to_owned(), offset: records.end, reason });
+        let reason = format!(
+            "{}; record {expected} is missing, but all records before {durable_end} were durable",
+            records.stop
+        );
+        return Err(Error::Corrupt {
+            path: path.to_owned(),
+            offset: records.end,
+            reason,
+        });
     }
     Ok((header, records, tail))
 }

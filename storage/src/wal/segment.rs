@@ -70,11 +70,21 @@ impl SegmentHeader {
         out
     }
 
-    pub(super) fn decode(bytes: &[u8; HEADER_BYTES as usize], path: &Path) -> Result<SegmentHeader> {
-        let corrupt =
-            |offset: usize, reason: &str| Error::Corrupt { path: path.to_owned(), offset: offset as u64, reason: reason.to_owned() };
-        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"));
-        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"));
+    pub(super) fn decode(
+        bytes: &[u8; HEADER_BYTES as usize],
+        path: &Path,
+    ) -> Result<SegmentHeader> {
+        let corrupt = |offset: usize, reason: &str| Error::Corrupt {
+            path: path.to_owned(),
+            offset: offset as u64,
+            reason: reason.to_owned(),
+        };
+        let u32_at = |offset: usize| {
+            u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
+        };
+        let u64_at = |offset: usize| {
+            u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
+        };
         if &bytes[..8] != MAGIC {
             return Err(corrupt(0, "bad magic number: not a WAL segment"));
         }
@@ -83,7 +93,11 @@ impl SegmentHeader {
         }
         let version = u32_at(8);
         if version > FORMAT {
-            return Err(Error::NewerFormat { path: path.to_owned(), found: version, supported: FORMAT });
+            return Err(Error::NewerFormat {
+                path: path.to_owned(),
+                found: version,
+                supported: FORMAT,
+            });
         }
         Ok(SegmentHeader {
             identity: u128::from_le_bytes(bytes[16..32].try_into().expect("sixteen bytes")),
@@ -105,7 +119,11 @@ pub(super) fn segment_path(dir: &Path, number: u64) -> PathBuf {
 /// Parses the segment number from a path. Returns `None` for other files.
 pub(super) fn parse_segment_number(path: &Path) -> Option<u64> {
     let digits = path.file_name()?.to_str()?.strip_suffix(".wal")?;
-    if digits.len() == 20 && digits.bytes().all(|b| b.is_ascii_digit()) { digits.parse().ok() } else { None }
+    if digits.len() == 20 && digits.bytes().all(|b| b.is_ascii_digit()) {
+        digits.parse().ok()
+    } else {
+        None
+    }
 }
 
 /// The file behind a segment. Only the newest segment and those written by this process are
@@ -134,7 +152,13 @@ pub(super) struct LogSegment {
 }
 
 impl LogSegment {
-    pub(super) fn new(file: SegmentFile, path: PathBuf, temp_path: Option<PathBuf>, header: &SegmentHeader, synced: u64) -> LogSegment {
+    pub(super) fn new(
+        file: SegmentFile,
+        path: PathBuf,
+        temp_path: Option<PathBuf>,
+        header: &SegmentHeader,
+        synced: u64,
+    ) -> LogSegment {
         LogSegment {
             file,
             path,
@@ -191,7 +215,9 @@ impl LogSegment {
     /// Prepares the file for appending at `offset`, so that the next append does not wait for a
     /// disk read.
     pub(super) fn prepare_append_at(&self, offset: u64) -> Result<()> {
-        self.writable().write_at(offset, &[]).map_err(|e| Error::io("read", self.current_path(), e))
+        self.writable()
+            .write_at(offset, &[])
+            .map_err(|e| Error::io("read", self.current_path(), e))
     }
 
     pub(super) fn read(&self, offset: u64, buf: &mut [u8]) -> Result<()> {
@@ -252,11 +278,20 @@ mod tests {
 
     #[test]
     fn header_round_trips_and_detects_every_corrupt_byte() {
-        assert_eq!(SegmentHeader::decode(&bytes(), Path::new("x")).unwrap(), HEADER);
+        assert_eq!(
+            SegmentHeader::decode(&bytes(), Path::new("x")).unwrap(),
+            HEADER
+        );
         for byte in 0..bytes().len() {
             let mut bad = bytes();
             bad[byte] ^= 4;
-            assert!(matches!(SegmentHeader::decode(&bad, Path::new("x")), Err(Error::Corrupt { .. })), "byte {byte}");
+            assert!(
+                matches!(
+                    SegmentHeader::decode(&bad, Path::new("x")),
+                    Err(Error::Corrupt { .. })
+                ),
+                "byte {byte}"
+            );
         }
     }
 
@@ -267,7 +302,11 @@ mod tests {
         let crc = crc32c::crc32c(&newer[..CRC_OFFSET]);
         newer[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         match SegmentHeader::decode(&newer, Path::new("x")) {
-            Err(Error::NewerFormat { found, supported: known, .. }) => assert_eq!((found, known), (FORMAT + 1, FORMAT)),
+            Err(Error::NewerFormat {
+                found,
+                supported: known,
+                ..
+            }) => assert_eq!((found, known), (FORMAT + 1, FORMAT)),
             other => panic!("{other:?}"),
         }
     }
@@ -276,7 +315,13 @@ mod tests {
     fn segment_number_is_parsed_from_its_name() {
         let dir = Path::new("log");
         assert_eq!(parse_segment_number(&segment_path(dir, 42)), Some(42));
-        for other in ["spare-3", "spare-3.new", "00000000000000000042.tmp", "42.wal", "hard_state"] {
+        for other in [
+            "spare-3",
+            "spare-3.new",
+            "00000000000000000042.tmp",
+            "42.wal",
+            "hard_state",
+        ] {
             assert_eq!(parse_segment_number(&dir.join(other)), None, "{other}");
         }
     }

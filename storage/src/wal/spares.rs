@@ -56,7 +56,11 @@ impl SegmentPool {
                 Ok(segment) => {
                     let len = segment.len();
                     match segment.into_writable() {
-                        Some(file) => self.ready.push(FreeSegment { file, path, recycled: true }),
+                        Some(file) => self.ready.push(FreeSegment {
+                            file,
+                            path,
+                            recycled: true,
+                        }),
                         None => self.unopened.push((path, len)),
                     }
                 }
@@ -68,13 +72,17 @@ impl SegmentPool {
     /// Takes the largest ready segment of at least `min_bytes`.
     fn take(&mut self, min_bytes: u64) -> Option<FreeSegment> {
         self.refresh();
-        let best = (0..self.ready.len()).filter(|&i| self.ready[i].file.len() >= min_bytes).max_by_key(|&i| self.ready[i].file.len())?;
+        let best = (0..self.ready.len())
+            .filter(|&i| self.ready[i].file.len() >= min_bytes)
+            .max_by_key(|&i| self.ready[i].file.len())?;
         Some(self.ready.swap_remove(best))
     }
 
     fn has(&mut self, min_bytes: u64) -> bool {
         self.refresh();
-        self.ready.iter().any(|free_segment| free_segment.file.len() >= min_bytes)
+        self.ready
+            .iter()
+            .any(|free_segment| free_segment.file.len() >= min_bytes)
     }
 
     fn count(&self) -> usize {
@@ -83,7 +91,9 @@ impl SegmentPool {
 
     /// Takes the largest unopened file of at least `min_bytes`.
     fn take_unopened(&mut self, min_bytes: u64) -> Option<(PathBuf, u64)> {
-        let best = (0..self.unopened.len()).filter(|&i| self.unopened[i].1 >= min_bytes).max_by_key(|&i| self.unopened[i].1)?;
+        let best = (0..self.unopened.len())
+            .filter(|&i| self.unopened[i].1 >= min_bytes)
+            .max_by_key(|&i| self.unopened[i].1)?;
         Some(self.unopened.swap_remove(best))
     }
 
@@ -91,20 +101,29 @@ impl SegmentPool {
     /// back a reservation.
     fn take_shorter_than(&mut self, len: u64) -> Option<PathBuf> {
         self.refresh();
-        if let Some(i) = (0..self.unopened.len()).min_by_key(|&i| self.unopened[i].1).filter(|&i| self.unopened[i].1 < len) {
+        if let Some(i) = (0..self.unopened.len())
+            .min_by_key(|&i| self.unopened[i].1)
+            .filter(|&i| self.unopened[i].1 < len)
+        {
             return Some(self.unopened.swap_remove(i).0);
         }
         let shortest = (0..self.ready.len()).min_by_key(|&i| self.ready[i].file.len())?;
-        (self.ready.len() > 1 && self.ready[shortest].file.len() < len).then(|| self.ready.swap_remove(shortest).path)
+        (self.ready.len() > 1 && self.ready[shortest].file.len() < len)
+            .then(|| self.ready.swap_remove(shortest).path)
     }
 
     /// Takes all files without readers for deletion, except one: the largest ready one, which may
     /// back a reservation, or else the largest unopened one.
     fn take_all_but_one(&mut self) -> Vec<PathBuf> {
         self.refresh();
-        self.ready.sort_by_key(|free_segment| Reverse(free_segment.file.len()));
+        self.ready
+            .sort_by_key(|free_segment| Reverse(free_segment.file.len()));
         self.unopened.sort_by_key(|(_, len)| Reverse(*len));
-        let (ready, unopened) = if self.ready.is_empty() { (0, self.unopened.len().min(1)) } else { (1, 0) };
+        let (ready, unopened) = if self.ready.is_empty() {
+            (0, self.unopened.len().min(1))
+        } else {
+            (1, 0)
+        };
         self.ready
             .drain(ready..)
             .map(|free_segment| free_segment.path)
@@ -120,7 +139,11 @@ impl SegmentPool {
 
 /// Parses the number from a pooled file's path. Returns `None` for other files.
 pub(super) fn parse_pool_file_number(path: &Path) -> Option<u64> {
-    path.file_name()?.to_str()?.strip_prefix("spare-")?.parse().ok()
+    path.file_name()?
+        .to_str()?
+        .strip_prefix("spare-")?
+        .parse()
+        .ok()
 }
 
 impl WalInner {
@@ -150,7 +173,9 @@ impl WalInner {
         match self.open_or_create_free_segment(len) {
             Ok(free_segment) => self.pool.lock().ready.push(free_segment),
             // Not fatal: the append that needs the segment retries and reports the error.
-            Err(e) => tracing::warn!(log = %self.dir.display(), error = %e, "could not preallocate WAL segment"),
+            Err(e) => {
+                tracing::warn!(log = %self.dir.display(), error = %e, "could not preallocate WAL segment")
+            }
         }
     }
 
@@ -163,7 +188,9 @@ impl WalInner {
     /// Like `has_space`, but does not block. Returns `false` during a truncation, which takes
     /// several syncs.
     pub(super) fn has_space_nonblocking(&self, bytes: u64) -> bool {
-        self.tail.try_lock_for(TAIL_LOCK_TIMEOUT).is_some_and(|tail| self.has_space_locked(&tail, bytes))
+        self.tail
+            .try_lock_for(TAIL_LOCK_TIMEOUT)
+            .is_some_and(|tail| self.has_space_locked(&tail, bytes))
     }
 
     fn has_space_locked(&self, tail: &WalTail, bytes: u64) -> bool {
@@ -186,7 +213,8 @@ impl WalInner {
         }
         // Rare, because `request_preallocation` has normally triggered creation of a larger
         // segment.
-        let free_segment = self.open_or_create_free_segment(min_segment_bytes(bytes).max(self.first_segment_bytes))?;
+        let free_segment = self
+            .open_or_create_free_segment(min_segment_bytes(bytes).max(self.first_segment_bytes))?;
         self.pool.lock().ready.push(free_segment);
         Ok(())
     }
@@ -194,11 +222,21 @@ impl WalInner {
     /// Opens a large enough pooled file left by an earlier process, or creates a new one.
     fn open_or_create_free_segment(&self, len: u64) -> Result<FreeSegment> {
         let unopened = self.pool.lock().take_unopened(len);
-        let Some((path, len)) = unopened else { return self.create_free_segment(len) };
+        let Some((path, len)) = unopened else {
+            return self.create_free_segment(len);
+        };
         match self.fs.open_segment(&path, len) {
-            Ok(file) => Ok(FreeSegment { file, path, recycled: true }),
+            Ok(file) => Ok(FreeSegment {
+                file,
+                path,
+                recycled: true,
+            }),
             // File descriptor exhaustion is transient, so keep the file.
-            Err(e) if [Errno::MFILE, Errno::NFILE].iter().any(|full| e.raw_os_error() == Some(full.raw_os_error())) => {
+            Err(e)
+                if [Errno::MFILE, Errno::NFILE]
+                    .iter()
+                    .any(|full| e.raw_os_error() == Some(full.raw_os_error())) =>
+            {
                 self.pool.lock().unopened.push((path.clone(), len));
                 Err(Error::io("open", path, e))
             }
@@ -216,17 +254,28 @@ impl WalInner {
         let temp_path = path.with_extension("new");
         // Use a temporary name until the file is complete. The next open removes a partial file
         // left by a crash.
-        let file = self.fs.open_segment(&temp_path, len).map_err(|e| Error::io("create", &temp_path, e))?;
-        self.fs.rename(&temp_path, &path).map_err(|e| Error::io("rename", &temp_path, e))?;
+        let file = self
+            .fs
+            .open_segment(&temp_path, len)
+            .map_err(|e| Error::io("create", &temp_path, e))?;
+        self.fs
+            .rename(&temp_path, &path)
+            .map_err(|e| Error::io("rename", &temp_path, e))?;
         self.metrics().segments_created.inc();
-        Ok(FreeSegment { file, path, recycled: false })
+        Ok(FreeSegment {
+            file,
+            path,
+            recycled: false,
+        })
     }
 
     /// Retires the segments that `purge` removed from the index. Runs on the background thread.
     pub(super) fn recycle_purged(&self) {
         let _recycle_guard = self.recycle_lock.lock();
         while self.ensure_running().is_ok() {
-            let Some(oldest) = self.pool.lock().purged.first().cloned() else { return };
+            let Some(oldest) = self.pool.lock().purged.first().cloned() else {
+                return;
+            };
             if self.retire(oldest.clone()).is_err() {
                 return;
             }
@@ -241,18 +290,36 @@ impl WalInner {
         let (pool_path, evicted) = {
             let mut pool = self.pool.lock();
             let is_full = pool.count() >= MAX_POOLED_SEGMENTS;
-            let evicted = if is_full { pool.take_shorter_than(segment.len()) } else { None };
-            ((!is_full || evicted.is_some()).then(|| pool.next_path(&self.dir)), evicted)
+            let evicted = if is_full {
+                pool.take_shorter_than(segment.len())
+            } else {
+                None
+            };
+            (
+                (!is_full || evicted.is_some()).then(|| pool.next_path(&self.dir)),
+                evicted,
+            )
         };
         let path = &segment.path;
         match &pool_path {
-            Some(pool_path) => self.fs.rename(path, pool_path).map_err(|e| self.stop(Error::io("rename", path, e)))?,
-            None => self.fs.remove(path).map_err(|e| self.stop(Error::io("remove", path, e)))?,
+            Some(pool_path) => self
+                .fs
+                .rename(path, pool_path)
+                .map_err(|e| self.stop(Error::io("rename", path, e)))?,
+            None => self
+                .fs
+                .remove(path)
+                .map_err(|e| self.stop(Error::io("remove", path, e)))?,
         }
         if let Some(shorter) = evicted {
             self.remove_pool_file(&shorter);
         }
-        self.dir_handle.sync().map_err(|e| self.stop(Error::SyncFailed { path: self.dir.clone(), source: e }))?;
+        self.dir_handle.sync().map_err(|e| {
+            self.stop(Error::SyncFailed {
+                path: self.dir.clone(),
+                source: e,
+            })
+        })?;
         if let Some(pool_path) = pool_path {
             self.pool.lock().in_use.push((segment, pool_path));
         }
@@ -308,7 +375,13 @@ mod tests {
 
     fn append(wal: &mut Wal, indexes: std::ops::Range<u64>, byte: u8) {
         for index in indexes {
-            wal.append(&[NewRecord { kind: 1, term: Term(1), index: LogIndex(index), payload: &[byte; 1000] }]).unwrap();
+            wal.append(&[NewRecord {
+                kind: 1,
+                term: Term(1),
+                index: LogIndex(index),
+                payload: &[byte; 1000],
+            }])
+            .unwrap();
         }
         wal.sync().unwrap();
     }
@@ -318,7 +391,12 @@ mod tests {
         let fs = FaultInjectionFileSystem::new(1);
         append(&mut open(&fs), 0..20, 1);
         let mut wal = open(&fs);
-        let run = wal.log.index.read().find_run(LogIndex(0), LogIndex(20), usize::MAX).unwrap();
+        let run = wal
+            .log
+            .index
+            .read()
+            .find_run(LogIndex(0), LogIndex(20), usize::MAX)
+            .unwrap();
         let read = || {
             let mut bytes = vec![0; (run.bytes.end - run.bytes.start) as usize];
             run.segment.read(run.bytes.start, &mut bytes).unwrap();
@@ -331,13 +409,22 @@ mod tests {
         drop(run);
         let recycled = wal.log.metrics().segments_recycled.get();
         append(&mut wal, 60..100, 3);
-        assert!(wal.log.metrics().segments_recycled.get() > recycled, "the segment must be reused once it has no readers");
+        assert!(
+            wal.log.metrics().segments_recycled.get() > recycled,
+            "the segment must be reused once it has no readers"
+        );
     }
 
     #[test]
     fn reserved_space_survives_shrinking_the_pool() {
         let fs = FaultInjectionFileSystem::new(1);
-        let pooled_count = || fs.list(Path::new("log")).unwrap().iter().filter(|path| parse_pool_file_number(path).is_some()).count();
+        let pooled_count = || {
+            fs.list(Path::new("log"))
+                .unwrap()
+                .iter()
+                .filter(|path| parse_pool_file_number(path).is_some())
+                .count()
+        };
         for reopens in [false, true] {
             let mut wal = open(&fs);
             let first = u64::from(reopens) * 1_000;
@@ -364,8 +451,14 @@ mod tests {
         let mut wal = open_with(&fs, 16 * SEGMENT_BYTES);
         append(&mut wal, 0..700, 1);
         wal.purge(LogIndex(700)).unwrap();
-        let pooled_paths = fs.list(Path::new("log")).unwrap().into_iter().filter(|path| parse_pool_file_number(path).is_some());
-        let lengths: Vec<u64> = pooled_paths.map(|path| fs.open(&path).unwrap().len().unwrap()).collect();
+        let pooled_paths = fs
+            .list(Path::new("log"))
+            .unwrap()
+            .into_iter()
+            .filter(|path| parse_pool_file_number(path).is_some());
+        let lengths: Vec<u64> = pooled_paths
+            .map(|path| fs.open(&path).unwrap().len().unwrap())
+            .collect();
         assert_eq!(lengths, [16 * SEGMENT_BYTES; MAX_POOLED_SEGMENTS]);
     }
 
@@ -382,15 +475,24 @@ mod tests {
                 wal.space().reserve(SEGMENT_BYTES * 3 / 4).unwrap();
                 append(&mut wal, index..index + 1, 1);
             }
-            wal.purge(LogIndex((round * 20).saturating_sub(100))).unwrap();
+            wal.purge(LogIndex((round * 20).saturating_sub(100)))
+                .unwrap();
             if round == 20 {
                 created_after_warmup = created(&wal);
             }
         }
-        assert_eq!(wal.log.tail.lock().active.as_ref().unwrap().len(), 8 * SEGMENT_BYTES);
+        assert_eq!(
+            wal.log.tail.lock().active.as_ref().unwrap().len(),
+            8 * SEGMENT_BYTES
+        );
         assert_eq!(created(&wal), created_after_warmup);
         drop(wal);
-        let files = fs.list(Path::new("log")).unwrap().into_iter().filter(|path| parse_pool_file_number(path).is_some()).count();
+        let files = fs
+            .list(Path::new("log"))
+            .unwrap()
+            .into_iter()
+            .filter(|path| parse_pool_file_number(path).is_some())
+            .count();
         assert!(files <= MAX_POOLED_SEGMENTS, "{files}");
     }
 }

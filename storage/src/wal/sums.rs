@@ -38,16 +38,26 @@ impl PrefixCrcs {
             }
             offset += bytes.len() as u64;
         }
-        Ok(PrefixCrcs { start: region.start, prefixes })
+        Ok(PrefixCrcs {
+            start: region.start,
+            prefixes,
+        })
     }
 
     /// Returns the checksum of `range`, which must be inside the region, with the initial value
     /// `seed`.
     pub(super) fn crc(&self, range: Range<u64>, seed: u32, read: ReadFn<'_>) -> io::Result<u32> {
         debug_assert!(!range.is_empty(), "a record is never empty");
-        let (from, to) = (self.prefix_crc(range.start, read)?, self.prefix_crc(range.end, read)?);
+        let (from, to) = (
+            self.prefix_crc(range.start, read)?,
+            self.prefix_crc(range.end, read)?,
+        );
         // The common prefix of both checksums cancels out, and the seed replaces it.
-        Ok(crc32c::crc32c_combine(seed ^ from, to, (range.end - range.start) as usize))
+        Ok(crc32c::crc32c_combine(
+            seed ^ from,
+            to,
+            (range.end - range.start) as usize,
+        ))
     }
 
     fn prefix_crc(&self, offset: u64, read: ReadFn<'_>) -> io::Result<u32> {

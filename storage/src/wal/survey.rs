@@ -9,7 +9,9 @@ use super::Record;
 use super::follow::RecordChain;
 use super::hard_state::HardStateFile;
 use super::record;
-use super::recovery::{ensure_no_records_lost, scan_newest_segment, scan_sealed_segment, segment_len};
+use super::recovery::{
+    ensure_no_records_lost, scan_newest_segment, scan_sealed_segment, segment_len,
+};
 use super::segment::{self, HEADER_BYTES, SegmentHeader};
 use crate::disk::FileSystem;
 use crate::{Error, Result};
@@ -55,15 +57,27 @@ impl WalReport {
         for segment in &self.segments {
             let path = &segment.path;
             let bytes = fs.read(path).map_err(|e| Error::io("read", path, e))?;
-            let corrupt = |offset: usize, message: String| Error::Corrupt { path: path.clone(), offset: offset as u64, reason: message };
-            let header = bytes.first_chunk().ok_or_else(|| corrupt(0, "the file is shorter than the segment header".to_owned()))?;
+            let corrupt = |offset: usize, message: String| Error::Corrupt {
+                path: path.clone(),
+                offset: offset as u64,
+                reason: message,
+            };
+            let header = bytes.first_chunk().ok_or_else(|| {
+                corrupt(0, "the file is shorter than the segment header".to_owned())
+            })?;
             let seed = record::seed(SegmentHeader::decode(header, path)?.epoch);
             let mut offset = HEADER_BYTES as usize;
             while offset < segment.used_bytes as usize {
-                let decoded = record::decode(&bytes[offset..], seed).map_err(|reason| corrupt(offset, reason.to_string()))?;
+                let decoded = record::decode(&bytes[offset..], seed)
+                    .map_err(|reason| corrupt(offset, reason.to_string()))?;
                 if !decoded.is_mark() {
                     let payload = Bytes::copy_from_slice(decoded.payload);
-                    records.push(Record { kind: decoded.header.kind, term: decoded.header.term, index: decoded.header.index, payload });
+                    records.push(Record {
+                        kind: decoded.header.kind,
+                        term: decoded.header.term,
+                        index: decoded.header.index,
+                        payload,
+                    });
                 }
                 offset += decoded.size;
             }
@@ -80,39 +94,69 @@ pub fn inspect(fs: &dyn FileSystem, dir: &Path) -> Result<WalReport> {
         segments.extend(segment::parse_segment_number(&path).map(|number| (number, path)));
     }
     segments.sort();
-    let mut report = WalReport { segments: Vec::new(), hard_state: None, corruption: None };
+    let mut report = WalReport {
+        segments: Vec::new(),
+        hard_state: None,
+        corruption: None,
+    };
     match inspect_segments(fs, dir, &segments, &mut report) {
-        Err(error @ (Error::Corrupt { .. } | Error::NewerFormat { .. })) => report.corruption = Some(error),
+        Err(error @ (Error::Corrupt { .. } | Error::NewerFormat { .. })) => {
+            report.corruption = Some(error)
+        }
         other => other?,
     }
     Ok(report)
 }
 
-fn inspect_segments(fs: &dyn FileSystem, dir: &Path, segments: &[(u64, PathBuf)], report: &mut WalReport) -> Result<()> {
+fn inspect_segments(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    segments: &[(u64, PathBuf)],
+    report: &mut WalReport,
+) -> Result<()> {
     let path = HardStateFile::path_in(dir);
-    let has_hard_state = fs.list(dir).map_err(|e| Error::io("list", dir, e))?.contains(&path);
+    let has_hard_state = fs
+        .list(dir)
+        .map_err(|e| Error::io("list", dir, e))?
+        .contains(&path);
     if !has_hard_state {
         return match segments.first() {
             // A crash occurred before the WAL was initialized.
             None => Ok(()),
-            Some(_) => Err(Error::Corrupt { path, offset: 0, reason: "the hard state file is missing although segments exist".to_owned() }),
+            Some(_) => Err(Error::Corrupt {
+                path,
+                offset: 0,
+                reason: "the hard state file is missing although segments exist".to_owned(),
+            }),
         };
     }
     // As in recovery: after a failed sync, the page cache may hold data that is not on the device.
     for path in segments.iter().map(|(_, path)| path).chain([&path]) {
-        fs.drop_page_cache(path).map_err(|e| Error::io("open", path, e))?;
+        fs.drop_page_cache(path)
+            .map_err(|e| Error::io("open", path, e))?;
     }
     let (saved, bad_slot) = HardStateFile::read(fs, dir)?;
     report.hard_state = Some(saved.blob.clone().into());
     // If a truncation was interrupted, ignore the data after it, which the next start removes.
     let truncation = saved.truncation;
-    let segments: Vec<&(u64, PathBuf)> = segments.iter().filter(|(number, _)| truncation.is_none_or(|(last, _)| *number <= last)).collect();
+    let segments: Vec<&(u64, PathBuf)> = segments
+        .iter()
+        .filter(|(number, _)| truncation.is_none_or(|(last, _)| *number <= last))
+        .collect();
     let mut chain = RecordChain::default();
     for (i, (number, path)) in segments.iter().enumerate() {
         let is_newest = i + 1 == segments.len();
-        let end = truncation.filter(|(segment, _)| segment == number).map(|(_, offset)| offset);
-        let context = InspectContext { identity: saved.identity, durable_end: saved.durable_end, end };
-        report.segments.push(inspect_segment(fs, path, *number, is_newest, &context, &mut chain)?);
+        let end = truncation
+            .filter(|(segment, _)| segment == number)
+            .map(|(_, offset)| offset);
+        let context = InspectContext {
+            identity: saved.identity,
+            durable_end: saved.durable_end,
+            end,
+        };
+        report.segments.push(inspect_segment(
+            fs, path, *number, is_newest, &context, &mut chain,
+        )?);
     }
     if segments.is_empty() {
         ensure_no_records_lost(dir, saved.durable_end)?;
@@ -149,10 +193,19 @@ fn inspect_segment(
         Ok(())
     };
     let (header, records, torn_bytes) = if is_newest {
-        let (header, records, tail) = scan_newest_segment(path, number, context.identity, chain, context.durable_end, bytes, &read)?;
+        let (header, records, tail) = scan_newest_segment(
+            path,
+            number,
+            context.identity,
+            chain,
+            context.durable_end,
+            bytes,
+            &read,
+        )?;
         (header, records, tail.torn_bytes)
     } else {
-        let (header, records) = scan_sealed_segment(path, number, context.identity, chain, bytes, &read)?;
+        let (header, records) =
+            scan_sealed_segment(path, number, context.identity, chain, bytes, &read)?;
         (header, records, 0)
     };
     let count = records.offsets.len() as u64;
@@ -190,7 +243,12 @@ mod tests {
         };
         let (mut wal, _) = Wal::open(options).unwrap();
         for index in 1..=records {
-            let record = NewRecord { kind: 1, term: Term(1), index: LogIndex(index), payload: &[index as u8; 3_000] };
+            let record = NewRecord {
+                kind: 1,
+                term: Term(1),
+                index: LogIndex(index),
+                payload: &[index as u8; 3_000],
+            };
             let appended = wal.append(&[record]).unwrap();
             wal.sync_async(appended, Box::new(|synced| assert!(synced.is_ok())));
         }
@@ -202,14 +260,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fs = write_wal(dir.path(), 10);
         let bytes = |path: &Path| std::fs::read(path).unwrap();
-        let before: Vec<_> = fs.list(dir.path()).unwrap().iter().map(|path| (path.clone(), bytes(path))).collect();
+        let before: Vec<_> = fs
+            .list(dir.path())
+            .unwrap()
+            .iter()
+            .map(|path| (path.clone(), bytes(path)))
+            .collect();
         let report = inspect(&*fs, dir.path()).unwrap();
         assert!(report.corruption.is_none(), "{:?}", report.corruption);
         assert!(report.segments.len() > 1);
         assert_eq!(report.segments.iter().map(|s| s.records).sum::<u64>(), 10);
         assert_eq!(report.segments.first().unwrap().first, Some(LogIndex(1)));
         assert_eq!(report.segments.last().unwrap().last, Some(LogIndex(10)));
-        let after: Vec<_> = fs.list(dir.path()).unwrap().iter().map(|path| (path.clone(), bytes(path))).collect();
+        let after: Vec<_> = fs
+            .list(dir.path())
+            .unwrap()
+            .iter()
+            .map(|path| (path.clone(), bytes(path)))
+            .collect();
         assert!(before == after, "a file was changed");
     }
 
@@ -224,7 +292,10 @@ mod tests {
             bad[5_000] ^= 1;
             std::fs::write(&segment.path, &bad).unwrap();
             let corruption = inspect(&*fs, dir.path()).unwrap().corruption;
-            assert!(matches!(corruption, Some(Error::Corrupt { .. })), "{segment:?}: {corruption:?}");
+            assert!(
+                matches!(corruption, Some(Error::Corrupt { .. })),
+                "{segment:?}: {corruption:?}"
+            );
             std::fs::write(&segment.path, &original).unwrap();
         }
     }

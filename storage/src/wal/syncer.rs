@@ -104,7 +104,9 @@ impl SyncQueue {
         while state.requests.is_empty() && !state.closed {
             match deadline {
                 None => self.not_empty.wait(&mut state),
-                Some(deadline) if self.not_empty.wait_until(&mut state, deadline).timed_out() => break,
+                Some(deadline) if self.not_empty.wait_until(&mut state, deadline).timed_out() => {
+                    break;
+                }
                 Some(_) => {}
             }
         }
@@ -145,22 +147,41 @@ impl Syncer {
         let metrics = WalMetrics::default();
         let (jobs, job_receiver) = bounded(MAX_QUEUED_JOBS);
         let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
-            thread::Builder::new().name(name.to_owned()).spawn(work).expect("failed to spawn a WAL thread");
+            thread::Builder::new()
+                .name(name.to_owned())
+                .spawn(work)
+                .expect("failed to spawn a WAL thread");
         };
         let queues = std::array::from_fn(|number| {
             let queue = Arc::new(SyncQueue::default());
             let thread_queue = queue.clone();
-            spawn(&format!("wal-sync-{number}"), Box::new(move || sync_until_closed(&thread_queue)));
+            spawn(
+                &format!("wal-sync-{number}"),
+                Box::new(move || sync_until_closed(&thread_queue)),
+            );
             queue
         });
-        spawn("wal-background", Box::new(move || job_receiver.iter().for_each(SegmentJob::run)));
-        Syncer { metrics, threads: Some(SyncerThreads { queues: Arc::new(SyncQueues(queues)), jobs, wal_count: Arc::default() }) }
+        spawn(
+            "wal-background",
+            Box::new(move || job_receiver.iter().for_each(SegmentJob::run)),
+        );
+        Syncer {
+            metrics,
+            threads: Some(SyncerThreads {
+                queues: Arc::new(SyncQueues(queues)),
+                jobs,
+                wal_count: Arc::default(),
+            }),
+        }
     }
 
     /// Creates a syncer for deterministic tests. It syncs on the calling thread before `sync_async`
     /// returns, and writes no idle marks.
     pub fn inline() -> Syncer {
-        Syncer { metrics: WalMetrics::default(), threads: None }
+        Syncer {
+            metrics: WalMetrics::default(),
+            threads: None,
+        }
     }
 
     /// Returns the metrics of this syncer's WALs.
@@ -170,7 +191,9 @@ impl Syncer {
 
     /// Assigns a new WAL to a sync queue.
     pub(super) fn assign_queue(&self) -> usize {
-        self.threads.as_ref().map_or(0, |threads| threads.wal_count.fetch_add(1, Ordering::Relaxed) % SYNC_THREADS)
+        self.threads.as_ref().map_or(0, |threads| {
+            threads.wal_count.fetch_add(1, Ordering::Relaxed) % SYNC_THREADS
+        })
     }
 
     pub(super) fn request(&self, request: SyncRequest) {
@@ -180,7 +203,10 @@ impl Syncer {
         };
         if let Err(request) = result {
             let reason = "its sync thread has exited".to_owned();
-            (request.done)(Err(Arc::new(Error::Stopped { resource: request.log.name(), reason })));
+            (request.done)(Err(Arc::new(Error::Stopped {
+                resource: request.log.name(),
+                reason,
+            })));
         }
     }
 
@@ -189,7 +215,9 @@ impl Syncer {
             None => job.run(),
             Some(threads) => {
                 // Recycle inline: no later job may come, and a full disk needs the space.
-                if let Err(TrySendError::Full(recycle @ SegmentJob::Recycle(_))) = threads.jobs.try_send(job) {
+                if let Err(TrySendError::Full(recycle @ SegmentJob::Recycle(_))) =
+                    threads.jobs.try_send(job)
+                {
                     recycle.run();
                 }
             }
@@ -208,7 +236,10 @@ impl SegmentJob {
 
 impl fmt::Debug for SyncRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SyncRequest").field("log", &self.log.dir).field("upto", &self.upto).finish_non_exhaustive()
+        f.debug_struct("SyncRequest")
+            .field("log", &self.log.dir)
+            .field("upto", &self.upto)
+            .finish_non_exhaustive()
     }
 }
 
@@ -237,10 +268,15 @@ fn sync_until_closed(queue: &SyncQueue) {
     let mut pending: Vec<SyncRequest> = Vec::new();
     // WALs that were synced but have no mark yet, longest idle first.
     let mut idle: Vec<(Instant, Weak<WalInner>)> = Vec::new();
-    while queue.drain_into(idle.first().map(|(since, _)| *since + IDLE_MARK_DELAY), &mut pending) {
+    while queue.drain_into(
+        idle.first().map(|(since, _)| *since + IDLE_MARK_DELAY),
+        &mut pending,
+    ) {
         while let Some(first) = pending.first() {
             let log = first.log.clone();
-            let requests = pending.extract_if(.., |request| Arc::ptr_eq(&request.log, &log)).collect();
+            let requests = pending
+                .extract_if(.., |request| Arc::ptr_eq(&request.log, &log))
+                .collect();
             idle.retain(|(_, other)| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(&log)));
             idle.push((Instant::now(), Arc::downgrade(&log)));
             sync_and_notify(log, requests);

@@ -29,8 +29,15 @@ fn a_flush_writes_the_newest_day_and_one_late_file() {
     let files = files_on(&disk);
     let rows = three_days(1);
     let metas = flush_rows(&files, &rows, 3..=8).unwrap();
-    assert_eq!(metas.iter().map(|f| f.day).collect::<Vec<_>>(), [Some(TODAY), None]);
-    assert!(metas.iter().all(|f| (f.from, f.to, f.level) == (LogIndex(3), LogIndex(8), 0)));
+    assert_eq!(
+        metas.iter().map(|f| f.day).collect::<Vec<_>>(),
+        [Some(TODAY), None]
+    );
+    assert!(
+        metas
+            .iter()
+            .all(|f| (f.from, f.to, f.level) == (LogIndex(3), LogIndex(8), 0))
+    );
     assert_eq!(read_all(&files, &metas).unwrap(), rows);
 }
 
@@ -71,7 +78,10 @@ fn flush_on_a_full_disk_succeeds_once_space_is_freed() {
     let files = files_on(&disk);
     let rows = three_days(1);
     disk.set_capacity(2_000);
-    assert!(matches!(flush_rows(&files, &rows, 0..=9), Err(Error::DiskFull { .. })));
+    assert!(matches!(
+        flush_rows(&files, &rows, 0..=9),
+        Err(Error::DiskFull { .. })
+    ));
     assert_eq!(file_paths(&disk), Vec::<String>::new());
     disk.set_capacity(1 << 20);
     let metas = flush_rows(&files, &rows, 0..=9).unwrap();
@@ -81,20 +91,43 @@ fn flush_on_a_full_disk_succeeds_once_space_is_freed() {
 #[test]
 fn listing_ignores_stray_files() {
     let dir = tempfile::tempdir().unwrap();
-    let files = ParquetFiles::new(Arc::new(LocalFileSystem), dir.path().to_owned(), ReplicaId(7));
-    let meta = flush_rows(&files, &random_rows(1, 10, today()), 0..=9).unwrap().remove(0);
-    for ancestor in dir.path().join(&meta.path).ancestors().skip(1).take_while(|ancestor| *ancestor != dir.path()) {
+    let files = ParquetFiles::new(
+        Arc::new(LocalFileSystem),
+        dir.path().to_owned(),
+        ReplicaId(7),
+    );
+    let meta = flush_rows(&files, &random_rows(1, 10, today()), 0..=9)
+        .unwrap()
+        .remove(0);
+    for ancestor in dir
+        .path()
+        .join(&meta.path)
+        .ancestors()
+        .skip(1)
+        .take_while(|ancestor| *ancestor != dir.path())
+    {
         std::fs::write(ancestor.join(".DS_Store"), "left here").unwrap();
     }
     assert_eq!(files.list().unwrap(), [meta.path]);
 }
 
 /// Flushes, applies the edit and saves the manifest, as a shard does.
-fn flush_and_save(disk: &FaultInjectionFileSystem, manifest: &mut Manifest, rows: &Model, end: u64) -> Result<()> {
+fn flush_and_save(
+    disk: &FaultInjectionFileSystem,
+    manifest: &mut Manifest,
+    rows: &Model,
+    end: u64,
+) -> Result<()> {
     let files = files_on(disk);
     let start = manifest.flushed.map(|(_, index)| index);
     let metas = flush_rows(&files, rows, start.map_or(0, |i| i.0 + 1)..=end)?;
-    let edit = ManifestEdit::Flush { start, end: LogIndex(end), term: Term(1), files: metas, replica: ReplicaId(7) };
+    let edit = ManifestEdit::Flush {
+        start,
+        end: LogIndex(end),
+        term: Term(1),
+        files: metas,
+        replica: ReplicaId(7),
+    };
     let mut next = manifest.clone();
     assert!(next.apply_edit(&edit).is_some());
     next.save(disk, Path::new(DIR))?;
@@ -121,15 +154,26 @@ fn every_file_in_the_manifest_is_intact_after_power_loss_or_kill_at_any_io() {
                 assert_eq!(verified, Ok(()), "{crash} at I/O {n}");
             }
             let rows = read_all(&files_on(&after), loaded.files.values()).unwrap();
-            let expected = if loaded.flushed == Some((Term(1), LogIndex(19))) { &both } else { &first };
+            let expected = if loaded.flushed == Some((Term(1), LogIndex(19))) {
+                &both
+            } else {
+                &first
+            };
             assert_eq!(rows, *expected, "{crash} at I/O {n}");
-            assert!(saved.is_err() || loaded.flushed == Some((Term(1), LogIndex(19))), "{crash} at I/O {n}");
+            assert!(
+                saved.is_err() || loaded.flushed == Some((Term(1), LogIndex(19))),
+                "{crash} at I/O {n}"
+            );
             // Listing finds the orphans of the crash, and no live file is mistaken for one.
             let files = files_on(&after);
             let listed = files.list().unwrap();
             let orphans = loaded.orphans(listed.iter().map(String::as_str));
             files.remove(orphans);
-            assert_eq!(files.list().unwrap().len(), loaded.files.len(), "{crash} at I/O {n}");
+            assert_eq!(
+                files.list().unwrap().len(),
+                loaded.files.len(),
+                "{crash} at I/O {n}"
+            );
         }
         if saved.is_ok() {
             completed = true;

@@ -29,8 +29,14 @@ fn stock_reader_sees_the_declared_names_types_order_and_rows() {
         let disk = FaultInjectionFileSystem::new(1);
         let rows = random_rows(5, 2_000, today());
         let meta = write(&files_on(&disk), &rows, Some(TODAY), effort).unwrap();
-        let builder = ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, &meta))).unwrap();
-        let types: Vec<(String, DataType)> = builder.schema().fields().iter().map(|f| (f.name().clone(), f.data_type().clone())).collect();
+        let builder =
+            ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, &meta))).unwrap();
+        let types: Vec<(String, DataType)> = builder
+            .schema()
+            .fields()
+            .iter()
+            .map(|f| (f.name().clone(), f.data_type().clone()))
+            .collect();
         let expected = [
             ("time", DataType::Timestamp(TimeUnit::Nanosecond, None)),
             ("device_id", DataType::Utf8),
@@ -44,16 +50,42 @@ fn stock_reader_sees_the_declared_names_types_order_and_rows() {
         assert_eq!(types, expected.map(|(name, kind)| (name.to_owned(), kind)));
         let group = builder.metadata().row_group(0);
         let sorting: Vec<(i32, bool, bool)> = (group.sorting_columns().unwrap().iter())
-            .map(|SortingColumn { column_idx, descending, nulls_first }| (*column_idx, *descending, *nulls_first))
+            .map(
+                |SortingColumn {
+                     column_idx,
+                     descending,
+                     nulls_first,
+                 }| (*column_idx, *descending, *nulls_first),
+            )
             .collect();
-        assert_eq!(sorting, [(1, false, true), (2, false, true), (0, false, true)]);
-        assert_eq!(builder.metadata().file_metadata().schema_descr().column(1).converted_type(), ConvertedType::UTF8);
-        assert!(group.columns().iter().all(|c| c.statistics().is_some() && c.offset_index_offset().is_some()));
+        assert_eq!(
+            sorting,
+            [(1, false, true), (2, false, true), (0, false, true)]
+        );
+        assert_eq!(
+            builder
+                .metadata()
+                .file_metadata()
+                .schema_descr()
+                .column(1)
+                .converted_type(),
+            ConvertedType::UTF8
+        );
+        assert!(
+            group
+                .columns()
+                .iter()
+                .all(|c| c.statistics().is_some() && c.offset_index_offset().is_some())
+        );
         // Read with the file's own types, then cast to alluvium's.
         let ours = arrow_schema(&table());
         let batches = builder.build().unwrap().map(|batch| {
             let batch = batch.unwrap();
-            let columns = batch.columns().iter().zip(ours.fields()).map(|(c, f)| cast(c, f.data_type()).unwrap());
+            let columns = batch
+                .columns()
+                .iter()
+                .zip(ours.fields())
+                .map(|(c, f)| cast(c, f.data_type()).unwrap());
             RecordBatch::try_new(ours.clone(), columns.collect()).unwrap()
         });
         assert_eq!(rows_of(&batches.collect::<Vec<_>>()), rows);
@@ -72,7 +104,12 @@ fn manifest_entry_describes_the_file() {
     assert_eq!(meta.max_time, rows.keys().map(|k| k.1).max().unwrap());
     assert_eq!(meta.min_key, key_of(&rows.first_key_value().unwrap().0.0));
     assert_eq!(meta.max_key, key_of(&rows.last_key_value().unwrap().0.0));
-    assert!(meta.path.starts_with("parquet/default/phone%2F%CE%B1/day=2026-11-23/0-0-9-"), "{}", meta.path);
+    assert!(
+        meta.path
+            .starts_with("parquet/default/phone%2F%CE%B1/day=2026-11-23/0-0-9-"),
+        "{}",
+        meta.path
+    );
     assert_eq!(files.list().unwrap(), std::slice::from_ref(&meta.path));
     assert_eq!(files.verify(&meta).map_err(|e| e.to_string()), Ok(()));
 }
@@ -91,16 +128,46 @@ fn late_file_records_its_days() {
 fn inspect_reports_columns_and_checksum() {
     let disk = FaultInjectionFileSystem::new(1);
     let rows = random_rows(6, 500, today());
-    let meta = write(&files_on(&disk), &rows, Some(TODAY), EncodingProfile::Compact).unwrap();
+    let meta = write(
+        &files_on(&disk),
+        &rows,
+        Some(TODAY),
+        EncodingProfile::Compact,
+    )
+    .unwrap();
     let report = inspect(&disk, &std::path::Path::new(DIR).join(&meta.path)).unwrap();
-    assert_eq!((report.rows, report.bytes, report.checksum), (meta.rows, meta.bytes, meta.checksum));
+    assert_eq!(
+        (report.rows, report.bytes, report.checksum),
+        (meta.rows, meta.bytes, meta.checksum)
+    );
     assert_eq!(report.times, Some((meta.min_time, meta.max_time)));
     assert_eq!(report.manifest_entry, None);
     let names: Vec<&str> = report.columns.iter().map(|c| c.name.as_str()).collect();
-    assert_eq!(names, ["time", "device_id", "region", "celsius", "steps", "total", "on", "note"]);
-    assert_eq!(report.columns[3].nulls, rows.values().filter(|f| f.celsius.is_none()).count() as u64);
+    assert_eq!(
+        names,
+        [
+            "time",
+            "device_id",
+            "region",
+            "celsius",
+            "steps",
+            "total",
+            "on",
+            "note"
+        ]
+    );
+    assert_eq!(
+        report.columns[3].nulls,
+        rows.values().filter(|f| f.celsius.is_none()).count() as u64
+    );
     let notes: std::collections::HashMap<_, _> = report.key_values.into_iter().collect();
-    assert_eq!((notes["alluvium.database"].as_str(), notes["alluvium.table"].as_str()), ("default", "phone/α"));
+    assert_eq!(
+        (
+            notes["alluvium.database"].as_str(),
+            notes["alluvium.table"].as_str()
+        ),
+        ("default", "phone/α")
+    );
 }
 
 #[test]
@@ -116,12 +183,25 @@ fn inspect_respects_the_time_unit_of_a_foreign_file() {
     disk.create(path).unwrap();
     disk.set_bytes(path, written);
     let report = inspect(&disk, path).unwrap();
-    assert_eq!((report.pages, report.times), (None, Some((-7_000, 1_500_000_000))));
+    assert_eq!(
+        (report.pages, report.times),
+        (None, Some((-7_000, 1_500_000_000)))
+    );
     assert_eq!(report.columns[0].kind, "TIMESTAMP(MICROS)");
 }
 
-fn scan(files: &storage::parquet_file::ParquetFiles, meta: &FileMeta, request: &ScanRequest) -> Vec<RecordBatch> {
-    files.open(meta).unwrap().scan(request).unwrap().collect::<Result<Vec<_>>>().unwrap()
+fn scan(
+    files: &storage::parquet_file::ParquetFiles,
+    meta: &FileMeta,
+    request: &ScanRequest,
+) -> Vec<RecordBatch> {
+    files
+        .open(meta)
+        .unwrap()
+        .scan(request)
+        .unwrap()
+        .collect::<Result<Vec<_>>>()
+        .unwrap()
 }
 
 proptest! {
@@ -175,8 +255,17 @@ fn many_row_groups_are_pruned_without_losing_a_row() {
     let mut rows = Model::new();
     for device in 0..300 {
         for i in 0..1_000 {
-            let key = ((Some(format!("device-{device:03}")), Some("eu".to_owned())), today().start() + i * 80_000_000_000);
-            rows.insert(key, Fields { steps: Some(device * 1_000 + i), ..Fields::default() });
+            let key = (
+                (Some(format!("device-{device:03}")), Some("eu".to_owned())),
+                today().start() + i * 80_000_000_000,
+            );
+            rows.insert(
+                key,
+                Fields {
+                    steps: Some(device * 1_000 + i),
+                    ..Fields::default()
+                },
+            );
         }
     }
     for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
@@ -184,15 +273,27 @@ fn many_row_groups_are_pruned_without_losing_a_row() {
         let report = inspect(&disk, &std::path::Path::new(DIR).join(&meta.path)).unwrap();
         assert_eq!(report.row_groups, 3);
         let values = vec![Some("device-170".to_owned()), Some("device-299".to_owned())];
-        let tags = vec![TagFilter { column: ColumnId(0), values: values.clone() }];
-        let request =
-            ScanRequest { times: today().start() + 5 * 80_000_000_000..=today().start() + 900 * 80_000_000_000, tags, ..full_scan() };
+        let tags = vec![TagFilter {
+            column: ColumnId(0),
+            values: values.clone(),
+        }];
+        let request = ScanRequest {
+            times: today().start() + 5 * 80_000_000_000..=today().start() + 900 * 80_000_000_000,
+            tags,
+            ..full_scan()
+        };
         let before = disk.io_count();
         let actual = rows_of(&scan(&files, &meta, &request));
         // Of about 8 columns x 20 pages, only the pages of two devices are read.
-        assert!(disk.io_count() - before < 60, "{} reads", disk.io_count() - before);
+        assert!(
+            disk.io_count() - before < 60,
+            "{} reads",
+            disk.io_count() - before
+        );
         let mut expected = rows.clone();
-        expected.retain(|((device, _), time), _| request.times.contains(time) && values.contains(device));
+        expected.retain(|((device, _), time), _| {
+            request.times.contains(time) && values.contains(device)
+        });
         assert_eq!(actual.len(), 2 * 896);
         assert_eq!(actual, expected);
     }
@@ -205,19 +306,47 @@ fn a_few_large_strings_neither_shrink_other_batches_nor_inflate_the_footer() {
     let row = |i: i64| {
         // U+007F has no successor of the same encoded length, so statistics cannot truncate the
         // large values.
-        let note = if (30_000..30_020).contains(&i) { "\u{7f}".repeat(1 << 20) + &i.to_string() } else { format!("no short note, {i}") };
-        (((Some(format!("device-{}", i / 20_000)), None), today().start() + i), Fields { note: Some(note), ..Fields::default() })
+        let note = if (30_000..30_020).contains(&i) {
+            "\u{7f}".repeat(1 << 20) + &i.to_string()
+        } else {
+            format!("no short note, {i}")
+        };
+        (
+            (
+                (Some(format!("device-{}", i / 20_000)), None),
+                today().start() + i,
+            ),
+            Fields {
+                note: Some(note),
+                ..Fields::default()
+            },
+        )
     };
     let rows: Model = (0..140_000).map(row).collect();
     for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
         let meta = write(&files, &rows, Some(TODAY), effort).unwrap();
-        assert!(meta.tail_bytes < 3 << 20, "a tail of {} bytes", meta.tail_bytes);
+        assert!(
+            meta.tail_bytes < 3 << 20,
+            "a tail of {} bytes",
+            meta.tail_bytes
+        );
         let batches = scan(&files, &meta, &full_scan());
         assert!(batches.len() < 300, "{} batches", batches.len());
-        assert!(batches.iter().all(|batch| batch.column(7).as_string_view().total_buffer_bytes_used() < 6 << 20));
+        assert!(
+            batches
+                .iter()
+                .all(|batch| batch.column(7).as_string_view().total_buffer_bytes_used() < 6 << 20)
+        );
         assert!(rows_of(&batches) == rows);
-        let tags = vec![TagFilter { column: ColumnId(0), values: vec![Some("device-1".to_owned()), Some("device-6".to_owned())] }];
-        let filtered = ScanRequest { times: today().start() + 30_010..=today().start() + 135_000, tags, ..full_scan() };
+        let tags = vec![TagFilter {
+            column: ColumnId(0),
+            values: vec![Some("device-1".to_owned()), Some("device-6".to_owned())],
+        }];
+        let filtered = ScanRequest {
+            times: today().start() + 30_010..=today().start() + 135_000,
+            tags,
+            ..full_scan()
+        };
         let expected: Model = (30_010..40_000).chain(120_000..=135_000).map(row).collect();
         assert!(rows_of(&scan(&files, &meta, &filtered)) == expected);
     }
@@ -229,12 +358,27 @@ fn a_few_large_strings_neither_shrink_other_batches_nor_inflate_the_footer() {
 fn cancelled_scan_reads_no_more_pages() {
     let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
-    let meta = write(&files, &random_rows(3, 2_500, today()), Some(TODAY), EncodingProfile::Fast).unwrap();
+    let meta = write(
+        &files,
+        &random_rows(3, 2_500, today()),
+        Some(TODAY),
+        EncodingProfile::Fast,
+    )
+    .unwrap();
     let file = files.open(&meta).unwrap();
-    let in_europe = TagFilter { column: table().column("region").unwrap().id, values: vec![Some("eu".to_owned())] };
+    let in_europe = TagFilter {
+        column: table().column("region").unwrap().id,
+        values: vec![Some("eu".to_owned())],
+    };
     for tags in [vec![in_europe], Vec::new()] {
-        let request = ScanRequest { tags, ..full_scan() };
-        let read = || file.scan(&request).and_then(|rows| rows.collect::<Result<Vec<_>>>());
+        let request = ScanRequest {
+            tags,
+            ..full_scan()
+        };
+        let read = || {
+            file.scan(&request)
+                .and_then(|rows| rows.collect::<Result<Vec<_>>>())
+        };
         let before = disk.io_count();
         assert!(!read().unwrap().is_empty());
         let ios_after_scan = disk.io_count();
@@ -252,21 +396,63 @@ fn column_missing_from_the_file_is_null_and_filters_like_an_absent_tag() {
     let rows = random_rows(3, 100, today());
     let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
     let mut newer: TableSchema = (*table()).clone();
-    newer.add(&NewColumn { name: "model".into(), field: None }, "device_id", 100).unwrap();
-    newer.add(&NewColumn { name: "humidity".into(), field: Some(ColumnType::F64) }, "device_id", 100).unwrap();
-    let (model, humidity) = (newer.column("model").unwrap().id, newer.column("humidity").unwrap().id);
+    newer
+        .add(
+            &NewColumn {
+                name: "model".into(),
+                field: None,
+            },
+            "device_id",
+            100,
+        )
+        .unwrap();
+    newer
+        .add(
+            &NewColumn {
+                name: "humidity".into(),
+                field: Some(ColumnType::F64),
+            },
+            "device_id",
+            100,
+        )
+        .unwrap();
+    let (model, humidity) = (
+        newer.column("model").unwrap().id,
+        newer.column("humidity").unwrap().id,
+    );
     let request = |values: Vec<Option<String>>| ScanRequest {
         table: Arc::new(newer.clone()),
-        projection: vec![ScanColumn::Column(humidity), ScanColumn::Column(model), ScanColumn::Time],
-        tags: vec![TagFilter { column: model, values }],
+        projection: vec![
+            ScanColumn::Column(humidity),
+            ScanColumn::Column(model),
+            ScanColumn::Time,
+        ],
+        tags: vec![TagFilter {
+            column: model,
+            values,
+        }],
         ..full_scan()
     };
     let absent = scan(&files, &meta, &request(vec![None]));
-    assert_eq!(absent.iter().map(RecordBatch::num_rows).sum::<usize>(), rows.len());
+    assert_eq!(
+        absent.iter().map(RecordBatch::num_rows).sum::<usize>(),
+        rows.len()
+    );
     for batch in &absent {
-        assert_eq!(batch.schema().fields().iter().map(|f| f.name().as_str()).collect::<Vec<_>>(), ["humidity", "model", "time"]);
+        assert_eq!(
+            batch
+                .schema()
+                .fields()
+                .iter()
+                .map(|f| f.name().as_str())
+                .collect::<Vec<_>>(),
+            ["humidity", "model", "time"]
+        );
         assert_eq!(batch.column(0).null_count(), batch.num_rows());
-        assert_eq!(batch.column(1).as_string_view().null_count(), batch.num_rows());
+        assert_eq!(
+            batch.column(1).as_string_view().null_count(),
+            batch.num_rows()
+        );
     }
     assert!(scan(&files, &meta, &request(vec![Some("x".to_owned())])).is_empty());
 }
@@ -277,8 +463,17 @@ fn empty_projection_still_counts_rows() {
     let files = files_on(&disk);
     let rows = random_rows(3, 2_500, today());
     let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
-    let request = ScanRequest { projection: Vec::new(), ..full_scan() };
-    assert_eq!(scan(&files, &meta, &request).iter().map(RecordBatch::num_rows).sum::<usize>(), rows.len());
+    let request = ScanRequest {
+        projection: Vec::new(),
+        ..full_scan()
+    };
+    assert_eq!(
+        scan(&files, &meta, &request)
+            .iter()
+            .map(RecordBatch::num_rows)
+            .sum::<usize>(),
+        rows.len()
+    );
 }
 
 #[test]
@@ -287,18 +482,36 @@ fn compacted_file_is_smaller_and_uses_data_dependent_encodings() {
     let files = files_on(&disk);
     let mut rows = Model::new();
     for i in 0..5_000i64 {
-        let fields = Fields { steps: Some(i * 7), celsius: Some(f64::from(i as i32 % 300) / 10.0), ..Fields::default() };
+        let fields = Fields {
+            steps: Some(i * 7),
+            celsius: Some(f64::from(i as i32 % 300) / 10.0),
+            ..Fields::default()
+        };
         rows.insert(((Some("a".to_owned()), None), today().start() + i), fields);
     }
     let flushed = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
     let compacted = write(&files, &rows, Some(TODAY), EncodingProfile::Compact).unwrap();
-    assert!(compacted.bytes < flushed.bytes, "{} of {}", compacted.bytes, flushed.bytes);
+    assert!(
+        compacted.bytes < flushed.bytes,
+        "{} of {}",
+        compacted.bytes,
+        flushed.bytes
+    );
     let encodings = |meta: &FileMeta, column: usize| {
-        let builder = ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, meta))).unwrap();
-        builder.metadata().row_group(0).column(column).encodings().collect::<Vec<_>>()
+        let builder =
+            ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, meta))).unwrap();
+        builder
+            .metadata()
+            .row_group(0)
+            .column(column)
+            .encodings()
+            .collect::<Vec<_>>()
     };
     assert!(encodings(&flushed, 3).contains(&Encoding::PLAIN));
-    assert!(!encodings(&compacted, 3).contains(&Encoding::PLAIN) || encodings(&compacted, 3).contains(&Encoding::RLE_DICTIONARY));
+    assert!(
+        !encodings(&compacted, 3).contains(&Encoding::PLAIN)
+            || encodings(&compacted, 3).contains(&Encoding::RLE_DICTIONARY)
+    );
     assert!(encodings(&compacted, 4).contains(&Encoding::DELTA_BINARY_PACKED));
 }
 
@@ -307,10 +520,21 @@ fn opening_a_shard_removes_empty_day_directories() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(LocalFileSystem);
     let files = ParquetFiles::new(disk.clone(), dir.path().to_owned(), ReplicaId(1));
-    let meta = write(&files, &random_rows(1, 5, today()), Some(TODAY), EncodingProfile::Fast).unwrap();
+    let meta = write(
+        &files,
+        &random_rows(1, 5, today()),
+        Some(TODAY),
+        EncodingProfile::Fast,
+    )
+    .unwrap();
     let day = dir.path().join(&meta.path).parent().unwrap().to_owned();
-    let empty_dirs = [day.with_file_name("day=2026-11-22"), dir.path().join("parquet/gone/table/late")];
-    empty_dirs.iter().for_each(|empty_dir| std::fs::create_dir_all(empty_dir).unwrap());
+    let empty_dirs = [
+        day.with_file_name("day=2026-11-22"),
+        dir.path().join("parquet/gone/table/late"),
+    ];
+    empty_dirs
+        .iter()
+        .for_each(|empty_dir| std::fs::create_dir_all(empty_dir).unwrap());
     let options = ShardOptions {
         fs: disk,
         dir: dir.path().to_owned(),
@@ -320,7 +544,10 @@ fn opening_a_shard_removes_empty_day_directories() {
         compaction_budget: Default::default(),
     };
     Shard::open(options).unwrap();
-    assert_eq!(LocalFileSystem.list(&dir.path().join("parquet")).unwrap(), [dir.path().join("parquet/default")]);
+    assert_eq!(
+        LocalFileSystem.list(&dir.path().join("parquet")).unwrap(),
+        [dir.path().join("parquet/default")]
+    );
     assert_eq!(LocalFileSystem.list(day.parent().unwrap()).unwrap(), [day]);
     assert_eq!(files.list().unwrap(), [meta.path]);
 }

@@ -6,11 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayRef, AsArray, BooleanArray, Float64Array, Int64Array, RecordBatch, StringViewArray, TimestampNanosecondArray, UInt64Array,
+    Array, ArrayRef, AsArray, BooleanArray, Float64Array, Int64Array, RecordBatch, StringViewArray,
+    TimestampNanosecondArray, UInt64Array,
 };
 use arrow::datatypes::{Float64Type, Int64Type, TimestampNanosecondType, UInt64Type};
 use model::schema::NewColumn;
-use model::{ColumnType, DatabaseId, Epoch, LogIndex, ReplicaId, SeriesKey, TableId, TableSchema, Timestamp};
+use model::{
+    ColumnType, DatabaseId, Epoch, LogIndex, ReplicaId, SeriesKey, TableId, TableSchema, Timestamp,
+};
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -39,7 +42,13 @@ pub(crate) struct Fields {
 impl Fields {
     /// Applies a later write to this row: its non-null fields win.
     pub(crate) fn overwrite(&mut self, newer: &Fields) {
-        let Fields { celsius, steps, total, on, note } = newer.clone();
+        let Fields {
+            celsius,
+            steps,
+            total,
+            on,
+            note,
+        } = newer.clone();
         self.celsius = celsius.or(self.celsius);
         self.steps = steps.or(self.steps);
         self.total = total.or(self.total);
@@ -65,23 +74,42 @@ pub(crate) fn table() -> Arc<TableSchema> {
         ("note", Some(ColumnType::Str)),
     ];
     for (name, field) in columns {
-        table.add(&NewColumn { name: name.into(), field }, "device_id", 100).unwrap();
+        table
+            .add(
+                &NewColumn {
+                    name: name.into(),
+                    field,
+                },
+                "device_id",
+                100,
+            )
+            .unwrap();
     }
     Arc::new(table)
 }
 
 /// Converts rows to one batch in the table's column order.
-pub(crate) fn batch<'a>(rows: impl IntoIterator<Item = (&'a (Tags, i64), &'a Fields)>) -> RecordBatch {
+pub(crate) fn batch<'a>(
+    rows: impl IntoIterator<Item = (&'a (Tags, i64), &'a Fields)>,
+) -> RecordBatch {
     let rows: Vec<_> = rows.into_iter().collect();
     let columns: Vec<ArrayRef> = vec![
-        Arc::new(TimestampNanosecondArray::from_iter_values(rows.iter().map(|(k, _)| k.1))),
-        Arc::new(StringViewArray::from_iter(rows.iter().map(|(k, _)| k.0.0.as_deref()))),
-        Arc::new(StringViewArray::from_iter(rows.iter().map(|(k, _)| k.0.1.as_deref()))),
+        Arc::new(TimestampNanosecondArray::from_iter_values(
+            rows.iter().map(|(k, _)| k.1),
+        )),
+        Arc::new(StringViewArray::from_iter(
+            rows.iter().map(|(k, _)| k.0.0.as_deref()),
+        )),
+        Arc::new(StringViewArray::from_iter(
+            rows.iter().map(|(k, _)| k.0.1.as_deref()),
+        )),
         Arc::new(Float64Array::from_iter(rows.iter().map(|(_, f)| f.celsius))),
         Arc::new(Int64Array::from_iter(rows.iter().map(|(_, f)| f.steps))),
         Arc::new(UInt64Array::from_iter(rows.iter().map(|(_, f)| f.total))),
         Arc::new(BooleanArray::from_iter(rows.iter().map(|(_, f)| f.on))),
-        Arc::new(StringViewArray::from_iter(rows.iter().map(|(_, f)| f.note.as_deref()))),
+        Arc::new(StringViewArray::from_iter(
+            rows.iter().map(|(_, f)| f.note.as_deref()),
+        )),
     ];
     RecordBatch::try_new(arrow_schema(&table()), columns).unwrap()
 }
@@ -89,7 +117,9 @@ pub(crate) fn batch<'a>(rows: impl IntoIterator<Item = (&'a (Tags, i64), &'a Fie
 /// Converts rows to batches of `size` rows.
 pub(crate) fn batches(rows: &Model, size: usize) -> Vec<RecordBatch> {
     let all: Vec<_> = rows.iter().collect();
-    all.chunks(size.max(1)).map(|chunk| batch(chunk.iter().copied())).collect()
+    all.chunks(size.max(1))
+        .map(|chunk| batch(chunk.iter().copied()))
+        .collect()
 }
 
 fn text(column: &ArrayRef, row: usize) -> Option<String> {
@@ -115,7 +145,10 @@ pub(crate) fn rows_of(batches: &[RecordBatch]) -> Model {
             };
             let key = ((text(&c[1], row), text(&c[2], row)), time);
             let last = model.last_key_value().map(|(key, _)| key.clone());
-            assert!(last.as_ref().is_none_or(|last| *last < key), "{key:?} comes after {last:?}");
+            assert!(
+                last.as_ref().is_none_or(|last| *last < key),
+                "{key:?} comes after {last:?}"
+            );
             model.insert(key, fields);
         }
     }
@@ -127,16 +160,27 @@ pub(crate) fn random_rows(seed: u64, rows: usize, times: RangeInclusive<i64>) ->
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut model = Model::new();
     for _ in 0..rows {
-        let device = rng.random_bool(0.95).then(|| format!("device-{:03}", rng.random_range(0..20)));
-        let region = rng.random_bool(0.8).then(|| ["eu", "us", "ap"][rng.random_range(0..3)].to_owned());
+        let device = rng
+            .random_bool(0.95)
+            .then(|| format!("device-{:03}", rng.random_range(0..20)));
+        let region = rng
+            .random_bool(0.8)
+            .then(|| ["eu", "us", "ap"][rng.random_range(0..3)].to_owned());
         let step = ((times.end() - times.start()) / 50).max(1);
-        let time = times.start() + rng.random_range(0..=(times.end() - times.start()) / step) * step;
+        let time =
+            times.start() + rng.random_range(0..=(times.end() - times.start()) / step) * step;
         let fields = Fields {
-            celsius: rng.random_bool(0.8).then(|| f64::from(rng.random_range(-400..400)) / 10.0),
-            steps: rng.random_bool(0.8).then(|| rng.random_range(-1_000..1_000)),
+            celsius: rng
+                .random_bool(0.8)
+                .then(|| f64::from(rng.random_range(-400..400)) / 10.0),
+            steps: rng
+                .random_bool(0.8)
+                .then(|| rng.random_range(-1_000..1_000)),
             total: rng.random_bool(0.5).then(|| rng.random()),
             on: rng.random_bool(0.5).then(|| rng.random()),
-            note: rng.random_bool(0.3).then(|| "é\u{0}x".repeat(rng.random_range(0..5))),
+            note: rng
+                .random_bool(0.3)
+                .then(|| "é\u{0}x".repeat(rng.random_range(0..5))),
         };
         model.insert(((device, region), time), fields);
     }
@@ -165,11 +209,25 @@ pub(crate) fn full_scan() -> ScanRequest {
 
 pub(crate) fn new_file(day: Option<i32>, effort: EncodingProfile) -> FileSpec {
     let (from, to, range_version) = (LogIndex(0), LogIndex(9), Epoch(1));
-    FileSpec { database: "default".into(), table: table(), day, level: 0, from, to, range_version, profile: effort }
+    FileSpec {
+        database: "default".into(),
+        table: table(),
+        day,
+        level: 0,
+        from,
+        to,
+        range_version,
+        profile: effort,
+    }
 }
 
 /// Writes the rows as one file.
-pub(crate) fn write(files: &Arc<ParquetFiles>, rows: &Model, day: Option<i32>, effort: EncodingProfile) -> Result<FileMeta> {
+pub(crate) fn write(
+    files: &Arc<ParquetFiles>,
+    rows: &Model,
+    day: Option<i32>,
+    effort: EncodingProfile,
+) -> Result<FileMeta> {
     let mut file = files.create(new_file(day, effort))?;
     for batch in batches(rows, 777) {
         file.write(&batch)?;
@@ -180,24 +238,44 @@ pub(crate) fn write(files: &Arc<ParquetFiles>, rows: &Model, day: Option<i32>, e
 }
 
 /// Flushes the rows as if they had been written by the log entries in `log_range`.
-pub(crate) fn flush_rows(files: &Arc<ParquetFiles>, rows: &Model, log_range: RangeInclusive<u64>) -> Result<Vec<FileMeta>> {
+pub(crate) fn flush_rows(
+    files: &Arc<ParquetFiles>,
+    rows: &Model,
+    log_range: RangeInclusive<u64>,
+) -> Result<Vec<FileMeta>> {
     let mut days = BTreeMap::new();
     for (_, time) in rows.keys() {
         *days.entry(Timestamp(*time).day()).or_insert(0) += 1;
     }
     let rows: BatchIter = Box::new(batches(rows, 100).into_iter().map(Ok));
-    let table = FlushTable { database: "default".into(), schema: table(), days, rows };
-    flush(files, (LogIndex(*log_range.start()), LogIndex(*log_range.end())), Epoch(1), [Ok(table)])
+    let table = FlushTable {
+        database: "default".into(),
+        schema: table(),
+        days,
+        rows,
+    };
+    flush(
+        files,
+        (LogIndex(*log_range.start()), LogIndex(*log_range.end())),
+        Epoch(1),
+        [Ok(table)],
+    )
 }
 
 /// Reads all rows of a file.
 pub(crate) fn read(files: &ParquetFiles, meta: &FileMeta) -> Result<Model> {
-    let batches = files.open(meta)?.scan(&full_scan())?.collect::<Result<Vec<_>>>()?;
+    let batches = files
+        .open(meta)?
+        .scan(&full_scan())?
+        .collect::<Result<Vec<_>>>()?;
     Ok(rows_of(&batches))
 }
 
 /// Reads the files and merges their rows in write order.
-pub(crate) fn read_all<'a>(files: &ParquetFiles, live: impl IntoIterator<Item = &'a FileMeta>) -> Result<Model> {
+pub(crate) fn read_all<'a>(
+    files: &ParquetFiles,
+    live: impl IntoIterator<Item = &'a FileMeta>,
+) -> Result<Model> {
     let mut live: Vec<&FileMeta> = live.into_iter().collect();
     live.sort_by_key(|f| f.from);
     let mut all = Model::new();
@@ -214,17 +292,24 @@ pub(crate) fn apply_writes(rows: &mut Model, newer: &Model) {
 }
 
 pub(crate) fn key_of(tags: &Tags) -> Vec<u8> {
-    SeriesKey::new([tags.0.as_deref(), tags.1.as_deref()]).as_bytes().to_vec()
+    SeriesKey::new([tags.0.as_deref(), tags.1.as_deref()])
+        .as_bytes()
+        .to_vec()
 }
 
 /// Returns the paths of all regular files on the disk.
 pub(crate) fn file_paths(disk: &FaultInjectionFileSystem) -> Vec<String> {
-    disk.files().into_iter().map(|(path, _)| path.display().to_string()).collect()
+    disk.files()
+        .into_iter()
+        .map(|(path, _)| path.display().to_string())
+        .collect()
 }
 
 /// Returns the contents of a file.
 pub(crate) fn bytes(disk: &FaultInjectionFileSystem, meta: &FileMeta) -> Vec<u8> {
-    (disk as &dyn FileSystem).read(&Path::new(DIR).join(&meta.path)).unwrap()
+    (disk as &dyn FileSystem)
+        .read(&Path::new(DIR).join(&meta.path))
+        .unwrap()
 }
 
 /// Generates a small set of rows of one day, with every value type.

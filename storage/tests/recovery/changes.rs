@@ -6,7 +6,15 @@ use super::*;
 fn new_wal_is_empty_and_synced_records_survive_a_restart() {
     let disk = FaultInjectionFileSystem::new(1);
     let (mut wal, opened) = open(&disk).unwrap();
-    assert_eq!((opened.first, opened.last, opened.hard_state, opened.torn_bytes), (None, None, None, 0));
+    assert_eq!(
+        (
+            opened.first,
+            opened.last,
+            opened.hard_state,
+            opened.torn_bytes
+        ),
+        (None, None, None, 0)
+    );
     assert_eq!(wal.reader().durable_index(), None);
     let written = records(0..100, 300);
     for batch in written.chunks(7) {
@@ -30,21 +38,40 @@ fn read_returns_at_least_one_record_and_respects_its_limits() {
     let written = records(5..45, 400);
     append_synced(&mut wal, &written);
     let reader = wal.reader();
-    assert_eq!(reader.read(LogIndex(10), LogIndex(12), usize::MAX).unwrap(), written[5..7]);
-    assert_eq!(reader.read(LogIndex(10), LogIndex(45), 1).unwrap(), written[5..6]);
+    assert_eq!(
+        reader.read(LogIndex(10), LogIndex(12), usize::MAX).unwrap(),
+        written[5..7]
+    );
+    assert_eq!(
+        reader.read(LogIndex(10), LogIndex(45), 1).unwrap(),
+        written[5..6]
+    );
     let limited = reader.read(LogIndex(5), LogIndex(45), 2000).unwrap();
     assert!((2..=5).contains(&limited.len()), "{}", limited.len());
     assert_eq!(limited, written[..limited.len()]);
-    assert_eq!(reader.read(LogIndex(0), LogIndex(45), usize::MAX).unwrap(), []);
-    assert_eq!(reader.read(LogIndex(45), LogIndex(46), usize::MAX).unwrap(), []);
-    assert_eq!(reader.read(LogIndex(44), LogIndex(99), usize::MAX).unwrap(), written[39..]);
+    assert_eq!(
+        reader.read(LogIndex(0), LogIndex(45), usize::MAX).unwrap(),
+        []
+    );
+    assert_eq!(
+        reader.read(LogIndex(45), LogIndex(46), usize::MAX).unwrap(),
+        []
+    );
+    assert_eq!(
+        reader.read(LogIndex(44), LogIndex(99), usize::MAX).unwrap(),
+        written[39..]
+    );
 }
 
 #[test]
 fn oversized_record_gets_a_segment_of_its_own_size() {
     let disk = FaultInjectionFileSystem::new(1);
     let (mut wal, _) = open(&disk).unwrap();
-    let written = vec![record(1, 0, payload(0, 0, 10)), record(1, 1, payload(0, 1, 1_200_000)), record(2, 2, payload(0, 2, 10))];
+    let written = vec![
+        record(1, 0, payload(0, 0, 10)),
+        record(1, 1, payload(0, 1, 1_200_000)),
+        record(2, 2, payload(0, 2, 10)),
+    ];
     append_synced(&mut wal, &written);
     drop(wal);
     let (wal, opened) = open(&disk.power_loss(3)).unwrap();
@@ -70,7 +97,12 @@ fn stale_records_of_a_recycled_segment_are_never_recovered() {
             assert_eq!(opened.last, Some((Term(1), LogIndex(next - 1))));
             for r in &recovered {
                 let written_in = r.index.0 / 40;
-                assert_eq!(r.payload, payload(written_in, r.index.0, 200), "record {}", r.index);
+                assert_eq!(
+                    r.payload,
+                    payload(written_in, r.index.0, 200),
+                    "record {}",
+                    r.index
+                );
             }
         }
     }
@@ -84,7 +116,9 @@ fn inspection_after_an_interrupted_truncation_matches_recovery() {
     inspect_interrupted_truncations(|disk, seed| disk.power_loss(seed));
 }
 
-fn inspect_interrupted_truncations(crash: fn(FaultInjectionFileSystem, u64) -> FaultInjectionFileSystem) {
+fn inspect_interrupted_truncations(
+    crash: fn(FaultInjectionFileSystem, u64) -> FaultInjectionFileSystem,
+) {
     for failing_io in 1.. {
         let disk = FaultInjectionFileSystem::new(failing_io);
         let (mut wal, _) = open(&disk).unwrap();
@@ -95,10 +129,18 @@ fn inspect_interrupted_truncations(crash: fn(FaultInjectionFileSystem, u64) -> F
         let disk = crash(disk, failing_io);
         let log = inspect(&disk, Path::new(DIR)).unwrap();
         let is_torn_slot = |error: &storage::Error| error.to_string().contains("a start mends it");
-        assert!(log.corruption.as_ref().is_none_or(is_torn_slot), "failing at {failing_io}: {:?}", log.corruption);
+        assert!(
+            log.corruption.as_ref().is_none_or(is_torn_slot),
+            "failing at {failing_io}: {:?}",
+            log.corruption
+        );
         let inspected = log.records(&disk).unwrap();
         let (wal, opened) = open(&disk).unwrap();
-        assert_eq!(inspected, read_all(&wal, &opened), "failing at {failing_io}");
+        assert_eq!(
+            inspected,
+            read_all(&wal, &opened),
+            "failing at {failing_io}"
+        );
         if truncated.is_ok() {
             assert!(failing_io > 1, "no truncation was interrupted");
             return assert_eq!(inspected.len(), 11);
@@ -117,7 +159,9 @@ fn truncation_is_durable_and_the_tail_can_be_rewritten() {
         written.truncate(from as usize);
         let (after, opened) = open(&disk.power_loss(from)).unwrap();
         assert_eq!(read_all(&after, &opened), written, "from {from}");
-        let newer: Vec<Record> = (from..70).map(|i| record(2, i, payload(2, i, 100))).collect();
+        let newer: Vec<Record> = (from..70)
+            .map(|i| record(2, i, payload(2, i, 100)))
+            .collect();
         append_synced(&mut wal, &newer);
         written.extend(newer);
         let (after, opened) = open(&disk.power_loss(from)).unwrap();
@@ -161,12 +205,24 @@ fn wal_resumes_mid_block_on_the_local_file_system() {
     let dir = tempfile::tempdir().unwrap();
     let mut expected: Vec<Record> = Vec::new();
     for generation in 1..60 {
-        let options =
-            WalOptions { fs: Arc::new(LocalFileSystem), dir: dir.path().to_owned(), ..options(&FaultInjectionFileSystem::new(0)) };
+        let options = WalOptions {
+            fs: Arc::new(LocalFileSystem),
+            dir: dir.path().to_owned(),
+            ..options(&FaultInjectionFileSystem::new(0))
+        };
         let (mut wal, opened) = Wal::open(options).unwrap();
         let recovered = read_all(&wal, &opened);
-        assert!(expected.ends_with(&recovered) && recovered.len() >= expected.len().min(9), "generation {generation}");
-        let next = |expected: &[Record]| record(generation, expected.len() as u64, payload(generation, 0, expected.len() * 397 % 3_000));
+        assert!(
+            expected.ends_with(&recovered) && recovered.len() >= expected.len().min(9),
+            "generation {generation}"
+        );
+        let next = |expected: &[Record]| {
+            record(
+                generation,
+                expected.len() as u64,
+                payload(generation, 0, expected.len() * 397 % 3_000),
+            )
+        };
         for step in generation..generation + 6 {
             expected.push(next(&expected));
             append_synced(&mut wal, &expected[expected.len() - 1..]);
@@ -175,17 +231,29 @@ fn wal_resumes_mid_block_on_the_local_file_system() {
                 wal.truncate(LogIndex(expected.len() as u64)).unwrap();
             }
         }
-        wal.purge(LogIndex(expected.len().saturating_sub(9) as u64)).unwrap();
+        wal.purge(LogIndex(expected.len().saturating_sub(9) as u64))
+            .unwrap();
         append(&mut wal, &[next(&expected)]).unwrap();
     }
 }
 
 #[test]
 fn append_may_block_only_with_a_large_unsynced_backlog() {
-    let options = WalOptions { first_segment_bytes: 40 << 20, max_segment_bytes: 40 << 20, ..options(&FaultInjectionFileSystem::new(0)) };
+    let options = WalOptions {
+        first_segment_bytes: 40 << 20,
+        max_segment_bytes: 40 << 20,
+        ..options(&FaultInjectionFileSystem::new(0))
+    };
     let (mut wal, _) = Wal::open(options).unwrap();
     let payload = vec![1; 1 << 20];
-    let new = |index| [NewRecord { kind: 1, term: Term(1), index: LogIndex(index), payload: &payload }];
+    let new = |index| {
+        [NewRecord {
+            kind: 1,
+            term: Term(1),
+            index: LogIndex(index),
+            payload: &payload,
+        }]
+    };
     for index in 0..16 {
         assert_eq!(wal.append_may_block(&new(index)), index == 15);
         wal.append(&new(index)).unwrap();

@@ -13,7 +13,9 @@ fn wal_torn_at_any_byte_recovers_exactly_the_complete_records() {
     append(&mut wal, &written[1..]).unwrap();
     let live = disk.kill();
     // The first sync gave the segment its final name.
-    let [path] = &segments(&live)[..] else { panic!("one segment") };
+    let [path] = &segments(&live)[..] else {
+        panic!("one segment")
+    };
     let original = live.bytes(path);
     let end = original.iter().rposition(|&b| b != 0).unwrap() + 1;
     let mut seen = std::collections::BTreeSet::new();
@@ -31,7 +33,11 @@ fn wal_torn_at_any_byte_recovers_exactly_the_complete_records() {
         append_synced(&mut wal, &[record(9, next, payload(9, next, 20))]);
         drop(wal);
         let (wal, opened) = open(&disk.power_loss(cut as u64)).unwrap();
-        assert_eq!(read_all(&wal, &opened).len(), recovered.len() + 1, "cut at {cut}");
+        assert_eq!(
+            read_all(&wal, &opened).len(),
+            recovered.len() + 1,
+            "cut at {cut}"
+        );
     }
     assert_eq!(seen, (1..12).collect(), "every prefix length was tested");
 }
@@ -67,9 +73,16 @@ fn flipped_bit_in_durable_records_is_reported_with_its_offset_and_not_modified()
             disk.flip_bit(path, byte as u64, (byte % 8) as u8);
             let before = disk.bytes(path);
             match open(&disk) {
-                Err(Error::Corrupt { path: reported_path, offset: at, .. }) => {
+                Err(Error::Corrupt {
+                    path: reported_path,
+                    offset: at,
+                    ..
+                }) => {
                     assert_eq!(&reported_path, path, "byte {byte}");
-                    assert!(at <= byte as u64 || byte < 4096, "byte {byte} is before the reported offset {at}");
+                    assert!(
+                        at <= byte as u64 || byte < 4096,
+                        "byte {byte} is before the reported offset {at}"
+                    );
                 }
                 other => panic!("byte {byte} of {}: {other:?}", path.display()),
             }
@@ -99,9 +112,14 @@ fn corrupt_last_record_is_torn_without_a_marker_and_corruption_with_one() {
         match (marked, open(&disk)) {
             (false, Ok((wal, opened))) => {
                 assert_eq!(read_all(&wal, &opened).len(), 2);
-                assert!(opened.torn_bytes > 0, "the replica learns that it may have lost records");
+                assert!(
+                    opened.torn_bytes > 0,
+                    "the replica learns that it may have lost records"
+                );
             }
-            (true, Err(Error::Corrupt { offset: at, .. })) => assert_eq!(at, 4096 + 2 * record_bytes),
+            (true, Err(Error::Corrupt { offset: at, .. })) => {
+                assert_eq!(at, 4096 + 2 * record_bytes)
+            }
             (_, other) => panic!("marked {marked}: {other:?}"),
         }
     }
@@ -149,16 +167,27 @@ fn missing_segment_or_hard_state_is_corruption_not_a_new_wal() {
     drop(wal);
     let paths = segments(&disk);
     assert!(paths.len() >= 3);
-    for missing in [&paths[1], paths.last().unwrap(), &PathBuf::from(DIR).join("hard_state")] {
+    for missing in [
+        &paths[1],
+        paths.last().unwrap(),
+        &PathBuf::from(DIR).join("hard_state"),
+    ] {
         let disk = disk.kill();
         disk.remove(missing).unwrap();
-        assert!(matches!(open(&disk), Err(Error::Corrupt { .. })), "without {}", missing.display());
+        assert!(
+            matches!(open(&disk), Err(Error::Corrupt { .. })),
+            "without {}",
+            missing.display()
+        );
     }
     let disk = disk.kill();
     for path in &paths {
         disk.remove(path).unwrap();
     }
-    assert!(matches!(open(&disk), Err(Error::Corrupt { .. })), "without any segment");
+    assert!(
+        matches!(open(&disk), Err(Error::Corrupt { .. })),
+        "without any segment"
+    );
 }
 
 /// This can happen if the segment was copied to a full disk.
@@ -172,7 +201,9 @@ fn segment_shorter_than_its_allocated_size_is_corruption() {
     let mut bytes = disk.bytes(&path);
     bytes.truncate(4096 + 200);
     disk.set_bytes(&path, bytes);
-    assert!(matches!(open(&disk), Err(Error::Corrupt { path: reported_path, offset: 4296, .. }) if reported_path == path));
+    assert!(
+        matches!(open(&disk), Err(Error::Corrupt { path: reported_path, offset: 4296, .. }) if reported_path == path)
+    );
 }
 
 #[test]
@@ -208,7 +239,11 @@ fn segment_with_a_newer_format_is_rejected_with_both_versions() {
     bytes[4092..4096].copy_from_slice(&crc.to_le_bytes());
     disk.set_bytes(&path, bytes.clone());
     match open(&disk) {
-        Err(Error::NewerFormat { found, supported: known, .. }) => assert_eq!((found, known), (7, storage::wal::FORMAT)),
+        Err(Error::NewerFormat {
+            found,
+            supported: known,
+            ..
+        }) => assert_eq!((found, known), (7, storage::wal::FORMAT)),
         other => panic!("{other:?}"),
     }
     assert_eq!(disk.bytes(&path), bytes, "the segment is not modified");

@@ -21,7 +21,9 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use storage::Error;
 use storage::disk::{FaultInjectionFileSystem, FileSystem, LocalFileSystem};
-use storage::wal::{NewRecord, Record, RecoveryInfo, SyncReceipt, Syncer, Wal, WalOptions, inspect};
+use storage::wal::{
+    NewRecord, Record, RecoveryInfo, SyncReceipt, Syncer, Wal, WalOptions, inspect,
+};
 
 const DIR: &str = "shard-0/log";
 /// Large enough for the header and a few records, small enough that every test rolls over to a new
@@ -51,12 +53,24 @@ fn payload(generation: u64, index: u64, len: usize) -> Vec<u8> {
 }
 
 fn record(term: u64, index: u64, payload: Vec<u8>) -> Record {
-    Record { kind: 1, term: Term(term), index: LogIndex(index), payload: Bytes::from(payload) }
+    Record {
+        kind: 1,
+        term: Term(term),
+        index: LogIndex(index),
+        payload: Bytes::from(payload),
+    }
 }
 
 fn append(wal: &mut Wal, records: &[Record]) -> storage::Result<storage::wal::AppendReceipt> {
-    let new: Vec<NewRecord<'_>> =
-        records.iter().map(|r| NewRecord { kind: r.kind, term: r.term, index: r.index, payload: &r.payload }).collect();
+    let new: Vec<NewRecord<'_>> = records
+        .iter()
+        .map(|r| NewRecord {
+            kind: r.kind,
+            term: r.term,
+            index: r.index,
+            payload: &r.payload,
+        })
+        .collect();
     wal.append(&new)
 }
 
@@ -69,18 +83,28 @@ fn sync(wal: &Wal, up_to: storage::wal::AppendReceipt) -> Result<SyncReceipt, Ar
 
 fn append_synced(wal: &mut Wal, records: &[Record]) {
     let appended = append(wal, records).unwrap();
-    assert_eq!(sync(wal, appended).unwrap().last(), records.last().unwrap().index);
+    assert_eq!(
+        sync(wal, appended).unwrap().last(),
+        records.last().unwrap().index
+    );
 }
 
 fn read_all(wal: &Wal, opened: &RecoveryInfo) -> Vec<Record> {
     match opened.first {
         None => Vec::new(),
-        Some((_, first)) => wal.reader().read(first, LogIndex(u64::MAX), usize::MAX).unwrap(),
+        Some((_, first)) => wal
+            .reader()
+            .read(first, LogIndex(u64::MAX), usize::MAX)
+            .unwrap(),
     }
 }
 
 fn segments(disk: &FaultInjectionFileSystem) -> Vec<PathBuf> {
-    disk.files().into_iter().map(|(path, _)| path).filter(|path| path.extension().is_some_and(|e| e == "wal")).collect()
+    disk.files()
+        .into_iter()
+        .map(|(path, _)| path)
+        .filter(|path| path.extension().is_some_and(|e| e == "wal"))
+        .collect()
 }
 
 fn records(range: std::ops::Range<u64>, len: usize) -> Vec<Record> {

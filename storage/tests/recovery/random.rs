@@ -30,8 +30,16 @@ impl Model {
                 let start = self.records.len() as u64;
                 let new: Vec<Record> = (start..start + count)
                     .map(|i| {
-                        let len = if rng.random_bool(0.05) { 3000 } else { rng.random_range(0..400) };
-                        record(term, i, payload(self.generation << 20 | rng.random_range(0..1 << 20), i, len))
+                        let len = if rng.random_bool(0.05) {
+                            3000
+                        } else {
+                            rng.random_range(0..400)
+                        };
+                        record(
+                            term,
+                            i,
+                            payload(self.generation << 20 | rng.random_range(0..1 << 20), i, len),
+                        )
                     })
                     .collect();
                 self.records.extend(new.iter().cloned());
@@ -44,13 +52,15 @@ impl Model {
             }
             60..70 => {
                 self.next_vote = rng.random::<[u8; 16]>().to_vec();
-                wal.save_hard_state(&self.next_vote).map_err(|e| e.to_string())?;
+                wal.save_hard_state(&self.next_vote)
+                    .map_err(|e| e.to_string())?;
                 self.vote = self.next_vote.clone();
             }
             70..80 if self.records.len() as u64 > self.purged => {
                 let from = rng.random_range(self.purged as usize..=self.records.len());
                 self.truncating = Some(from);
-                wal.truncate(LogIndex(from as u64)).map_err(|e| e.to_string())?;
+                wal.truncate(LogIndex(from as u64))
+                    .map_err(|e| e.to_string())?;
                 self.truncating = None;
                 if from < self.records.len() {
                     self.records.truncate(from);
@@ -66,7 +76,10 @@ impl Model {
             }
             90..95 => wal.write_mark().map_err(|e| e.to_string())?,
             _ => {
-                let actual = wal.reader().read(LogIndex(self.purged), LogIndex(u64::MAX), 10_000).map_err(|e| e.to_string())?;
+                let actual = wal
+                    .reader()
+                    .read(LogIndex(self.purged), LogIndex(u64::MAX), 10_000)
+                    .map_err(|e| e.to_string())?;
                 let from = self.purged as usize;
                 assert_eq!(actual, self.records[from..from + actual.len()]);
                 assert!(!actual.is_empty() || from == self.records.len());
@@ -78,20 +91,44 @@ impl Model {
     /// Checks a reopened WAL against the model, then updates the model to match what was recovered.
     fn check(&mut self, wal: &Wal, opened: &RecoveryInfo, context: &str) {
         let actual = read_all(wal, opened);
-        let first = opened.first.map_or(self.records.len() as u64, |(_, index)| index.0);
+        let first = opened
+            .first
+            .map_or(self.records.len() as u64, |(_, index)| index.0);
         let next = opened.last.map(|(_, index)| index.0 + 1);
-        let guaranteed = self.truncating.map_or(self.synced, |from| from.min(self.synced));
+        let guaranteed = self
+            .truncating
+            .map_or(self.synced, |from| from.min(self.synced));
         match next {
-            None => assert!(guaranteed as u64 <= self.purged, "{context}: {guaranteed} synced records were lost"),
+            None => assert!(
+                guaranteed as u64 <= self.purged,
+                "{context}: {guaranteed} synced records were lost"
+            ),
             Some(next) => {
-                assert!(first <= self.purged, "{context}: starts at {first}, but only records before {} were purged", self.purged);
-                assert!(next >= guaranteed as u64, "{context}: ends before {next}, but {guaranteed} records were synced");
-                assert!(next <= self.records.len() as u64, "{context}: recovered {next} records, more than were written");
-                assert_eq!(actual, self.records[first as usize..next as usize], "{context}");
+                assert!(
+                    first <= self.purged,
+                    "{context}: starts at {first}, but only records before {} were purged",
+                    self.purged
+                );
+                assert!(
+                    next >= guaranteed as u64,
+                    "{context}: ends before {next}, but {guaranteed} records were synced"
+                );
+                assert!(
+                    next <= self.records.len() as u64,
+                    "{context}: recovered {next} records, more than were written"
+                );
+                assert_eq!(
+                    actual,
+                    self.records[first as usize..next as usize],
+                    "{context}"
+                );
             }
         }
         let vote = opened.hard_state.as_deref().unwrap_or_default();
-        assert!(vote == self.vote || vote == self.next_vote, "{context}: a vote was lost");
+        assert!(
+            vote == self.vote || vote == self.next_vote,
+            "{context}: a vote was lost"
+        );
         self.vote = vote.to_vec();
         self.next_vote = vote.to_vec();
         self.records.truncate(next.unwrap_or(self.purged) as usize);
@@ -103,7 +140,11 @@ impl Model {
 
 /// Returns `SEEDS` seeds (default 150) starting at `SEED` (default 0).
 fn seeds() -> std::ops::Range<u64> {
-    let env_u64 = |name: &str| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
+    let env_u64 = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .and_then(|value| value.parse::<u64>().ok())
+    };
     let first = env_u64("SEED").unwrap_or(0);
     first..first + env_u64("SEEDS").unwrap_or(150)
 }
@@ -127,7 +168,11 @@ fn random_workload_with_power_loss_keeps_every_synced_record() {
                     break;
                 }
             }
-            let next = if rng.random_bool(0.8) { disk.power_loss(rng.random()) } else { disk.kill() };
+            let next = if rng.random_bool(0.8) {
+                disk.power_loss(rng.random())
+            } else {
+                disk.kill()
+            };
             drop(wal);
             disk = next;
         }
@@ -138,9 +183,12 @@ fn random_workload_with_power_loss_keeps_every_synced_record() {
 /// without reaching it.
 #[test]
 fn wal_recovers_from_a_transient_or_permanent_failure_of_any_io() {
-    for (kind, sticky) in
-        [(ErrorKind::Other, false), (ErrorKind::Other, true), (ErrorKind::StorageFull, false), (ErrorKind::StorageFull, true)]
-    {
+    for (kind, sticky) in [
+        (ErrorKind::Other, false),
+        (ErrorKind::Other, true),
+        (ErrorKind::StorageFull, false),
+        (ErrorKind::StorageFull, true),
+    ] {
         let mut fired = 0;
         for n in 1.. {
             let disk = FaultInjectionFileSystem::new(n);
@@ -150,16 +198,19 @@ fn wal_recovers_from_a_transient_or_permanent_failure_of_any_io() {
             }
             let mut model = Model::default();
             let mut rng = SmallRng::seed_from_u64(99);
-            let result = open(&disk).map_err(|e| e.to_string()).and_then(|(mut wal, opened)| {
-                model.check(&wal, &opened, "initial open");
-                (0..40).try_for_each(|_| model.step(&mut wal, &mut rng))
-            });
+            let result = open(&disk)
+                .map_err(|e| e.to_string())
+                .and_then(|(mut wal, opened)| {
+                    model.check(&wal, &opened, "initial open");
+                    (0..40).try_for_each(|_| model.step(&mut wal, &mut rng))
+                });
             let ios = disk.io_count();
             disk.clear_faults();
             let context = format!("I/O {n}, {kind}, sticky {sticky}");
             for after in [disk.power_loss(n), disk.kill()] {
                 let mut model = model.clone();
-                let (wal, opened) = open(&after).unwrap_or_else(|e| panic!("{context}: {e} ({result:?})"));
+                let (wal, opened) =
+                    open(&after).unwrap_or_else(|e| panic!("{context}: {e} ({result:?})"));
                 model.check(&wal, &opened, &context);
             }
             if ios < n {
@@ -188,7 +239,11 @@ fn recovery_failing_at_any_io_can_be_retried() {
         let disk = disk.power_loss(n);
         let (wal, opened) = open(&disk).unwrap_or_else(|e| panic!("I/O {n}: {e}"));
         let actual = read_all(&wal, &opened);
-        assert!(actual.len() == 20 || actual.len() >= 80, "I/O {n}: {}", actual.len());
+        assert!(
+            actual.len() == 20 || actual.len() >= 80,
+            "I/O {n}: {}",
+            actual.len()
+        );
         assert_eq!(actual, records(0..actual.len() as u64, 300));
         if !failed {
             return;

@@ -18,12 +18,19 @@ fn shared_syncer_serves_several_wals_with_readers_on_the_local_file_system() {
                     max_segment_bytes: 256 * 1024,
                 };
                 let (mut wal, _) = Wal::open(options()).unwrap();
-                let written: Vec<Record> = (0..400).map(|i| record(1, i, payload(shard, i, (i as usize * 37) % 9000))).collect();
+                let written: Vec<Record> = (0..400)
+                    .map(|i| record(1, i, payload(shard, i, (i as usize * 37) % 9000)))
+                    .collect();
                 for batch in written.chunks(16) {
                     let reader = wal.reader();
                     append_synced(&mut wal, batch);
                     let first = batch[0].index;
-                    assert_eq!(reader.read(first, batch[batch.len() - 1].index.next(), usize::MAX).unwrap(), batch);
+                    assert_eq!(
+                        reader
+                            .read(first, batch[batch.len() - 1].index.next(), usize::MAX)
+                            .unwrap(),
+                        batch
+                    );
                     if first.0 == 256 {
                         wal.purge(LogIndex(200)).unwrap();
                     }
@@ -56,15 +63,25 @@ fn reader_concurrent_with_truncation_sees_old_or_new_records_and_no_corruption()
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
-                for r in reader.read(LogIndex(0), LogIndex(1000), usize::MAX).unwrap() {
+                for r in reader
+                    .read(LogIndex(0), LogIndex(1000), usize::MAX)
+                    .unwrap()
+                {
                     let generation = if r.index.0 < 20 { 0 } else { r.term.0 - 1 };
-                    assert_eq!(r.payload, payload(generation, r.index.0, 500), "record {}", r.index);
+                    assert_eq!(
+                        r.payload,
+                        payload(generation, r.index.0, 500),
+                        "record {}",
+                        r.index
+                    );
                 }
             }
         });
         for generation in 1..60 {
             wal.truncate(LogIndex(20)).unwrap();
-            let newer: Vec<Record> = (20..60).map(|i| record(generation + 1, i, payload(generation, i, 500))).collect();
+            let newer: Vec<Record> = (20..60)
+                .map(|i| record(generation + 1, i, payload(generation, i, 500)))
+                .collect();
             append_synced(&mut wal, &newer);
         }
         stop.store(true, std::sync::atomic::Ordering::Relaxed);

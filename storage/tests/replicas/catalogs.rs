@@ -5,13 +5,16 @@ use std::sync::Arc;
 
 use model::schema::{MAX_TABLES_PER_DATABASE, NewColumn};
 use model::{
-    Catalog, ColumnType, DatabaseSchema, Epoch, FieldColumn, LogIndex, PointBatch, SeriesKey, TableId, TableSchema, Term, Timestamp, Values,
+    Catalog, ColumnType, DatabaseSchema, Epoch, FieldColumn, LogIndex, PointBatch, SeriesKey,
+    TableId, TableSchema, Term, Timestamp, Values,
 };
 use storage::disk::FaultInjectionFileSystem;
 use storage::entry::{MAX_ENTRY_BYTES, RetryWindow};
 use storage::{Entry, ShardWrite};
 
-use crate::support::{DATABASE, FULL, Rows, apply, apply_writes, catalog, open_on, read, rows, write};
+use crate::support::{
+    DATABASE, FULL, Rows, apply, apply_writes, catalog, open_on, read, rows, write,
+};
 
 /// Returns the catalog from before the `watch` table and the second field of `phone` were added.
 fn stale_catalog() -> Catalog {
@@ -20,7 +23,16 @@ fn stale_catalog() -> Catalog {
     database.tables.remove("watch");
     let mut phone = TableSchema::new(TableId(1), DATABASE, "phone".into());
     for (name, field) in [("device_id", None), ("a", Some(ColumnType::I64))] {
-        phone.add(&NewColumn { name: name.into(), field }, "device_id", 100).unwrap();
+        phone
+            .add(
+                &NewColumn {
+                    name: name.into(),
+                    field,
+                },
+                "device_id",
+                100,
+            )
+            .unwrap();
     }
     database.tables.insert("phone".into(), Arc::new(phone));
     catalog.databases.insert("fleet".into(), Arc::new(database));
@@ -34,7 +46,10 @@ fn flush_does_not_drop_rows_of_a_table_newer_than_the_catalog() {
     let (phone, watch) = (rows("p", 0..10, 1), rows("w", 0..10, 2));
     apply(&shard, 1, &write(1, 2, &watch));
     apply(&shard, 2, &Entry::Seal);
-    assert!(matches!(shard.flush(&stale_catalog()), Err(storage::Error::StaleSchema { .. })));
+    assert!(matches!(
+        shard.flush(&stale_catalog()),
+        Err(storage::Error::StaleSchema { .. })
+    ));
     apply(&shard, 3, &write(2, 1, &phone));
     apply(&shard, 4, &Entry::Seal);
     let mut index = 5;
@@ -43,7 +58,10 @@ fn flush_does_not_drop_rows_of_a_table_newer_than_the_catalog() {
         index += 1;
     }
     assert!(!shard.has_unflushed(None));
-    assert_eq!((read(&shard.view(), 1), read(&shard.view(), 2)), (phone, watch));
+    assert_eq!(
+        (read(&shard.view(), 1), read(&shard.view(), 2)),
+        (phone, watch)
+    );
 }
 
 #[test]
@@ -53,12 +71,24 @@ fn files_with_columns_newer_than_the_catalog_are_not_compacted() {
     for round in 0..3 {
         let written = rows("p", round..round + 10, round);
         apply_writes(&mut all, &written);
-        apply(&shard, round as u64 * 3 + 1, &write(round as u64, 1, &written));
+        apply(
+            &shard,
+            round as u64 * 3 + 1,
+            &write(round as u64, 1, &written),
+        );
         apply(&shard, round as u64 * 3 + 2, &Entry::Seal);
-        let edit = shard.flush(&catalog()).unwrap().expect("a memtable is sealed");
+        let edit = shard
+            .flush(&catalog())
+            .unwrap()
+            .expect("a memtable is sealed");
         apply(&shard, round as u64 * 3 + 3, &Entry::Manifest(edit));
     }
-    assert!(shard.compact(&stale_catalog(), None, FULL).unwrap().is_none());
+    assert!(
+        shard
+            .compact(&stale_catalog(), None, FULL)
+            .unwrap()
+            .is_none()
+    );
     assert_eq!(read(&shard.view(), 1), all);
     let mut index = 20;
     while let Some(edit) = shard.compact(&catalog(), None, FULL).unwrap() {
@@ -74,8 +104,14 @@ fn flush_discards_rows_of_a_dropped_table() {
     let shard = open_on(&FaultInjectionFileSystem::new(3), 1).unwrap();
     apply(&shard, 1, &write(1, 2, &rows("w", 0..10, 2)));
     apply(&shard, 2, &Entry::Seal);
-    let dropped = Catalog { next_table: 100, ..stale_catalog() };
-    let edit = shard.flush(&dropped).unwrap().expect("a memtable is sealed");
+    let dropped = Catalog {
+        next_table: 100,
+        ..stale_catalog()
+    };
+    let edit = shard
+        .flush(&dropped)
+        .unwrap()
+        .expect("a memtable is sealed");
     assert!(edit.files().is_empty());
 }
 
@@ -90,7 +126,10 @@ fn large_tags_do_not_inflate_the_manifest() {
         apply(&shard, round as u64 + 1, &write(round as u64, 1, &written));
     }
     apply(&shard, 5, &Entry::Seal);
-    let edit = shard.flush(&catalog()).unwrap().expect("a memtable is sealed");
+    let edit = shard
+        .flush(&catalog())
+        .unwrap()
+        .expect("a memtable is sealed");
     assert!(!edit.files().is_empty());
     let entry = Entry::Manifest(edit);
     let mut bytes = Vec::new();
@@ -110,14 +149,29 @@ fn many_tables(tables: u32) -> (Catalog, Vec<PointBatch>) {
         let name = format!("table-{id:05}-").repeat(15);
         let mut table = TableSchema::new(TableId(id), DATABASE, name.as_str().into());
         for (name, field) in [("device_id", None), ("a", Some(ColumnType::I64))] {
-            table.add(&NewColumn { name: name.into(), field }, "device_id", 100).unwrap();
+            table
+                .add(
+                    &NewColumn {
+                        name: name.into(),
+                        field,
+                    },
+                    "device_id",
+                    100,
+                )
+                .unwrap();
         }
         let mut batch = PointBatch::new(TableId(id), table.version);
-        let series = batch.push_series(SeriesKey::new([Some(format!("device-{id}").repeat(40).as_str())]).as_bytes());
+        let series = batch.push_series(
+            SeriesKey::new([Some(format!("device-{id}").repeat(40).as_str())]).as_bytes(),
+        );
         batch.row_series.push(series);
         batch.times.push(i64::from(id));
         let a = table.fields().next().unwrap().id;
-        batch.columns.push(FieldColumn { id: a, values: Values::I64(vec![i64::from(id)].into()), valid: None });
+        batch.columns.push(FieldColumn {
+            id: a,
+            values: Values::I64(vec![i64::from(id)].into()),
+            valid: None,
+        });
         database.tables.insert(name.into(), Arc::new(table));
         batch
     });
@@ -159,11 +213,17 @@ fn flush_edit_of_many_tables_round_trips_through_the_log() {
     let (catalog, batches) = many_tables(TABLES as u32);
     apply(&shard, 1, &write_all(1, &batches));
     apply(&shard, 2, &Entry::Seal);
-    let edit = shard.flush(&catalog).unwrap().expect("a memtable is sealed");
+    let edit = shard
+        .flush(&catalog)
+        .unwrap()
+        .expect("a memtable is sealed");
     let json = serde_json::to_vec(&edit).unwrap().len();
     let mut bytes = Vec::new();
     Entry::Manifest(edit).encode(&mut bytes);
-    assert!(json > MAX_ENTRY_BYTES, "{json} bytes do not exceed the size limit of a write entry");
+    assert!(
+        json > MAX_ENTRY_BYTES,
+        "{json} bytes do not exceed the size limit of a write entry"
+    );
     apply(&shard, 3, &Entry::decode(&bytes.into()).unwrap());
     assert!(!shard.has_unflushed(None));
     assert_eq!(shard.files().len(), TABLES);

@@ -25,11 +25,24 @@ fn automatic_compaction_leaves_half_of_the_free_space() {
     let used: u64 = disk.files().iter().map(|(_, bytes)| bytes).sum();
     let inputs = shard.stats().file_bytes;
     disk.set_capacity(used);
-    assert!(matches!(shard.compact(&catalog(), None, FULL), Err(Error::DiskFull { .. })));
+    assert!(matches!(
+        shard.compact(&catalog(), None, FULL),
+        Err(Error::DiskFull { .. })
+    ));
     disk.set_capacity(used + 2 * inputs - 1);
-    assert_eq!(shard.compact(&catalog(), None, CompactionMode::Incremental).unwrap(), None);
+    assert_eq!(
+        shard
+            .compact(&catalog(), None, CompactionMode::Incremental)
+            .unwrap(),
+        None
+    );
     disk.set_capacity(used + 2 * inputs);
-    assert!(shard.compact(&catalog(), None, CompactionMode::Incremental).unwrap().is_some());
+    assert!(
+        shard
+            .compact(&catalog(), None, CompactionMode::Incremental)
+            .unwrap()
+            .is_some()
+    );
 }
 
 #[test]
@@ -38,7 +51,10 @@ fn compaction_aborts_without_leftovers_when_its_shard_closes() {
     let shard = shard_ready_for_compaction(&disk);
     let before = disk.files();
     shard.closing().store(true, Ordering::Relaxed);
-    assert!(matches!(shard.compact(&catalog(), None, FULL), Err(Error::Closed { .. })));
+    assert!(matches!(
+        shard.compact(&catalog(), None, FULL),
+        Err(Error::Closed { .. })
+    ));
     assert_eq!((disk.files(), shard.stats().corrupt_files), (before, 0));
 }
 
@@ -47,13 +63,21 @@ fn tables_are_compacted_round_robin() {
     let shard = open_on(&FaultInjectionFileSystem::new(1), 1).unwrap();
     for table in 1..=3 {
         let index = u64::from(table - 1) * 3;
-        let two_days = write_and_flush(&[&shard], index, &write(index + 1, table, &rows("d1", 0..24, 1)));
+        let two_days = write_and_flush(
+            &[&shard],
+            index,
+            &write(index + 1, table, &rows("d1", 0..24, 1)),
+        );
         apply(&shard, index + 2, &Entry::Manifest(two_days));
     }
     let mut compacted_tables = Vec::new();
     while let Some(edit) = shard.compact(&catalog(), None, FULL).unwrap() {
         compacted_tables.push(edit.files()[0].table.0);
-        apply(&shard, 8 + compacted_tables.len() as u64, &Entry::Manifest(edit));
+        apply(
+            &shard,
+            8 + compacted_tables.len() as u64,
+            &Entry::Manifest(edit),
+        );
     }
     assert_eq!(compacted_tables, [1, 2, 3, 1, 2, 3]);
 }

@@ -17,7 +17,10 @@ use crate::support::*;
 /// Returns two replicas that share a file, the first one's disk, and the file with its rows.
 fn two_replicas_with_a_file() -> (Shard, Shard, FaultInjectionFileSystem, FileMeta, Rows) {
     let disk = FaultInjectionFileSystem::new(1);
-    let (shard, other) = (open_on(&disk, 1).unwrap(), open_on(&FaultInjectionFileSystem::new(2), 2).unwrap());
+    let (shard, other) = (
+        open_on(&disk, 1).unwrap(),
+        open_on(&FaultInjectionFileSystem::new(2), 2).unwrap(),
+    );
     let written = rows("d1", 0..12, 4);
     let edit = write_and_flush(&[&shard, &other], 0, &write(1, 1, &written));
     let file = edit.files()[0].clone();
@@ -37,8 +40,13 @@ fn flip_bit_in(disk: &FaultInjectionFileSystem, file: &FileMeta) -> PathBuf {
 }
 
 fn scan_error(shard: &Shard) -> Error {
-    let request = storage::ScanRequest::full_table(catalog().table(model::TableId(1)).unwrap().1, 50);
-    shard.view().scan(&request).and_then(Iterator::collect::<storage::Result<Vec<_>>>).expect_err("the file is corrupt")
+    let request =
+        storage::ScanRequest::full_table(catalog().table(model::TableId(1)).unwrap().1, 50);
+    shard
+        .view()
+        .scan(&request)
+        .and_then(Iterator::collect::<storage::Result<Vec<_>>>)
+        .expect_err("the file is corrupt")
 }
 
 #[test]
@@ -47,18 +55,34 @@ fn corrupt_file_is_detected_on_read_and_replaced_by_an_intact_copy() {
     let path = flip_bit_in(&disk, &file);
     assert_eq!(shard.stats().corrupt_files, 0);
     let error = scan_error(&shard);
-    assert!(matches!(error, Error::Corrupt { .. }) && error.kind() == Kind::Internal, "{error}");
+    assert!(
+        matches!(error, Error::Corrupt { .. }) && error.kind() == Kind::Internal,
+        "{error}"
+    );
     assert_eq!(shard.stats().corrupt_files, 1);
     shard.set_repairs_expected(true);
     let error = scan_error(&shard);
-    assert!(matches!(error, Error::Repairing { .. }) && error.kind() == Kind::Unavailable, "{error}");
+    assert!(
+        matches!(error, Error::Repairing { .. }) && error.kind() == Kind::Unavailable,
+        "{error}"
+    );
     assert!(error.to_string().contains(&file.path), "{error}");
     assert_eq!(shard.corrupt_files(), std::slice::from_ref(&file));
 
     send(&other, &shard, &file).unwrap();
-    assert_eq!((shard.stats().corrupt_files, shard.corrupt_files()), (0, Vec::new()));
+    assert_eq!(
+        (shard.stats().corrupt_files, shard.corrupt_files()),
+        (0, Vec::new())
+    );
     assert_eq!(read(&shard.view(), 1), written);
-    assert_eq!(disk.bytes(&path), other.open_for_sending(&file.path).unwrap().read(0, usize::MAX).unwrap());
+    assert_eq!(
+        disk.bytes(&path),
+        other
+            .open_for_sending(&file.path)
+            .unwrap()
+            .read(0, usize::MAX)
+            .unwrap()
+    );
     let reopened = open_on(&disk.power_loss(1), 1).unwrap();
     assert_eq!(read(&reopened.view(), 1), written);
 }
@@ -83,14 +107,32 @@ fn last_value_cache_reloads_without_reading_the_fields_of_older_rows() {
     let disk = disk.kill();
     // The last byte before the tail belongs to the last field.
     let second = &files[1];
-    disk.flip_bit(&Path::new(DIR).join(&second.path), second.bytes - second.tail_bytes - 1, 3);
+    disk.flip_bit(
+        &Path::new(DIR).join(&second.path),
+        second.bytes - second.tail_bytes - 1,
+        3,
+    );
 
     let shard = open_on(&disk, 1).unwrap();
     shard.load_last_cache(&catalog(), &Arc::default());
-    let request = storage::ScanRequest::full_table(catalog().table(model::TableId(1)).unwrap().1, 50);
-    let latest = shard.view().latest(&request).unwrap().expect("the last rows are cached");
-    let times = latest.iter().flat_map(|batch| batch.column(0).as_primitive::<TimestampNanosecondType>().values().to_vec());
-    assert_eq!(times.collect::<Vec<i64>>(), [START + 49 * HOUR, START + 5 * HOUR]);
+    let request =
+        storage::ScanRequest::full_table(catalog().table(model::TableId(1)).unwrap().1, 50);
+    let latest = shard
+        .view()
+        .latest(&request)
+        .unwrap()
+        .expect("the last rows are cached");
+    let times = latest.iter().flat_map(|batch| {
+        batch
+            .column(0)
+            .as_primitive::<TimestampNanosecondType>()
+            .values()
+            .to_vec()
+    });
+    assert_eq!(
+        times.collect::<Vec<i64>>(),
+        [START + 49 * HOUR, START + 5 * HOUR]
+    );
     assert!(matches!(scan_error(&shard), Error::Corrupt { .. }));
 }
 
@@ -127,7 +169,11 @@ fn scrub_detects_corruption_within_two_weeks() {
     let (shard, _, disk, file, _) = two_replicas_with_a_file();
     let hour = Duration::from_secs(3600);
     let mut scrub = Scrubber::default();
-    assert_eq!(scrub.step(&shard, hour), file.bytes, "a small file is scrubbed in one step");
+    assert_eq!(
+        scrub.step(&shard, hour),
+        file.bytes,
+        "a small file is scrubbed in one step"
+    );
     flip_bit_in(&disk, &file);
     let steps = (0..14 * 24).take_while(|_| {
         scrub.step(&shard, hour);
@@ -135,7 +181,11 @@ fn scrub_detects_corruption_within_two_weeks() {
     });
     assert!(steps.count() < 14 * 24);
     assert_eq!(shard.corrupt_files(), [file]);
-    assert_eq!(scrub.step(&shard, hour), 0, "a file already marked corrupt is skipped");
+    assert_eq!(
+        scrub.step(&shard, hour),
+        0,
+        "a file already marked corrupt is skipped"
+    );
 }
 
 #[test]
@@ -144,7 +194,10 @@ fn transient_corruption_is_cleared() {
     flip_bit_in(&disk, &file);
     scan_error(&shard);
     flip_bit_in(&disk, &file);
-    assert_eq!((shard.corrupt_files(), shard.stats().corrupt_files), (Vec::new(), 0));
+    assert_eq!(
+        (shard.corrupt_files(), shard.stats().corrupt_files),
+        (Vec::new(), 0)
+    );
     assert_eq!(read(&shard.view(), 1), written);
 }
 
@@ -159,10 +212,22 @@ fn compaction_skips_a_known_corrupt_file_and_only_a_full_compaction_fails() {
         apply(&shard, i as u64 * 3 + 2, &Entry::Manifest(edit));
         apply_writes(&mut all, &written);
     }
-    let error = shard.compact(&catalog(), None, CompactionMode::Incremental).unwrap_err();
+    let error = shard
+        .compact(&catalog(), None, CompactionMode::Incremental)
+        .unwrap_err();
     assert!(matches!(error, Error::Corrupt { .. }), "{error}");
-    let edit = shard.compact(&catalog(), None, CompactionMode::Incremental).unwrap().expect("the other files are compacted");
+    let edit = shard
+        .compact(&catalog(), None, CompactionMode::Incremental)
+        .unwrap()
+        .expect("the other files are compacted");
     apply(&shard, 30, &Entry::Manifest(edit));
-    assert!(shard.files().contains(&file) && shard.files().len() < 8, "{:?}", shard.files());
-    assert!(matches!(shard.compact(&catalog(), None, FULL), Err(Error::Corrupt { .. })));
+    assert!(
+        shard.files().contains(&file) && shard.files().len() < 8,
+        "{:?}",
+        shard.files()
+    );
+    assert!(matches!(
+        shard.compact(&catalog(), None, FULL),
+        Err(Error::Corrupt { .. })
+    ));
 }

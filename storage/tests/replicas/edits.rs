@@ -21,7 +21,10 @@ fn edit_is_applied_without_io_and_the_log_is_retained_until_it_is_saved() {
     apply(&restarted, 0, &write(1, 1, &written));
     apply(&restarted, 1, &Entry::Seal);
     assert_eq!(apply(&restarted, 2, &edit), [ApplyOutcome::Applied]);
-    assert_eq!((read(&restarted.view(), 1), restarted.stats().memtable_rows), (written, 0));
+    assert_eq!(
+        (read(&restarted.view(), 1), restarted.stats().memtable_rows),
+        (written, 0)
+    );
     shard.checkpoint().unwrap();
     assert_eq!(shard.first_retained_index(), Some(LogIndex(2)));
 }
@@ -33,19 +36,34 @@ fn manifest_loaded_at_open_survives_power_loss() {
         let disk = FaultInjectionFileSystem::new(failing_io);
         let shard = open_on(&disk, 1).unwrap();
         let flush_and_save = |index: u64| {
-            let edit = Entry::Manifest(write_and_flush(&[&shard], index, &write(index, 1, &rows("d1", 0..3, index as i64))));
+            let edit = Entry::Manifest(write_and_flush(
+                &[&shard],
+                index,
+                &write(index, 1, &rows("d1", 0..3, index as i64)),
+            ));
             apply(&shard, index + 2, &edit);
             shard.checkpoint()
         };
         flush_and_save(0).unwrap();
-        let edit = Entry::Manifest(write_and_flush(&[&shard], 3, &write(3, 1, &rows("d1", 0..3, 3))));
+        let edit = Entry::Manifest(write_and_flush(
+            &[&shard],
+            3,
+            &write(3, 1, &rows("d1", 0..3, 3)),
+        ));
         apply(&shard, 5, &edit);
         disk.fail_from(failing_io, std::io::ErrorKind::Other);
         let saved = shard.checkpoint();
         drop(shard);
         let disk = disk.kill();
         let loaded = open_on(&disk, 1).unwrap().flushed().0;
-        assert_eq!(open_on(&disk.power_loss(failing_io), 1).unwrap().flushed().0, loaded, "failing at {failing_io}");
+        assert_eq!(
+            open_on(&disk.power_loss(failing_io), 1)
+                .unwrap()
+                .flushed()
+                .0,
+            loaded,
+            "failing at {failing_io}"
+        );
         if saved.is_ok() {
             assert!(failing_io > 1, "no save was interrupted");
             return assert_eq!(loaded, Some((Term(1), LogIndex(4))));
@@ -58,7 +76,10 @@ fn manifest_loaded_at_open_survives_power_loss() {
 #[test]
 fn replaying_a_long_log_uses_no_more_memory_than_applying_it() {
     const FLUSHES: u64 = 20;
-    let (disk, leader) = (FaultInjectionFileSystem::new(6), open_on(&FaultInjectionFileSystem::new(7), 1).unwrap());
+    let (disk, leader) = (
+        FaultInjectionFileSystem::new(6),
+        open_on(&FaultInjectionFileSystem::new(7), 1).unwrap(),
+    );
     let follower = open_on(&disk, 2).unwrap();
     let (mut log, mut peak_bytes, mut total_bytes) = (Vec::new(), 0, 0);
     for n in 0..FLUSHES {
@@ -73,7 +94,10 @@ fn replaying_a_long_log_uses_no_more_memory_than_applying_it() {
         }
         log.extend([written, Entry::Seal, edit]);
     }
-    assert!(total_bytes > 10 * peak_bytes, "the log is too short: {total_bytes} bytes in total, {peak_bytes} in memory at once");
+    assert!(
+        total_bytes > 10 * peak_bytes,
+        "the log is too short: {total_bytes} bytes in total, {peak_bytes} in memory at once"
+    );
     let killed = open_on(&disk.kill(), 2).unwrap();
     assert_eq!(killed.flushed().0, None);
     for (index, entry) in (0..).zip(&log) {
@@ -84,7 +108,13 @@ fn replaying_a_long_log_uses_no_more_memory_than_applying_it() {
             killed.memtable_bytes()
         );
     }
-    assert_eq!((killed.stats().memtable_rows, read(&killed.view(), 1).len() as u64), (0, 12 * FLUSHES));
+    assert_eq!(
+        (
+            killed.stats().memtable_rows,
+            read(&killed.view(), 1).len() as u64
+        ),
+        (0, 12 * FLUSHES)
+    );
 }
 
 #[test]
@@ -94,12 +124,20 @@ fn write_rejected_between_two_drops_is_rejected_on_replay() {
     let drop = Entry::DropTables(vec![TableId(1)]);
     // One write to both tables from a writer that is unaware of the drop. It is stored atomically
     // or not at all.
-    let (Entry::Write(mut stale), Entry::Write(other)) = (write(1, 1, &rows("d1", 0..5, 1)), write(2, 2, &rows("d1", 0..5, 1))) else {
+    let (Entry::Write(mut stale), Entry::Write(other)) = (
+        write(1, 1, &rows("d1", 0..5, 1)),
+        write(2, 2, &rows("d1", 0..5, 1)),
+    ) else {
         unreachable!()
     };
     stale[0].batches.extend(other[0].batches.clone());
     let log = [drop.clone(), Entry::Write(stale), drop];
-    let replay = |shard| (0..).zip(&log).map(|(index, entry)| apply(shard, index, entry)).collect::<Vec<_>>();
+    let replay = |shard| {
+        (0..)
+            .zip(&log)
+            .map(|(index, entry)| apply(shard, index, entry))
+            .collect::<Vec<_>>()
+    };
     let outcomes = replay(&shard);
     assert_eq!(outcomes[1], [ApplyOutcome::TableDropped]);
     shard.checkpoint().unwrap();
@@ -116,14 +154,26 @@ fn dropped_tables_stay_dropped_after_replay_restart_or_snapshot() {
     let write = |table: u32| write(u64::from(table), table, &written);
     let edit = write_and_flush(&[&shard], 0, &write(1));
     let dropped = Entry::DropTables([1, 2, 3].map(TableId).to_vec());
-    let log = [write(1), Entry::Seal, Entry::Manifest(edit), write(2), Entry::Seal, write(3), write(4), dropped];
+    let log = [
+        write(1),
+        Entry::Seal,
+        Entry::Manifest(edit),
+        write(2),
+        Entry::Seal,
+        write(3),
+        write(4),
+        dropped,
+    ];
     let catch_up = |shard: &Shard| {
         let next = shard.stats().applied.map_or(0, |index| index.0 + 1);
         for (index, entry) in (next..).zip(&log[next as usize..]) {
             apply(shard, index, entry);
         }
         let row_counts = [1, 2, 3, 4].map(|table| read(&shard.view(), table).len());
-        assert_eq!((row_counts, shard.files().len(), shard.stats().memtable_rows), ([0, 0, 0, 5], 0, 5));
+        assert_eq!(
+            (row_counts, shard.files().len(), shard.stats().memtable_rows),
+            ([0, 0, 0, 5], 0, 5)
+        );
         shard.snapshot().unwrap().encode()
     };
     let state = catch_up(&shard);
@@ -131,7 +181,9 @@ fn dropped_tables_stay_dropped_after_replay_restart_or_snapshot() {
     shard.checkpoint().unwrap();
     let killed_after_save = open_on(&disk.kill(), 1).unwrap();
     let installed = open_on(&FaultInjectionFileSystem::new(5), 2).unwrap();
-    installed.install_snapshot(Snapshot::decode(&state).unwrap()).unwrap();
+    installed
+        .install_snapshot(Snapshot::decode(&state).unwrap())
+        .unwrap();
     for replica in [killed_before_save, killed_after_save, installed] {
         assert_eq!(catch_up(&replica), state);
     }
@@ -149,7 +201,10 @@ fn reading_a_dropped_table_returns_a_stale_schema_error() {
     let request = ScanRequest::full_table(catalog().table(TableId(1)).unwrap().1, 50);
     for view in [shard.view(), open_on(&disk.kill(), 1).unwrap().view()] {
         for error in [view.scan(&request).err(), view.latest(&request).err()] {
-            assert!(matches!(error, Some(Error::StaleSchema { newest: None, .. })), "{error:?}");
+            assert!(
+                matches!(error, Some(Error::StaleSchema { newest: None, .. })),
+                "{error:?}"
+            );
         }
     }
     assert_eq!(read(&before, 1), written, "a running query is unaffected");

@@ -41,7 +41,14 @@ impl Replica {
     fn new(id: u128, disk: FaultInjectionFileSystem, replay_end: u64) -> Replica {
         let shard = open_on(&disk, id).unwrap();
         let next = shard.flushed().0.map_or(0, |(_, index)| index.0 + 1);
-        Replica { id, disk, shard, next, replay_end, open_views: Vec::new() }
+        Replica {
+            id,
+            disk,
+            shard,
+            next,
+            replay_end,
+            open_views: Vec::new(),
+        }
     }
 
     fn is_caught_up(&self) -> bool {
@@ -77,7 +84,9 @@ struct Coverage {
 
 impl Harness {
     fn new(seed: u64) -> Harness {
-        let replicas = (1..=3).map(|id| Replica::new(id, FaultInjectionFileSystem::new(seed * 100 + id as u64), 0)).collect();
+        let replicas = (1..=3)
+            .map(|id| Replica::new(id, FaultInjectionFileSystem::new(seed * 100 + id as u64), 0))
+            .collect();
         Harness {
             rng: StdRng::seed_from_u64(seed),
             replicas,
@@ -106,12 +115,23 @@ impl Harness {
     }
 
     fn any_rows(&mut self) -> (u32, Rows) {
-        let (table, mut rows) = (self.rng.random_range(self.first_table..self.first_table + 2), Rows::new());
+        let (table, mut rows) = (
+            self.rng
+                .random_range(self.first_table..self.first_table + 2),
+            Rows::new(),
+        );
         for _ in 0..self.rng.random_range(1..20) {
             let device = format!("d{}", self.rng.random_range(0..4));
-            let a = self.rng.random_bool(0.7).then(|| self.rng.random_range(0..1_000));
-            let b = (a.is_none() || self.rng.random_bool(0.5)).then(|| self.rng.random_range(0..1_000));
-            rows.insert((device, START + self.rng.random_range(0..60) * HOUR), (a, b));
+            let a = self
+                .rng
+                .random_bool(0.7)
+                .then(|| self.rng.random_range(0..1_000));
+            let b =
+                (a.is_none() || self.rng.random_bool(0.5)).then(|| self.rng.random_range(0..1_000));
+            rows.insert(
+                (device, START + self.rng.random_range(0..60) * HOUR),
+                (a, b),
+            );
         }
         (table, rows)
     }
@@ -119,13 +139,17 @@ impl Harness {
     fn write(&mut self) {
         let (table, rows) = self.any_rows();
         self.sequence += 1;
-        self.propose(write(self.sequence, table, &rows), |tables| apply_writes(tables.entry(table).or_default(), &rows));
+        self.propose(write(self.sequence, table, &rows), |tables| {
+            apply_writes(tables.entry(table).or_default(), &rows)
+        });
     }
 
     /// Proposes a chunked write, possibly with other entries between its chunks, and randomly
     /// retries it.
     fn write_chunked(&mut self) {
-        let points: Vec<(u32, Rows)> = (0..self.rng.random_range(2..5)).map(|_| self.any_rows()).collect();
+        let points: Vec<(u32, Rows)> = (0..self.rng.random_range(2..5))
+            .map(|_| self.any_rows())
+            .collect();
         self.sequence += 1;
         let (chunks, mut stored) = (chunked_write(self.sequence, &points), false);
         for _ in 0..self.rng.random_range(1..4) {
@@ -146,14 +170,17 @@ impl Harness {
                     _ => {}
                 }
                 is_contiguous &= chunk_index == 0 || self.first_table == first_table;
-                let is_complete =
-                    is_contiguous && chunk_index + 1 == chunks.len() && points.iter().all(|(table, _)| *table >= self.first_table);
+                let is_complete = is_contiguous
+                    && chunk_index + 1 == chunks.len()
+                    && points.iter().all(|(table, _)| *table >= self.first_table);
                 let stores = is_complete && !stored;
                 stored |= stores;
                 self.counts.chunked += u64::from(stores);
                 self.propose(chunk.clone(), |tables| {
                     if stores {
-                        points.iter().for_each(|(table, rows)| apply_writes(tables.entry(*table).or_default(), rows));
+                        points.iter().for_each(|(table, rows)| {
+                            apply_writes(tables.entry(*table).or_default(), rows)
+                        });
                     }
                 });
             }
@@ -162,7 +189,12 @@ impl Harness {
 
     /// Retries an earlier write. It is deduplicated and changes nothing.
     fn retry_write(&mut self) {
-        let writes: Vec<Entry> = self.log.iter().filter(|entry| matches!(entry, Entry::Write(_))).cloned().collect();
+        let writes: Vec<Entry> = self
+            .log
+            .iter()
+            .filter(|entry| matches!(entry, Entry::Write(_)))
+            .cloned()
+            .collect();
         if !writes.is_empty() {
             let n = self.rng.random_range(0..writes.len());
             self.propose(writes[n].clone(), |_| ());
@@ -171,7 +203,10 @@ impl Harness {
 
     fn apply_retention(&mut self) {
         self.cutoff = self.cutoff.max(START + self.rng.random_range(0..40) * HOUR);
-        let entry = Entry::Retention { database: DATABASE, cutoff: Timestamp(self.cutoff) };
+        let entry = Entry::Retention {
+            database: DATABASE,
+            cutoff: Timestamp(self.cutoff),
+        };
         self.propose(entry, |_| ());
     }
 
@@ -183,7 +218,10 @@ impl Harness {
             return;
         }
         self.first_table = after;
-        self.propose(Entry::DropTables((table..after).map(TableId).collect()), |tables| tables.retain(|table, _| *table >= after));
+        self.propose(
+            Entry::DropTables((table..after).map(TableId).collect()),
+            |tables| tables.retain(|table, _| *table >= after),
+        );
         self.sequence += 1;
         let rows = Rows::from([(("late".to_owned(), START), (Some(1), None))]);
         self.propose(write(self.sequence, table, &rows), |_| ());
@@ -201,7 +239,11 @@ impl Harness {
             replica.next += 1;
             let first = self.outcomes[index as usize].get_or_insert_with(|| outcome.clone());
             let replayed = index < replica.replay_end && matches!(entry, Entry::Manifest(_));
-            assert!(replayed || outcome == *first, "entry {index} on replica {}: {outcome:?}, was {first:?}: {entry:?}", replica.id);
+            assert!(
+                replayed || outcome == *first,
+                "entry {index} on replica {}: {outcome:?}, was {first:?}: {entry:?}",
+                replica.id
+            );
         }
     }
 
@@ -224,12 +266,20 @@ impl Harness {
                 // The transfer is interrupted.
                 if let Ok(sent) = sender.open_for_sending(&file.path) {
                     let mut partial = receiver.shard.receive_file(file).unwrap();
-                    partial.write(&sent.read(0, self.rng.random_range(0..file.bytes as usize)).unwrap()).unwrap();
+                    partial
+                        .write(
+                            &sent
+                                .read(0, self.rng.random_range(0..file.bytes as usize))
+                                .unwrap(),
+                        )
+                        .unwrap();
                 }
                 false
             }
             1 => {
-                receiver.disk.fail_once(self.rng.random_range(1..12), ErrorKind::Other);
+                receiver
+                    .disk
+                    .fail_once(self.rng.random_range(1..12), ErrorKind::Other);
                 let sent = send(sender, &receiver.shard, file).is_ok();
                 receiver.disk.clear_faults();
                 sent
@@ -269,21 +319,34 @@ impl Harness {
         match self.replicas[replica_index].shard.flush(&catalog()) {
             Ok(Some(edit)) => self.propose_edit(replica_index, edit),
             Ok(None) => {}
-            Err(error) => assert!(self.replicas[replica_index].shard.stats().edits_behind > 0, "{error}"),
+            Err(error) => assert!(
+                self.replicas[replica_index].shard.stats().edits_behind > 0,
+                "{error}"
+            ),
         }
     }
 
     fn compact(&mut self) {
         let replica_index = self.any_replica();
         self.apply_all(replica_index);
-        let mode = if self.rng.random_bool(0.7) { FULL } else { CompactionMode::Incremental };
-        match self.replicas[replica_index].shard.compact(&catalog(), None, mode) {
+        let mode = if self.rng.random_bool(0.7) {
+            FULL
+        } else {
+            CompactionMode::Incremental
+        };
+        match self.replicas[replica_index]
+            .shard
+            .compact(&catalog(), None, mode)
+        {
             Ok(Some(edit)) => {
                 self.counts.compacted += 1;
                 self.propose_edit(replica_index, edit);
             }
             Ok(None) => {}
-            Err(error) => assert!(self.replicas[replica_index].shard.stats().edits_behind > 0, "{error}"),
+            Err(error) => assert!(
+                self.replicas[replica_index].shard.stats().edits_behind > 0,
+                "{error}"
+            ),
         }
     }
 
@@ -291,8 +354,12 @@ impl Harness {
     fn restart(&mut self) {
         let replica_index = self.any_replica();
         if self.rng.random_bool(0.3) {
-            self.replicas[replica_index].disk.fail_from(self.rng.random_range(1..30), ErrorKind::Other);
-            let end = self.rng.random_range(self.replicas[replica_index].next..=self.log.len() as u64);
+            self.replicas[replica_index]
+                .disk
+                .fail_from(self.rng.random_range(1..30), ErrorKind::Other);
+            let end = self
+                .rng
+                .random_range(self.replicas[replica_index].next..=self.log.len() as u64);
             self.apply_until(replica_index, end);
         }
         let replica = &mut self.replicas[replica_index];
@@ -306,21 +373,32 @@ impl Harness {
     /// Lets a lagging replica fetch its missing files from another replica.
     fn catch_up(&mut self) {
         let replica_index = self.any_replica();
-        if self.replicas[replica_index].shard.stats().edits_behind == 0 && self.rng.random_bool(0.9) {
+        if self.replicas[replica_index].shard.stats().edits_behind == 0 && self.rng.random_bool(0.9)
+        {
             return;
         }
         let from = self.any_replica();
         let snapshot = self.replicas[from].shard.snapshot().unwrap();
-        for file in self.replicas[replica_index].shard.missing_files(snapshot.files()) {
+        for file in self.replicas[replica_index]
+            .shard
+            .missing_files(snapshot.files())
+        {
             self.send(from, replica_index, &file);
         }
-        if let Ok(CatchUpResult::MissingFiles(files)) = self.replicas[replica_index].shard.catch_up_from_snapshot(snapshot.clone()) {
+        if let Ok(CatchUpResult::MissingFiles(files)) = self.replicas[replica_index]
+            .shard
+            .catch_up_from_snapshot(snapshot.clone())
+        {
             for file in files {
                 let from = self.any_replica();
                 self.send(from, replica_index, &file);
             }
-            self.counts.caught_up +=
-                u64::from(matches!(self.replicas[replica_index].shard.catch_up_from_snapshot(snapshot), Ok(CatchUpResult::Complete)));
+            self.counts.caught_up += u64::from(matches!(
+                self.replicas[replica_index]
+                    .shard
+                    .catch_up_from_snapshot(snapshot),
+                Ok(CatchUpResult::Complete)
+            ));
         }
     }
 
@@ -328,15 +406,26 @@ impl Harness {
     /// files arrive.
     fn install(&mut self) {
         let (replica_index, from) = (self.any_replica(), self.any_replica());
-        let snapshot = Snapshot::decode(&self.replicas[from].shard.snapshot().unwrap().encode()).unwrap();
-        let Some((_, flushed)) = snapshot.flushed().filter(|(_, index)| index.0 >= self.replicas[replica_index].next) else { return };
-        for file in self.replicas[replica_index].shard.missing_files(snapshot.files()) {
+        let snapshot =
+            Snapshot::decode(&self.replicas[from].shard.snapshot().unwrap().encode()).unwrap();
+        let Some((_, flushed)) = snapshot
+            .flushed()
+            .filter(|(_, index)| index.0 >= self.replicas[replica_index].next)
+        else {
+            return;
+        };
+        for file in self.replicas[replica_index]
+            .shard
+            .missing_files(snapshot.files())
+        {
             self.send(from, replica_index, &file);
         }
         let ahead = self.replicas[from].next.max(self.replicas[from].replay_end);
         let replica = &mut self.replicas[replica_index];
         if self.rng.random_bool(0.3) {
-            replica.disk.fail_once(self.rng.random_range(1..8), ErrorKind::Other);
+            replica
+                .disk
+                .fail_once(self.rng.random_range(1..8), ErrorKind::Other);
         }
         let installed = replica.shard.install_snapshot(snapshot);
         replica.disk.clear_faults();
@@ -352,25 +441,39 @@ impl Harness {
     fn replace(&mut self) {
         // Do not remove a replica that may have the only copy of a file.
         let replica_index = self.any_replica();
-        let others_caught_up = (0..self.replicas.len()).all(|i| i == replica_index || (self.replicas[i].is_caught_up()));
-        if others_caught_up && self.replicas.iter().all(|r| r.next == self.log.len() as u64) {
-            self.replicas[replica_index] = Replica::new(self.next_id, FaultInjectionFileSystem::new(self.rng.random()), 0);
+        let others_caught_up = (0..self.replicas.len())
+            .all(|i| i == replica_index || (self.replicas[i].is_caught_up()));
+        if others_caught_up
+            && self
+                .replicas
+                .iter()
+                .all(|r| r.next == self.log.len() as u64)
+        {
+            self.replicas[replica_index] = Replica::new(
+                self.next_id,
+                FaultInjectionFileSystem::new(self.rng.random()),
+                0,
+            );
             self.next_id += 1;
         }
     }
 
     fn rows(&self, next: u64, cutoff: i64) -> Tables {
         let mut tables = self.tables[next as usize].clone();
-        tables.values_mut().for_each(|rows| rows.retain(|(_, time), _| *time >= cutoff));
+        tables
+            .values_mut()
+            .for_each(|rows| rows.retain(|(_, time), _| *time >= cutoff));
         tables
     }
 
     /// Returns the retention cutoff in effect before an entry.
     fn cutoff_at(&self, next: u64) -> i64 {
-        let cutoffs = self.log[..next as usize].iter().filter_map(|entry| match entry {
-            Entry::Retention { cutoff, .. } => Some(cutoff.0),
-            _ => None,
-        });
+        let cutoffs = self.log[..next as usize]
+            .iter()
+            .filter_map(|entry| match entry {
+                Entry::Retention { cutoff, .. } => Some(cutoff.0),
+                _ => None,
+            });
         cutoffs.max().unwrap_or(i64::MIN)
     }
 
@@ -382,14 +485,19 @@ impl Harness {
             let view = replica.shard.view();
             assert_view_has(&view, &expected, replica.id);
             if self.rng.random_bool(0.1) {
-                self.replicas[replica_index].open_views.push((view, expected));
+                self.replicas[replica_index]
+                    .open_views
+                    .push((view, expected));
             }
         }
         if self.rng.random_bool(0.2) {
             self.replicas[replica_index].open_views.truncate(1);
         }
         let replica = &self.replicas[replica_index];
-        replica.open_views.iter().for_each(|(view, expected)| assert_view_has(view, expected, replica.id));
+        replica
+            .open_views
+            .iter()
+            .for_each(|(view, expected)| assert_view_has(view, expected, replica.id));
     }
 
     fn step(&mut self) {
@@ -425,7 +533,10 @@ impl Harness {
             for replica_index in 0..self.replicas.len() {
                 let from = self.any_replica();
                 let snapshot = self.replicas[from].shard.snapshot().unwrap();
-                if let Ok(CatchUpResult::MissingFiles(files)) = self.replicas[replica_index].shard.catch_up_from_snapshot(snapshot) {
+                if let Ok(CatchUpResult::MissingFiles(files)) = self.replicas[replica_index]
+                    .shard
+                    .catch_up_from_snapshot(snapshot)
+                {
                     for file in files {
                         let from = self.any_replica();
                         self.send(from, replica_index, &file);
@@ -434,9 +545,14 @@ impl Harness {
             }
         }
         for replica_index in 0..self.replicas.len() {
-            assert!(self.replicas[replica_index].is_caught_up(), "replica {} did not catch up", self.replicas[replica_index].id);
+            assert!(
+                self.replicas[replica_index].is_caught_up(),
+                "replica {} did not catch up",
+                self.replicas[replica_index].id
+            );
             self.check(replica_index);
-            let state = |replica_index: usize| self.replicas[replica_index].shard.snapshot().unwrap();
+            let state =
+                |replica_index: usize| self.replicas[replica_index].shard.snapshot().unwrap();
             assert_eq!(state(replica_index).files(), state(0).files());
             assert_eq!(state(replica_index).encode(), state(0).encode());
         }

@@ -29,11 +29,27 @@ fn time_ordered_scan_does_not_merge_a_single_file_day_with_others() {
 
     let catalog = catalog();
     let unfiltered = ScanRequest::full_table(catalog.table(TableId(1)).unwrap().1, 24);
-    let device = TagFilter { column: unfiltered.table.tags()[0].id, values: vec![Some("d1".to_owned())] };
-    let request = ScanRequest { tags: vec![device], ..unfiltered };
-    let sizes = |batches: Batches| batches.map(|batch| batch.unwrap().num_rows()).collect::<Vec<_>>();
-    assert_eq!(sizes(shard.view().scan_by_time(&request).unwrap()), [12, 24, 24, 24]);
-    assert_eq!(sizes(shard.view().scan(&request).unwrap()), [24, 24, 24, 12]);
+    let device = TagFilter {
+        column: unfiltered.table.tags()[0].id,
+        values: vec![Some("d1".to_owned())],
+    };
+    let request = ScanRequest {
+        tags: vec![device],
+        ..unfiltered
+    };
+    let sizes = |batches: Batches| {
+        batches
+            .map(|batch| batch.unwrap().num_rows())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        sizes(shard.view().scan_by_time(&request).unwrap()),
+        [12, 24, 24, 24]
+    );
+    assert_eq!(
+        sizes(shard.view().scan(&request).unwrap()),
+        [24, 24, 24, 12]
+    );
 }
 
 /// Returns a shard with one file for each of 100 days, plus rows from 1970 and around every
@@ -42,7 +58,9 @@ fn shard_with_scattered_timestamps(disk: &FaultInjectionFileSystem) -> (Shard, R
     let (shard, mut all) = (open_on(disk, 1).unwrap(), Rows::new());
     let midnight = |day: i64| 12 + 24 * day;
     let scattered = |value| -> Rows {
-        let times = (0..100).flat_map(|day| [-1, 0].map(|ns| START + midnight(day) * HOUR + ns)).chain([5]);
+        let times = (0..100)
+            .flat_map(|day| [-1, 0].map(|ns| START + midnight(day) * HOUR + ns))
+            .chain([5]);
         times.map(|time| (("d1".to_owned(), time), value)).collect()
     };
     let days = (0..100).map(|day| rows("d1", midnight(day)..midnight(day + 1), day));
@@ -63,22 +81,38 @@ fn full_scan() -> ScanRequest {
 #[test]
 fn rows_scattered_over_all_days_are_merged_with_each_day() {
     let (shard, all) = shard_with_scattered_timestamps(&FaultInjectionFileSystem::new(1));
-    assert_eq!(rows_in(shard.view().scan_by_time(&full_scan()).unwrap()), all);
+    assert_eq!(
+        rows_in(shard.view().scan_by_time(&full_scan()).unwrap()),
+        all
+    );
 }
 
 #[test]
 fn scattered_timestamps_do_not_make_a_scan_open_all_days_at_once() {
     let disk = FaultInjectionFileSystem::new(1);
     let (shard, _) = shard_with_scattered_timestamps(&disk);
-    let halfway = shard.files().into_iter().find(|file| file.day == Some(19_750)).unwrap();
+    let halfway = shard
+        .files()
+        .into_iter()
+        .find(|file| file.day == Some(19_750))
+        .unwrap();
     disk.remove(&Path::new(DIR).join(halfway.path)).unwrap();
     let mut rows = shard.view().scan_by_time(&full_scan()).unwrap();
-    assert!(rows.next().unwrap().is_ok(), "the missing file is not opened yet");
+    assert!(
+        rows.next().unwrap().is_ok(),
+        "the missing file is not opened yet"
+    );
     assert!(rows.last().unwrap().is_err());
 }
 
 #[test]
 fn late_file_is_not_read_for_days_that_it_does_not_contain() {
     let (shard, _) = shard_with_scattered_timestamps(&FaultInjectionFileSystem::new(1));
-    assert_eq!(shard.view().max_decoders(&ScanRequest { times: 24 * HOUR..=START - 24 * HOUR, ..full_scan() }), 0);
+    assert_eq!(
+        shard.view().max_decoders(&ScanRequest {
+            times: 24 * HOUR..=START - 24 * HOUR,
+            ..full_scan()
+        }),
+        0
+    );
 }

@@ -9,15 +9,18 @@ use arrow::array::{Array, AsArray};
 use arrow::datatypes::{Int64Type, TimestampNanosecondType};
 use model::schema::NewColumn;
 use model::{
-    Bitmap, Catalog, ColumnId, ColumnType, DatabaseId, DatabaseSchema, Epoch, FieldColumn, LogIndex, PointBatch, ReplicaId, SeriesKey,
-    ShardId, TableId, TableSchema, Term, Timestamp, Values,
+    Bitmap, Catalog, ColumnId, ColumnType, DatabaseId, DatabaseSchema, Epoch, FieldColumn,
+    LogIndex, PointBatch, ReplicaId, SeriesKey, ShardId, TableId, TableSchema, Term, Timestamp,
+    Values,
 };
 use storage::compaction::CompactionMode;
 use storage::disk::FaultInjectionFileSystem;
 use storage::entry::{RetryWindow, WriteChunk};
 use storage::manifest::{FileMeta, ManifestEdit};
 use storage::shard::CatchUpResult;
-use storage::{ApplyOutcome, Entry, Error, ReadView, Result, ScanRequest, Shard, ShardOptions, ShardWrite};
+use storage::{
+    ApplyOutcome, Entry, Error, ReadView, Result, ScanRequest, Shard, ShardOptions, ShardWrite,
+};
 
 pub(crate) const DATABASE: DatabaseId = DatabaseId(1);
 pub(crate) const HOUR: i64 = 3_600_000_000_000;
@@ -26,7 +29,9 @@ pub(crate) const DIR: &str = "shard";
 pub(crate) const START: i64 = 19_700 * Timestamp::DAY - 36 * HOUR;
 
 /// A full compaction of all files.
-pub(crate) const FULL: CompactionMode = CompactionMode::Full { up_to: LogIndex(u64::MAX) };
+pub(crate) const FULL: CompactionMode = CompactionMode::Full {
+    up_to: LogIndex(u64::MAX),
+};
 
 /// Maps device and timestamp to the two field values.
 pub(crate) type Rows = BTreeMap<(String, i64), (Option<i64>, Option<i64>)>;
@@ -37,8 +42,13 @@ pub(crate) type Tables = BTreeMap<u32, Rows>;
 pub(crate) const TABLES: std::ops::RangeInclusive<u32> = 1..=12;
 
 pub(crate) fn catalog() -> Catalog {
-    let mut database =
-        DatabaseSchema { id: DATABASE, name: "fleet".into(), routing_tag: "device_id".into(), retention_ns: None, tables: BTreeMap::new() };
+    let mut database = DatabaseSchema {
+        id: DATABASE,
+        name: "fleet".into(),
+        routing_tag: "device_id".into(),
+        retention_ns: None,
+        tables: BTreeMap::new(),
+    };
     for id in TABLES {
         let table_name = match id {
             1 => "phone".to_owned(),
@@ -46,12 +56,30 @@ pub(crate) fn catalog() -> Catalog {
             _ => format!("table{id}"),
         };
         let mut table = TableSchema::new(TableId(id), DATABASE, table_name.as_str().into());
-        for (name, field) in [("device_id", None), ("a", Some(ColumnType::I64)), ("b", Some(ColumnType::I64))] {
-            table.add(&NewColumn { name: name.into(), field }, "device_id", 100).unwrap();
+        for (name, field) in [
+            ("device_id", None),
+            ("a", Some(ColumnType::I64)),
+            ("b", Some(ColumnType::I64)),
+        ] {
+            table
+                .add(
+                    &NewColumn {
+                        name: name.into(),
+                        field,
+                    },
+                    "device_id",
+                    100,
+                )
+                .unwrap();
         }
         database.tables.insert(table_name.into(), Arc::new(table));
     }
-    Catalog { version: 1, databases: [(database.name.clone(), Arc::new(database))].into(), next_table: 100, ..Catalog::default() }
+    Catalog {
+        version: 1,
+        databases: [(database.name.clone(), Arc::new(database))].into(),
+        next_table: 100,
+        ..Catalog::default()
+    }
 }
 
 pub(crate) fn open_on(disk: &FaultInjectionFileSystem, replica: u128) -> Result<Shard> {
@@ -67,9 +95,18 @@ pub(crate) fn open_on(disk: &FaultInjectionFileSystem, replica: u128) -> Result<
 
 /// Returns an entry with one shard write of one batch.
 pub(crate) fn write(sequence: u64, table: u32, rows: &Rows) -> Entry {
-    let fields: Vec<ColumnId> = catalog().table(TableId(table)).unwrap().1.fields().map(|c| c.id).collect();
+    let fields: Vec<ColumnId> = catalog()
+        .table(TableId(table))
+        .unwrap()
+        .1
+        .fields()
+        .map(|c| c.id)
+        .collect();
     let mut batch = PointBatch::new(TableId(table), 3);
-    let (mut a, mut b) = ((Vec::new(), Bitmap::default()), (Vec::new(), Bitmap::default()));
+    let (mut a, mut b) = (
+        (Vec::new(), Bitmap::default()),
+        (Vec::new(), Bitmap::default()),
+    );
     for ((device, time), values) in rows {
         let series = batch.push_series(SeriesKey::new([Some(device.as_str())]).as_bytes());
         batch.row_series.push(series);
@@ -101,15 +138,28 @@ pub(crate) fn write(sequence: u64, table: u32, rows: &Rows) -> Entry {
 /// Returns the entries of a chunked write, with one batch per chunk.
 pub(crate) fn chunked_write(sequence: u64, points: &[(u32, Rows)]) -> Vec<Entry> {
     let chunk = |(number, (table, rows)): (u32, &(u32, Rows))| {
-        let Entry::Write(mut parts) = write(sequence, *table, rows) else { unreachable!("expected a write entry") };
-        Entry::Chunk(WriteChunk { index: number, count: points.len() as u32, write: Arc::new(parts.remove(0)) })
+        let Entry::Write(mut parts) = write(sequence, *table, rows) else {
+            unreachable!("expected a write entry")
+        };
+        Entry::Chunk(WriteChunk {
+            index: number,
+            count: points.len() as u32,
+            write: Arc::new(parts.remove(0)),
+        })
     };
     (0..).zip(points).map(chunk).collect()
 }
 
 /// Returns one row per hour for a device.
 pub(crate) fn rows(device: &str, hours: std::ops::Range<i64>, a: i64) -> Rows {
-    hours.map(|hour| ((device.to_owned(), START + hour * HOUR), (Some(a), (hour % 2 == 0).then_some(hour)))).collect()
+    hours
+        .map(|hour| {
+            (
+                (device.to_owned(), START + hour * HOUR),
+                (Some(a), (hour % 2 == 0).then_some(hour)),
+            )
+        })
+        .collect()
 }
 
 pub(crate) fn apply_writes(all: &mut Rows, newer: &Rows) {
@@ -137,9 +187,18 @@ pub(crate) fn rows_in(batches: storage::scan::BatchIter) -> Rows {
         let batch = batch.unwrap();
         let c = batch.columns();
         for row in 0..batch.num_rows() {
-            let value = |i: usize| c[i].is_valid(row).then(|| c[i].as_primitive::<Int64Type>().value(row));
-            let key = (c[1].as_string_view().value(row).to_owned(), c[0].as_primitive::<TimestampNanosecondType>().value(row));
-            assert!(rows.insert(key, (value(2), value(3))).is_none(), "duplicate row");
+            let value = |i: usize| {
+                c[i].is_valid(row)
+                    .then(|| c[i].as_primitive::<Int64Type>().value(row))
+            };
+            let key = (
+                c[1].as_string_view().value(row).to_owned(),
+                c[0].as_primitive::<TimestampNanosecondType>().value(row),
+            );
+            assert!(
+                rows.insert(key, (value(2), value(3))).is_none(),
+                "duplicate row"
+            );
         }
     }
     rows
@@ -166,7 +225,9 @@ pub(crate) fn send(from: &Shard, to: &Shard, file: &FileMeta) -> Result<()> {
 
 /// Sends the files that `to` is missing.
 pub(crate) fn send_missing(from: &Shard, to: &Shard, files: &[FileMeta]) -> Result<()> {
-    to.missing_files(files).iter().try_for_each(|file| send(from, to, file))
+    to.missing_files(files)
+        .iter()
+        .try_for_each(|file| send(from, to, file))
 }
 
 /// Applies `entry` and a seal at `index` and `index + 1` on all replicas, flushes on the first, and
@@ -184,15 +245,27 @@ pub(crate) fn write_and_flush(shards: &[&Shard], index: u64, entry: &Entry) -> M
 pub(crate) fn rebuild_missing_files(shard: &Shard, from: u64) -> u64 {
     let mut index = from;
     while let Some(edit) = shard.rebuild_lost_files(&catalog()).unwrap() {
-        assert_eq!(apply(shard, index, &Entry::Manifest(edit)), [ApplyOutcome::Applied]);
+        assert_eq!(
+            apply(shard, index, &Entry::Manifest(edit)),
+            [ApplyOutcome::Applied]
+        );
         index += 1;
     }
-    assert_eq!(shard.catch_up_from_snapshot(shard.snapshot().unwrap()).unwrap(), CatchUpResult::Complete);
+    assert_eq!(
+        shard
+            .catch_up_from_snapshot(shard.snapshot().unwrap())
+            .unwrap(),
+        CatchUpResult::Complete
+    );
     index
 }
 
 /// Returns the paths of the files under a subdirectory of the shard.
 pub(crate) fn files_under(disk: &FaultInjectionFileSystem, subdir: &str) -> Vec<String> {
     let prefix = PathBuf::from(DIR).join(subdir);
-    disk.files().into_iter().filter(|(path, _)| path.starts_with(&prefix)).map(|(path, _)| path.display().to_string()).collect()
+    disk.files()
+        .into_iter()
+        .filter(|(path, _)| path.starts_with(&prefix))
+        .map(|(path, _)| path.display().to_string())
+        .collect()
 }

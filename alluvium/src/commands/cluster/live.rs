@@ -60,7 +60,11 @@ impl Dashboard {
     }
 
     pub(super) fn refresh_interval(&self) -> Duration {
-        if self.term.is_some() { REFRESH_INTERVAL } else { HEADLESS_REFRESH_INTERVAL }
+        if self.term.is_some() {
+            REFRESH_INTERVAL
+        } else {
+            HEADLESS_REFRESH_INTERVAL
+        }
     }
 
     /// Queues a line to be printed to stderr above the next table.
@@ -76,10 +80,15 @@ impl Dashboard {
         }
         let table = self.render_table(nodes).await;
         let (term, messages) = (self.term.clone(), std::mem::take(&mut self.messages));
-        let lines = std::mem::replace(&mut self.lines, table.iter().filter(|byte| **byte == b'\n').count());
+        let lines = std::mem::replace(
+            &mut self.lines,
+            table.iter().filter(|byte| **byte == b'\n').count(),
+        );
         if lines > 0 || !messages.is_empty() || !table.is_empty() {
             // Write errors are ignored: there is nowhere to report them.
-            self.pending_write = Some(tokio::task::spawn_blocking(move || drop(redraw(term.as_ref(), lines, &messages, &table))));
+            self.pending_write = Some(tokio::task::spawn_blocking(move || {
+                drop(redraw(term.as_ref(), lines, &messages, &table))
+            }));
         }
     }
 
@@ -92,7 +101,9 @@ impl Dashboard {
     /// Waits briefly for the pending terminal write and returns whether it has completed.
     async fn wait_for_pending_write(&mut self) -> bool {
         if let Some(pending_write) = &mut self.pending_write
-            && tokio::time::timeout(WRITE_TIMEOUT, pending_write).await.is_err()
+            && tokio::time::timeout(WRITE_TIMEOUT, pending_write)
+                .await
+                .is_err()
         {
             return false;
         }
@@ -102,22 +113,43 @@ impl Dashboard {
 
     /// Renders the table. Returns no bytes if there is no terminal or no node.
     async fn render_table(&mut self, nodes: &[(Member, ProcessState)]) -> Vec<u8> {
-        let Some(term) = self.term.clone().filter(|_| !nodes.is_empty()) else { return Vec::new() };
-        let running: Vec<&Member> = nodes.iter().filter(|(_, state)| *state == ProcessState::Running).map(|(m, _)| m).collect();
+        let Some(term) = self.term.clone().filter(|_| !nodes.is_empty()) else {
+            return Vec::new();
+        };
+        let running: Vec<&Member> = nodes
+            .iter()
+            .filter(|(_, state)| *state == ProcessState::Running)
+            .map(|(m, _)| m)
+            .collect();
         let (stats, status) = tokio::join!(
             futures::future::join_all(nodes.iter().map(|(member, state)| async move {
                 let is_running = *state == ProcessState::Running;
-                if is_running { tokio::time::timeout(REQUEST_TIMEOUT, fetch_node_stats(member)).await.ok().flatten() } else { None }
+                if is_running {
+                    tokio::time::timeout(REQUEST_TIMEOUT, fetch_node_stats(member))
+                        .await
+                        .ok()
+                        .flatten()
+                } else {
+                    None
+                }
             })),
             fetch_cluster_status(&running),
         );
         let max_applied = max_applied_indexes(stats.iter().flatten());
-        let rows =
-            nodes.iter().zip(stats).map(|((member, state), f)| self.build_row(member, state, f, status.as_ref(), &max_applied)).collect();
+        let rows = nodes
+            .iter()
+            .zip(stats)
+            .map(|((member, state), f)| {
+                self.build_row(member, state, f, status.as_ref(), &max_applied)
+            })
+            .collect();
         let mut text = Vec::new();
-        TextTable::from_strings(&["node", "role", "state", "leads", "holds", "rows/s", "lag"], rows)
-            .render_grid(&mut text, Some(usize::from(term.size().1).max(20)))
-            .expect("writing to a Vec cannot fail");
+        TextTable::from_strings(
+            &["node", "role", "state", "leads", "holds", "rows/s", "lag"],
+            rows,
+        )
+        .render_grid(&mut text, Some(usize::from(term.size().1).max(20)))
+        .expect("writing to a Vec cannot fail");
         text
     }
 
@@ -137,14 +169,34 @@ impl Dashboard {
         };
         let is_storage = member.role == "storage";
         let count = |predicate: fn(&crate::operate::ShardStatus, &str) -> bool| match status {
-            Some(status) if is_storage => status.shards.iter().filter(|s| predicate(s, &member.id)).count().to_string(),
+            Some(status) if is_storage => status
+                .shards
+                .iter()
+                .filter(|s| predicate(s, &member.id))
+                .count()
+                .to_string(),
             _ => String::new(),
         };
         let leads = count(|s, id| s.leader.as_deref() == Some(id));
         let holds = count(|s, id| s.replicas.iter().any(|r| r == id));
-        let rate = stats.as_ref().and_then(|f| self.update_rate(&member.id, f.row_count)).map(format_thousands).unwrap_or_default();
-        let lag = stats.filter(|_| is_storage).map(|f| format_thousands(f.lag(max_applied))).unwrap_or_default();
-        vec![member.id.clone(), member.role.clone(), state_label, leads, holds, rate, lag]
+        let rate = stats
+            .as_ref()
+            .and_then(|f| self.update_rate(&member.id, f.row_count))
+            .map(format_thousands)
+            .unwrap_or_default();
+        let lag = stats
+            .filter(|_| is_storage)
+            .map(|f| format_thousands(f.lag(max_applied)))
+            .unwrap_or_default();
+        vec![
+            member.id.clone(),
+            member.role.clone(),
+            state_label,
+            leads,
+            holds,
+            rate,
+            lag,
+        ]
     }
 
     fn update_rate(&mut self, id: &str, row_count: u64) -> Option<u64> {
@@ -183,7 +235,15 @@ impl NodeStats {
     /// Returns the total number of log entries by which this node trails the most advanced
     /// replicas.
     fn lag(&self, max_applied: &AppliedIndexes) -> u64 {
-        self.applied.iter().map(|(shard, index)| max_applied.get(shard).unwrap_or(index).saturating_sub(*index)).sum()
+        self.applied
+            .iter()
+            .map(|(shard, index)| {
+                max_applied
+                    .get(shard)
+                    .unwrap_or(index)
+                    .saturating_sub(*index)
+            })
+            .sum()
     }
 }
 
@@ -199,8 +259,18 @@ fn max_applied_indexes<'a>(all: impl Iterator<Item = &'a NodeStats>) -> AppliedI
 
 async fn fetch_node_stats(member: &Member) -> Option<NodeStats> {
     let client = client_for(member)?;
-    let ready = client.send(Method::GET, "/ready", &[], &[], "").await.is_ok();
-    let text = read_body(client.send(Method::GET, "/metrics", &[], &[], "").await.ok()?).await.ok()?;
+    let ready = client
+        .send(Method::GET, "/ready", &[], &[], "")
+        .await
+        .is_ok();
+    let text = read_body(
+        client
+            .send(Method::GET, "/metrics", &[], &[], "")
+            .await
+            .ok()?,
+    )
+    .await
+    .ok()?;
     let text = std::str::from_utf8(&text).ok()?;
     let name = match member.role.as_str() {
         "ingest" => "alluvium_ingest_lines_total",
@@ -222,20 +292,34 @@ fn parse_samples<'a>(text: &'a str, name: &'a str) -> impl Iterator<Item = (Stri
             Some((labels, value)) if labels.starts_with('{') => (&labels[1..], value),
             _ => ("", rest),
         };
-        Some((labels.to_owned(), value.strip_prefix(' ')?.parse::<f64>().ok()? as u64))
+        Some((
+            labels.to_owned(),
+            value.strip_prefix(' ')?.parse::<f64>().ok()? as u64,
+        ))
     })
 }
 
 /// Returns the sum of a metric over all label sets, or `None` if the metric is absent.
 fn sum_metric(text: &str, name: &str) -> Option<u64> {
-    parse_samples(text, name).map(|(_, value)| value).reduce(|a, b| a + b)
+    parse_samples(text, name)
+        .map(|(_, value)| value)
+        .reduce(|a, b| a + b)
 }
 
 /// Fetches the cluster status from the first node that responds.
 async fn fetch_cluster_status(running: &[&Member]) -> Option<ClusterStatus> {
     for member in running {
         let client = client_for(member)?;
-        let request = async { read_body(client.send(Method::GET, "/cluster/v1/status", &[], &[], "").await.ok()?).await.ok() };
+        let request = async {
+            read_body(
+                client
+                    .send(Method::GET, "/cluster/v1/status", &[], &[], "")
+                    .await
+                    .ok()?,
+            )
+            .await
+            .ok()
+        };
         if let Ok(Some(text)) = tokio::time::timeout(REQUEST_TIMEOUT, request).await {
             return serde_json::from_slice(&text).ok();
         }
@@ -244,7 +328,13 @@ async fn fetch_cluster_status(running: &[&Member]) -> Option<ClusterStatus> {
 }
 
 fn client_for(member: &Member) -> Option<Client> {
-    Client::new(&ServerArgs { url: member.http.clone(), db: String::new(), token: admin_token(), ca_file: None }).ok()
+    Client::new(&ServerArgs {
+        url: member.http.clone(),
+        db: String::new(),
+        token: admin_token(),
+        ca_file: None,
+    })
+    .ok()
 }
 
 /// Returns the admin token that the nodes inherit from the environment, falling back to
@@ -252,7 +342,9 @@ fn client_for(member: &Member) -> Option<Client> {
 fn admin_token() -> Option<String> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let from_file = || std::fs::read_to_string(variable("ALLUVIUM_ADMIN_TOKEN_FILE")?).ok();
-    let token = variable("ALLUVIUM_ADMIN_TOKEN").or_else(from_file).or_else(|| variable("ALLUVIUM_TOKEN"))?;
+    let token = variable("ALLUVIUM_ADMIN_TOKEN")
+        .or_else(from_file)
+        .or_else(|| variable("ALLUVIUM_TOKEN"))?;
     Some(token.trim().to_owned())
 }
 
@@ -264,12 +356,20 @@ mod tests {
     async fn messages_queued_while_terminal_is_blocked_are_flushed_on_finish() {
         let (reader, blocked) = std::sync::mpsc::sync_channel::<()>(0);
         let pending_write = tokio::task::spawn_blocking(move || assert!(blocked.recv().is_err()));
-        let mut dashboard = Dashboard { term: None, pending_write: Some(pending_write), ..Dashboard::new() };
+        let mut dashboard = Dashboard {
+            term: None,
+            pending_write: Some(pending_write),
+            ..Dashboard::new()
+        };
         dashboard.queue_message("storage-1 was killed");
         dashboard.refresh(&[]).await;
         assert_eq!(dashboard.messages, "storage-1 was killed\n");
         drop(reader);
-        while !dashboard.pending_write.as_ref().is_some_and(JoinHandle::is_finished) {
+        while !dashboard
+            .pending_write
+            .as_ref()
+            .is_some_and(JoinHandle::is_finished)
+        {
             tokio::task::yield_now().await;
         }
         dashboard.finish().await;
@@ -278,10 +378,14 @@ mod tests {
 
     #[test]
     fn metric_is_summed_over_labels() {
-        let text = "# TYPE a_total counter\na_total{x=\"1\"} 2\na_total{x=\"2\"} 3\nab_total 7\nb 1.5\n";
+        let text =
+            "# TYPE a_total counter\na_total{x=\"1\"} 2\na_total{x=\"2\"} 3\nab_total 7\nb 1.5\n";
         assert_eq!(sum_metric(text, "a_total"), Some(5));
         assert_eq!(sum_metric(text, "b"), Some(1));
         assert_eq!(sum_metric(text, "a"), None);
-        assert_eq!(parse_samples(text, "a_total").next(), Some(("x=\"1\"".to_owned(), 2)));
+        assert_eq!(
+            parse_samples(text, "a_total").next(),
+            Some(("x=\"1\"".to_owned(), 2))
+        );
     }
 }

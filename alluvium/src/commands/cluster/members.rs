@@ -62,7 +62,9 @@ impl ClusterFile {
 
     /// Reads the file written by the previous run, or its backup.
     pub(super) fn read_previous(dir: &Path) -> Option<ClusterFile> {
-        ClusterFile::read(dir).or_else(|| serde_json::from_slice(&std::fs::read(ClusterFile::backup_path(dir)).ok()?).ok())
+        ClusterFile::read(dir).or_else(|| {
+            serde_json::from_slice(&std::fs::read(ClusterFile::backup_path(dir)).ok()?).ok()
+        })
     }
 
     /// Renames the previous run's file to the backup path and returns its contents.
@@ -77,7 +79,10 @@ impl ClusterFile {
 
     /// Returns the number of nodes with `role`.
     pub(super) fn count_with_role(&self, role: &str) -> u16 {
-        self.nodes.iter().filter(|member| member.role == role).count() as u16
+        self.nodes
+            .iter()
+            .filter(|member| member.role == role)
+            .count() as u16
     }
 
     /// Writes the file atomically.
@@ -94,7 +99,9 @@ impl Topology {
     /// Returns the ID and role of each node. Storage nodes come first because the others depend on
     /// them.
     fn node_ids_and_roles(&self) -> Vec<(String, &'static str)> {
-        let nodes_with_role = |role: &'static str, count: u16| (1..=count).map(move |number| (format!("{role}-{number}"), role));
+        let nodes_with_role = |role: &'static str, count: u16| {
+            (1..=count).map(move |number| (format!("{role}-{number}"), role))
+        };
         nodes_with_role("storage", self.storage)
             .chain(nodes_with_role("ingest", self.ingest))
             .chain(nodes_with_role("query", self.query))
@@ -104,11 +111,21 @@ impl Topology {
     /// Creates the members and assigns their ports: consecutive ports from `base_port` if given
     /// (the caller checks that the range fits), otherwise the previous run's ports, otherwise free
     /// ports.
-    pub(super) fn create_members(&self, dir: &Path, base_port: Option<u16>, previous: Option<&ClusterFile>) -> anyhow::Result<Vec<Member>> {
-        let mut ports = PortAllocator { next: base_port, reserved: Vec::new() };
+    pub(super) fn create_members(
+        &self,
+        dir: &Path,
+        base_port: Option<u16>,
+        previous: Option<&ClusterFile>,
+    ) -> anyhow::Result<Vec<Member>> {
+        let mut ports = PortAllocator {
+            next: base_port,
+            reserved: Vec::new(),
+        };
         let mut members = Vec::new();
         for (id, role) in self.node_ids_and_roles() {
-            let previous_member = previous.and_then(|file| file.nodes.iter().find(|m| m.id == id)).filter(|_| base_port.is_none());
+            let previous_member = previous
+                .and_then(|file| file.nodes.iter().find(|m| m.id == id))
+                .filter(|_| base_port.is_none());
             let http = ports.allocate(previous_member.map(|m| m.http.as_str()))?;
             let rpc = ports.allocate(previous_member.map(|m| m.rpc.as_str()))?;
             members.push(Member {
@@ -137,8 +154,9 @@ impl PortAllocator {
         let listener = match (self.next, previous.map(TcpListener::bind)) {
             (Some(port), _) => {
                 self.next = Some(port.saturating_add(1));
-                TcpListener::bind(("127.0.0.1", port))
-                    .with_context(|| format!("port {port} is already in use; choose another --base-port"))?
+                TcpListener::bind(("127.0.0.1", port)).with_context(|| {
+                    format!("port {port} is already in use; choose another --base-port")
+                })?
             }
             (None, Some(Ok(listener))) => listener,
             (None, _) => bind_free_port().context("no free port available")?,
@@ -151,8 +169,17 @@ impl PortAllocator {
 
 impl Member {
     /// Returns the command-line arguments that start this node.
-    pub(super) fn serve_arguments(&self, dir: &Path, topology: &Topology, members: &[Member]) -> Vec<String> {
-        let storage: Vec<&str> = members.iter().filter(|m| m.role == "storage").map(|m| m.rpc.as_str()).collect();
+    pub(super) fn serve_arguments(
+        &self,
+        dir: &Path,
+        topology: &Topology,
+        members: &[Member],
+    ) -> Vec<String> {
+        let storage: Vec<&str> = members
+            .iter()
+            .filter(|m| m.role == "storage")
+            .map(|m| m.rpc.as_str())
+            .collect();
         let path = |path: &Path| path.to_string_lossy().into_owned();
         let mut arguments = vec!["serve".to_owned()];
         let mut add_flag = |flag: &str, value: String| arguments.extend([flag.to_owned(), value]);
@@ -184,7 +211,10 @@ fn bind_free_port() -> std::io::Result<TcpListener> {
     let count = u32::from(NON_EPHEMERAL_PORTS.end - NON_EPHEMERAL_PORTS.start);
     let first = std::process::id().wrapping_mul(97) % count;
     for i in 0..count {
-        if let Ok(listener) = TcpListener::bind(("127.0.0.1", NON_EPHEMERAL_PORTS.start + ((first + i) % count) as u16)) {
+        if let Ok(listener) = TcpListener::bind((
+            "127.0.0.1",
+            NON_EPHEMERAL_PORTS.start + ((first + i) % count) as u16,
+        )) {
             return Ok(listener);
         }
     }
@@ -195,7 +225,13 @@ fn bind_free_port() -> std::io::Result<TcpListener> {
 mod tests {
     use super::*;
 
-    const TOPOLOGY: Topology = Topology { ingest: 1, storage: 2, query: 1, replicas: 2, shards: Some(4) };
+    const TOPOLOGY: Topology = Topology {
+        ingest: 1,
+        storage: 2,
+        query: 1,
+        replicas: 2,
+        shards: Some(4),
+    };
 
     #[test]
     fn ports_are_unique_and_stable_across_runs() {
@@ -207,11 +243,19 @@ mod tests {
         addresses.sort();
         addresses.dedup();
         assert_eq!(addresses.len(), 8);
-        let file = ClusterFile { nodes: members.clone(), control: String::new() };
+        let file = ClusterFile {
+            nodes: members.clone(),
+            control: String::new(),
+        };
         file.write(dir.path()).unwrap();
         for _ in 0..2 {
             let previous = ClusterFile::back_up_previous(dir.path());
-            assert_eq!(TOPOLOGY.create_members(dir.path(), None, previous.as_ref()).unwrap(), members);
+            assert_eq!(
+                TOPOLOGY
+                    .create_members(dir.path(), None, previous.as_ref())
+                    .unwrap(),
+                members
+            );
             assert!(ClusterFile::read(dir.path()).is_none());
         }
     }
@@ -228,8 +272,14 @@ mod tests {
             data_dir: dir.join(id),
             log: dir.join("log"),
         };
-        let members = [member("storage-1", "storage", 1), member("storage-2", "storage", 3), member("query-1", "query", 5)];
-        let storage = members[0].serve_arguments(dir, &TOPOLOGY, &members).join(" ");
+        let members = [
+            member("storage-1", "storage", 1),
+            member("storage-2", "storage", 3),
+            member("query-1", "query", 5),
+        ];
+        let storage = members[0]
+            .serve_arguments(dir, &TOPOLOGY, &members)
+            .join(" ");
         for part in [
             "serve --config /d/alluvium.toml --node-id storage-1 --data-dir /d/storage-1",
             "--join 127.0.0.1:2,127.0.0.1:4",
@@ -237,7 +287,13 @@ mod tests {
         ] {
             assert!(storage.contains(part), "{storage}");
         }
-        let query = members[2].serve_arguments(dir, &TOPOLOGY, &members).join(" ");
-        assert!(query.contains("--roles query --join 127.0.0.1:2,127.0.0.1:4") && !query.contains("bootstrap"), "{query}");
+        let query = members[2]
+            .serve_arguments(dir, &TOPOLOGY, &members)
+            .join(" ");
+        assert!(
+            query.contains("--roles query --join 127.0.0.1:2,127.0.0.1:4")
+                && !query.contains("bootstrap"),
+            "{query}"
+        );
     }
 }

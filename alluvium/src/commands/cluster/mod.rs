@@ -11,7 +11,10 @@ use clap::{Args, Subcommand};
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium cluster dev                        run 3 ingest, 3 storage and 3 query nodes locally\n  alluvium cluster dev --restart storage-2    restart a killed node from another terminal\n  alluvium cluster status\n  alluvium cluster move 3 storage-2\n  alluvium cluster split 3 --wait\n  alluvium cluster drain storage-3 --wait"
+    after_help = "Examples:\n  alluvium cluster dev                        run 3 ingest, 3 storage and 3 \
+         query nodes locally\n  alluvium cluster dev --restart storage-2    restart a killed node \
+         from another terminal\n  alluvium cluster status\n  alluvium cluster move 3 storage-2\n  \
+         alluvium cluster split 3 --wait\n  alluvium cluster drain storage-3 --wait"
 )]
 pub(super) struct ClusterArgs {
     #[command(subcommand)]
@@ -39,7 +42,9 @@ enum ClusterCommand {
 pub(super) fn run(args: ClusterArgs) -> anyhow::Result<()> {
     // Use a single-threaded runtime: the parent-death signal fires when the thread that spawned a
     // child exits, so nodes must be spawned on the main thread.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let result = runtime.block_on(async {
         match args.command {
             ClusterCommand::Dev(args) => dev::run(args).await,

@@ -37,7 +37,12 @@ const POLLS_TO_CONFIRM_CANCEL: u32 = 10;
 #[derive(Args, Debug)]
 struct AdminConnectionArgs {
     /// URL of any node in the cluster
-    #[arg(long, env = "ALLUVIUM_URL", value_name = "URL", default_value = "http://127.0.0.1:2558")]
+    #[arg(
+        long,
+        env = "ALLUVIUM_URL",
+        value_name = "URL",
+        default_value = "http://127.0.0.1:2558"
+    )]
     url: String,
 
     /// Admin token, if the cluster requires one
@@ -51,12 +56,20 @@ struct AdminConnectionArgs {
 
 impl AdminConnectionArgs {
     fn into_client(self) -> Result<Client, client::Error> {
-        Client::new(&ServerArgs { url: self.url, db: String::new(), token: self.token, ca_file: self.ca_file })
+        Client::new(&ServerArgs {
+            url: self.url,
+            db: String::new(),
+            token: self.token,
+            ca_file: self.ca_file,
+        })
     }
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium cluster status\n  alluvium cluster status --format json --url http://storage-1:2558")]
+#[command(
+    after_help = "Examples:\n  alluvium cluster status\n  alluvium cluster status --format json --url \
+         http://storage-1:2558"
+)]
 pub(super) struct StatusArgs {
     /// Output format: table, json and jsonl list nodes and shards; csv, parquet and arrow list only
     /// nodes [default: table on a terminal, otherwise csv]
@@ -69,7 +82,10 @@ pub(super) struct StatusArgs {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium cluster move 3 storage-4                     move the leader's replica to storage-4\n  alluvium cluster move 3 storage-4 --from storage-2    move the replica on storage-2 instead\n  alluvium cluster move 3 storage-2                     make an existing replica the leader"
+    after_help = "Examples:\n  alluvium cluster move 3 storage-4                     move the leader's \
+         replica to storage-4\n  alluvium cluster move 3 storage-4 --from storage-2    move the \
+         replica on storage-2 instead\n  alluvium cluster move 3 storage-2                     \
+         make an existing replica the leader"
 )]
 pub(super) struct MoveArgs {
     /// Shard ID
@@ -88,7 +104,9 @@ pub(super) struct MoveArgs {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium cluster split 3 --wait                      split at the midpoint of the hash range\n  alluvium cluster split 3 --at 6148914691236517205    hashes from this value up go to the new shard"
+    after_help = "Examples:\n  alluvium cluster split 3 --wait                      split at the midpoint \
+         of the hash range\n  alluvium cluster split 3 --at 6148914691236517205    hashes from \
+         this value up go to the new shard"
 )]
 pub(super) struct SplitArgs {
     /// Shard ID
@@ -108,7 +126,8 @@ pub(super) struct SplitArgs {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium cluster drain storage-3 --wait\n  alluvium cluster drain storage-3 --stop    cancel the drain"
+    after_help = "Examples:\n  alluvium cluster drain storage-3 --wait\n  alluvium cluster drain \
+         storage-3 --stop    cancel the drain"
 )]
 pub(super) struct DrainArgs {
     /// Node to drain
@@ -129,7 +148,8 @@ pub(super) struct DrainArgs {
 #[derive(Args, Debug)]
 #[command(mut_arg("url", |url| url.help("URL of the node to transfer leadership away from")))]
 #[command(
-    after_help = "Examples:\n  alluvium cluster hand-over --timeout 60s    acts on the node at --url; use as a Kubernetes preStop hook"
+    after_help = "Examples:\n  alluvium cluster hand-over --timeout 60s    acts on the node at --url; use \
+         as a Kubernetes preStop hook"
 )]
 pub(super) struct HandOverArgs {
     /// Maximum time to wait; shards that the node still leads after that elect a new leader once it
@@ -143,7 +163,14 @@ pub(super) struct HandOverArgs {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium cluster recover --accept-loss 3\n  alluvium cluster recover --accept-loss metadata --url http://storage-3:2558\n  alluvium cluster recover --accept-loss metadata --data-dir ./alluvium-data\n\nIf the metadata group has lost its quorum (for example, two of three storage nodes are dead), recover it first, then the shards. Use --data-dir if the surviving node cannot start without the dead ones.\n\nThe surviving replica with the longest log becomes the only voter and is then re-replicated. If no replica survives, the shard restarts empty. The dead nodes are removed permanently and are rejected if they return. Never restart them with their old disks."
+    after_help = "Examples:\n  alluvium cluster recover --accept-loss 3\n  alluvium cluster recover \
+         --accept-loss metadata --url http://storage-3:2558\n  alluvium cluster recover \
+         --accept-loss metadata --data-dir ./alluvium-data\n\nIf the metadata group has lost its \
+         quorum (for example, two of three storage nodes are dead), recover it first, then the \
+         shards. Use --data-dir if the surviving node cannot start without the dead ones.\n\nThe \
+         surviving replica with the longest log becomes the only voter and is then re-replicated. \
+         If no replica survives, the shard restarts empty. The dead nodes are removed permanently \
+         and are rejected if they return. Never restart them with their old disks."
 )]
 pub(super) struct RecoverArgs {
     /// Shard ID, or 'metadata' for the metadata group, which must have a quorum before shards can
@@ -177,19 +204,32 @@ impl FromStr for RecoveryTarget {
     fn from_str(text: &str) -> Result<RecoveryTarget, String> {
         match text {
             "metadata" => Ok(RecoveryTarget::Metadata),
-            shard => shard.parse().map(RecoveryTarget::Shard).map_err(|_| "expected a shard ID or 'metadata'".to_owned()),
+            shard => shard
+                .parse()
+                .map(RecoveryTarget::Shard)
+                .map_err(|_| "expected a shard ID or 'metadata'".to_owned()),
         }
     }
 }
 
 async fn fetch_status(client: &Client) -> anyhow::Result<ClusterStatus> {
-    let text = read_body(client.send(Method::GET, "/cluster/v1/status", &[], &[], "").await?).await?;
+    let text = read_body(
+        client
+            .send(Method::GET, "/cluster/v1/status", &[], &[], "")
+            .await?,
+    )
+    .await?;
     Ok(serde_json::from_slice(&text)?)
 }
 
 async fn post(client: &Client, path: &str, body: serde_json::Value) -> anyhow::Result<Bytes> {
     let headers = [("content-type", "application/json")];
-    Ok(read_body(client.send(Method::POST, path, &[], &headers, body.to_string()).await?).await?)
+    Ok(read_body(
+        client
+            .send(Method::POST, path, &[], &headers, body.to_string())
+            .await?,
+    )
+    .await?)
 }
 
 pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
@@ -208,7 +248,12 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
             // These formats hold a single table, so report unhealthy shards on stderr.
             for shard in shards.iter().filter(|shard| shard["state"] != "fine") {
                 let state = shard["state"].as_str().unwrap_or_default();
-                writeln!(std::io::stderr(), "shard {}: {}", shard["shard"], escape_control_chars(state))?;
+                writeln!(
+                    std::io::stderr(),
+                    "shard {}: {}",
+                    shard["shard"],
+                    escape_control_chars(state)
+                )?;
             }
         }
     }
@@ -220,31 +265,64 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
 
 /// Describes the cluster's problems and their remedies. Returns `None` if the cluster is healthy.
 fn describe_problems(status: &ClusterStatus) -> Option<String> {
-    let (unavailable, others): (Vec<_>, Vec<_>) = status.shards.iter().partition(|s| status.unavailable_reason(s).is_some());
+    let (unavailable, others): (Vec<_>, Vec<_>) = status
+        .shards
+        .iter()
+        .partition(|s| status.unavailable_reason(s).is_some());
     let degraded = others.iter().filter(|s| s.stopped.is_some()).count();
     let total = status.shards.len();
-    let is_only_stalled = |s: &&ShardStatus| status.unavailable_reason(&ShardStatus { stalled: BTreeMap::new(), ..(*s).clone() }).is_none();
-    let and_reads = if unavailable.iter().all(is_only_stalled) { "" } else { " and reads" };
-    let unavailable =
-        (!unavailable.is_empty()).then(|| format!("{} of {total} shards are unavailable for writes{and_reads}", unavailable.len()));
-    let degraded = (degraded > 0).then(|| {
+    let is_only_stalled = |s: &&ShardStatus| {
+        status
+            .unavailable_reason(&ShardStatus {
+                stalled: BTreeMap::new(),
+                ..(*s).clone()
+            })
+            .is_none()
+    };
+    let and_reads = if unavailable.iter().all(is_only_stalled) {
+        ""
+    } else {
+        " and reads"
+    };
+    let unavailable = (!unavailable.is_empty()).then(|| {
         format!(
-            "{degraded} of {total} shards have a stopped replica and may lose quorum if another node fails. Stop the affected node, remove shards/SHARD from its data directory and restart it; the replica is then rebuilt from the others"
+            "{} of {total} shards are unavailable for writes{and_reads}",
+            unavailable.len()
         )
     });
-    let stalled: BTreeSet<&str> = status.shards.iter().flat_map(|s| s.stalled.keys()).map(String::as_str).collect();
+    let degraded = (degraded > 0).then(|| {
+        format!(
+            "{degraded} of {total} shards have a stopped replica and may lose quorum if another \
+             node fails. Stop the affected node, remove shards/SHARD from its data directory and \
+             restart it; the replica is then rebuilt from the others"
+        )
+    });
+    let stalled: BTreeSet<&str> = status
+        .shards
+        .iter()
+        .flat_map(|s| s.stalled.keys())
+        .map(String::as_str)
+        .collect();
     let stalled = (!stalled.is_empty()).then(|| {
         format!(
-            "writes are stalled on {}: free up space there before stopping another node, or move shards away with 'alluvium cluster move'",
+            "writes are stalled on {}: free up space there before stopping another node, or move \
+             shards away with 'alluvium cluster move'",
             Vec::from_iter(stalled).join(" ")
         )
     });
     let metadata_problem = status.metadata_error.as_ref().map(|reason| {
         format!(
-            "metadata changes (tables, columns, databases, tokens, shard moves) are unavailable: {reason}. Start the unresponsive storage nodes; if they are permanently lost, run: alluvium cluster recover --accept-loss metadata"
+            "metadata changes (tables, columns, databases, tokens, shard moves) are unavailable: \
+             {reason}. Start the unresponsive storage nodes; if they are permanently lost, run: \
+             alluvium cluster recover --accept-loss metadata"
         )
     });
-    let problems: Vec<String> = unavailable.into_iter().chain(degraded).chain(stalled).chain(metadata_problem).collect();
+    let problems: Vec<String> = unavailable
+        .into_iter()
+        .chain(degraded)
+        .chain(stalled)
+        .chain(metadata_problem)
+        .collect();
     (!problems.is_empty()).then(|| problems.join("\n"))
 }
 
@@ -284,8 +362,16 @@ fn node_rows(status: &ClusterStatus) -> Vec<Value> {
         (_, false) => "does not answer".to_owned(),
     };
     let row = |n: &NodeStatus| {
-        let leads = status.shards.iter().filter(|s| s.leader.as_deref() == Some(&n.name)).count();
-        let holds = status.shards.iter().filter(|s| s.replicas.contains(&n.name)).count();
+        let leads = status
+            .shards
+            .iter()
+            .filter(|s| s.leader.as_deref() == Some(&n.name))
+            .count();
+        let holds = status
+            .shards
+            .iter()
+            .filter(|s| s.replicas.contains(&n.name))
+            .count();
         let stores_shards = n.is_storage() || leads + holds > 0;
         json!({
             "node": n.name, "roles": n.roles, "state": state_label(n), "leads": stores_shards.then_some(leads), "holds": stores_shards.then_some(holds),
@@ -293,8 +379,19 @@ fn node_rows(status: &ClusterStatus) -> Vec<Value> {
         })
     };
     // Hide dead nodes whose name was reused by a node that rejoined with an empty disk.
-    let is_replaced = |n: &&NodeStatus| n.state == "gone" && status.nodes.iter().any(|other| other.name == n.name && other.state != "gone");
-    status.nodes.iter().filter(|n| !is_replaced(n)).map(row).collect()
+    let is_replaced = |n: &&NodeStatus| {
+        n.state == "gone"
+            && status
+                .nodes
+                .iter()
+                .any(|other| other.name == n.name && other.state != "gone")
+    };
+    status
+        .nodes
+        .iter()
+        .filter(|n| !is_replaced(n))
+        .map(row)
+        .collect()
 }
 
 fn shard_rows(status: &ClusterStatus) -> Vec<Value> {
@@ -306,7 +403,9 @@ fn shard_rows(status: &ClusterStatus) -> Vec<Value> {
         let state = match (status.unavailable_reason(s), &s.stopped, &s.leader) {
             (Some(problem), ..) => problem,
             (None, Some(reason), _) => format!("replica stopped: {reason}"),
-            (None, None, _) if let Some(stalls) = s.describe_stalls() => format!("replica stalled: {stalls}"),
+            (None, None, _) if let Some(stalls) = s.describe_stalls() => {
+                format!("replica stalled: {stalls}")
+            }
             (None, None, Some(leader)) if placement != replicas || !placement.contains(leader) => {
                 format!("moving to {}", s.placement.join(" "))
             }
@@ -327,13 +426,21 @@ pub(super) async fn move_shard(args: MoveArgs) -> anyhow::Result<()> {
         #[serde(default)]
         leads_already: bool,
     }
-    let MoveArgs { shard, node, from, server } = args;
+    let MoveArgs {
+        shard,
+        node,
+        from,
+        server,
+    } = args;
     let client = server.into_client()?;
     let request = serde_json::json!({"shard": shard, "to": node, "from": from});
-    let MoveResponse { leads_already } = serde_json::from_slice(&post(&client, "/cluster/v1/move", request).await?)?;
+    let MoveResponse { leads_already } =
+        serde_json::from_slice(&post(&client, "/cluster/v1/move", request).await?)?;
     let message = match leads_already {
         true => format!("{node} is already the leader of shard {shard}"),
-        false => format!("moving shard {shard} to {node}; run 'alluvium cluster status' to see progress"),
+        false => {
+            format!("moving shard {shard} to {node}; run 'alluvium cluster status' to see progress")
+        }
     };
     Ok(writeln!(std::io::stderr(), "{message}")?)
 }
@@ -346,32 +453,59 @@ pub(super) async fn split(args: SplitArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
     let mut err = std::io::stderr();
     let request = serde_json::json!({"shard": args.shard, "at": args.at.map(|at| at.to_string())});
-    let SplitResponse { new_shard } = serde_json::from_slice(&post(&client, "/cluster/v1/split", request).await?)?;
+    let SplitResponse { new_shard } =
+        serde_json::from_slice(&post(&client, "/cluster/v1/split", request).await?)?;
     if !args.wait {
         return Ok(writeln!(
             err,
-            "splitting shard {} (new shard: {new_shard}); run 'alluvium cluster status' to see progress",
+            "splitting shard {} (new shard: {new_shard}); run 'alluvium cluster status' to see \
+             progress",
             args.shard
         )?);
     }
-    let bar = ProgressBar::new_spinner().with_message(format!("splitting shard {} (new shard: {new_shard})", args.shard));
+    let bar = ProgressBar::new_spinner().with_message(format!(
+        "splitting shard {} (new shard: {new_shard})",
+        args.shard
+    ));
     bar.enable_steady_tick(POLL_INTERVAL / 4);
-    while !fetch_status(&client).await?.shards.iter().any(|s| s.shard == new_shard && s.leader.is_some()) {
+    while !fetch_status(&client)
+        .await?
+        .shards
+        .iter()
+        .any(|s| s.shard == new_shard && s.leader.is_some())
+    {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     bar.finish_and_clear();
-    Ok(writeln!(err, "shard {} was split (new shard: {new_shard})", args.shard)?)
+    Ok(writeln!(
+        err,
+        "shard {} was split (new shard: {new_shard})",
+        args.shard
+    )?)
 }
 
 pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
     let mut err = std::io::stderr();
-    post(&client, "/cluster/v1/drain", serde_json::json!({"node": args.node, "stop": args.stop})).await?;
+    post(
+        &client,
+        "/cluster/v1/drain",
+        serde_json::json!({"node": args.node, "stop": args.stop}),
+    )
+    .await?;
     if args.stop {
-        return Ok(writeln!(err, "drain cancelled; {} is active again", args.node)?);
+        return Ok(writeln!(
+            err,
+            "drain cancelled; {} is active again",
+            args.node
+        )?);
     }
     if !args.wait {
-        return Ok(writeln!(err, "draining {}; run 'alluvium cluster status' to see progress", args.node)?);
+        return Ok(writeln!(
+            err,
+            "draining {}; run 'alluvium cluster status' to see progress",
+            args.node
+        )?);
     }
     let (mut bar, mut last_reported, mut active_polls) = (None::<ProgressBar>, None, 0);
     loop {
@@ -381,14 +515,23 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
             let template = "{prefix} {wide_bar} {pos} of {len} shards moved · {elapsed}";
             ProgressBar::new(remaining)
                 .with_prefix(args.node.clone())
-                .with_style(ProgressStyle::with_template(template).expect("the template is constant"))
+                .with_style(
+                    ProgressStyle::with_template(template).expect("the template is constant"),
+                )
         });
         bar.set_position(bar.length().unwrap_or(remaining).saturating_sub(remaining));
         if status.is_removable(&args.node) {
             bar.finish_and_clear();
-            return Ok(writeln!(err, "{} is drained and can be removed", args.node)?);
+            return Ok(writeln!(
+                err,
+                "{} is drained and can be removed",
+                args.node
+            )?);
         }
-        let is_active = status.nodes.iter().any(|node| node.name == args.node && node.state == "active");
+        let is_active = status
+            .nodes
+            .iter()
+            .any(|node| node.name == args.node && node.state == "active");
         active_polls = if is_active { active_polls + 1 } else { 0 };
         if active_polls == POLLS_TO_CONFIRM_CANCEL {
             bar.finish_and_clear();
@@ -398,8 +541,10 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
             ))
             .into());
         }
-        let blocker =
-            status.metadata_error.or_else(|| (remaining == 0).then(|| format!("{} is still a member of the metadata group", args.node)));
+        let blocker = status.metadata_error.or_else(|| {
+            (remaining == 0)
+                .then(|| format!("{} is still a member of the metadata group", args.node))
+        });
         if let Some(reason) = blocker.as_ref().filter(|_| blocker != last_reported) {
             bar.suspend(|| writeln!(err, "waiting: {reason}"))?;
         }
@@ -411,35 +556,58 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
 pub(super) async fn hand_over(args: HandOverArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
     let timeout_ms = u64::try_from(args.timeout.0.as_millis())?;
-    let request = post(&client, "/cluster/v1/hand_over", serde_json::json!({"timeout_ms": timeout_ms}));
+    let request = post(
+        &client,
+        "/cluster/v1/hand_over",
+        serde_json::json!({"timeout_ms": timeout_ms}),
+    );
     // A node that is starting accepts connections before it can respond.
     match tokio::time::timeout(args.timeout.0 + TRANSFER_TIMEOUT_GRACE, request).await {
         Ok(result) => result?,
-        Err(_) => anyhow::bail!("timed out waiting for {}; the node may be starting or stopping", client.url()),
+        Err(_) => anyhow::bail!(
+            "timed out waiting for {}; the node may be starting or stopping",
+            client.url()
+        ),
     };
-    Ok(writeln!(std::io::stderr(), "leadership transferred; this node will not be assigned leadership for one minute")?)
+    Ok(writeln!(
+        std::io::stderr(),
+        "leadership transferred; this node will not be assigned leadership for one minute"
+    )?)
 }
 
 pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
     let message = match (args.lost, args.data_dir) {
         (RecoveryTarget::Metadata, Some(dir)) => {
             let _lock = crate::commands::lock_stopped_data_dir(&dir)?;
-            format_metadata_recovery(&cluster::recover_metadata_offline(Arc::new(LocalFileSystem), &dir).await?, None)
+            format_metadata_recovery(
+                &cluster::recover_metadata_offline(Arc::new(LocalFileSystem), &dir).await?,
+                None,
+            )
         }
         (RecoveryTarget::Shard(_), Some(_)) => {
-            let reason = "--data-dir applies only to metadata recovery; recover a shard through a running node with --url";
+            let reason = "--data-dir applies only to metadata recovery; recover a shard through a running \
+                 node with --url";
             return Err(ExitError::Usage(reason.to_owned()).into());
         }
         (lost, None) => {
             let client = args.server.into_client()?;
             let request = match lost {
-                RecoveryTarget::Metadata => json!({"metadata": true, "accept_loss": args.accept_loss}),
-                RecoveryTarget::Shard(shard) => json!({"shard": shard, "accept_loss": args.accept_loss}),
+                RecoveryTarget::Metadata => {
+                    json!({"metadata": true, "accept_loss": args.accept_loss})
+                }
+                RecoveryTarget::Shard(shard) => {
+                    json!({"shard": shard, "accept_loss": args.accept_loss})
+                }
             };
             let response = post(&client, "/cluster/v1/recover", request).await?;
             match lost {
-                RecoveryTarget::Metadata => format_metadata_recovery(&serde_json::from_slice(&response)?, Some(client.url())),
-                RecoveryTarget::Shard(_) => format_shard_recovery(&serde_json::from_slice(&response)?),
+                RecoveryTarget::Metadata => format_metadata_recovery(
+                    &serde_json::from_slice(&response)?,
+                    Some(client.url()),
+                ),
+                RecoveryTarget::Shard(_) => {
+                    format_shard_recovery(&serde_json::from_slice(&response)?)
+                }
             }
         }
     };
@@ -449,32 +617,70 @@ pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
 /// Formats the result of a metadata recovery, including the commands that recover the affected
 /// shards. `server_url` is the node that performed the recovery, or `None` for offline recovery.
 fn format_metadata_recovery(recovered: &RecoveredMetadata, server_url: Option<&str>) -> String {
-    let RecoveredMetadata { lost, node, entry, shards } = recovered;
+    let RecoveredMetadata {
+        lost,
+        node,
+        entry,
+        shards,
+    } = recovered;
     let (next, url_flag) = match server_url {
         _ if shards.is_empty() => (String::new(), String::new()),
-        Some(url) => ("\nthese shards have also lost quorum and can be recovered now:".to_owned(), format!(" --url {url}")),
-        None => (format!("\nthese shards have also lost quorum; start {node}, then recover them on its host:"), String::new()),
+        Some(url) => (
+            "\nthese shards have also lost quorum and can be recovered now:".to_owned(),
+            format!(" --url {url}"),
+        ),
+        None => (
+            format!(
+                "\nthese shards have also lost quorum; start {node}, then recover them on its host:"
+            ),
+            String::new(),
+        ),
     };
-    let commands: String = shards.iter().map(|shard| format!("\n  alluvium cluster recover --accept-loss {shard}{url_flag}")).collect();
+    let commands: String = shards
+        .iter()
+        .map(|shard| format!("\n  alluvium cluster recover --accept-loss {shard}{url_flag}"))
+        .collect();
     format!(
-        "metadata: removed {}\nlost: any changes committed after log entry {entry} (databases, tables, columns, created and revoked tokens, shard placement)\nrecovered from the replica on {node}{next}{commands}",
+        "metadata: removed {}\nlost: any changes committed after log entry {entry} (databases, \
+         tables, columns, created and revoked tokens, shard placement)\nrecovered from the \
+         replica on {node}{next}{commands}",
         lost.join(", ")
     )
 }
 
 /// Formats the result of a shard recovery, including the data that was lost.
 fn format_shard_recovery(recovered: &ShardRecoveryReport) -> String {
-    let ShardRecoveryReport { shard, hash_start, hash_last, lost, node, log_end: held } = recovered;
+    let ShardRecoveryReport {
+        shard,
+        hash_start,
+        hash_last,
+        lost,
+        node,
+        log_end: held,
+    } = recovered;
     let range = format!("routing hashes {hash_start:016x} to {hash_last:016x}");
-    let lost = if lost.is_empty() { "no nodes".to_owned() } else { lost.join(", ") };
+    let lost = if lost.is_empty() {
+        "no nodes".to_owned()
+    } else {
+        lost.join(", ")
+    };
     match held {
-        None => format!("shard {shard}: removed {lost}\nlost: all rows with {range}\nrestarted empty on {node}"),
+        None => format!(
+            "shard {shard}: removed {lost}\nlost: all rows with {range}\nrestarted empty on {node}"
+        ),
         Some(held) => {
             let until = match held.arrived_ns {
-                Some(ns) => format!("log entry {} (last write received at {})", held.index, Timestamp(ns).to_rfc3339()),
+                Some(ns) => format!(
+                    "log entry {} (last write received at {})",
+                    held.index,
+                    Timestamp(ns).to_rfc3339()
+                ),
                 None => format!("log entry {}", held.index),
             };
-            format!("shard {shard}: removed {lost}\nlost: writes after {until} for {range}\nrecovered from the replica on {node}")
+            format!(
+                "shard {shard}: removed {lost}\nlost: writes after {until} for \
+                 {range}\nrecovered from the replica on {node}"
+            )
         }
     }
 }
@@ -488,12 +694,22 @@ mod tests {
     #[test]
     fn status_tables_keep_leader_and_replica_columns_at_width_80() {
         let wide = |columns: &OutputSchema| {
-            columns.to_table(&[columns.table_columns.iter().map(|column| (column.name(), "x".repeat(12))).collect()])
+            columns.to_table(&[columns
+                .table_columns
+                .iter()
+                .map(|column| (column.name(), "x".repeat(12)))
+                .collect()])
         };
         let nodes = wide(&NODE_COLUMNS);
-        assert_eq!(nodes.render_grid(&mut Vec::new(), Some(80)).unwrap(), ["http", "rpc", "version"]);
+        assert_eq!(
+            nodes.render_grid(&mut Vec::new(), Some(80)).unwrap(),
+            ["http", "rpc", "version"]
+        );
         let shards = wide(&SHARD_COLUMNS);
-        assert_eq!(shards.render_grid(&mut Vec::new(), Some(80)).unwrap(), ["term", "rows_in_memory"]);
+        assert_eq!(
+            shards.render_grid(&mut Vec::new(), Some(80)).unwrap(),
+            ["term", "rows_in_memory"]
+        );
     }
 
     #[test]
@@ -513,7 +729,10 @@ mod tests {
             }],
         });
         let status: ClusterStatus = serde_json::from_value(status).unwrap();
-        let counts: Vec<Value> = node_rows(&status).iter().map(|n| json!([n["leads"], n["holds"]])).collect();
+        let counts: Vec<Value> = node_rows(&status)
+            .iter()
+            .map(|n| json!([n["leads"], n["holds"]]))
+            .collect();
         assert_eq!(counts, [json!([1, 1]), json!([0, 1]), json!([null, null])]);
     }
 
@@ -521,25 +740,55 @@ mod tests {
     fn recovery_target_is_a_shard_id_or_metadata() {
         assert_eq!("metadata".parse(), Ok(RecoveryTarget::Metadata));
         assert_eq!("17".parse(), Ok(RecoveryTarget::Shard(17)));
-        assert!("all".parse::<RecoveryTarget>().unwrap_err().contains("'metadata'"));
+        assert!(
+            "all"
+                .parse::<RecoveryTarget>()
+                .unwrap_err()
+                .contains("'metadata'")
+        );
     }
 
     #[test]
     fn metadata_recovery_report_lists_shard_recovery_commands() {
-        let mut recovered = RecoveredMetadata { lost: vec!["s1".into(), "s2".into()], node: "s3".into(), entry: 41, shards: vec![0, 2] };
+        let mut recovered = RecoveredMetadata {
+            lost: vec!["s1".into(), "s2".into()],
+            node: "s3".into(),
+            entry: 41,
+            shards: vec![0, 2],
+        };
         let message = format_metadata_recovery(&recovered, Some("http://s3:2558"));
-        assert!(message.starts_with("the metadata: given up on s1, s2\nlost: what was decided after entry 41 of its log"), "{message}");
-        let next = [0, 2].map(|shard| format!("\n  alluvium cluster recover --accept-loss {shard} --url http://s3:2558")).concat();
+        assert!(
+            message.starts_with(
+                "the metadata: given up on s1, s2\nlost: what was decided after entry 41 of its log"
+            ),
+            "{message}"
+        );
+        let next = [0, 2]
+            .map(|shard| {
+                format!("\n  alluvium cluster recover --accept-loss {shard} --url http://s3:2558")
+            })
+            .concat();
         assert!(message.ends_with(&next), "{message}");
         let message = format_metadata_recovery(&recovered, None);
-        assert!(message.contains("start s3, then recover them on its machine:\n  alluvium cluster recover --accept-loss 0\n"), "{message}");
+        assert!(
+            message.contains(
+                "start s3, then recover them on its machine:\n  alluvium cluster recover \
+                 --accept-loss 0\n"
+            ),
+            "{message}"
+        );
         recovered.shards.clear();
-        assert!(format_metadata_recovery(&recovered, None).ends_with("it goes on with what s3 has"));
+        assert!(
+            format_metadata_recovery(&recovered, None).ends_with("it goes on with what s3 has")
+        );
     }
 
     #[test]
     fn shard_recovery_report_states_exact_data_loss() {
-        let held = Some(RecoveredLog { index: 42, arrived_ns: Some(1_780_000_000_000_000_007) });
+        let held = Some(RecoveredLog {
+            index: 42,
+            arrived_ns: Some(1_780_000_000_000_000_007),
+        });
         let mut recovered = ShardRecoveryReport {
             shard: 3,
             hash_start: 0,
@@ -550,13 +799,14 @@ mod tests {
         };
         assert_eq!(
             format_shard_recovery(&recovered),
-            "shard 3: given up on s1, s2\nlost: what came after entry 42 of its log, whose last write arrived at \
-             2026-05-28T20:26:40.000000007Z, of routing hashes 0000000000000000 to 7fffffffffffffff\nit goes on with what s3 has"
+            "shard 3: given up on s1, s2\nlost: what came after entry 42 of its log, whose last \
+             write arrived at 2026-05-28T20:26:40.000000007Z, of routing hashes 0000000000000000 \
+             to 7fffffffffffffff\nit goes on with what s3 has"
         );
         recovered.log_end = None;
-        assert!(
-            format_shard_recovery(&recovered)
-                .contains("lost: every row of routing hashes 0000000000000000 to 7fffffffffffffff\nit begins empty on s3")
-        );
+        assert!(format_shard_recovery(&recovered).contains(
+            "lost: every row of routing hashes 0000000000000000 to 7fffffffffffffff\nit \
+                     begins empty on s3"
+        ));
     }
 }

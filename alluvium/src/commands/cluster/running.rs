@@ -37,7 +37,9 @@ impl NodeProcess {
 
     /// Returns whether the process has exited since the previous call.
     pub(super) fn poll_exited(&mut self) -> anyhow::Result<bool> {
-        let Some(child) = &mut self.child else { return Ok(false) };
+        let Some(child) = &mut self.child else {
+            return Ok(false);
+        };
         if let Some(status) = child.try_wait()? {
             self.child = None;
             self.exit_status = Some(status);
@@ -66,7 +68,9 @@ impl NodeProcess {
             .into());
         }
         let file = File::open(self.member.data_dir.join("node.json")).ok();
-        Ok(file.and_then(|file| serde_json::from_reader::<_, NodeFile>(file).ok()).is_some_and(|node| node.pid == self.member.pid))
+        Ok(file
+            .and_then(|file| serde_json::from_reader::<_, NodeFile>(file).ok())
+            .is_some_and(|node| node.pid == self.member.pid))
     }
 
     /// Returns whether the node accepts connections, which it does while it is still starting.
@@ -76,7 +80,9 @@ impl NodeProcess {
 
     /// Sends SIGTERM and waits for the process to exit. Kills it after `SHUTDOWN_TIMEOUT`.
     pub(super) async fn stop(&mut self) {
-        let Some(mut child) = self.child.take() else { return };
+        let Some(mut child) = self.child.take() else {
+            return;
+        };
         if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
             // The process may have exited already.
             let _ = kill_process(pid, Signal::TERM);

@@ -42,11 +42,24 @@ const COLUMNS: OutputSchema = OutputSchema {
 pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
     let (dir, manifests) = if args.path.is_file() {
         // Accept any file name, since this may be a copy of a manifest.
-        let (dir, bytes) =
-            (super::parent_dir(&args.path), LocalFileSystem.read(&args.path).map_err(|e| storage::Error::io("read", &args.path, e))?);
-        (dir, vec![ManifestLocation { dir: dir.to_owned(), manifest: Manifest::decode(&args.path, &bytes) }])
+        let (dir, bytes) = (
+            super::parent_dir(&args.path),
+            LocalFileSystem
+                .read(&args.path)
+                .map_err(|e| storage::Error::io("read", &args.path, e))?,
+        );
+        (
+            dir,
+            vec![ManifestLocation {
+                dir: dir.to_owned(),
+                manifest: Manifest::decode(&args.path, &bytes),
+            }],
+        )
     } else {
-        (args.path.as_path(), manifest::find_manifests(&LocalFileSystem, &args.path)?)
+        (
+            args.path.as_path(),
+            manifest::find_manifests(&LocalFileSystem, &args.path)?,
+        )
     };
     // A shard has no manifest until its first flush, so a valid data directory may contain none.
     let is_data_dir = dir.join("shards").is_dir() || dir.join("identity").is_file();
@@ -57,26 +70,47 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
     );
     // A standalone shard directory has no catalog, so names are derived from the file paths.
     let disk: Arc<dyn FileSystem> = Arc::new(LocalFileSystem);
-    let catalog = if is_data_dir { cluster::read_catalog(&disk, dir).unwrap_or_default() } else { Arc::default() };
+    let catalog = if is_data_dir {
+        cluster::read_catalog(&disk, dir).unwrap_or_default()
+    } else {
+        Arc::default()
+    };
     let mut rows = Vec::new();
     for shard in manifests {
         let manifest = shard.manifest?;
         let shard_id = shard_id_from_path(&shard.dir);
         // The on-disk manifest learns of a dropped table only after a few seconds.
-        let live = manifest.files.values().filter(|file| !catalog.is_dropped(file.table));
+        let live = manifest
+            .files
+            .values()
+            .filter(|file| !catalog.is_dropped(file.table));
         rows.extend(live.map(|file| file_row(&shard.dir, shard_id, file, &catalog)));
     }
-    let unlisted = if is_data_dir && !args.path.is_file() { cluster::find_shards_without_manifest(&disk, dir)? } else { Vec::new() };
+    let unlisted = if is_data_dir && !args.path.is_file() {
+        cluster::find_shards_without_manifest(&disk, dir)?
+    } else {
+        Vec::new()
+    };
     // Defer the print error: reporting corruption takes precedence over a broken pipe.
-    let print_result = rows::print(&mut std::io::stdout().lock(), OutputFormat::or_default(args.format), &COLUMNS, &rows);
+    let print_result = rows::print(
+        &mut std::io::stdout().lock(),
+        OutputFormat::or_default(args.format),
+        &COLUMNS,
+        &rows,
+    );
     for (path, reason) in &unlisted {
-        print_line(std::io::stderr(), &format!("corrupt  {}: {reason}", path.display()))?;
+        print_line(
+            std::io::stderr(),
+            &format!("corrupt  {}: {reason}", path.display()),
+        )?;
     }
     match unlisted.len() {
         0 => print_result,
-        _ => {
-            Err(ExitError::Failed(format!("the file list is incomplete; stop the node and run 'alluvium doctor {}'", dir.display())).into())
-        }
+        _ => Err(ExitError::Failed(format!(
+            "the file list is incomplete; stop the node and run 'alluvium doctor {}'",
+            dir.display()
+        ))
+        .into()),
     }
 }
 
@@ -109,10 +143,15 @@ fn file_row(dir: &Path, shard: Option<u32>, file: &FileMeta, catalog: &Catalog) 
 /// Extracts the shard ID from a path of the form `.../shards/N/...`.
 fn shard_id_from_path(dir: &Path) -> Option<u32> {
     let full = std::path::absolute(dir).ok()?;
-    let mut parts = full.components().rev().map(|part| part.as_os_str().to_string_lossy().into_owned());
+    let mut parts = full
+        .components()
+        .rev()
+        .map(|part| part.as_os_str().to_string_lossy().into_owned());
     let mut child = None;
     parts.find_map(|part| {
-        let shard_id = (part == "shards").then(|| child.as_ref().and_then(|name: &String| name.parse().ok())).flatten();
+        let shard_id = (part == "shards")
+            .then(|| child.as_ref().and_then(|name: &String| name.parse().ok()))
+            .flatten();
         child = Some(part);
         shard_id
     })
@@ -121,8 +160,14 @@ fn shard_id_from_path(dir: &Path) -> Option<u32> {
 /// Extracts the database and table names from a Parquet file's path. Names that were too long for a
 /// directory name are returned truncated.
 fn names_from_path(path: &str) -> (String, String) {
-    let mut components = path.split('/').skip(1).map(|part| percent_decode_str(part).decode_utf8_lossy().into_owned());
-    (components.next().unwrap_or_default(), components.next().unwrap_or_default())
+    let mut components = path
+        .split('/')
+        .skip(1)
+        .map(|part| percent_decode_str(part).decode_utf8_lossy().into_owned());
+    (
+        components.next().unwrap_or_default(),
+        components.next().unwrap_or_default(),
+    )
 }
 
 #[cfg(test)]
@@ -131,8 +176,14 @@ mod tests {
 
     #[test]
     fn names_and_shard_id_are_parsed_from_paths() {
-        assert_eq!(names_from_path("parquet/home/Smart%20TV/day=2026-01-01/x.parquet"), ("home".to_owned(), "Smart TV".to_owned()));
-        assert_eq!(shard_id_from_path(Path::new("/var/lib/shards/data/shards/7/data")), Some(7));
+        assert_eq!(
+            names_from_path("parquet/home/Smart%20TV/day=2026-01-01/x.parquet"),
+            ("home".to_owned(), "Smart TV".to_owned())
+        );
+        assert_eq!(
+            shard_id_from_path(Path::new("/var/lib/shards/data/shards/7/data")),
+            Some(7)
+        );
         assert_eq!(shard_id_from_path(Path::new("/tmp/elsewhere")), None);
     }
 }

@@ -14,8 +14,10 @@ use clap::{Args, Subcommand};
 use super::rows::OutputFormat;
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium inspect manifest ./alluvium-data --format json\n  \
-    alluvium inspect wal ./alluvium-data/shards/0/wal\n  alluvium inspect parquet FILE.parquet")]
+#[command(
+    after_help = "Examples:\n  alluvium inspect manifest ./alluvium-data --format json\n  \
+    alluvium inspect wal ./alluvium-data/shards/0/wal\n  alluvium inspect parquet FILE.parquet"
+)]
 pub(super) struct InspectArgs {
     #[command(subcommand)]
     command: InspectCommand,
@@ -24,13 +26,18 @@ pub(super) struct InspectArgs {
 #[derive(Debug, Subcommand)]
 enum InspectCommand {
     /// List the live Parquet files of a data directory or shard
-    #[command(after_help = "Examples:\n  alluvium inspect manifest ./alluvium-data --format json\n  \
-        alluvium inspect manifest ./alluvium-data/shards/0")]
+    #[command(
+        after_help = "Examples:\n  alluvium inspect manifest ./alluvium-data --format json\n  \
+        alluvium inspect manifest ./alluvium-data/shards/0"
+    )]
     Manifest(PathArgs),
     /// List the WAL segments of a data directory, a WAL directory or a single segment file
     Wal(wal::WalArgs),
     /// Show the columns and statistics of a Parquet file and verify its checksums
-    #[command(after_help = "Examples:\n  alluvium inspect parquet FILE.parquet    use 'inspect manifest' to list the files")]
+    #[command(
+        after_help = "Examples:\n  alluvium inspect parquet FILE.parquet    use 'inspect manifest' to \
+             list the files"
+    )]
     Parquet(PathArgs),
 }
 
@@ -54,12 +61,16 @@ pub(super) fn run(args: &InspectArgs) -> anyhow::Result<()> {
 
 /// Returns the directory that contains `file`, or `.` for a bare file name.
 fn parent_dir(file: &Path) -> &Path {
-    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    file.parent()
+        .filter(|dir| !dir.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 /// Formats nanoseconds since the Unix epoch as RFC 3339.
 fn format_timestamp(ns: i64) -> String {
     let array = arrow::array::TimestampNanosecondArray::from(vec![ns]);
-    let options = arrow::util::display::FormatOptions::new().with_timestamp_format(Some("%Y-%m-%dT%H:%M:%S%.fZ"));
-    arrow::util::display::ArrayFormatter::try_new(&array, &options).map_or_else(|_| ns.to_string(), |f| f.value(0).to_string())
+    let options = arrow::util::display::FormatOptions::new()
+        .with_timestamp_format(Some("%Y-%m-%dT%H:%M:%S%.fZ"));
+    arrow::util::display::ArrayFormatter::try_new(&array, &options)
+        .map_or_else(|_| ns.to_string(), |f| f.value(0).to_string())
 }

@@ -15,14 +15,28 @@ use crate::commands::rows::{self, OutputFormat, OutputSchema};
 use crate::print::format_thousands;
 
 const COLUMNS: OutputSchema = OutputSchema {
-    table_columns: &[Text("column"), Text("type"), Number("compressed_bytes"), Number("plain_bytes"), Number("nulls"), Text("encodings")],
+    table_columns: &[
+        Text("column"),
+        Text("type"),
+        Number("compressed_bytes"),
+        Number("plain_bytes"),
+        Number("nulls"),
+        Text("encodings"),
+    ],
     hide_first: &["plain_bytes", "encodings"],
     extra_columns: &[],
 };
 
 pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
-    let path = args.path.canonicalize().with_context(|| format!("could not open {}", args.path.display()))?;
-    anyhow::ensure!(!path.is_dir(), "{0} is a directory; run 'alluvium inspect manifest {0}' to list its files", args.path.display());
+    let path = args
+        .path
+        .canonicalize()
+        .with_context(|| format!("could not open {}", args.path.display()))?;
+    anyhow::ensure!(
+        !path.is_dir(),
+        "{0} is a directory; run 'alluvium inspect manifest {0}' to list its files",
+        args.path.display()
+    );
     let file = parquet_file::inspect(&LocalFileSystem, &path)?;
     let columns: Vec<Value> = file.columns.iter().map(column_row).collect();
     let mut out = std::io::stdout();
@@ -41,19 +55,39 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
         format => {
             rows::print(&mut out, format, &COLUMNS, &columns)?;
             // Print the summary below a table. For machine-readable formats it goes to stderr.
-            let mut out: Box<dyn Write> = if format == OutputFormat::Table { Box::new(out) } else { Box::new(std::io::stderr()) };
+            let mut out: Box<dyn Write> = if format == OutputFormat::Table {
+                Box::new(out)
+            } else {
+                Box::new(std::io::stderr())
+            };
             let (rows, bytes) = (format_thousands(file.rows), format_thousands(file.bytes));
-            writeln!(out, "{rows} rows · {} row groups · {bytes} bytes · checksum {:016x}", file.row_groups, file.checksum)?;
+            writeln!(
+                out,
+                "{rows} rows · {} row groups · {bytes} bytes · checksum {:016x}",
+                file.row_groups, file.checksum
+            )?;
             if let Some((min, max)) = file.times {
-                writeln!(out, "time range {} .. {}", format_timestamp(min), format_timestamp(max))?;
+                writeln!(
+                    out,
+                    "time range {} .. {}",
+                    format_timestamp(min),
+                    format_timestamp(max)
+                )?;
             }
             let manifest_status = match file.manifest_entry {
                 Some(_) => "file matches its manifest entry",
                 None => "file is not referenced by any manifest, so it is not live",
             };
             match file.pages {
-                Some(pages) => writeln!(out, "checksums of all {} pages are valid; {manifest_status}", format_thousands(pages))?,
-                None => writeln!(out, "no page checksums: this file does not come from an alluvium data directory")?,
+                Some(pages) => writeln!(
+                    out,
+                    "checksums of all {} pages are valid; {manifest_status}",
+                    format_thousands(pages)
+                )?,
+                None => writeln!(
+                    out,
+                    "no page checksums: this file does not come from an alluvium data directory"
+                )?,
             }
         }
     }

@@ -34,7 +34,10 @@ const COLUMNS: OutputSchema = OutputSchema {
 const MAX_READ_ATTEMPTS: usize = 5;
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium inspect wal ./alluvium-data\n  alluvium inspect wal ./alluvium-data/shards/0/wal")]
+#[command(
+    after_help = "Examples:\n  alluvium inspect wal ./alluvium-data\n  alluvium inspect wal \
+         ./alluvium-data/shards/0/wal"
+)]
 pub(super) struct WalArgs {
     /// Data directory, WAL directory or single segment file
     path: PathBuf,
@@ -50,7 +53,11 @@ pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
         Some(file) => super::parent_dir(file).to_owned(),
         None => args.path.clone(),
     };
-    anyhow::ensure!(dir.is_dir(), "{} is not a file or directory", args.path.display());
+    anyhow::ensure!(
+        dir.is_dir(),
+        "{} is not a file or directory",
+        args.path.display()
+    );
     let logs = match list_wal_dirs(&dir)? {
         none if none.is_empty() => vec![dir],
         logs => logs,
@@ -63,14 +70,27 @@ pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
             report
                 .segments
                 .iter()
-                .filter(|s| segment_filter.as_ref().is_none_or(|segment_filter| segment_filter.file_name() == s.path.file_name()))
+                .filter(|s| {
+                    segment_filter.as_ref().is_none_or(|segment_filter| {
+                        segment_filter.file_name() == s.path.file_name()
+                    })
+                })
                 .map(segment_row),
         );
         corruption.extend(report.corruption);
     }
-    anyhow::ensure!(!rows.is_empty() || !corruption.is_empty(), "no WAL segments found in {}", args.path.display());
+    anyhow::ensure!(
+        !rows.is_empty() || !corruption.is_empty(),
+        "no WAL segments found in {}",
+        args.path.display()
+    );
     // Defer the print error: reporting corruption takes precedence over a broken pipe.
-    let print_result = rows::print(&mut std::io::stdout().lock(), OutputFormat::or_default(args.format), &COLUMNS, &rows);
+    let print_result = rows::print(
+        &mut std::io::stdout().lock(),
+        OutputFormat::or_default(args.format),
+        &COLUMNS,
+        &rows,
+    );
     for error in &corruption {
         print_line(std::io::stderr(), &format!("corrupt  {error}"))?;
     }
@@ -81,17 +101,27 @@ pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
 }
 
 /// Repeats the inspection until it succeeds or reports the same error twice in a row.
-fn inspect_until_stable(log: &Path, mut inspect: impl FnMut() -> storage::Result<WalReport>) -> anyhow::Result<WalReport> {
+fn inspect_until_stable(
+    log: &Path,
+    mut inspect: impl FnMut() -> storage::Result<WalReport>,
+) -> anyhow::Result<WalReport> {
     let mut previous_error = None;
     for _ in 0..MAX_READ_ATTEMPTS {
         let result = inspect();
-        let current_error = result.as_ref().map_or_else(Some, |result| result.corruption.as_ref()).map(ToString::to_string);
+        let current_error = result
+            .as_ref()
+            .map_or_else(Some, |result| result.corruption.as_ref())
+            .map(ToString::to_string);
         if current_error.is_none() || current_error == previous_error {
             return Ok(result?);
         }
         previous_error = current_error;
     }
-    let message = format!("{} keeps changing while it is being read; retry, or stop the node and run 'alluvium doctor'", log.display());
+    let message = format!(
+        "{} keeps changing while it is being read; retry, or stop the node and run 'alluvium \
+         doctor'",
+        log.display()
+    );
     Err(ExitError::Failed(message).into())
 }
 
@@ -120,11 +150,20 @@ mod tests {
         let reports_corruption = |offsets: &[Option<u64>]| {
             let mut offsets = offsets.iter();
             let inspect = || {
-                let corruption =
-                    offsets.next().unwrap().map(|at| storage::Error::Corrupt { path: "wal".into(), offset: at, reason: "bad".to_owned() });
-                Ok(WalReport { segments: Vec::new(), hard_state: None, corruption })
+                let corruption = offsets.next().unwrap().map(|at| storage::Error::Corrupt {
+                    path: "wal".into(),
+                    offset: at,
+                    reason: "bad".to_owned(),
+                });
+                Ok(WalReport {
+                    segments: Vec::new(),
+                    hard_state: None,
+                    corruption,
+                })
             };
-            inspect_until_stable(Path::new("wal"), inspect).map(|report| report.corruption.is_some()).ok()
+            inspect_until_stable(Path::new("wal"), inspect)
+                .map(|report| report.corruption.is_some())
+                .ok()
         };
         assert_eq!(reports_corruption(&[None]), Some(false));
         assert_eq!(reports_corruption(&[Some(1), Some(2), None]), Some(false));

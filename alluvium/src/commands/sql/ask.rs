@@ -60,8 +60,17 @@ impl fmt::Display for QuerySummary {
             ms if ms < 10_000.0 => write!(f, "{ms:.0} ms")?,
             ms => write!(f, "{:.1} s", ms / 1e3)?,
         }
-        if let Some(rows) = self.stats.scanned_rows.filter(|_| self.stats.shards != Some(0)) {
-            write!(f, " · scanned {} row{}", format_thousands(rows), if rows == 1 { "" } else { "s" })?;
+        if let Some(rows) = self
+            .stats
+            .scanned_rows
+            .filter(|_| self.stats.shards != Some(0))
+        {
+            write!(
+                f,
+                " · scanned {} row{}",
+                format_thousands(rows),
+                if rows == 1 { "" } else { "s" }
+            )?;
         }
         match (self.stats.shards, self.total_shards) {
             (Some(0), _) => {}
@@ -88,14 +97,23 @@ pub(in crate::commands) async fn execute_and_print(
     out: &mut impl Write,
 ) -> anyhow::Result<QuerySummary> {
     let started = Instant::now();
-    let format = if display.format == OutputFormat::Table { OutputFormat::Arrow } else { display.format };
+    let format = if display.format == OutputFormat::Table {
+        OutputFormat::Arrow
+    } else {
+        display.format
+    };
     let response = client.sql(sql, format.name()).await?;
-    let id = response.headers().get("alluvium-query-id").and_then(|id| id.to_str().ok()?.parse().ok());
+    let id = response
+        .headers()
+        .get("alluvium-query-id")
+        .and_then(|id| id.to_str().ok()?.parse().ok());
     match (print_response(response, display, out, started).await, id) {
-        (Err(error), Some(id)) if error.is::<hyper::Error>() => match fetch_query_error(client, id).await {
-            Some(reason) => Err(anyhow::anyhow!("response truncated: {reason}")),
-            None => Err(error),
-        },
+        (Err(error), Some(id)) if error.is::<hyper::Error>() => {
+            match fetch_query_error(client, id).await {
+                Some(reason) => Err(anyhow::anyhow!("response truncated: {reason}")),
+                None => Err(error),
+            }
+        }
         (result, _) => result,
     }
 }
@@ -103,9 +121,21 @@ pub(in crate::commands) async fn execute_and_print(
 /// Looks up the error of a query in `system.queries`. Once a response has started, the server can
 /// signal a failure only by aborting it.
 async fn fetch_query_error(client: &Client, id: u64) -> Option<String> {
-    let sql = format!("SELECT error FROM system.queries WHERE query_id = {id} AND error IS NOT NULL");
-    let batches = tokio::time::timeout(ERROR_LOOKUP_TIMEOUT, fetch_rows(client, &sql)).await.ok()?.ok()?;
-    array_value_to_string(batches.iter().find(|batch| batch.num_rows() > 0)?.columns().first()?, 0).ok()
+    let sql =
+        format!("SELECT error FROM system.queries WHERE query_id = {id} AND error IS NOT NULL");
+    let batches = tokio::time::timeout(ERROR_LOOKUP_TIMEOUT, fetch_rows(client, &sql))
+        .await
+        .ok()?
+        .ok()?;
+    array_value_to_string(
+        batches
+            .iter()
+            .find(|batch| batch.num_rows() > 0)?
+            .columns()
+            .first()?,
+        0,
+    )
+    .ok()
 }
 
 async fn print_response(
@@ -119,7 +149,11 @@ async fn print_response(
     stats.update_from_headers(&parts.headers);
     let mut rows = None;
     if display.format == OutputFormat::Table {
-        let max_rows = if terminal_width().is_some() { MAX_DISPLAYED_ROWS } else { MAX_PIPED_TABLE_ROWS };
+        let max_rows = if terminal_width().is_some() {
+            MAX_DISPLAYED_ROWS
+        } else {
+            MAX_PIPED_TABLE_ROWS
+        };
         let table = read_table(&mut body, max_rows, &mut stats).await?;
         if let Some(table) = table {
             if display.expanded {
@@ -142,13 +176,21 @@ async fn print_response(
         }
     }
     out.flush()?;
-    Ok(QuerySummary { rows: rows.or(stats.rows), elapsed: started.elapsed(), stats, total_shards: None })
+    Ok(QuerySummary {
+        rows: rows.or(stats.rows),
+        elapsed: started.elapsed(),
+        stats,
+        total_shards: None,
+    })
 }
 
 /// Runs a small internal query, such as a catalog lookup, with stale consistency and collects its
 /// rows.
 pub(super) async fn fetch_rows(client: &Client, sql: &str) -> anyhow::Result<Vec<RecordBatch>> {
-    let mut body = client.stale_sql(sql, OutputFormat::Arrow.name()).await?.into_body();
+    let mut body = client
+        .stale_sql(sql, OutputFormat::Arrow.name())
+        .await?
+        .into_body();
     let mut batches = Vec::new();
     read_batches(&mut body, &mut QueryStats::default(), |batch| {
         batches.push(batch);
@@ -158,7 +200,11 @@ pub(super) async fn fetch_rows(client: &Client, sql: &str) -> anyhow::Result<Vec
     Ok(batches)
 }
 
-async fn read_table(body: &mut Incoming, max_rows: usize, stats: &mut QueryStats) -> anyhow::Result<Option<TextTable>> {
+async fn read_table(
+    body: &mut Incoming,
+    max_rows: usize,
+    stats: &mut QueryStats,
+) -> anyhow::Result<Option<TextTable>> {
     let mut table = None;
     let schema = read_batches(body, stats, |batch| {
         let table = table.get_or_insert_with(|| TextTable::new(&batch.schema(), max_rows));
@@ -180,7 +226,10 @@ async fn read_batches(
         has_data = true;
         let mut buffer = Buffer::from(chunk);
         while !buffer.is_empty() {
-            if let Some(batch) = decoder.decode(&mut buffer).context("the response is not a valid Arrow stream")? {
+            if let Some(batch) = decoder
+                .decode(&mut buffer)
+                .context("the response is not a valid Arrow stream")?
+            {
                 on_batch(batch)?;
             }
         }
@@ -191,7 +240,10 @@ async fn read_batches(
     Ok(decoder.schema())
 }
 
-async fn next_chunk(body: &mut Incoming, stats: &mut QueryStats) -> anyhow::Result<Option<bytes::Bytes>> {
+async fn next_chunk(
+    body: &mut Incoming,
+    stats: &mut QueryStats,
+) -> anyhow::Result<Option<bytes::Bytes>> {
     // Yield explicitly. If the server is faster than the terminal, a chunk is always ready and
     // Ctrl-C would never be polled.
     tokio::task::yield_now().await;
@@ -226,15 +278,22 @@ impl QueryStats {
         self.rows = number("alluvium-rows").or(self.rows);
         self.scanned_rows = number("alluvium-rows-scanned").or(self.scanned_rows);
         self.shards = number("alluvium-shards").or(self.shards);
-        self.lag_secs = text("alluvium-lag").and_then(|text| text.parse().ok()).or(self.lag_secs);
-        self.missing_shards = text("alluvium-partial").map(str::to_owned).or(self.missing_shards.take());
+        self.lag_secs = text("alluvium-lag")
+            .and_then(|text| text.parse().ok())
+            .or(self.lag_secs);
+        self.missing_shards = text("alluvium-partial")
+            .map(str::to_owned)
+            .or(self.missing_shards.take());
     }
 }
 
 impl QuerySummary {
     /// Sets the total number of shards, so that the footer shows "N of M shards".
     pub(super) fn with_total_shards(self, total_shards: Option<u64>) -> QuerySummary {
-        QuerySummary { total_shards, ..self }
+        QuerySummary {
+            total_shards,
+            ..self
+        }
     }
 }
 
@@ -245,12 +304,28 @@ mod tests {
     #[test]
     fn footer_shows_rows_time_and_scan_stats() {
         let footer = |rows, us, scanned_rows, shards, total_shards| {
-            let stats = QueryStats { scanned_rows, shards, ..QueryStats::default() };
-            QuerySummary { rows, elapsed: Duration::from_micros(us), stats, total_shards }.to_string()
+            let stats = QueryStats {
+                scanned_rows,
+                shards,
+                ..QueryStats::default()
+            };
+            QuerySummary {
+                rows,
+                elapsed: Duration::from_micros(us),
+                stats,
+                total_shards,
+            }
+            .to_string()
         };
         let all = footer(Some(3), 4_700, Some(61_520), Some(2), Some(2));
         assert_eq!(all, "3 rows · 4.7 ms · scanned 61,520 rows · 2 of 2 shards");
-        assert_eq!(footer(Some(1), 250_000, Some(0), Some(0), Some(2)), "1 row · 250 ms");
-        assert_eq!(footer(None, 12_000_000, None, Some(1), None), "12.0 s · 1 shard");
+        assert_eq!(
+            footer(Some(1), 250_000, Some(0), Some(0), Some(2)),
+            "1 row · 250 ms"
+        );
+        assert_eq!(
+            footer(None, 12_000_000, None, Some(1), None),
+            "12.0 s · 1 shard"
+        );
     }
 }

@@ -115,7 +115,9 @@ const FUNCTIONS: [&str; 36] = [
     "upper",
 ];
 
-pub(super) const META_COMMANDS: [&str; 9] = ["\\?", "\\c", "\\d", "\\format", "\\l", "\\q", "\\timing", "\\watch", "\\x"];
+pub(super) const META_COMMANDS: [&str; 9] = [
+    "\\?", "\\c", "\\d", "\\format", "\\l", "\\q", "\\timing", "\\watch", "\\x",
+];
 
 /// Catalog names and their kinds, shared between the shell and its completer.
 pub(super) type CatalogNames = Arc<RwLock<Vec<(String, &'static str)>>>;
@@ -138,17 +140,34 @@ pub(super) async fn refresh_names(client: &Client, names: &CatalogNames) {
 async fn load_names(client: &Client) -> Option<Vec<(String, &'static str)>> {
     let mut loaded = Vec::new();
     for (sql, kind) in [
-        ("SELECT DISTINCT table_name FROM information_schema.tables WHERE table_schema <> 'system'", "table"),
-        ("SELECT table_name FROM information_schema.tables WHERE table_schema = 'system'", SYSTEM_TABLE),
-        ("SELECT DISTINCT table_schema FROM information_schema.tables", "database"),
         (
-            "SELECT DISTINCT column_name FROM information_schema.columns WHERE table_schema NOT IN ('information_schema', 'system')",
+            "SELECT DISTINCT table_name FROM information_schema.tables WHERE table_schema <> \
+             'system'",
+            "table",
+        ),
+        (
+            "SELECT table_name FROM information_schema.tables WHERE table_schema = 'system'",
+            SYSTEM_TABLE,
+        ),
+        (
+            "SELECT DISTINCT table_schema FROM information_schema.tables",
+            "database",
+        ),
+        (
+            "SELECT DISTINCT column_name FROM information_schema.columns WHERE table_schema NOT \
+             IN ('information_schema', 'system')",
             "column",
         ),
     ] {
         for batch in fetch_rows(client, sql).await.ok()? {
             let column = cast(batch.column(0), &DataType::Utf8).ok()?;
-            loaded.extend(column.as_string::<i32>().iter().flatten().map(|name| (name.to_owned(), kind)));
+            loaded.extend(
+                column
+                    .as_string::<i32>()
+                    .iter()
+                    .flatten()
+                    .map(|name| (name.to_owned(), kind)),
+            );
         }
     }
     Some(loaded)
@@ -157,8 +176,14 @@ async fn load_names(client: &Client) -> Option<Vec<(String, &'static str)>> {
 /// Quotes an identifier unless it consists only of lowercase letters, digits and underscores.
 fn quote_identifier(name: &str) -> String {
     let is_plain = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
-        && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
-    if is_plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
+        && name
+            .chars()
+            .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
+    if is_plain {
+        name.to_owned()
+    } else {
+        format!("\"{}\"", name.replace('"', "\"\""))
+    }
 }
 
 pub(super) struct SqlCompleter {
@@ -170,10 +195,15 @@ impl Completer for SqlCompleter {
         let before = &line[..position];
         let start = before
             .rfind(|c: char| !(c.is_alphanumeric() || matches!(c, '_' | '\\' | '?')))
-            .map_or(0, |at| at + before[at..].chars().next().map_or(1, char::len_utf8));
+            .map_or(0, |at| {
+                at + before[at..].chars().next().map_or(1, char::len_utf8)
+            });
         let word = &before[start..];
         // Replace an opening quote too, since suggestions include their own quotes.
-        let span = Span::new(start - usize::from(before[..start].ends_with('"')), position);
+        let span = Span::new(
+            start - usize::from(before[..start].ends_with('"')),
+            position,
+        );
         let suggest = |value: &str, kind: &str| Suggestion {
             value: value.to_owned(),
             description: Some(kind.to_owned()),
@@ -185,11 +215,18 @@ impl Completer for SqlCompleter {
             return CompletionResult::fresh(Vec::new());
         }
         let matches_prefix = |candidate: &str| {
-            candidate.len() >= word.len() && candidate.is_char_boundary(word.len()) && candidate[..word.len()].eq_ignore_ascii_case(word)
+            candidate.len() >= word.len()
+                && candidate.is_char_boundary(word.len())
+                && candidate[..word.len()].eq_ignore_ascii_case(word)
         };
         let mut suggestions: Vec<Suggestion> = Vec::new();
         if word.starts_with('\\') {
-            suggestions.extend(META_COMMANDS.iter().filter(|m| matches_prefix(m)).map(|m| suggest(m, "shell")));
+            suggestions.extend(
+                META_COMMANDS
+                    .iter()
+                    .filter(|m| matches_prefix(m))
+                    .map(|m| suggest(m, "shell")),
+            );
             return CompletionResult::fresh(suggestions);
         }
         if let Ok(names) = self.names.read() {
@@ -197,17 +234,27 @@ impl Completer for SqlCompleter {
                 SYSTEM_TABLE if !before[..span.start].ends_with('.') => format!("system.{name}"),
                 _ => quote_identifier(name),
             };
-            suggestions
-                .extend(names.iter().filter(|(name, _)| matches_prefix(name)).map(|(name, kind)| suggest(&qualify(name, kind), kind)));
+            suggestions.extend(
+                names
+                    .iter()
+                    .filter(|(name, _)| matches_prefix(name))
+                    .map(|(name, kind)| suggest(&qualify(name, kind), kind)),
+            );
         }
-        suggestions.extend(FUNCTIONS.iter().filter(|f| matches_prefix(f)).map(|f| suggest(&format!("{f}("), "function")));
-        let lower = word.chars().all(|c| c.is_lowercase());
         suggestions.extend(
-            KEYWORDS
+            FUNCTIONS
                 .iter()
-                .filter(|k| matches_prefix(k))
-                .map(|k| if lower { suggest(&k.to_lowercase(), "keyword") } else { suggest(k, "keyword") }),
+                .filter(|f| matches_prefix(f))
+                .map(|f| suggest(&format!("{f}("), "function")),
         );
+        let lower = word.chars().all(|c| c.is_lowercase());
+        suggestions.extend(KEYWORDS.iter().filter(|k| matches_prefix(k)).map(|k| {
+            if lower {
+                suggest(&k.to_lowercase(), "keyword")
+            } else {
+                suggest(k, "keyword")
+            }
+        }));
         CompletionResult::fresh(suggestions)
     }
 }
@@ -218,15 +265,33 @@ mod tests {
 
     fn apply_first_suggestion(line: &str) -> String {
         let names = Arc::new(RwLock::new(vec![("Table X".to_owned(), "table")]));
-        let first = SqlCompleter { names }.complete(line, line.len()).suggestions()[0].clone();
-        format!("{}{}{}", &line[..first.span.start], first.value, &line[first.span.end..])
+        let first = SqlCompleter { names }
+            .complete(line, line.len())
+            .suggestions()[0]
+            .clone();
+        format!(
+            "{}{}{}",
+            &line[..first.span.start],
+            first.value,
+            &line[first.span.end..]
+        )
     }
 
     fn suggestions_for(line: &str) -> Vec<String> {
-        let names = [("phone", "table"), ("battery_pct", "column"), ("Table X", "table"), ("shards", SYSTEM_TABLE)]
-            .map(|(name, kind)| (name.to_owned(), kind));
+        let names = [
+            ("phone", "table"),
+            ("battery_pct", "column"),
+            ("Table X", "table"),
+            ("shards", SYSTEM_TABLE),
+        ]
+        .map(|(name, kind)| (name.to_owned(), kind));
         let names = Arc::new(RwLock::new(names.to_vec()));
-        SqlCompleter { names }.complete(line, line.len()).suggestions().iter().map(|s| s.value.clone()).collect()
+        SqlCompleter { names }
+            .complete(line, line.len())
+            .suggestions()
+            .iter()
+            .map(|s| s.value.clone())
+            .collect()
     }
 
     #[test]
@@ -234,9 +299,15 @@ mod tests {
         assert_eq!(suggestions_for("SELECT bat"), ["battery_pct"]);
         assert_eq!(suggestions_for("select * from pho"), ["phone"]);
         assert_eq!(suggestions_for("select time_b"), ["time_bucket("]);
-        assert_eq!(suggestions_for("select * from tab"), ["\"Table X\"", "table"]);
+        assert_eq!(
+            suggestions_for("select * from tab"),
+            ["\"Table X\"", "table"]
+        );
         assert_eq!(suggestions_for("select * from \"tab")[0], "\"Table X\"");
-        assert_eq!(apply_first_suggestion("select * from \"tab"), "select * from \"Table X\"");
+        assert_eq!(
+            apply_first_suggestion("select * from \"tab"),
+            "select * from \"Table X\""
+        );
         assert_eq!(suggestions_for("from shar"), ["system.shards"]);
         assert_eq!(suggestions_for("from system.shar"), ["shards"]);
         assert_eq!(suggestions_for("SEL"), ["SELECT"]);

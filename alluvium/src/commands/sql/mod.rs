@@ -20,7 +20,10 @@ use crate::exit::ExitError;
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium sql 'SELECT * FROM phone LIMIT 5'\n  alluvium sql --db home --format parquet 'SELECT * FROM phone' > phone.parquet\n  alluvium sql                 open the interactive shell; type \\? for help\n  alluvium sql < report.sql    run a script"
+    after_help = "Examples:\n  alluvium sql 'SELECT * FROM phone LIMIT 5'\n  alluvium sql --db home \
+         --format parquet 'SELECT * FROM phone' > phone.parquet\n  alluvium sql                 \
+         open the interactive shell; type \\? for help\n  alluvium sql < report.sql    run a \
+         script"
 )]
 pub(super) struct SqlArgs {
     /// SQL to run; if omitted, opens the interactive shell, or reads standard input if it is not a
@@ -53,36 +56,54 @@ pub(super) fn run(args: SqlArgs) -> anyhow::Result<()> {
     let runtime = super::client_runtime()?;
     let script = match args.query {
         Some(query) => query,
-        None if std::io::stdin().is_terminal() && is_terminal => return shell::run(&runtime, client, format),
+        None if std::io::stdin().is_terminal() && is_terminal => {
+            return shell::run(&runtime, client, format);
+        }
         None => {
             let mut script = String::new();
             std::io::stdin().read_to_string(&mut script)?;
             script
         }
     };
-    let display = DisplayOptions { format, expanded: false };
+    let display = DisplayOptions {
+        format,
+        expanded: false,
+    };
     let statements = statement::split(script.strip_prefix('\u{feff}').unwrap_or(&script));
     if statements.is_empty() {
-        return Err(ExitError::Usage("no query given; pass one as an argument, such as 'SELECT 1'".to_owned()).into());
+        return Err(ExitError::Usage(
+            "no query given; pass one as an argument, such as 'SELECT 1'".to_owned(),
+        )
+        .into());
     }
     if statements.len() > 1 && matches!(format, OutputFormat::Parquet | OutputFormat::Arrow) {
         let (name, count) = (format.name(), statements.len());
         let message = format!(
-            "{name} output holds a single result, but there are {count} statements; run them separately, or use csv, json or jsonl"
+            "{name} output holds a single result, but there are {count} statements; run them \
+             separately, or use csv, json or jsonl"
         );
         return Err(ExitError::Usage(message).into());
     }
     exit_on_ctrl_c(&runtime)?;
     for (index, sql) in statements.iter().enumerate() {
-        let result =
-            runtime.block_on(execute_and_print(&client, sql, display, &mut std::io::stdout().lock())).and_then(|summary| match format {
+        let result = runtime
+            .block_on(execute_and_print(
+                &client,
+                sql,
+                display,
+                &mut std::io::stdout().lock(),
+            ))
+            .and_then(|summary| match format {
                 OutputFormat::Table => Ok(writeln!(std::io::stderr(), "{summary}")?),
                 _ => Ok(()),
             });
         match result {
             Err(error) if super::exit_code(&error).is_none() && index + 1 < statements.len() => {
                 let (executed, total) = (index + 1, statements.len());
-                return Err(ExitError::Partial(format!("output closed: only {executed} of {total} statements were run")).into());
+                return Err(ExitError::Partial(format!(
+                    "output closed: only {executed} of {total} statements were run"
+                ))
+                .into());
             }
             result => result?,
         }

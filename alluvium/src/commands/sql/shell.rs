@@ -13,8 +13,9 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use reedline::{
-    ColumnarMenu, DefaultHinter, Emacs, FileBackedHistory, KeyCode, KeyModifiers, MenuBuilder, Prompt, PromptEditMode, PromptHistorySearch,
-    Reedline, ReedlineEvent, ReedlineMenu, Signal, ValidationResult, Validator, default_emacs_keybindings,
+    ColumnarMenu, DefaultHinter, Emacs, FileBackedHistory, KeyCode, KeyModifiers, MenuBuilder,
+    Prompt, PromptEditMode, PromptHistorySearch, Reedline, ReedlineEvent, ReedlineMenu, Signal,
+    ValidationResult, Validator, default_emacs_keybindings,
 };
 use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
 use tokio::runtime::Runtime;
@@ -31,7 +32,13 @@ const HISTORY_LINES: usize = 10_000;
 /// Escape sequence that disables bracketed paste.
 const DISABLE_BRACKETED_PASTE: &str = "\x1b[?2004l";
 
-const HELP: &str = "  SELECT …;          run a statement (must end with ;)\n  \\d                 list tables in the current database\n  \\d TABLE           list columns of a table\n  \\l                 list databases\n  \\c NAME            switch to another database\n  \\x [on|off]        toggle expanded display (one line per column)\n  \\format FORMAT     set the output format: table, csv, json, jsonl\n  \\timing [on|off]   toggle the timing footer\n  \\watch SECONDS     repeat the last query until Ctrl-C\n  \\q                 quit (or Ctrl-D)";
+const HELP: &str = "  SELECT …;          run a statement (must end with ;)\n  \\d                 list tables \
+     in the current database\n  \\d TABLE           list columns of a table\n  \
+     \\l                 list databases\n  \\c NAME            switch to another database\n  \\x \
+     [on|off]        toggle expanded display (one line per column)\n  \\format FORMAT     set the \
+     output format: table, csv, json, jsonl\n  \\timing [on|off]   toggle the timing footer\n  \
+     \\watch SECONDS     repeat the last query until Ctrl-C\n  \\q                 quit (or \
+     Ctrl-D)";
 
 /// State of a shell session.
 struct Shell<'a> {
@@ -55,19 +62,42 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: OutputFormat) -> an
     let names: CatalogNames = Arc::new(RwLock::new(Vec::new()));
     // The first request doubles as a connectivity check.
     let (version, total_shards) = runtime.block_on(cancellable(async {
-        let response = client.send(http::Method::GET, "/ping", &[], &[], "").await?;
-        let version = response.headers().get("x-influxdb-version").and_then(|v| v.to_str().ok()).unwrap_or_default().to_owned();
+        let response = client
+            .send(http::Method::GET, "/ping", &[], &[], "")
+            .await?;
+        let version = response
+            .headers()
+            .get("x-influxdb-version")
+            .and_then(|v| v.to_str().ok())
+            .unwrap_or_default()
+            .to_owned();
         refresh_names(&client, &names).await;
         Ok((version, fetch_shard_count(&client).await))
     }))?;
     let mut err = std::io::stderr();
-    writeln!(err, "alluvium {version} at {} · \\? for help, Ctrl-D to quit", client.url())?;
+    writeln!(
+        err,
+        "alluvium {version} at {} · \\? for help, Ctrl-D to quit",
+        client.url()
+    )?;
     let mut editor = build_editor(names.clone());
-    let mut shell =
-        Shell { runtime, client, display: DisplayOptions { format, expanded: false }, timing: true, last_query: None, names, total_shards };
+    let mut shell = Shell {
+        runtime,
+        client,
+        display: DisplayOptions {
+            format,
+            expanded: false,
+        },
+        timing: true,
+        last_query: None,
+        names,
+        total_shards,
+    };
     loop {
         drop(type_ahead.take());
-        let line = editor.read_line(&ShellPrompt { database: shell.client.db.clone() })?;
+        let line = editor.read_line(&ShellPrompt {
+            database: shell.client.db.clone(),
+        })?;
         type_ahead = TypeAheadGuard::new();
         // Save the history now, because closing the terminal kills the shell without notice. A
         // failure to save it must not block the query.
@@ -76,10 +106,15 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: OutputFormat) -> an
             Signal::Success(line) => match shell.execute_input(&line) {
                 Ok(ShellAction::Continue) => {}
                 Ok(ShellAction::Quit) => return Ok(()),
-                Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted)) => writeln!(err, "\ncancelled")?,
-                Err(error) => {
-                    writeln!(err, "{} {}", console::style("error:").for_stderr().red().bold(), crate::commands::format_error_chain(&error))?
+                Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted)) => {
+                    writeln!(err, "\ncancelled")?
                 }
+                Err(error) => writeln!(
+                    err,
+                    "{} {}",
+                    console::style("error:").for_stderr().red().bold(),
+                    crate::commands::format_error_chain(&error)
+                )?,
             },
             Signal::CtrlD => return Ok(()),
             _ => {}
@@ -91,12 +126,17 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: OutputFormat) -> an
 /// separate task because the prompt blocks on keyboard input.
 fn restore_terminal_on_sigterm(runtime: &Runtime) -> std::io::Result<()> {
     let _guard = runtime.enter();
-    let (modes, mut sigterm) = (tcgetattr(std::io::stdin())?, signal(SignalKind::terminate())?);
+    let (modes, mut sigterm) = (
+        tcgetattr(std::io::stdin())?,
+        signal(SignalKind::terminate())?,
+    );
     runtime.spawn(async move {
         if sigterm.recv().await.is_some() {
             // The terminal may be closed or blocked, so ignore errors and limit the wait.
             let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &modes);
-            let written = tokio::task::spawn_blocking(|| writeln!(std::io::stderr(), "{DISABLE_BRACKETED_PASTE}"));
+            let written = tokio::task::spawn_blocking(|| {
+                writeln!(std::io::stderr(), "{DISABLE_BRACKETED_PASTE}")
+            });
             let _ = tokio::time::timeout(Duration::from_secs(1), written).await;
             std::process::exit(ExitError::Interrupted.code().into());
         }
@@ -132,7 +172,10 @@ impl Shell<'_> {
                 tokio::task::yield_now().await;
                 self.print_query_result(sql).await?;
                 self.last_query = Some(sql.to_owned());
-                if !sql.get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select")) {
+                if !sql
+                    .get(..6)
+                    .is_some_and(|word| word.eq_ignore_ascii_case("select"))
+                {
                     refresh_names(&self.client, &self.names).await;
                 }
             }
@@ -142,7 +185,9 @@ impl Shell<'_> {
     }
 
     fn execute_meta_command(&mut self, command: &str) -> anyhow::Result<ShellAction> {
-        let (name, argument) = command.split_once(char::is_whitespace).unwrap_or((command, ""));
+        let (name, argument) = command
+            .split_once(char::is_whitespace)
+            .unwrap_or((command, ""));
         let argument = argument.trim();
         let mut err = std::io::stderr();
         match (name, argument) {
@@ -155,7 +200,11 @@ impl Shell<'_> {
             ("c", name) => self.client.db = unquote_identifier(name),
             ("x", value) => {
                 self.display.expanded = parse_toggle(self.display.expanded, value)?;
-                writeln!(err, "expanded display is {}", if self.display.expanded { "on" } else { "off" })?;
+                writeln!(
+                    err,
+                    "expanded display is {}",
+                    if self.display.expanded { "on" } else { "off" }
+                )?;
             }
             ("timing", value) => {
                 self.timing = parse_toggle(self.timing, value)?;
@@ -163,7 +212,10 @@ impl Shell<'_> {
             }
             ("format", name) => match <OutputFormat as clap::ValueEnum>::from_str(name, true) {
                 Ok(OutputFormat::Parquet | OutputFormat::Arrow) => {
-                    anyhow::bail!("{name} cannot be displayed in a terminal; use: alluvium sql --format {name} '…' > FILE")
+                    anyhow::bail!(
+                        "{name} cannot be displayed in a terminal; use: alluvium sql --format \
+                         {name} '…' > FILE"
+                    )
                 }
                 Ok(format) => self.display.format = format,
                 Err(_) => anyhow::bail!("unknown format; expected table, csv, json or jsonl"),
@@ -185,33 +237,51 @@ impl Shell<'_> {
             return self.run_query(&format!("DESCRIBE {table}"));
         }
         for columns in list_columns_sql(&self.client.db, table) {
-            let batches = self.runtime.block_on(cancellable(fetch_rows(&self.client, &columns)))?;
+            let batches = self
+                .runtime
+                .block_on(cancellable(fetch_rows(&self.client, &columns)))?;
             if batches.iter().any(|batch| batch.num_rows() > 0) {
                 return self.run_query(&columns);
             }
         }
-        anyhow::bail!("table {table} not found in database {}; type \\d to list tables", self.client.db)
+        anyhow::bail!(
+            "table {table} not found in database {}; type \\d to list tables",
+            self.client.db
+        )
     }
 
     /// Runs a query until it completes or Ctrl-C cancels it.
     fn run_query(&self, sql: &str) -> anyhow::Result<()> {
-        self.runtime.block_on(cancellable(self.print_query_result(sql)))
+        self.runtime
+            .block_on(cancellable(self.print_query_result(sql)))
     }
 
     async fn print_query_result(&self, sql: &str) -> anyhow::Result<()> {
         let mut out = std::io::stdout().lock();
         let summary = execute_and_print(&self.client, sql, self.display, &mut out).await?;
         if self.timing {
-            writeln!(std::io::stderr(), "{}", summary.with_total_shards(self.total_shards))?;
+            writeln!(
+                std::io::stderr(),
+                "{}",
+                summary.with_total_shards(self.total_shards)
+            )?;
         }
         Ok(())
     }
 
     fn watch(&self, seconds: &str) -> anyhow::Result<()> {
-        let invalid_interval = || anyhow::anyhow!("invalid interval; expected seconds, such as \\watch 1");
-        let interval = if seconds.is_empty() { 2.0 } else { seconds.parse::<f64>().map_err(|_| invalid_interval())? };
+        let invalid_interval =
+            || anyhow::anyhow!("invalid interval; expected seconds, such as \\watch 1");
+        let interval = if seconds.is_empty() {
+            2.0
+        } else {
+            seconds.parse::<f64>().map_err(|_| invalid_interval())?
+        };
         let interval = Duration::try_from_secs_f64(interval).map_err(|_| invalid_interval())?;
-        let sql = self.last_query.as_deref().ok_or_else(|| anyhow::anyhow!("no previous query to watch"))?;
+        let sql = self
+            .last_query
+            .as_deref()
+            .ok_or_else(|| anyhow::anyhow!("no previous query to watch"))?;
         let mut out = std::io::stdout().lock();
         let result: anyhow::Result<()> = self.runtime.block_on(cancellable(async {
             loop {
@@ -219,12 +289,18 @@ impl Shell<'_> {
                 out.write_all(b"\x1b[H\x1b[2J")?;
                 let summary = execute_and_print(&self.client, sql, self.display, &mut out).await?;
                 let summary = summary.with_total_shards(self.total_shards);
-                writeln!(std::io::stderr(), "{summary} · every {} s, Ctrl-C to stop", interval.as_secs_f64())?;
+                writeln!(
+                    std::io::stderr(),
+                    "{summary} · every {} s, Ctrl-C to stop",
+                    interval.as_secs_f64()
+                )?;
                 tokio::time::sleep(interval).await;
             }
         }));
         match result {
-            Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted)) => Ok(writeln!(std::io::stderr())?),
+            Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted)) => {
+                Ok(writeln!(std::io::stderr())?)
+            }
             other => other,
         }
     }
@@ -232,7 +308,9 @@ impl Shell<'_> {
 
 /// Runs `work` until it completes or Ctrl-C drops it. SIGTERM is not handled here: it exits the
 /// process immediately, even at the prompt or while stdout is blocked.
-pub(super) async fn cancellable<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+pub(super) async fn cancellable<T>(
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     tokio::select! {
         result = work => result,
         _ = tokio::signal::ctrl_c() => Err(ExitError::Interrupted.into()),
@@ -251,13 +329,18 @@ fn parse_toggle(current: bool, value: &str) -> anyhow::Result<bool> {
 
 /// Returns the total number of shards for the result footer, or `None` if the lookup fails.
 async fn fetch_shard_count(client: &Client) -> Option<u64> {
-    let batches = fetch_rows(client, "SELECT shard_id FROM system.shards").await.ok()?;
+    let batches = fetch_rows(client, "SELECT shard_id FROM system.shards")
+        .await
+        .ok()?;
     Some(batches.iter().map(|batch| batch.num_rows() as u64).sum())
 }
 
 /// Returns the query that lists the tables of a database.
 fn list_tables_sql(database: &str) -> String {
-    format!("SELECT * FROM system.tables WHERE \"database\" = {}", quote_literal(database))
+    format!(
+        "SELECT * FROM system.tables WHERE \"database\" = {}",
+        quote_literal(database)
+    )
 }
 
 /// Quotes a name as a SQL string literal.
@@ -267,7 +350,10 @@ fn quote_literal(name: &str) -> String {
 
 /// Removes SQL identifier quotes from a name, if present.
 fn unquote_identifier(input: &str) -> String {
-    match input.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+    match input
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'))
+    {
         Some(inner) => inner.replace("\"\"", "\""),
         None => input.to_owned(),
     }
@@ -280,7 +366,8 @@ fn list_columns_sql(database: &str, table: &str) -> Vec<String> {
     let build_query = |database: &str, table: &str| {
         let (database, table) = (quote_literal(database), quote_literal(table));
         format!(
-            "SELECT \"column\", kind, type FROM system.columns WHERE \"database\" = {database} AND \"table\" = {table} ORDER BY position"
+            "SELECT \"column\", kind, type FROM system.columns WHERE \"database\" = {database} \
+             AND \"table\" = {table} ORDER BY position"
         )
     };
     let mut queries = vec![build_query(database, &unquote_identifier(table))];
@@ -289,7 +376,12 @@ fn list_columns_sql(database: &str, table: &str) -> Vec<String> {
         in_quotes ^= c == '"';
         c == '.' && !in_quotes
     });
-    queries.extend(dot.map(|dot| build_query(&unquote_identifier(&table[..dot]), &unquote_identifier(&table[dot + 1..]))));
+    queries.extend(dot.map(|dot| {
+        build_query(
+            &unquote_identifier(&table[..dot]),
+            &unquote_identifier(&table[dot + 1..]),
+        )
+    }));
     queries
 }
 
@@ -298,7 +390,10 @@ fn build_editor(names: CatalogNames) -> Reedline {
     keys.add_binding(
         KeyModifiers::NONE,
         KeyCode::Tab,
-        ReedlineEvent::UntilFound(vec![ReedlineEvent::Menu("completions".to_owned()), ReedlineEvent::MenuNext]),
+        ReedlineEvent::UntilFound(vec![
+            ReedlineEvent::Menu("completions".to_owned()),
+            ReedlineEvent::MenuNext,
+        ]),
     );
     let menu = ColumnarMenu::default().with_name("completions");
     let editor = Reedline::create()
@@ -324,12 +419,18 @@ fn open_history() -> Option<FileBackedHistory> {
     const OWNER_ONLY: u32 = 0o600;
     let path = history_file()?;
     fs::create_dir_all(path.parent()?).ok()?;
-    let file = OpenOptions::new().append(true).create(true).mode(OWNER_ONLY).open(&path).ok()?;
+    let file = OpenOptions::new()
+        .append(true)
+        .create(true)
+        .mode(OWNER_ONLY)
+        .open(&path)
+        .ok()?;
     // Users disable the history by linking the file to `/dev/null`.
     if !file.metadata().ok()?.is_file() {
         return None;
     }
-    file.set_permissions(Permissions::from_mode(OWNER_ONLY)).ok()?;
+    file.set_permissions(Permissions::from_mode(OWNER_ONLY))
+        .ok()?;
     FileBackedHistory::with_file(HISTORY_LINES, path).ok()
 }
 
@@ -346,10 +447,18 @@ struct EndsWithSemicolon;
 impl Validator for EndsWithSemicolon {
     fn validate(&self, line: &str) -> ValidationResult {
         let is_terminated = |last_part: &str| {
-            last_part.starts_with('\\') || matches!(last_part, "quit" | "exit" | "help") || statement::is_complete(last_part)
+            last_part.starts_with('\\')
+                || matches!(last_part, "quit" | "exit" | "help")
+                || statement::is_complete(last_part)
         };
-        let is_complete = statement::split_shell_input(line).pop().is_none_or(is_terminated);
-        if is_complete { ValidationResult::Complete } else { ValidationResult::Incomplete }
+        let is_complete = statement::split_shell_input(line)
+            .pop()
+            .is_none_or(is_terminated);
+        if is_complete {
+            ValidationResult::Complete
+        } else {
+            ValidationResult::Incomplete
+        }
     }
 }
 
@@ -388,15 +497,35 @@ mod tests {
 
     #[test]
     fn meta_commands_need_no_semicolon_but_sql_does() {
-        for (line, is_complete) in [("", true), ("\\d", true), ("exit", true), ("help", true), ("SELECT 1", false), ("SELECT 1;", true)] {
-            assert_eq!(matches!(EndsWithSemicolon.validate(line), ValidationResult::Complete), is_complete, "{line:?}");
+        for (line, is_complete) in [
+            ("", true),
+            ("\\d", true),
+            ("exit", true),
+            ("help", true),
+            ("SELECT 1", false),
+            ("SELECT 1;", true),
+        ] {
+            assert_eq!(
+                matches!(EndsWithSemicolon.validate(line), ValidationResult::Complete),
+                is_complete,
+                "{line:?}"
+            );
         }
     }
 
     #[test]
     fn explicit_on_and_off_are_idempotent() {
-        for (current, value, expected) in [(true, "", false), (true, "on", true), (false, "on", true), (true, "off", false)] {
-            assert_eq!(parse_toggle(current, value).unwrap(), expected, "{current} {value:?}");
+        for (current, value, expected) in [
+            (true, "", false),
+            (true, "on", true),
+            (false, "on", true),
+            (true, "off", false),
+        ] {
+            assert_eq!(
+                parse_toggle(current, value).unwrap(),
+                expected,
+                "{current} {value:?}"
+            );
         }
         assert!(parse_toggle(true, "maybe").is_err());
     }
@@ -406,10 +535,25 @@ mod tests {
         let assert_queries = |table: &str, expected: &[&str]| {
             let queries = list_columns_sql("home", table);
             assert_eq!(queries.len(), expected.len(), "{queries:?}");
-            assert!(queries.iter().zip(expected).all(|(query, expected)| query.contains(expected)), "{queries:?}");
+            assert!(
+                queries
+                    .iter()
+                    .zip(expected)
+                    .all(|(query, expected)| query.contains(expected)),
+                "{queries:?}"
+            );
         };
-        assert_queries("Phone", &["\"database\" = 'home' AND \"table\" = 'Phone' ORDER"]);
+        assert_queries(
+            "Phone",
+            &["\"database\" = 'home' AND \"table\" = 'Phone' ORDER"],
+        );
         assert_queries("\"a 'b \"\"c.d\"", &["\"table\" = 'a ''b \"c.d' ORDER"]);
-        assert_queries("sys.\"cpu\"", &["\"table\" = 'sys.\"cpu\"' ORDER", "\"database\" = 'sys' AND \"table\" = 'cpu' ORDER"]);
+        assert_queries(
+            "sys.\"cpu\"",
+            &[
+                "\"table\" = 'sys.\"cpu\"' ORDER",
+                "\"database\" = 'sys' AND \"table\" = 'cpu' ORDER",
+            ],
+        );
     }
 }

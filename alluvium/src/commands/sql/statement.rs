@@ -26,25 +26,41 @@ pub(super) fn is_complete(text: &str) -> bool {
 pub(super) fn split_shell_input(mut text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     while let Some(offset) = find_meta_command(text) {
-        let (command, rest) = text[offset..].split_once('\n').unwrap_or((&text[offset..], ""));
+        let (command, rest) = text[offset..]
+            .split_once('\n')
+            .unwrap_or((&text[offset..], ""));
         parts.extend([&text[..offset], command]);
         text = rest;
     }
-    parts.into_iter().chain([text]).map(str::trim).filter(|part| has_tokens(part)).collect()
+    parts
+        .into_iter()
+        .chain([text])
+        .map(str::trim)
+        .filter(|part| has_tokens(part))
+        .collect()
 }
 
 /// Returns the offset of the first `\` that appears at the start of a statement.
 fn find_meta_command(text: &str) -> Option<usize> {
-    let mut scanner = Scanner { bytes: text.as_bytes(), offset: 0 };
-    let mut code_bytes = std::iter::from_fn(|| scanner.next_code_byte()).filter(|(_, byte)| !byte.is_ascii_whitespace());
+    let mut scanner = Scanner {
+        bytes: text.as_bytes(),
+        offset: 0,
+    };
+    let mut code_bytes = std::iter::from_fn(|| scanner.next_code_byte())
+        .filter(|(_, byte)| !byte.is_ascii_whitespace());
     let mut previous = b';';
-    code_bytes.find(|&(_, byte)| std::mem::replace(&mut previous, byte) == b';' && byte == b'\\').map(|(offset, _)| offset)
+    code_bytes
+        .find(|&(_, byte)| std::mem::replace(&mut previous, byte) == b';' && byte == b'\\')
+        .map(|(offset, _)| offset)
 }
 
 /// Returns the offsets of the semicolons that terminate statements.
 fn terminator_offsets(text: &str) -> Vec<usize> {
     let mut terminator_offsets = Vec::new();
-    let mut scanner = Scanner { bytes: text.as_bytes(), offset: 0 };
+    let mut scanner = Scanner {
+        bytes: text.as_bytes(),
+        offset: 0,
+    };
     while let Some((offset, byte)) = scanner.next_code_byte() {
         if byte == b';' {
             terminator_offsets.push(offset);
@@ -54,7 +70,10 @@ fn terminator_offsets(text: &str) -> Vec<usize> {
 }
 
 fn has_tokens(text: &str) -> bool {
-    let mut scanner = Scanner { bytes: text.as_bytes(), offset: 0 };
+    let mut scanner = Scanner {
+        bytes: text.as_bytes(),
+        offset: 0,
+    };
     std::iter::from_fn(|| scanner.next_code_byte()).any(|(_, byte)| !byte.is_ascii_whitespace())
 }
 
@@ -115,11 +134,18 @@ impl<'a> Scanner<'a> {
     /// Returns the `$$` or `$tag$` delimiter at `offset`, if one starts a string there. A `$`
     /// inside an identifier and a parameter such as `$1` do not.
     fn dollar_quote(&self, offset: usize) -> Option<&'a [u8]> {
-        let is_identifier_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii();
-        if self.bytes[..offset].last().is_some_and(|&previous| is_identifier_byte(previous) || b"$@#".contains(&previous)) {
+        let is_identifier_byte =
+            |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii();
+        if self.bytes[..offset]
+            .last()
+            .is_some_and(|&previous| is_identifier_byte(previous) || b"$@#".contains(&previous))
+        {
             return None;
         }
-        let tag = self.bytes[offset + 1..].iter().take_while(|byte| is_identifier_byte(**byte)).count();
+        let tag = self.bytes[offset + 1..]
+            .iter()
+            .take_while(|byte| is_identifier_byte(**byte))
+            .count();
         let quote = self.bytes.get(offset..=offset + 1 + tag)?;
         quote.ends_with(b"$").then_some(quote)
     }
@@ -159,7 +185,9 @@ impl<'a> Scanner<'a> {
     }
 
     fn skip_past(&mut self, end: &[u8]) {
-        let position = self.bytes[self.offset..].windows(end.len()).position(|window| window == end);
+        let position = self.bytes[self.offset..]
+            .windows(end.len())
+            .position(|window| window == end);
         self.offset = position.map_or(self.bytes.len(), |p| self.offset + p + end.len());
     }
 }
@@ -171,7 +199,10 @@ mod tests {
     #[test]
     fn meta_command_ends_at_newline_and_never_starts_inside_a_statement() {
         let pasted = "\\c it's\nSELECT ';\n\\q'; -- \\x\n\\d\nSELECT\n\\l";
-        assert_eq!(split_shell_input(pasted), ["\\c it's", "SELECT ';\n\\q'; -- \\x", "\\d", "SELECT\n\\l"]);
+        assert_eq!(
+            split_shell_input(pasted),
+            ["\\c it's", "SELECT ';\n\\q'; -- \\x", "\\d", "SELECT\n\\l"]
+        );
     }
 
     #[test]
@@ -181,16 +212,28 @@ mod tests {
             (" ;; -- nothing\n;", vec![]),
             ("SELECT 1", vec!["SELECT 1"]),
             ("SELECT 1; SELECT 2;\n", vec!["SELECT 1", "SELECT 2"]),
-            ("SELECT ';', 'it''s;', \"a;b\"; x", vec!["SELECT ';', 'it''s;', \"a;b\"", "x"]),
+            (
+                "SELECT ';', 'it''s;', \"a;b\"; x",
+                vec!["SELECT ';', 'it''s;', \"a;b\"", "x"],
+            ),
             ("SELECT 1 -- a; b\n; y", vec!["SELECT 1 -- a; b", "y"]),
             ("SELECT /* ; */ 1;", vec!["SELECT /* ; */ 1"]),
-            ("SELECT 1 /* a /* b; */ ; */ x; y", vec!["SELECT 1 /* a /* b; */ ; */ x", "y"]),
-            (r"SELECT E'it\'s; x' a; e'\\'; name'\'; x", vec![r"SELECT E'it\'s; x' a", r"e'\\'", r"name'\'", "x"]),
+            (
+                "SELECT 1 /* a /* b; */ ; */ x; y",
+                vec!["SELECT 1 /* a /* b; */ ; */ x", "y"],
+            ),
+            (
+                r"SELECT E'it\'s; x' a; e'\\'; name'\'; x",
+                vec![r"SELECT E'it\'s; x' a", r"e'\\'", r"name'\'", "x"],
+            ),
             (r"E'a''b\'; c'; x", vec![r"E'a''b\'; c'", "x"]),
             (r"E'\", vec![r"E'\"]),
             ("SELECT $$a;b$$ AS z; x", vec!["SELECT $$a;b$$ AS z", "x"]),
             ("SELECT $ö1$a;$$;$ö1$; x", vec!["SELECT $ö1$a;$$;$ö1$", "x"]),
-            ("SELECT $1; SELECT a$$; x", vec!["SELECT $1", "SELECT a$$", "x"]),
+            (
+                "SELECT $1; SELECT a$$; x",
+                vec!["SELECT $1", "SELECT a$$", "x"],
+            ),
             ("SELECT 1 AS `a;b`; x", vec!["SELECT 1 AS `a;b`", "x"]),
             ("x; /* oops\ny;", vec!["x", "/* oops\ny;"]),
             ("SELECT $$a;", vec!["SELECT $$a;"]),

@@ -16,7 +16,9 @@ impl TypeAheadGuard {
         let original = tcgetattr(std::io::stdin()).ok()?;
         let mut modes = original.clone();
         modes.input_modes.remove(InputModes::ICRNL);
-        modes.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
+        modes
+            .local_modes
+            .remove(LocalModes::ICANON | LocalModes::ECHO);
         tcsetattr(std::io::stdin(), OptionalActions::Now, &modes).ok()?;
         Some(TypeAheadGuard { original })
     }

@@ -50,11 +50,22 @@ pub(super) struct LineBatcher {
 impl LineBatcher {
     /// Starts reading `input`. `buffered_lines` is kept up to date with the number of lines that
     /// have been read but not yet returned in a batch.
-    pub(super) fn new(input: Box<dyn Read + Send>, max_lines: usize, buffered_lines: Arc<AtomicU64>) -> LineBatcher {
+    pub(super) fn new(
+        input: Box<dyn Read + Send>,
+        max_lines: usize,
+        buffered_lines: Arc<AtomicU64>,
+    ) -> LineBatcher {
         let (sender, chunks) = sync_channel(0);
         // The thread is detached because it may block forever on a terminal or pipe.
         std::thread::spawn(move || read_chunks(input, &sender));
-        LineBatcher { chunks, max_lines, buffer: Vec::new(), is_eof: false, next_line: 1, buffered_lines }
+        LineBatcher {
+            chunks,
+            max_lines,
+            buffer: Vec::new(),
+            is_eof: false,
+            next_line: 1,
+            buffered_lines,
+        }
     }
 
     /// Blocks until the next non-empty batch is available. Returns `None` at the end of the input.
@@ -65,7 +76,9 @@ impl LineBatcher {
         let mut is_unterminated = false;
         loop {
             while lines < self.max_lines as u64 && end < MAX_BATCH_BYTES && !is_unterminated {
-                let Some(line) = scan_first_line(&self.buffer[end..], self.is_eof) else { break };
+                let Some(line) = scan_first_line(&self.buffer[end..], self.is_eof) else {
+                    break;
+                };
                 if is_point(&self.buffer[end..end + line.length]) {
                     lines += 1;
                 }
@@ -83,30 +96,41 @@ impl LineBatcher {
             if full || self.is_eof {
                 break;
             }
-            self.buffered_lines.store(lines + u64::from(is_point(&self.buffer[end..])), Relaxed);
+            self.buffered_lines
+                .store(lines + u64::from(is_point(&self.buffer[end..])), Relaxed);
             if lines > 0 && deadline.is_none() {
                 deadline = Some(Instant::now() + MAX_BATCH_DELAY);
             }
-            let Some(chunk) = self.next_chunk(deadline)? else { break };
+            let Some(chunk) = self.next_chunk(deadline)? else {
+                break;
+            };
             self.is_eof = chunk.is_empty();
             self.buffer.extend(chunk);
         }
         self.buffered_lines.store(0, Relaxed);
         let first_line = self.next_line;
         let text = self.take_prefix(end);
-        Ok((lines > 0).then_some(Batch { text, lines, first_line }))
+        Ok((lines > 0).then_some(Batch {
+            text,
+            lines,
+            first_line,
+        }))
     }
 
     /// Receives the next chunk. Returns `None` if the deadline passes first.
     fn next_chunk(&self, deadline: Option<Instant>) -> io::Result<Option<Vec<u8>>> {
         let received = match deadline {
-            Some(deadline) => self.chunks.recv_timeout(deadline.saturating_duration_since(Instant::now())),
+            Some(deadline) => self
+                .chunks
+                .recv_timeout(deadline.saturating_duration_since(Instant::now())),
             None => self.chunks.recv().map_err(RecvTimeoutError::from),
         };
         match received {
             Ok(chunk) => chunk.map(Some),
             Err(RecvTimeoutError::Timeout) => Ok(None),
-            Err(RecvTimeoutError::Disconnected) => Err(io::Error::other("the reader thread exited unexpectedly")),
+            Err(RecvTimeoutError::Disconnected) => {
+                Err(io::Error::other("the reader thread exited unexpectedly"))
+            }
         }
     }
 
@@ -168,14 +192,26 @@ fn scan_first_line(text: &[u8], is_eof: bool) -> Option<LineExtent> {
         return None;
     }
     match find_line_end(text) {
-        LineEnd::At(length) if length <= MAX_LINE_BYTES => Some(LineExtent { length, is_unterminated: false }),
+        LineEnd::At(length) if length <= MAX_LINE_BYTES => Some(LineExtent {
+            length,
+            is_unterminated: false,
+        }),
         // The last line does not need a trailing newline.
-        LineEnd::EndOfInput if is_eof => Some(LineExtent { length: text.len(), is_unterminated: false }),
+        LineEnd::EndOfInput if is_eof => Some(LineExtent {
+            length: text.len(),
+            is_unterminated: false,
+        }),
         LineEnd::EndOfInput | LineEnd::InString if !is_eof && text.len() <= MAX_LINE_BYTES => None,
         _ => match text.iter().position(|byte| *byte == b'\n') {
-            Some(newline) => Some(LineExtent { length: newline + 1, is_unterminated: true }),
+            Some(newline) => Some(LineExtent {
+                length: newline + 1,
+                is_unterminated: true,
+            }),
             None if !is_eof && text.len() < 2 * MAX_LINE_BYTES => None,
-            None => Some(LineExtent { length: text.len(), is_unterminated: true }),
+            None => Some(LineExtent {
+                length: text.len(),
+                is_unterminated: true,
+            }),
         },
     }
 }
@@ -222,7 +258,9 @@ fn find_line_end(text: &[u8]) -> LineEnd {
             }
             (ScanState::LineStart, _) => state = ScanState::Key,
             // The fields may be preceded by several spaces.
-            (ScanState::Key, b' ') if text.get(offset + 1) != Some(&b' ') => state = ScanState::Fields,
+            (ScanState::Key, b' ') if text.get(offset + 1) != Some(&b' ') => {
+                state = ScanState::Fields
+            }
             (ScanState::Fields, b'=') if text.get(offset + 1) == Some(&b'"') => {
                 offset += 1;
                 state = ScanState::QuotedString;
@@ -232,7 +270,11 @@ fn find_line_end(text: &[u8]) -> LineEnd {
         }
         offset += 1;
     }
-    if state == ScanState::QuotedString { LineEnd::InString } else { LineEnd::EndOfInput }
+    if state == ScanState::QuotedString {
+        LineEnd::InString
+    } else {
+        LineEnd::EndOfInput
+    }
 }
 
 #[cfg(test)]
@@ -242,9 +284,19 @@ mod tests {
     use super::*;
 
     fn batches(text: &str, max_lines: usize) -> Vec<(String, u64, u64)> {
-        let mut batches = LineBatcher::new(Box::new(io::Cursor::new(text.as_bytes().to_vec())), max_lines, Arc::default());
+        let mut batches = LineBatcher::new(
+            Box::new(io::Cursor::new(text.as_bytes().to_vec())),
+            max_lines,
+            Arc::default(),
+        );
         std::iter::from_fn(|| batches.next_batch().unwrap())
-            .map(|b| (String::from_utf8(b.text.to_vec()).unwrap(), b.lines, b.first_line))
+            .map(|b| {
+                (
+                    String::from_utf8(b.text.to_vec()).unwrap(),
+                    b.lines,
+                    b.first_line,
+                )
+            })
             .collect()
     }
 
@@ -252,7 +304,13 @@ mod tests {
     fn batches_end_at_line_boundaries_without_losing_bytes() {
         let text = "a v=1 1\n# note\n\nb v=2 2\nc v=3 3";
         let actual = batches(text, 2);
-        assert_eq!(actual, [("a v=1 1\n# note\n\nb v=2 2\n".to_owned(), 2, 1), ("c v=3 3".to_owned(), 1, 5)]);
+        assert_eq!(
+            actual,
+            [
+                ("a v=1 1\n# note\n\nb v=2 2\n".to_owned(), 2, 1),
+                ("c v=3 3".to_owned(), 1, 5)
+            ]
+        );
         assert_eq!(batches("", 2), []);
         assert_eq!(batches("\n# only notes\n", 2), []);
     }
@@ -263,7 +321,10 @@ mod tests {
         let mut batches = LineBatcher::new(Box::new(reader), 5_000, Arc::default());
         writer.write_all(b"a v=1 1\nb v=2 2\nc v=").unwrap();
         let batch = batches.next_batch().unwrap().unwrap();
-        assert_eq!((&batch.text[..], batch.lines), (&b"a v=1 1\nb v=2 2\n"[..], 2));
+        assert_eq!(
+            (&batch.text[..], batch.lines),
+            (&b"a v=1 1\nb v=2 2\n"[..], 2)
+        );
         writer.write_all(b"3 3\n").unwrap();
         drop(writer);
         let batch = batches.next_batch().unwrap().unwrap();
@@ -317,19 +378,35 @@ mod tests {
     #[test]
     fn oversized_line_is_sent_unsplit() {
         let long = format!("a s={} 1\n", "x".repeat(3 * MAX_LINE_BYTES / 2));
-        let lines: Vec<String> = batches(&format!("{long}b v=1\n"), 1).into_iter().map(|b| b.0).collect();
-        assert!(lines == [long.as_str(), "b v=1\n"], "{:?}", lines.iter().map(String::len).collect::<Vec<_>>());
+        let lines: Vec<String> = batches(&format!("{long}b v=1\n"), 1)
+            .into_iter()
+            .map(|b| b.0)
+            .collect();
+        assert!(
+            lines == [long.as_str(), "b v=1\n"],
+            "{:?}",
+            lines.iter().map(String::len).collect::<Vec<_>>()
+        );
     }
 
     #[test]
     fn unterminated_string_ends_its_batch() {
         let actual = batches("a v=1 1\nb s=\"x 2\nc v=3 3\nd v=4 4\n", 5_000);
-        assert_eq!(actual, [("a v=1 1\nb s=\"x 2\n".to_owned(), 2, 1), ("c v=3 3\nd v=4 4\n".to_owned(), 2, 3)]);
+        assert_eq!(
+            actual,
+            [
+                ("a v=1 1\nb s=\"x 2\n".to_owned(), 2, 1),
+                ("c v=3 3\nd v=4 4\n".to_owned(), 2, 3)
+            ]
+        );
     }
 
     #[test]
     fn line_numbers_continue_across_batches() {
-        let firsts: Vec<u64> = batches("a s=\"1\n2\"\nb v=1\n\n\nc v=1\n", 1).into_iter().map(|b| b.2).collect();
+        let firsts: Vec<u64> = batches("a s=\"1\n2\"\nb v=1\n\n\nc v=1\n", 1)
+            .into_iter()
+            .map(|b| b.2)
+            .collect();
         assert_eq!(firsts, [1, 3, 4]);
     }
 }

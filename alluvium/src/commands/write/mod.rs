@@ -31,9 +31,11 @@ use crate::exit::ExitError;
 use crate::print::{escape_control_chars, format_thousands};
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium write --db home points.lp more.lp.gz\n  \
+#[command(
+    after_help = "Examples:\n  alluvium write --db home points.lp more.lp.gz\n  \
     zstdcat points.lp.zst | alluvium write --db home --precision s\n  \
-    alluvium simulate --points 1000 --out - | alluvium write")]
+    alluvium simulate --points 1000 --out - | alluvium write"
+)]
 pub(super) struct WriteArgs {
     /// Line protocol files, optionally gzip-compressed; reads standard input if omitted or -
     files: Vec<PathBuf>,
@@ -83,7 +85,11 @@ impl WriteCounts {
     fn report_unfinished(&self, out: &mut impl Write) -> io::Result<()> {
         let buffered = self.buffered.load(Relaxed);
         if self.in_flight > 0 {
-            writeln!(out, "{} in flight at exit; outcome unknown", format_line_count(self.in_flight))?;
+            writeln!(
+                out,
+                "{} in flight at exit; outcome unknown",
+                format_line_count(self.in_flight)
+            )?;
         }
         if buffered > 0 {
             writeln!(out, "{} read but not sent", format_line_count(buffered))?;
@@ -100,7 +106,11 @@ pub(super) async fn run(args: WriteArgs) -> anyhow::Result<()> {
     let print_status = |message: &str| drop(writeln!(io::stderr(), "{message}"));
     let seconds = started.elapsed().as_secs_f64();
     let rate = counts.stored as f64 / seconds.max(1e-3);
-    let summary = format!("stored {} in {seconds:.1} s · {}/s", format_line_count(counts.stored), format_line_count(rate as u64));
+    let summary = format!(
+        "stored {} in {seconds:.1} s · {}/s",
+        format_line_count(counts.stored),
+        format_line_count(rate as u64)
+    );
     if result.is_err() {
         let _ = counts.report_unfinished(&mut io::stderr());
     }
@@ -113,33 +123,65 @@ pub(super) async fn run(args: WriteArgs) -> anyhow::Result<()> {
             if matches!(error.downcast_ref(), Some(ExitError::Interrupted)) {
                 return Err(error);
             }
-            let verb = if counts.in_flight > 0 { "sent" } else { "stored" };
-            return Err(ExitError::Partial(format!("{}; the remaining input was not {verb}", super::format_error_chain(&error))).into());
+            let verb = if counts.in_flight > 0 {
+                "sent"
+            } else {
+                "stored"
+            };
+            return Err(ExitError::Partial(format!(
+                "{}; the remaining input was not {verb}",
+                super::format_error_chain(&error)
+            ))
+            .into());
         }
     }
     match (counts.stored, counts.rejected) {
         (_, 0) => Ok(()),
         (0, 1) => Err(ExitError::Failed("the only line was rejected".to_owned()).into()),
-        (0, rejected) => Err(ExitError::Failed(format!("all {} were rejected", format_line_count(rejected))).into()),
-        (_, rejected) => Err(ExitError::Partial(format!("rejected {}; all other lines were stored", format_line_count(rejected))).into()),
+        (0, rejected) => Err(ExitError::Failed(format!(
+            "all {} were rejected",
+            format_line_count(rejected)
+        ))
+        .into()),
+        (_, rejected) => Err(ExitError::Partial(format!(
+            "rejected {}; all other lines were stored",
+            format_line_count(rejected)
+        ))
+        .into()),
     }
 }
 
 async fn send_all(args: &WriteArgs, counts: &mut WriteCounts) -> anyhow::Result<()> {
     let client = Client::new(&args.server)?;
-    let inputs = if args.files.is_empty() { vec![PathBuf::from("-")] } else { args.files.clone() };
+    let inputs = if args.files.is_empty() {
+        vec![PathBuf::from("-")]
+    } else {
+        args.files.clone()
+    };
     let bar = progress_bar(&inputs);
-    let mut sender = BatchSender { client, args, bar: bar.clone(), run_id: random_run_id(), batch_sequence: 0, was_reachable: false };
+    let mut sender = BatchSender {
+        client,
+        args,
+        bar: bar.clone(),
+        run_id: random_run_id(),
+        batch_sequence: 0,
+        was_reachable: false,
+    };
     for input in &inputs {
         let (name, reader): (String, Box<dyn Read + Send>) = if input == Path::new("-") {
             ("standard input".to_owned(), Box::new(io::stdin()))
         } else {
-            let file = File::open(input).with_context(|| format!("could not open {}", input.display()))?;
+            let file =
+                File::open(input).with_context(|| format!("could not open {}", input.display()))?;
             (input.display().to_string(), Box::new(file))
         };
         // Progress is measured in raw file bytes, before decompression. Read-ahead is small, so
         // this closely tracks the bytes sent.
-        let mut batches = LineBatcher::new(Box::new(bar.wrap_read(reader)), args.batch as usize, counts.buffered.clone());
+        let mut batches = LineBatcher::new(
+            Box::new(bar.wrap_read(reader)),
+            args.batch as usize,
+            counts.buffered.clone(),
+        );
         loop {
             // Reading a terminal or pipe may block forever. Use a blocking thread so that Ctrl-C is
             // still handled.
@@ -171,16 +213,29 @@ struct BatchSender<'a> {
 }
 
 impl BatchSender<'_> {
-    async fn send(&mut self, name: &str, batch: Batch, counts: &mut WriteCounts) -> anyhow::Result<()> {
-        let body = if self.args.gzip { gzip_compress(&batch.text) } else { batch.text.clone() };
+    async fn send(
+        &mut self,
+        name: &str,
+        batch: Batch,
+        counts: &mut WriteCounts,
+    ) -> anyhow::Result<()> {
+        let body = if self.args.gzip {
+            gzip_compress(&batch.text)
+        } else {
+            batch.text.clone()
+        };
         let key = format!("{:032x}-{}", self.run_id, self.batch_sequence);
         self.batch_sequence += 1;
         counts.in_flight = batch.lines;
         match self.send_with_retry(body, &key, counts).await {
             Ok(()) => counts.stored += batch.lines,
             Err(error) => {
-                let client::Error::Rejected(rejected) = &error else { return Err(error.into()) };
-                let Some(response) = WriteErrorBody::from_response(rejected) else { return Err(error.into()) };
+                let client::Error::Rejected(rejected) = &error else {
+                    return Err(error.into());
+                };
+                let Some(response) = WriteErrorBody::from_response(rejected) else {
+                    return Err(error.into());
+                };
                 self.report_rejected_lines(name, &batch, &response, counts);
             }
         }
@@ -188,9 +243,20 @@ impl BatchSender<'_> {
         Ok(())
     }
 
-    async fn send_with_retry(&mut self, body: Bytes, key: &str, counts: &mut WriteCounts) -> Result<(), client::Error> {
-        let parameters = [("db", self.args.server.db.as_str()), ("precision", self.args.precision.as_str())];
-        let mut headers = vec![("content-type", "text/plain; charset=utf-8"), ("idempotency-key", key)];
+    async fn send_with_retry(
+        &mut self,
+        body: Bytes,
+        key: &str,
+        counts: &mut WriteCounts,
+    ) -> Result<(), client::Error> {
+        let parameters = [
+            ("db", self.args.server.db.as_str()),
+            ("precision", self.args.precision.as_str()),
+        ];
+        let mut headers = vec![
+            ("content-type", "text/plain; charset=utf-8"),
+            ("idempotency-key", key),
+        ];
         if self.args.gzip {
             headers.push(("content-encoding", "gzip"));
         }
@@ -199,22 +265,42 @@ impl BatchSender<'_> {
         // Whether any attempt may have stored the lines. A later rejection does not rule that out.
         let mut may_be_stored = false;
         let error = loop {
-            let request = self.client.send(Method::POST, "/api/v3/write_lp", &parameters, &headers, body.clone());
+            let request = self.client.send(
+                Method::POST,
+                "/api/v3/write_lp",
+                &parameters,
+                &headers,
+                body.clone(),
+            );
             let result = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
             self.was_reachable |= !matches!(result, Ok(Err(client::Error::Unreachable { .. })));
             let error = match result {
                 Ok(Ok(response)) if response.status() == StatusCode::NO_CONTENT => return Ok(()),
-                Ok(Ok(response)) => client::Error::UnexpectedResponse { url: self.client.url().to_owned(), status: response.status() },
+                Ok(Ok(response)) => client::Error::UnexpectedResponse {
+                    url: self.client.url().to_owned(),
+                    status: response.status(),
+                },
                 Ok(Err(error)) => error,
-                Err(_) => client::Error::ConnectionLost { url: self.client.url().to_owned(), reason: "request timed out".to_owned() },
+                Err(_) => client::Error::ConnectionLost {
+                    url: self.client.url().to_owned(),
+                    reason: "request timed out".to_owned(),
+                },
             };
             may_be_stored |= is_outcome_unknown(&error);
             let wait = match &error {
-                client::Error::Rejected(rejected) if rejected.status == StatusCode::SERVICE_UNAVAILABLE => {
+                client::Error::Rejected(rejected)
+                    if rejected.status == StatusCode::SERVICE_UNAVAILABLE =>
+                {
                     rejected.retry_after.unwrap_or(backoff)
                 }
-                client::Error::Rejected(rejected) if rejected.status == StatusCode::INTERNAL_SERVER_ERROR => backoff,
-                client::Error::ConnectionLost { .. } | client::Error::TruncatedResponse(_) => backoff,
+                client::Error::Rejected(rejected)
+                    if rejected.status == StatusCode::INTERNAL_SERVER_ERROR =>
+                {
+                    backoff
+                }
+                client::Error::ConnectionLost { .. } | client::Error::TruncatedResponse(_) => {
+                    backoff
+                }
                 // A server that was never reachable suggests a wrong URL. One that was reachable
                 // may be restarting.
                 client::Error::Unreachable { .. } if self.was_reachable => backoff,
@@ -224,7 +310,10 @@ impl BatchSender<'_> {
                 break error;
             }
             counts.retries += 1;
-            self.bar.set_message(format!("· retrying: {}", escape_control_chars(&error.to_string())));
+            self.bar.set_message(format!(
+                "· retrying: {}",
+                escape_control_chars(&error.to_string())
+            ));
             tokio::time::sleep(wait).await;
             self.bar.set_message("");
             backoff = (backoff * 2).min(Duration::from_secs(2));
@@ -235,20 +324,41 @@ impl BatchSender<'_> {
         Err(error)
     }
 
-    fn report_rejected_lines(&self, name: &str, batch: &Batch, response: &WriteErrorBody, counts: &mut WriteCounts) {
+    fn report_rejected_lines(
+        &self,
+        name: &str,
+        batch: &Batch,
+        response: &WriteErrorBody,
+        counts: &mut WriteCounts,
+    ) {
         for (line, index) in response.data.iter().zip(counts.rejected..) {
             if index < MAX_PRINTED_REJECTIONS {
                 let line_number = batch.first_line + line.line_number.saturating_sub(1);
                 let text: String = line.original_line.chars().take(200).collect();
                 // Keep sending even if stderr is closed.
                 let reason = escape_control_chars(&line.error_message);
-                self.bar.suspend(|| drop(writeln!(io::stderr(), "{name}:{line_number}: {reason}: {}", escape_control_chars(&text))));
+                self.bar.suspend(|| {
+                    drop(writeln!(
+                        io::stderr(),
+                        "{name}:{line_number}: {reason}: {}",
+                        escape_control_chars(&text)
+                    ))
+                });
             } else if index == MAX_PRINTED_REJECTIONS {
-                self.bar.suspend(|| drop(writeln!(io::stderr(), "… further rejected lines are counted but not shown")));
+                self.bar.suspend(|| {
+                    drop(writeln!(
+                        io::stderr(),
+                        "… further rejected lines are counted but not shown"
+                    ))
+                });
             }
         }
         let is_partial = response.error.starts_with("partial write");
-        let rejected = if is_partial { response.rejected_count().min(batch.lines) } else { batch.lines };
+        let rejected = if is_partial {
+            response.rejected_count().min(batch.lines)
+        } else {
+            batch.lines
+        };
         counts.rejected += rejected;
         counts.stored += batch.lines - rejected;
     }
@@ -264,7 +374,10 @@ fn is_outcome_unknown(error: &client::Error) -> bool {
 }
 
 /// Returns a random ID for this run.
-#[expect(clippy::disallowed_methods, reason = "the CLI is allowed to use OS randomness")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the CLI is allowed to use OS randomness"
+)]
 fn random_run_id() -> u128 {
     rand::random()
 }
@@ -291,7 +404,10 @@ impl WriteErrorBody {
     /// Returns the number of rejected lines. The response lists only the first 1,000, but its
     /// message contains the total.
     fn rejected_count(&self) -> u64 {
-        let total = self.message.split_once(' ').and_then(|(number, rest)| rest.starts_with("line").then(|| number.parse().ok())?);
+        let total = self
+            .message
+            .split_once(' ')
+            .and_then(|(number, rest)| rest.starts_with("line").then(|| number.parse().ok())?);
         (self.data.len() as u64).max(total.unwrap_or(0))
     }
 
@@ -299,27 +415,54 @@ impl WriteErrorBody {
         if rejected.status != StatusCode::BAD_REQUEST {
             return None;
         }
-        serde_json::from_slice::<WriteErrorBody>(&rejected.body).ok().filter(|response| !response.data.is_empty())
+        serde_json::from_slice::<WriteErrorBody>(&rejected.body)
+            .ok()
+            .filter(|response| !response.data.is_empty())
     }
 }
 
 fn gzip_compress(text: &[u8]) -> Bytes {
-    let mut encoder = flate2::write::GzEncoder::new(Vec::with_capacity(text.len() / 4), flate2::Compression::fast());
-    encoder.write_all(text).and_then(|()| encoder.finish()).expect("writing to a Vec cannot fail").into()
+    let mut encoder = flate2::write::GzEncoder::new(
+        Vec::with_capacity(text.len() / 4),
+        flate2::Compression::fast(),
+    );
+    encoder
+        .write_all(text)
+        .and_then(|()| encoder.finish())
+        .expect("writing to a Vec cannot fail")
+        .into()
 }
 
 /// Creates a bar with rate and ETA if all inputs are regular files, and a byte counter otherwise.
 /// Hidden if stderr is not a terminal.
 fn progress_bar(inputs: &[PathBuf]) -> ProgressBar {
-    let total: Option<u64> = inputs.iter().map(|path| std::fs::metadata(path).ok().filter(|m| m.is_file()).map(|m| m.len())).sum();
+    let total: Option<u64> = inputs
+        .iter()
+        .map(|path| {
+            std::fs::metadata(path)
+                .ok()
+                .filter(|m| m.is_file())
+                .map(|m| m.len())
+        })
+        .sum();
     let (bar, template) = match total {
-        Some(bytes) => (ProgressBar::new(bytes), "{wide_bar} {bytes}/{total_bytes} · {bytes_per_sec} · {eta} left {msg}"),
-        None => (ProgressBar::new_spinner(), "{spinner} {bytes} · {bytes_per_sec} · {elapsed} {msg}"),
+        Some(bytes) => (
+            ProgressBar::new(bytes),
+            "{wide_bar} {bytes}/{total_bytes} · {bytes_per_sec} · {eta} left {msg}",
+        ),
+        None => (
+            ProgressBar::new_spinner(),
+            "{spinner} {bytes} · {bytes_per_sec} · {elapsed} {msg}",
+        ),
     };
     bar.with_style(ProgressStyle::with_template(template).expect("the template is constant"))
 }
 
 /// Formats a line count, such as "1 line" or "1,000 lines".
 fn format_line_count(number: u64) -> String {
-    format!("{} line{}", format_thousands(number), if number == 1 { "" } else { "s" })
+    format!(
+        "{} line{}",
+        format_thousands(number),
+        if number == 1 { "" } else { "s" }
+    )
 }

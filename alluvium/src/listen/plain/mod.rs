@@ -74,25 +74,50 @@ where
     let mut last: Option<CachedRequest> = None;
     while !received.is_empty() || wait_for_request(socket, &mut received, state).await? {
         let is_first = last.is_none();
-        let fall_back = |received: BytesMut, drain_permit| Ok(Some(UnprocessedInput { bytes: received.freeze(), is_first, drain_permit }));
-        let Some(((cached, lengths), drain_permit)) =
-            services.match_fast_path(&mut last, &received).zip(DrainPermit::acquire(&services.ingest).ok())
+        let fall_back = |received: BytesMut, drain_permit| {
+            Ok(Some(UnprocessedInput {
+                bytes: received.freeze(),
+                is_first,
+                drain_permit,
+            }))
+        };
+        let Some(((cached, lengths), drain_permit)) = services
+            .match_fast_path(&mut last, &received)
+            .zip(DrainPermit::acquire(&services.ingest).ok())
         else {
             return fall_back(received, None);
         };
         let (guard, started) = (state.begin_request(false), Instant::now());
-        let is_complete = read_with_timeout(socket, &mut received, lengths.headers + lengths.body).await;
-        let Some(access) = services.authenticator.revalidate(&cached.credential).ok().filter(|_| is_complete) else {
+        let is_complete =
+            read_with_timeout(socket, &mut received, lengths.headers + lengths.body).await;
+        let Some(access) = services
+            .authenticator
+            .revalidate(&cached.credential)
+            .ok()
+            .filter(|_| is_complete)
+        else {
             return fall_back(received, Some(drain_permit));
         };
         let body = take_body(&mut received, lengths);
 
         threads::record_request();
-        let (mut tracker, id) = (services.metrics.track_request(cached.route, guard, started), services.ingest.next_request_id());
-        let response = services.execute_fast_write(cached, drain_permit, body, &access, tracker.guard(), id).await;
+        let (mut tracker, id) = (
+            services.metrics.track_request(cached.route, guard, started),
+            services.ingest.next_request_id(),
+        );
+        let response = services
+            .execute_fast_write(cached, drain_permit, body, &access, tracker.guard(), id)
+            .await;
         tracker.set_status(response.status().as_u16());
         let should_close = state.is_closing();
-        encode_response(response, id, date.format(services.ingest.now()), should_close, &mut output).await?;
+        encode_response(
+            response,
+            id,
+            date.format(services.ingest.now()),
+            should_close,
+            &mut output,
+        )
+        .await?;
         socket.write_all(&output).await?;
         socket.flush().await?;
         if output.len() > READ_BUFFER_BYTES {
@@ -106,7 +131,11 @@ where
 }
 
 /// Waits for the start of the next request. Returns `false` on EOF or if the connection is closing.
-async fn wait_for_request(socket: &mut (impl AsyncRead + Unpin), received: &mut BytesMut, state: &ConnectionState) -> io::Result<bool> {
+async fn wait_for_request(
+    socket: &mut (impl AsyncRead + Unpin),
+    received: &mut BytesMut,
+    state: &ConnectionState,
+) -> io::Result<bool> {
     received.reserve(READ_BUFFER_BYTES);
     tokio::select! {
         biased;
@@ -117,10 +146,16 @@ async fn wait_for_request(socket: &mut (impl AsyncRead + Unpin), received: &mut 
 
 /// Reads until `bytes` bytes are buffered and returns whether they arrived in time. Socket errors
 /// are left to hyper, which responds and records metrics.
-async fn read_with_timeout(socket: &mut (impl AsyncRead + Unpin), received: &mut BytesMut, bytes: usize) -> bool {
+async fn read_with_timeout(
+    socket: &mut (impl AsyncRead + Unpin),
+    received: &mut BytesMut,
+    bytes: usize,
+) -> bool {
     if received.len() < bytes {
         received.reserve(bytes - received.len());
-        let read_remaining = async { while received.len() < bytes && matches!(socket.read_buf(received).await, Ok(1..)) {} };
+        let read_remaining = async {
+            while received.len() < bytes && matches!(socket.read_buf(received).await, Ok(1..)) {}
+        };
         let _ = tokio::time::timeout(BODY_TIMEOUT, read_remaining).await; // The length check below detects a timeout.
     }
     received.len() >= bytes
@@ -145,15 +180,35 @@ impl HttpServices {
     /// Matches the start of `bytes` against the cached headers in `last`, or else parses,
     /// authenticates and caches new ones. Returns `None` if the request does not qualify for the
     /// fast path.
-    fn match_fast_path<'a>(&self, last: &'a mut Option<CachedRequest>, bytes: &[u8]) -> Option<(&'a CachedRequest, RequestLengths)> {
-        if let Some(lengths) = last.as_ref().and_then(|last| last.template.match_request(bytes)) {
+    fn match_fast_path<'a>(
+        &self,
+        last: &'a mut Option<CachedRequest>,
+        bytes: &[u8],
+    ) -> Option<(&'a CachedRequest, RequestLengths)> {
+        if let Some(lengths) = last
+            .as_ref()
+            .and_then(|last| last.template.match_request(bytes))
+        {
             return Some((last.as_ref()?, lengths));
         }
         let (template, request) = HeaderTemplate::parse(bytes)?;
-        let (lengths, write) = (template.match_request(bytes)?, PreparedWrite::from_request(&request)?);
+        let (lengths, write) = (
+            template.match_request(bytes)?,
+            PreparedWrite::from_request(&request)?,
+        );
         let route = routes::find(request.uri().path());
-        let credential = Credential::from_access(&self.authenticator.authenticate(&request, route).ok()?);
-        Some((last.insert(CachedRequest { template, request, route, credential, write }), lengths))
+        let credential =
+            Credential::from_access(&self.authenticator.authenticate(&request, route).ok()?);
+        Some((
+            last.insert(CachedRequest {
+                template,
+                request,
+                route,
+                credential,
+                write,
+            }),
+            lengths,
+        ))
     }
 
     /// Executes a fast-path write. Returns 503 if the shutdown deadline passes first.
@@ -168,8 +223,15 @@ impl HttpServices {
     ) -> Response<Body> {
         let (span, traceparent) = request_span(&cached.request, true, id);
         let is_sampled = traceparent.is_some() && is_sampled(&cached.request);
-        let writing =
-            pin!(trace::with_trace(traceparent, cached.write.write(&self.ingest, drain_permit, body, access, id)).instrument(span.clone()));
+        let writing = pin!(
+            trace::with_trace(
+                traceparent,
+                cached
+                    .write
+                    .write(&self.ingest, drain_permit, body, access, id)
+            )
+            .instrument(span.clone())
+        );
         let response = tokio::select! {
             biased;
             response = writing => response,
@@ -183,15 +245,33 @@ impl HttpServices {
 }
 
 /// Serializes `response` as HTTP/1.1 into `output`, replacing its contents.
-async fn encode_response(response: Response<Body>, id: RequestId, date: &str, should_close: bool, output: &mut Vec<u8>) -> io::Result<()> {
+async fn encode_response(
+    response: Response<Body>,
+    id: RequestId,
+    date: &str,
+    should_close: bool,
+    output: &mut Vec<u8>,
+) -> io::Result<()> {
     let (parts, body) = response.into_parts();
     output.clear();
-    for part in ["HTTP/1.1 ", parts.status.as_str(), " ", parts.status.canonical_reason().unwrap_or_default(), "\r\n"] {
+    for part in [
+        "HTTP/1.1 ",
+        parts.status.as_str(),
+        " ",
+        parts.status.canonical_reason().unwrap_or_default(),
+        "\r\n",
+    ] {
         output.extend_from_slice(part.as_bytes());
     }
-    let mut write_header =
-        |name: &str, value: &[u8]| [name.as_bytes(), b": ", value, b"\r\n"].iter().for_each(|part| output.extend_from_slice(part));
-    parts.headers.iter().for_each(|(name, value)| write_header(name.as_str(), value.as_bytes()));
+    let mut write_header = |name: &str, value: &[u8]| {
+        [name.as_bytes(), b": ", value, b"\r\n"]
+            .iter()
+            .for_each(|part| output.extend_from_slice(part))
+    };
+    parts
+        .headers
+        .iter()
+        .for_each(|(name, value)| write_header(name.as_str(), value.as_bytes()));
     if should_close {
         write_header("connection", b"close");
     }
@@ -201,7 +281,9 @@ async fn encode_response(response: Response<Body>, id: RequestId, date: &str, sh
         output.extend_from_slice(b"\r\n");
         return Ok(());
     }
-    let body = axum::body::to_bytes(body, usize::MAX).await.map_err(io::Error::other)?;
+    let body = axum::body::to_bytes(body, usize::MAX)
+        .await
+        .map_err(io::Error::other)?;
     write!(output, "content-length: {}\r\n\r\n", body.len())?;
     output.extend_from_slice(&body);
     Ok(())

@@ -41,36 +41,73 @@ impl HeaderTemplate {
         }
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut parsed = httparse::Request::new(&mut headers);
-        let httparse::Status::Complete(len) = parsed.parse(&bytes[..bytes.len().min(MAX_HEADER_BYTES)]).ok()? else { return None };
+        let httparse::Status::Complete(len) = parsed
+            .parse(&bytes[..bytes.len().min(MAX_HEADER_BYTES)])
+            .ok()?
+        else {
+            return None;
+        };
         let header_bytes = &bytes[..len];
-        if parsed.version != Some(1) || header_bytes.windows(2).any(|pair| pair[1] == b'\n' && pair[0] != b'\r') {
+        if parsed.version != Some(1)
+            || header_bytes
+                .windows(2)
+                .any(|pair| pair[1] == b'\n' && pair[0] != b'\r')
+        {
             return None;
         }
-        let mut request = Request::builder().method(Method::POST).uri(parsed.path?).body(()).ok()?;
+        let mut request = Request::builder()
+            .method(Method::POST)
+            .uri(parsed.path?)
+            .body(())
+            .ok()?;
         let mut length = None;
         for &httparse::Header { name, value } in &*parsed.headers {
             let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
             let is_supported = match name {
-                header::CONTENT_LENGTH => length.replace(value).is_none() && !value.is_empty() && value.iter().all(u8::is_ascii_digit),
+                header::CONTENT_LENGTH => {
+                    length.replace(value).is_none()
+                        && !value.is_empty()
+                        && value.iter().all(u8::is_ascii_digit)
+                }
                 header::CONNECTION => value.eq_ignore_ascii_case(b"keep-alive"),
                 header::TRANSFER_ENCODING | header::EXPECT | header::UPGRADE => false,
                 _ => true,
             };
-            request.headers_mut().append(name, HeaderValue::from_bytes(value).ok().filter(|_| is_supported)?);
+            request.headers_mut().append(
+                name,
+                HeaderValue::from_bytes(value)
+                    .ok()
+                    .filter(|_| is_supported)?,
+            );
         }
         let digits = length?;
-        let (prefix, rest) = header_bytes.split_at(digits.as_ptr().addr() - header_bytes.as_ptr().addr());
-        Some((HeaderTemplate { prefix: prefix.into(), suffix: rest[digits.len()..].into() }, request))
+        let (prefix, rest) =
+            header_bytes.split_at(digits.as_ptr().addr() - header_bytes.as_ptr().addr());
+        Some((
+            HeaderTemplate {
+                prefix: prefix.into(),
+                suffix: rest[digits.len()..].into(),
+            },
+            request,
+        ))
     }
 
     /// Returns the lengths of the request at the start of `bytes` if its headers match this
     /// template exactly, apart from a `Content-Length` within the limit.
     pub(super) fn match_request(&self, bytes: &[u8]) -> Option<RequestLengths> {
         let rest = bytes.strip_prefix(&*self.prefix)?;
-        let (digits, rest) = rest.split_at(rest.iter().take(MAX_LENGTH_DIGITS).take_while(|byte| byte.is_ascii_digit()).count());
-        let body = digits.iter().fold(0, |length, digit| length * 10 + usize::from(digit - b'0'));
+        let (digits, rest) = rest.split_at(
+            rest.iter()
+                .take(MAX_LENGTH_DIGITS)
+                .take_while(|byte| byte.is_ascii_digit())
+                .count(),
+        );
+        let body = digits
+            .iter()
+            .fold(0, |length, digit| length * 10 + usize::from(digit - b'0'));
         let headers = self.prefix.len() + digits.len() + self.suffix.len();
-        (!digits.is_empty() && body <= MAX_BODY_BYTES && rest.starts_with(&self.suffix)).then_some(RequestLengths { headers, body })
+        (!digits.is_empty() && body <= MAX_BODY_BYTES && rest.starts_with(&self.suffix))
+            .then_some(RequestLengths { headers, body })
     }
 }
 
@@ -78,25 +115,47 @@ impl HeaderTemplate {
 mod tests {
     use super::*;
 
-    const REQUEST_HEADERS: &str = "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\nConnection: Keep-Alive\r\n\r\n";
+    const REQUEST_HEADERS: &str = "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\nConnection: \
+         Keep-Alive\r\n\r\n";
 
     fn lengths_of(text: &str) -> Option<RequestLengths> {
-        HeaderTemplate::parse(text.as_bytes())?.0.match_request(text.as_bytes())
+        HeaderTemplate::parse(text.as_bytes())?
+            .0
+            .match_request(text.as_bytes())
     }
 
     #[test]
     fn template_matches_only_if_nothing_but_content_length_differs() {
         let (template, request) = HeaderTemplate::parse(REQUEST_HEADERS.as_bytes()).unwrap();
-        assert_eq!((request.uri().query(), request.headers().len()), (Some("db=d"), 3));
-        for (digits, body) in
-            [("0", Some(0)), ("007", Some(7)), ("65536", Some(MAX_BODY_BYTES)), ("65537", None), ("000009", None), ("", None)]
-        {
+        assert_eq!(
+            (request.uri().query(), request.headers().len()),
+            (Some("db=d"), 3)
+        );
+        for (digits, body) in [
+            ("0", Some(0)),
+            ("007", Some(7)),
+            ("65536", Some(MAX_BODY_BYTES)),
+            ("65537", None),
+            ("000009", None),
+            ("", None),
+        ] {
             let headers = REQUEST_HEADERS.replace('9', digits);
-            let lengths = body.map(|body| RequestLengths { headers: headers.len(), body });
-            assert_eq!(template.match_request(format!("{headers}12 more").as_bytes()), lengths, "{digits}");
+            let lengths = body.map(|body| RequestLengths {
+                headers: headers.len(),
+                body,
+            });
+            assert_eq!(
+                template.match_request(format!("{headers}12 more").as_bytes()),
+                lengths,
+                "{digits}"
+            );
         }
         for at in 0..REQUEST_HEADERS.len() {
-            assert_eq!(template.match_request(&REQUEST_HEADERS.as_bytes()[..at]), None, "truncated at {at}");
+            assert_eq!(
+                template.match_request(&REQUEST_HEADERS.as_bytes()[..at]),
+                None,
+                "truncated at {at}"
+            );
             let mut other = REQUEST_HEADERS.as_bytes().to_vec();
             other[at] ^= 0x40;
             assert_eq!(template.match_request(&other), None, "changed at {at}");
@@ -105,8 +164,17 @@ mod tests {
 
     #[test]
     fn ambiguous_or_connection_level_headers_do_not_qualify() {
-        assert_eq!(lengths_of(REQUEST_HEADERS), Some(RequestLengths { headers: REQUEST_HEADERS.len(), body: 9 }));
-        let (long, many) = (format!("X: {}\r\nHost", "x".repeat(MAX_HEADER_BYTES)), "X: x\r\n".repeat(MAX_HEADERS) + "Host");
+        assert_eq!(
+            lengths_of(REQUEST_HEADERS),
+            Some(RequestLengths {
+                headers: REQUEST_HEADERS.len(),
+                body: 9
+            })
+        );
+        let (long, many) = (
+            format!("X: {}\r\nHost", "x".repeat(MAX_HEADER_BYTES)),
+            "X: x\r\n".repeat(MAX_HEADERS) + "Host",
+        );
         for (original, other) in [
             ("POST", "PUT"),
             ("POST", "\r\nPOST"),
@@ -131,7 +199,11 @@ mod tests {
             ("\r\n\r\n", "\r\n\n"),
             ("\r\n\r\n", "\r\n"),
         ] {
-            assert_eq!(lengths_of(&REQUEST_HEADERS.replace(original, other)), None, "{other:?}");
+            assert_eq!(
+                lengths_of(&REQUEST_HEADERS.replace(original, other)),
+                None,
+                "{other:?}"
+            );
         }
     }
 }

@@ -80,7 +80,10 @@ impl Default for ClusterState {
         ClusterState {
             cluster: None,
             shards: None,
-            catalog: Arc::new(Catalog { next_table: 1, ..Catalog::default() }),
+            catalog: Arc::new(Catalog {
+                next_table: 1,
+                ..Catalog::default()
+            }),
             cutoffs: Arc::default(),
             persisted_time: None,
             tokens: Arc::default(),
@@ -102,11 +105,19 @@ impl ClusterState {
     /// Finishes a state that was loaded from disk or received from a peer. Recomputes derived
     /// fields, and upgrades state from versions that did not track dropped tables in the catalog.
     pub(crate) fn after_load(mut self) -> ClusterState {
-        self.schema_bytes = self.catalog.databases.values().map(|database| database_size(database)).sum();
+        self.schema_bytes = self
+            .catalog
+            .databases
+            .values()
+            .map(|database| database_size(database))
+            .sum();
         if self.catalog.next_table < self.next_table {
             Arc::make_mut(&mut self.catalog).next_table = self.next_table;
             // In those versions, every dead node was permanently removed.
-            Arc::make_mut(&mut self.nodes).values_mut().filter(|n| n.state == NodeState::Gone).for_each(|n| n.is_removed = true);
+            Arc::make_mut(&mut self.nodes)
+                .values_mut()
+                .filter(|n| n.state == NodeState::Gone)
+                .for_each(|n| n.is_removed = true);
         }
         self
     }
@@ -124,8 +135,15 @@ impl ClusterState {
     /// Returns the nodes that may hold replicas: storage nodes, and nodes that restarted without
     /// the storage role but still have replicas to move away.
     pub(crate) fn replica_holders(&self) -> BTreeSet<NodeId> {
-        let storage = self.nodes.values().filter(|node| node.roles.storage).map(|node| node.id);
-        let placed = self.placements.values().flat_map(|placement| placement.replicas.iter().copied());
+        let storage = self
+            .nodes
+            .values()
+            .filter(|node| node.roles.storage)
+            .map(|node| node.id);
+        let placed = self
+            .placements
+            .values()
+            .flat_map(|placement| placement.replicas.iter().copied());
         let moving = self
             .operations
             .operations()
@@ -142,38 +160,62 @@ impl ClusterState {
 
     /// Returns the nodes that are being drained.
     pub(crate) fn draining(&self) -> impl Iterator<Item = NodeId> {
-        self.nodes.values().filter(|node| node.state == NodeState::Draining).map(|node| node.id)
+        self.nodes
+            .values()
+            .filter(|node| node.state == NodeState::Draining)
+            .map(|node| node.id)
     }
 
     /// Applies one command.
     pub(crate) fn apply(&mut self, command: &Command) -> CommandResult {
         match command {
-            Command::Bootstrap { cluster, shards, replication, nodes } => {
+            Command::Bootstrap {
+                cluster,
+                shards,
+                replication,
+                nodes,
+            } => {
                 if self.cluster.is_none() {
                     self.cluster = Some(*cluster);
                     self.replication = *replication;
-                    let storage: Vec<NodeId> = nodes.iter().filter(|n| n.roles.storage).map(|n| n.id).collect();
-                    self.placements = Arc::new(placement::initial_placements(shards, &storage, *replication));
-                    self.nodes = Arc::new(nodes.iter().map(|node| (node.id, node.clone())).collect());
+                    let storage: Vec<NodeId> = nodes
+                        .iter()
+                        .filter(|n| n.roles.storage)
+                        .map(|n| n.id)
+                        .collect();
+                    self.placements = Arc::new(placement::initial_placements(
+                        shards,
+                        &storage,
+                        *replication,
+                    ));
+                    self.nodes =
+                        Arc::new(nodes.iter().map(|node| (node.id, node.clone())).collect());
                     self.shards = Some(Arc::new(shards.clone()));
                 }
                 CommandResult::Done
             }
             Command::Register(node) => self.register(node),
-            Command::SetNodeState { node, expected_draining: Some(expected_draining), .. }
-                if self.draining().any(|other| other != *node && !expected_draining.contains(&other)) =>
+            Command::SetNodeState {
+                node,
+                expected_draining: Some(expected_draining),
+                ..
+            } if self
+                .draining()
+                .any(|other| other != *node && !expected_draining.contains(&other)) =>
             {
                 CommandResult::PreconditionFailed
             }
-            Command::SetNodeState { node, state, .. } => match Arc::make_mut(&mut self.nodes).get_mut(node) {
-                Some(info) if info.is_removed => CommandResult::PreconditionFailed,
-                Some(info) => {
-                    info.state = *state;
-                    self.prune_dead_nodes();
-                    CommandResult::Done
+            Command::SetNodeState { node, state, .. } => {
+                match Arc::make_mut(&mut self.nodes).get_mut(node) {
+                    Some(info) if info.is_removed => CommandResult::PreconditionFailed,
+                    Some(info) => {
+                        info.state = *state;
+                        self.prune_dead_nodes();
+                        CommandResult::Done
+                    }
+                    None => CommandResult::PreconditionFailed,
                 }
-                None => CommandResult::PreconditionFailed,
-            },
+            }
             Command::RemoveNode { node } => match Arc::make_mut(&mut self.nodes).get_mut(node) {
                 Some(info) => {
                     (info.state, info.is_removed) = (NodeState::Gone, true);
@@ -182,37 +224,83 @@ impl ClusterState {
                 }
                 None => CommandResult::PreconditionFailed,
             },
-            Command::SetPlacement { shard, expected, replicas, requested_at } => {
-                self.set_placement(*shard, expected, replicas, *requested_at)
-            }
-            Command::CompleteMove { shard, replicas, at } => {
-                if self.placements.get(shard).is_some_and(|placement| placement.replicas == *replicas) {
+            Command::SetPlacement {
+                shard,
+                expected,
+                replicas,
+                requested_at,
+            } => self.set_placement(*shard, expected, replicas, *requested_at),
+            Command::CompleteMove {
+                shard,
+                replicas,
+                at,
+            } => {
+                if self
+                    .placements
+                    .get(shard)
+                    .is_some_and(|placement| placement.replicas == *replicas)
+                {
                     Arc::make_mut(&mut self.operations).finish(OperationKind::Move, *shard, *at);
                 }
                 CommandResult::Done
             }
-            Command::StartSplit { shard, at, version, requested_at } => self.start_split(*shard, None, *at, *version, *requested_at),
+            Command::StartSplit {
+                shard,
+                at,
+                version,
+                requested_at,
+            } => self.start_split(*shard, None, *at, *version, *requested_at),
             // The proposer has not yet seen that the split is recorded.
-            Command::RestoreSplit { shard, child, .. } if self.splits.contains_key(shard) || self.has_shard(*child) => CommandResult::Done,
-            Command::RestoreSplit { shard, child, at, version, requested_at } => {
-                self.start_split(*shard, Some(*child), *at, *version, *requested_at)
+            Command::RestoreSplit { shard, child, .. }
+                if self.splits.contains_key(shard) || self.has_shard(*child) =>
+            {
+                CommandResult::Done
             }
+            Command::RestoreSplit {
+                shard,
+                child,
+                at,
+                version,
+                requested_at,
+            } => self.start_split(*shard, Some(*child), *at, *version, *requested_at),
             Command::CompleteSplit { shard, child, at } => self.complete_split(*shard, *child, *at),
-            Command::CreateDatabase { name, routing_tag, retention_ns } => self.create_database(name, routing_tag.as_ref(), *retention_ns),
-            Command::AddColumns { database, tables, all_or_none } => self.add_columns(database, tables, *all_or_none),
+            Command::CreateDatabase {
+                name,
+                routing_tag,
+                retention_ns,
+            } => self.create_database(name, routing_tag.as_ref(), *retention_ns),
+            Command::AddColumns {
+                database,
+                tables,
+                all_or_none,
+            } => self.add_columns(database, tables, *all_or_none),
             Command::DropDatabase { request_id, .. } | Command::DropTable { request_id, .. }
                 if self.previous_drop(*request_id).is_some() =>
             {
-                CommandResult::Dropped { tables: self.previous_drop(*request_id).expect("checked by the guard").to_vec() }
+                CommandResult::Dropped {
+                    tables: self
+                        .previous_drop(*request_id)
+                        .expect("checked by the guard")
+                        .to_vec(),
+                }
             }
             Command::DropDatabase { name, request_id } => self.drop_database(name, *request_id),
-            Command::DropTable { database, table, request_id } => self.drop_table(database, table, *request_id),
-            Command::SetRetention { database, retention_ns } => self.set_retention(database, *retention_ns),
+            Command::DropTable {
+                database,
+                table,
+                request_id,
+            } => self.drop_table(database, table, *request_id),
+            Command::SetRetention {
+                database,
+                retention_ns,
+            } => self.set_retention(database, *retention_ns),
             Command::AdvanceCutoff { database, cutoff } => {
                 if !self.catalog.databases.values().any(|d| d.id == *database) {
                     return CommandResult::DatabaseNotFound;
                 }
-                let current = Arc::make_mut(&mut self.cutoffs).entry(*database).or_insert(*cutoff);
+                let current = Arc::make_mut(&mut self.cutoffs)
+                    .entry(*database)
+                    .or_insert(*cutoff);
                 *current = (*current).max(*cutoff);
                 CommandResult::Done
             }
@@ -251,7 +339,13 @@ impl ClusterState {
     }
 
     fn put_token(&mut self, token: &Token) -> CommandResult {
-        if self.tokens.keys().filter(|name| **name != token.name).count() >= MAX_TOKENS {
+        if self
+            .tokens
+            .keys()
+            .filter(|name| **name != token.name)
+            .count()
+            >= MAX_TOKENS
+        {
             return CommandResult::TooManyTokens;
         }
         Arc::make_mut(&mut self.tokens).insert(token.name.clone(), Arc::new(token.clone()));
@@ -261,8 +355,15 @@ impl ClusterState {
     /// Revokes a token, unless it is the last admin token for all databases, which is needed to
     /// create tokens.
     fn revoke_token(&mut self, name: &Arc<str>) -> CommandResult {
-        let Some(token) = self.tokens.get(name) else { return CommandResult::Done };
-        if token.is_admin_of_all() && !self.tokens.values().any(|other| other.name != *name && other.is_admin_of_all()) {
+        let Some(token) = self.tokens.get(name) else {
+            return CommandResult::Done;
+        };
+        if token.is_admin_of_all()
+            && !self
+                .tokens
+                .values()
+                .any(|other| other.name != *name && other.is_admin_of_all())
+        {
             return CommandResult::LastAdminToken;
         }
         Arc::make_mut(&mut self.tokens).remove(name);
@@ -285,7 +386,10 @@ impl ClusterState {
             self.placements = Arc::new(placement::initial_placements(shards, &[node.id], 1));
         }
         let nodes = Arc::make_mut(&mut self.nodes);
-        for other in nodes.values_mut().filter(|other| other.name == node.name && other.id != node.id) {
+        for other in nodes
+            .values_mut()
+            .filter(|other| other.name == node.name && other.id != node.id)
+        {
             (other.state, other.is_removed) = (NodeState::Gone, true);
         }
         let state = match nodes.get(&node.id) {
@@ -293,7 +397,14 @@ impl ClusterState {
             Some(info) if info.state != NodeState::Gone => info.state,
             _ => NodeState::Active,
         };
-        nodes.insert(node.id, NodeInfo { state, is_removed: false, ..node.clone() });
+        nodes.insert(
+            node.id,
+            NodeInfo {
+                state,
+                is_removed: false,
+                ..node.clone()
+            },
+        );
         self.prune_dead_nodes();
         CommandResult::Done
     }
@@ -301,7 +412,8 @@ impl ClusterState {
     /// Deletes the records of dead nodes without the storage role. Storage nodes are retained
     /// because replicas may refer to them.
     fn prune_dead_nodes(&mut self) {
-        Arc::make_mut(&mut self.nodes).retain(|_, node| node.roles.storage || node.state != NodeState::Gone);
+        Arc::make_mut(&mut self.nodes)
+            .retain(|_, node| node.roles.storage || node.state != NodeState::Gone);
     }
 }
 

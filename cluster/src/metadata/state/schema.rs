@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use model::catalog::TableIndex;
 use model::schema::{
-    DEFAULT_ROUTING_TAG, MAX_COLUMNS_PER_TABLE, MAX_DATABASES, MAX_SCHEMA_BYTES, MAX_TABLES_PER_DATABASE, NewColumn, SchemaError,
-    TIME_COLUMN, validate_database_name, validate_name,
+    DEFAULT_ROUTING_TAG, MAX_COLUMNS_PER_TABLE, MAX_DATABASES, MAX_SCHEMA_BYTES,
+    MAX_TABLES_PER_DATABASE, NewColumn, SchemaError, TIME_COLUMN, validate_database_name,
+    validate_name,
 };
 use model::{Catalog, DatabaseId, DatabaseSchema, TableId, TableSchema};
 
@@ -23,33 +24,64 @@ impl ClusterState {
         self.schema_bytes >= MAX_SCHEMA_BYTES
     }
 
-    pub(super) fn create_database(&mut self, name: &Arc<str>, routing_tag: Option<&Arc<str>>, retention_ns: Option<i64>) -> CommandResult {
+    pub(super) fn create_database(
+        &mut self,
+        name: &Arc<str>,
+        routing_tag: Option<&Arc<str>>,
+        retention_ns: Option<i64>,
+    ) -> CommandResult {
         if let Some(existing) = self.catalog.databases.get(name) {
-            let is_identical = routing_tag.is_none_or(|requested| *requested == existing.routing_tag)
+            let is_identical = routing_tag
+                .is_none_or(|requested| *requested == existing.routing_tag)
                 && retention_ns.is_none_or(|requested| Some(requested) == existing.retention_ns);
             return match is_identical {
                 true => CommandResult::Done,
-                false => CommandResult::DatabaseExists { routing_tag: existing.routing_tag.clone() },
+                false => CommandResult::DatabaseExists {
+                    routing_tag: existing.routing_tag.clone(),
+                },
             };
         }
-        let routing_tag = routing_tag.cloned().unwrap_or_else(|| DEFAULT_ROUTING_TAG.into());
-        if let Err(error) = validate_database_name(name).and_then(|()| check_routing_tag(&routing_tag)) {
+        let routing_tag = routing_tag
+            .cloned()
+            .unwrap_or_else(|| DEFAULT_ROUTING_TAG.into());
+        if let Err(error) =
+            validate_database_name(name).and_then(|()| check_routing_tag(&routing_tag))
+        {
             return CommandResult::Schema(error);
         }
         if self.catalog.databases.len() >= MAX_DATABASES {
-            return CommandResult::Schema(SchemaError::TooManyDatabases { limit: MAX_DATABASES });
+            return CommandResult::Schema(SchemaError::TooManyDatabases {
+                limit: MAX_DATABASES,
+            });
         }
         let id = DatabaseId(self.next_database);
         self.next_database += 1;
-        let database = DatabaseSchema { id, name: name.clone(), routing_tag, retention_ns, tables: BTreeMap::new() };
-        self.catalog_mut().databases.insert(name.clone(), Arc::new(database));
+        let database = DatabaseSchema {
+            id,
+            name: name.clone(),
+            routing_tag,
+            retention_ns,
+            tables: BTreeMap::new(),
+        };
+        self.catalog_mut()
+            .databases
+            .insert(name.clone(), Arc::new(database));
         CommandResult::Done
     }
 
-    pub(super) fn add_columns(&mut self, database: &Arc<str>, tables: &[(Arc<str>, Vec<NewColumn>)], all_or_none: bool) -> CommandResult {
-        let Some(current) = self.catalog.databases.get(database) else { return CommandResult::DatabaseNotFound };
+    pub(super) fn add_columns(
+        &mut self,
+        database: &Arc<str>,
+        tables: &[(Arc<str>, Vec<NewColumn>)],
+        all_or_none: bool,
+    ) -> CommandResult {
+        let Some(current) = self.catalog.databases.get(database) else {
+            return CommandResult::DatabaseNotFound;
+        };
         if missing_columns(current, tables).is_empty() {
-            return CommandResult::ColumnsAdded { rejected: Vec::new() };
+            return CommandResult::ColumnsAdded {
+                rejected: Vec::new(),
+            };
         }
         let (id, routing_tag) = (current.id, current.routing_tag.clone());
         let mut rejected = Vec::new();
@@ -58,9 +90,14 @@ impl ClusterState {
         for (name, columns) in tables {
             let count = schema.tables.len();
             if !schema.tables.contains_key(name) {
-                let checked = validate_name("table", name).and_then(|()| match count < MAX_TABLES_PER_DATABASE {
-                    true => Ok(()),
-                    false => Err(SchemaError::TooManyTables { database: database.clone(), limit: MAX_TABLES_PER_DATABASE }),
+                let checked = validate_name("table", name).and_then(|()| {
+                    match count < MAX_TABLES_PER_DATABASE {
+                        true => Ok(()),
+                        false => Err(SchemaError::TooManyTables {
+                            database: database.clone(),
+                            limit: MAX_TABLES_PER_DATABASE,
+                        }),
+                    }
                 });
                 if let Err(error) = checked {
                     rejected.push(error);
@@ -68,7 +105,10 @@ impl ClusterState {
                 }
             }
             let existing = schema.tables.get(name);
-            let mut table = existing.map_or_else(|| TableSchema::new(TableId(next_table), id, name.clone()), |t| TableSchema::clone(t));
+            let mut table = existing.map_or_else(
+                || TableSchema::new(TableId(next_table), id, name.clone()),
+                |t| TableSchema::clone(t),
+            );
             let (mut changed, mut conflicts) = (false, false);
             for column in columns {
                 match table.add(column, &routing_tag, MAX_COLUMNS_PER_TABLE) {
@@ -85,7 +125,9 @@ impl ClusterState {
                 // Older versions had no such limit, and their commands must replay with their
                 // original result.
                 if all_or_none && schema_bytes >= MAX_SCHEMA_BYTES {
-                    rejected.push(SchemaError::SchemaTooLarge { limit: MAX_SCHEMA_BYTES });
+                    rejected.push(SchemaError::SchemaTooLarge {
+                        limit: MAX_SCHEMA_BYTES,
+                    });
                     continue;
                 }
                 schema_bytes += table_size(&table) - existing.map_or(0, |table| table_size(table));
@@ -99,7 +141,9 @@ impl ClusterState {
     }
 
     pub(super) fn drop_database(&mut self, name: &str, request_id: u128) -> CommandResult {
-        let Some(database) = self.catalog.databases.get(name) else { return CommandResult::DatabaseNotFound };
+        let Some(database) = self.catalog.databases.get(name) else {
+            return CommandResult::DatabaseNotFound;
+        };
         let tables: Vec<TableId> = database.tables.values().map(|t| t.id).collect();
         let id = database.id;
         self.schema_bytes -= database_size(database);
@@ -109,20 +153,37 @@ impl ClusterState {
         CommandResult::Dropped { tables }
     }
 
-    pub(super) fn drop_table(&mut self, database: &str, table: &str, request_id: u128) -> CommandResult {
+    pub(super) fn drop_table(
+        &mut self,
+        database: &str,
+        table: &str,
+        request_id: u128,
+    ) -> CommandResult {
         match self.catalog.databases.get(database) {
             None => return CommandResult::DatabaseNotFound,
             Some(d) if !d.tables.contains_key(table) => return CommandResult::TableNotFound,
             Some(_) => {}
         }
-        let dropped = self.database_mut(database).tables.remove(table).expect("checked above");
+        let dropped = self
+            .database_mut(database)
+            .tables
+            .remove(table)
+            .expect("checked above");
         self.schema_bytes -= table_size(&dropped);
         self.record_drop(request_id, &[dropped.id]);
-        CommandResult::Dropped { tables: vec![dropped.id] }
+        CommandResult::Dropped {
+            tables: vec![dropped.id],
+        }
     }
 
-    pub(super) fn set_retention(&mut self, database: &str, retention_ns: Option<i64>) -> CommandResult {
-        let Some(existing) = self.catalog.databases.get(database) else { return CommandResult::DatabaseNotFound };
+    pub(super) fn set_retention(
+        &mut self,
+        database: &str,
+        retention_ns: Option<i64>,
+    ) -> CommandResult {
+        let Some(existing) = self.catalog.databases.get(database) else {
+            return CommandResult::DatabaseNotFound;
+        };
         if existing.retention_ns != retention_ns {
             self.database_mut(database).retention_ns = retention_ns;
         }
@@ -132,7 +193,10 @@ impl ClusterState {
     /// Returns the result of an earlier drop with the same request id.
     pub(super) fn previous_drop(&self, request_id: u128) -> Option<&[TableId]> {
         // Id 0 comes from older versions, which do not assign ids to drops.
-        self.recent_drops.iter().find(|(id, _)| *id == request_id && request_id != 0).map(|(_, tables)| &tables[..])
+        self.recent_drops
+            .iter()
+            .find(|(id, _)| *id == request_id && request_id != 0)
+            .map(|(_, tables)| &tables[..])
     }
 
     fn record_drop(&mut self, request_id: u128, tables: &[TableId]) {
@@ -151,27 +215,50 @@ impl ClusterState {
     }
 
     fn database_mut(&mut self, name: &str) -> &mut DatabaseSchema {
-        Arc::make_mut(self.catalog_mut().databases.get_mut(name).expect("the caller checked that the database exists"))
+        Arc::make_mut(
+            self.catalog_mut()
+                .databases
+                .get_mut(name)
+                .expect("the caller checked that the database exists"),
+        )
     }
 }
 
 /// Returns the approximate size of a table in an encoded snapshot, where its name appears twice.
 fn table_size(table: &TableSchema) -> usize {
-    let columns = table.columns().iter().map(|column| column.name.len() + OVERHEAD_BYTES);
+    let columns = table
+        .columns()
+        .iter()
+        .map(|column| column.name.len() + OVERHEAD_BYTES);
     2 * (table.name.len() + OVERHEAD_BYTES) + columns.sum::<usize>()
 }
 
 pub(super) fn database_size(database: &DatabaseSchema) -> usize {
-    database.tables.values().map(|table| table_size(table)).sum()
+    database
+        .tables
+        .values()
+        .map(|table| table_size(table))
+        .sum()
 }
 
 /// Returns the requested columns for which the database has no identical definition.
-pub(crate) fn missing_columns(database: &DatabaseSchema, tables: &[(Arc<str>, Vec<NewColumn>)]) -> Vec<(Arc<str>, Vec<NewColumn>)> {
-    let has_column = |table: &TableSchema, new: &NewColumn| table.column(&new.name).is_some_and(|column| column.kind.matches(new.field));
+pub(crate) fn missing_columns(
+    database: &DatabaseSchema,
+    tables: &[(Arc<str>, Vec<NewColumn>)],
+) -> Vec<(Arc<str>, Vec<NewColumn>)> {
+    let has_column = |table: &TableSchema, new: &NewColumn| {
+        table
+            .column(&new.name)
+            .is_some_and(|column| column.kind.matches(new.field))
+    };
     let mut missing = Vec::new();
     for (name, columns) in tables {
         let absent: Vec<NewColumn> = match database.tables.get(name) {
-            Some(table) => columns.iter().filter(|c| !has_column(table, c)).cloned().collect(),
+            Some(table) => columns
+                .iter()
+                .filter(|c| !has_column(table, c))
+                .cloned()
+                .collect(),
             None => columns.clone(),
         };
         if !absent.is_empty() {
@@ -186,7 +273,11 @@ fn check_routing_tag(name: &str) -> Result<(), SchemaError> {
     match name == TIME_COLUMN {
         true => {
             let reason = "is reserved for the timestamp and cannot be the routing tag".to_owned();
-            Err(SchemaError::InvalidName { object_kind: "column".to_owned(), name: name.to_owned(), reason })
+            Err(SchemaError::InvalidName {
+                object_kind: "column".to_owned(),
+                name: name.to_owned(),
+                reason,
+            })
         }
         false => Ok(()),
     }

@@ -45,8 +45,15 @@ pub(crate) struct PendingSplit {
 impl ClusterState {
     /// Returns a shard id that has never been used.
     pub(super) fn next_shard_id(&self) -> u32 {
-        let used = self.shards.iter().flat_map(|map| map.ranges.iter().map(|r| r.shard)).chain(self.splits.values().map(|s| s.child));
-        used.map(|shard| shard.0 + 1).max().unwrap_or(0).max(self.next_shard)
+        let used = self
+            .shards
+            .iter()
+            .flat_map(|map| map.ranges.iter().map(|r| r.shard))
+            .chain(self.splits.values().map(|s| s.child));
+        used.map(|shard| shard.0 + 1)
+            .max()
+            .unwrap_or(0)
+            .max(self.next_shard)
     }
 
     pub(super) fn set_placement(
@@ -60,9 +67,13 @@ impl ClusterState {
             // A retry after a lost response.
             Some(placement) if placement.replicas == replicas => return CommandResult::Done,
             Some(placement) if placement.replicas == expected && !replicas.is_empty() => {
-                if !replicas.iter().all(|node| expected.contains(node)) || replicas.len() != expected.len() {
+                if !replicas.iter().all(|node| expected.contains(node))
+                    || replicas.len() != expected.len()
+                {
                     // A node that returns later starts empty and must not bootstrap the group.
-                    placement.initial_voters.retain(|voter| replicas.contains(voter));
+                    placement
+                        .initial_voters
+                        .retain(|voter| replicas.contains(voter));
                     placement.has_moved = true;
                 }
                 placement.replicas = replicas.to_vec();
@@ -89,7 +100,9 @@ impl ClusterState {
     }
 
     pub(super) fn has_shard(&self, shard: ShardId) -> bool {
-        self.shards.as_ref().is_some_and(|map| map.range_of_shard(shard).is_some())
+        self.shards
+            .as_ref()
+            .is_some_and(|map| map.range_of_shard(shard).is_some())
             || self.splits.values().any(|pending| pending.child == shard)
     }
 
@@ -103,17 +116,42 @@ impl ClusterState {
         version: Epoch,
         requested_at: Timestamp,
     ) -> CommandResult {
-        let Some(range) = self.shards.as_ref().and_then(|map| map.range_of_shard(shard)) else { return CommandResult::PreconditionFailed };
+        let Some(range) = self
+            .shards
+            .as_ref()
+            .and_then(|map| map.range_of_shard(shard))
+        else {
+            return CommandResult::PreconditionFailed;
+        };
         if let Some(pending) = self.splits.get(&shard) {
-            return if pending.at == at { CommandResult::SplitStarted { child: pending.child } } else { CommandResult::PreconditionFailed };
+            return if pending.at == at {
+                CommandResult::SplitStarted {
+                    child: pending.child,
+                }
+            } else {
+                CommandResult::PreconditionFailed
+            };
         }
         if range.version != version || at <= range.start || at > range.last {
             return CommandResult::PreconditionFailed;
         }
         let (start, last) = (range.start, range.last);
         let child = child.unwrap_or_else(|| ShardId(self.next_shard_id()));
-        Arc::make_mut(&mut self.splits).insert(shard, PendingSplit { child, start, at, last, version });
-        let to = self.placements.get(&shard).map(|placement| placement.replicas.clone()).unwrap_or_default();
+        Arc::make_mut(&mut self.splits).insert(
+            shard,
+            PendingSplit {
+                child,
+                start,
+                at,
+                last,
+                version,
+            },
+        );
+        let to = self
+            .placements
+            .get(&shard)
+            .map(|placement| placement.replicas.clone())
+            .unwrap_or_default();
         let (kind, from, state) = (OperationKind::Split, to.clone(), OperationState::Running);
         self.start_operation(ShardOperation {
             id: 0,
@@ -129,12 +167,31 @@ impl ClusterState {
         CommandResult::SplitStarted { child }
     }
 
-    pub(super) fn complete_split(&mut self, shard: ShardId, child: ShardId, at: Timestamp) -> CommandResult {
-        let Some(pending) = self.splits.get(&shard).copied().filter(|pending| pending.child == child) else { return CommandResult::Done };
+    pub(super) fn complete_split(
+        &mut self,
+        shard: ShardId,
+        child: ShardId,
+        at: Timestamp,
+    ) -> CommandResult {
+        let Some(pending) = self
+            .splits
+            .get(&shard)
+            .copied()
+            .filter(|pending| pending.child == child)
+        else {
+            return CommandResult::Done;
+        };
         Arc::make_mut(&mut self.splits).remove(&shard);
-        let map = self.shards.as_mut().expect("the parent shard is in the shard map");
+        let map = self
+            .shards
+            .as_mut()
+            .expect("the parent shard is in the shard map");
         Arc::make_mut(map).split(shard, child, pending.at);
-        let mut replicas = self.placements.get(&shard).map(|placement| placement.replicas.clone()).unwrap_or_default();
+        let mut replicas = self
+            .placements
+            .get(&shard)
+            .map(|placement| placement.replicas.clone())
+            .unwrap_or_default();
         if !replicas.is_empty() {
             // Prefer a different leader for the child, so that the split spreads the load.
             replicas.rotate_left(1);
@@ -143,7 +200,11 @@ impl ClusterState {
         // have caught up.
         let old_holders: Vec<NodeId> = self.operations.possible_holders(shard).collect();
         if !old_holders.is_empty() {
-            let (kind, to, state) = (OperationKind::Move, replicas.clone(), OperationState::Running);
+            let (kind, to, state) = (
+                OperationKind::Move,
+                replicas.clone(),
+                OperationState::Running,
+            );
             self.start_operation(ShardOperation {
                 id: 0,
                 kind,
@@ -157,8 +218,15 @@ impl ClusterState {
             });
         }
         let split_from = Some((shard, Epoch(pending.version.0 + 1)));
-        Arc::make_mut(&mut self.placements)
-            .insert(child, Placement { initial_voters: replicas.clone(), replicas, split_from, has_moved: false });
+        Arc::make_mut(&mut self.placements).insert(
+            child,
+            Placement {
+                initial_voters: replicas.clone(),
+                replicas,
+                split_from,
+                has_moved: false,
+            },
+        );
         Arc::make_mut(&mut self.operations).finish(OperationKind::Split, shard, at);
         CommandResult::Done
     }

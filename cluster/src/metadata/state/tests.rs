@@ -1,20 +1,46 @@
-use model::schema::{DEFAULT_ROUTING_TAG, MAX_DATABASES, MAX_SCHEMA_BYTES, MAX_TABLES_PER_DATABASE, NewColumn, SchemaError};
+use model::schema::{
+    DEFAULT_ROUTING_TAG, MAX_DATABASES, MAX_SCHEMA_BYTES, MAX_TABLES_PER_DATABASE, NewColumn,
+    SchemaError,
+};
 use model::{ColumnType, Epoch, TableSchema};
 
 use super::*;
 use crate::tokens::{Permission, TokenHash};
 
 fn bootstrap(cluster: u128, shards: u32) -> Command {
-    Command::Bootstrap { cluster, shards: ShardMap::even(shards), replication: 1, nodes: Vec::new() }
+    Command::Bootstrap {
+        cluster,
+        shards: ShardMap::even(shards),
+        replication: 1,
+        nodes: Vec::new(),
+    }
 }
 
 fn create(state: &mut ClusterState, name: &str) -> CommandResult {
-    state.apply(&Command::CreateDatabase { name: name.into(), routing_tag: None, retention_ns: None })
+    state.apply(&Command::CreateDatabase {
+        name: name.into(),
+        routing_tag: None,
+        retention_ns: None,
+    })
 }
 
-fn add(state: &mut ClusterState, table: &str, columns: &[(&str, Option<ColumnType>)]) -> CommandResult {
-    let columns = columns.iter().map(|(name, field)| NewColumn { name: (*name).into(), field: *field }).collect();
-    state.apply(&Command::AddColumns { database: "d".into(), tables: vec![(table.into(), columns)], all_or_none: true })
+fn add(
+    state: &mut ClusterState,
+    table: &str,
+    columns: &[(&str, Option<ColumnType>)],
+) -> CommandResult {
+    let columns = columns
+        .iter()
+        .map(|(name, field)| NewColumn {
+            name: (*name).into(),
+            field: *field,
+        })
+        .collect();
+    state.apply(&Command::AddColumns {
+        database: "d".into(),
+        tables: vec![(table.into(), columns)],
+        all_or_none: true,
+    })
 }
 
 fn rejected(result: CommandResult) -> Vec<SchemaError> {
@@ -29,10 +55,21 @@ fn first_type_wins_and_columns_next_to_a_conflict_need_a_retry() {
     let mut state = ClusterState::default();
     assert_eq!(create(&mut state, "d"), CommandResult::Done);
     assert!(rejected(add(&mut state, "t", &[("v", Some(ColumnType::F64))])).is_empty());
-    let errors = rejected(add(&mut state, "t", &[("v", Some(ColumnType::I64)), ("w", Some(ColumnType::I64))]));
+    let errors = rejected(add(
+        &mut state,
+        "t",
+        &[("v", Some(ColumnType::I64)), ("w", Some(ColumnType::I64))],
+    ));
     assert_eq!(errors.len(), 1);
-    assert_eq!(errors[0].to_string(), "column 'v' of table 't' is type float, not integer");
-    let has_w = |state: &ClusterState| state.catalog.databases["d"].tables["t"].column("w").is_some();
+    assert_eq!(
+        errors[0].to_string(),
+        "column 'v' of table 't' is type float, not integer"
+    );
+    let has_w = |state: &ClusterState| {
+        state.catalog.databases["d"].tables["t"]
+            .column("w")
+            .is_some()
+    };
     assert!(!has_w(&state), "the line with the conflict is rejected");
     assert!(rejected(add(&mut state, "t", &[("w", Some(ColumnType::I64))])).is_empty());
     assert!(has_w(&state));
@@ -49,16 +86,31 @@ fn legacy_command_adds_columns_despite_a_conflict() {
     for command in Command::decode(&[b"\x01", &entry[..]].concat()).unwrap() {
         assert_eq!(rejected(state.apply(&command)).len(), 1);
     }
-    assert!(state.catalog.databases["d"].tables["t"].column("w").is_some());
+    assert!(
+        state.catalog.databases["d"].tables["t"]
+            .column("w")
+            .is_some()
+    );
 }
 
 #[test]
 fn adding_existing_columns_is_a_no_op() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
-    add(&mut state, "t", &[("device_id", None), ("v", Some(ColumnType::F64))]);
+    add(
+        &mut state,
+        "t",
+        &[("device_id", None), ("v", Some(ColumnType::F64))],
+    );
     let before = state.clone();
-    assert!(rejected(add(&mut state, "t", &[("device_id", None), ("v", Some(ColumnType::F64))])).is_empty());
+    assert!(
+        rejected(add(
+            &mut state,
+            "t",
+            &[("device_id", None), ("v", Some(ColumnType::F64))]
+        ))
+        .is_empty()
+    );
     assert_eq!(state, before);
 }
 
@@ -67,9 +119,20 @@ fn ids_are_never_reused() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
     add(&mut state, "t", &[("v", Some(ColumnType::F64))]);
-    let (database, table) = (state.catalog.databases["d"].id, state.catalog.databases["d"].tables["t"].id);
-    let dropped = state.apply(&Command::DropDatabase { name: "d".into(), request_id: 7 });
-    assert_eq!(dropped, CommandResult::Dropped { tables: vec![table] });
+    let (database, table) = (
+        state.catalog.databases["d"].id,
+        state.catalog.databases["d"].tables["t"].id,
+    );
+    let dropped = state.apply(&Command::DropDatabase {
+        name: "d".into(),
+        request_id: 7,
+    });
+    assert_eq!(
+        dropped,
+        CommandResult::Dropped {
+            tables: vec![table]
+        }
+    );
     create(&mut state, "d");
     add(&mut state, "t", &[("v", Some(ColumnType::F64))]);
     assert_ne!(state.catalog.databases["d"].id, database);
@@ -80,7 +143,10 @@ fn ids_are_never_reused() {
 fn table_without_valid_columns_is_not_created() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
-    assert_eq!(rejected(add(&mut state, "t", &[("time", Some(ColumnType::F64))])).len(), 1);
+    assert_eq!(
+        rejected(add(&mut state, "t", &[("time", Some(ColumnType::F64))])).len(),
+        1
+    );
     assert!(state.catalog.databases["d"].tables.is_empty());
 }
 
@@ -88,14 +154,37 @@ fn table_without_valid_columns_is_not_created() {
 fn invalid_and_reserved_names_are_rejected() {
     let mut state = ClusterState::default();
     for bad in ["system", "information_schema", "", "a\nb"] {
-        assert!(matches!(create(&mut state, bad), CommandResult::Schema(SchemaError::InvalidName { .. })), "{bad:?}");
+        assert!(
+            matches!(
+                create(&mut state, bad),
+                CommandResult::Schema(SchemaError::InvalidName { .. })
+            ),
+            "{bad:?}"
+        );
     }
-    let tag = Command::CreateDatabase { name: "d".into(), routing_tag: Some("time".into()), retention_ns: None };
+    let tag = Command::CreateDatabase {
+        name: "d".into(),
+        routing_tag: Some("time".into()),
+        retention_ns: None,
+    };
     assert!(matches!(state.apply(&tag), CommandResult::Schema(_)));
     create(&mut state, "d");
-    assert_eq!(rejected(add(&mut state, "a\u{1}b", &[("v", None)])).len(), 1);
-    assert_eq!(state.apply(&Command::DropDatabase { name: "none".into(), request_id: 8 }), CommandResult::DatabaseNotFound);
-    let drop = Command::DropTable { database: "d".into(), table: "none".into(), request_id: 9 };
+    assert_eq!(
+        rejected(add(&mut state, "a\u{1}b", &[("v", None)])).len(),
+        1
+    );
+    assert_eq!(
+        state.apply(&Command::DropDatabase {
+            name: "none".into(),
+            request_id: 8
+        }),
+        CommandResult::DatabaseNotFound
+    );
+    let drop = Command::DropTable {
+        database: "d".into(),
+        table: "none".into(),
+        request_id: 9,
+    };
     assert_eq!(state.apply(&drop), CommandResult::TableNotFound);
 }
 
@@ -103,13 +192,25 @@ fn invalid_and_reserved_names_are_rejected() {
 fn table_limit_is_enforced() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
-    let column = vec![NewColumn { name: "v".into(), field: Some(ColumnType::F64) }];
-    let tables = (0..=MAX_TABLES_PER_DATABASE).map(|i| (Arc::from(format!("t{i}")), column.clone())).collect();
-    let many = state.apply(&Command::AddColumns { database: "d".into(), tables, all_or_none: true });
+    let column = vec![NewColumn {
+        name: "v".into(),
+        field: Some(ColumnType::F64),
+    }];
+    let tables = (0..=MAX_TABLES_PER_DATABASE)
+        .map(|i| (Arc::from(format!("t{i}")), column.clone()))
+        .collect();
+    let many = state.apply(&Command::AddColumns {
+        database: "d".into(),
+        tables,
+        all_or_none: true,
+    });
     let rejected = rejected(many);
     assert_eq!(rejected.len(), 1);
     assert!(matches!(rejected[0], SchemaError::TooManyTables { .. }));
-    assert_eq!(state.catalog.databases["d"].tables.len(), MAX_TABLES_PER_DATABASE);
+    assert_eq!(
+        state.catalog.databases["d"].tables.len(),
+        MAX_TABLES_PER_DATABASE
+    );
 }
 
 #[test]
@@ -117,25 +218,49 @@ fn schema_size_limit_is_enforced() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
     for name in ["", &"\"".repeat(251)] {
-        let names: Vec<String> = (0..MAX_COLUMNS_PER_TABLE).map(|i| format!("{i:04}{name}")).collect();
-        let columns: Vec<(&str, Option<ColumnType>)> = names.iter().map(|name| (name.as_str(), None)).collect();
+        let names: Vec<String> = (0..MAX_COLUMNS_PER_TABLE)
+            .map(|i| format!("{i:04}{name}"))
+            .collect();
+        let columns: Vec<(&str, Option<ColumnType>)> =
+            names.iter().map(|name| (name.as_str(), None)).collect();
         assert_eq!(rejected(add(&mut state, &format!("t{name}"), &columns)), []);
         let json = serde_json::to_vec(&state.catalog).unwrap();
-        assert!(json.len() <= 2 * state.schema_bytes, "{} bytes count as {}", json.len(), state.schema_bytes);
+        assert!(
+            json.len() <= 2 * state.schema_bytes,
+            "{} bytes count as {}",
+            json.len(),
+            state.schema_bytes
+        );
     }
     let new: &[_] = &[("v", Some(ColumnType::F64))];
     // Pretend that other tables have used up the limit.
     state.schema_bytes += MAX_SCHEMA_BYTES;
     assert_eq!(
         rejected(add(&mut state, "new", new))[0].to_string(),
-        "the tables and columns of all databases would take more than 100663296 bytes (limit max_schema_bytes, fixed)"
+        "the tables and columns of all databases would take more than 100663296 bytes (limit \
+         max_schema_bytes, fixed)"
     );
-    assert_eq!(rejected(add(&mut state, "t", &[("0007", None)])), [], "the column already exists");
+    assert_eq!(
+        rejected(add(&mut state, "t", &[("0007", None)])),
+        [],
+        "the column already exists"
+    );
     state.schema_bytes -= MAX_SCHEMA_BYTES;
     assert_eq!(rejected(add(&mut state, "new", new)), []);
-    state.apply(&Command::DropTable { database: "d".into(), table: "t".into(), request_id: 1 });
-    assert_eq!(state.clone().after_load(), state, "the incremental size must equal the recomputed size");
-    state.apply(&Command::DropDatabase { name: "d".into(), request_id: 2 });
+    state.apply(&Command::DropTable {
+        database: "d".into(),
+        table: "t".into(),
+        request_id: 1,
+    });
+    assert_eq!(
+        state.clone().after_load(),
+        state,
+        "the incremental size must equal the recomputed size"
+    );
+    state.apply(&Command::DropDatabase {
+        name: "d".into(),
+        request_id: 2,
+    });
     assert_eq!(state.schema_bytes, 0);
 }
 
@@ -145,10 +270,18 @@ fn database_limit_is_enforced() {
     for i in 0..MAX_DATABASES {
         assert_eq!(create(&mut state, &format!("d{i}")), CommandResult::Done);
     }
-    let CommandResult::Schema(error) = create(&mut state, "one more") else { panic!("one more") };
-    assert_eq!(error.to_string(), "there would be more than 10000 databases (limit max_databases, fixed)");
+    let CommandResult::Schema(error) = create(&mut state, "one more") else {
+        panic!("one more")
+    };
+    assert_eq!(
+        error.to_string(),
+        "there would be more than 10000 databases (limit max_databases, fixed)"
+    );
     assert_eq!(create(&mut state, "d7"), CommandResult::Done);
-    state.apply(&Command::DropDatabase { name: "d7".into(), request_id: 1 });
+    state.apply(&Command::DropDatabase {
+        name: "d7".into(),
+        request_id: 1,
+    });
     assert_eq!(create(&mut state, "one more"), CommandResult::Done);
 }
 
@@ -157,10 +290,20 @@ fn table_lookup_by_id_is_current_after_every_command() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
     let v: &[_] = &[("v", Some(ColumnType::F64))];
-    let names = |state: &ClusterState| [1, 2, 3].map(|id| state.catalog.table(TableId(id)).map(|(_, table)| table.name.to_string()));
+    let names = |state: &ClusterState| {
+        [1, 2, 3].map(|id| {
+            state
+                .catalog
+                .table(TableId(id))
+                .map(|(_, table)| table.name.to_string())
+        })
+    };
     let expect = |state: &ClusterState, expected: [Option<&str>; 3]| {
         let saved = serde_json::to_vec(&state.catalog).unwrap();
-        let decoded = ClusterState { catalog: serde_json::from_slice(&saved).unwrap(), ..state.clone() };
+        let decoded = ClusterState {
+            catalog: serde_json::from_slice(&saved).unwrap(),
+            ..state.clone()
+        };
         for state in [state, &state.clone(), &decoded] {
             assert_eq!(names(state), expected.map(|name| name.map(str::to_owned)));
         }
@@ -169,10 +312,17 @@ fn table_lookup_by_id_is_current_after_every_command() {
     expect(&state, [Some("a"), None, None]);
     add(&mut state, "b", v);
     expect(&state, [Some("a"), Some("b"), None]);
-    state.apply(&Command::DropTable { database: "d".into(), table: "a".into(), request_id: 1 });
+    state.apply(&Command::DropTable {
+        database: "d".into(),
+        table: "a".into(),
+        request_id: 1,
+    });
     add(&mut state, "a", v);
     expect(&state, [None, Some("b"), Some("a")]);
-    state.apply(&Command::DropDatabase { name: "d".into(), request_id: 2 });
+    state.apply(&Command::DropDatabase {
+        name: "d".into(),
+        request_id: 2,
+    });
     expect(&state, [None, None, None]);
 }
 
@@ -180,8 +330,17 @@ fn table_lookup_by_id_is_current_after_every_command() {
 fn a_routing_tag_cannot_change() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
-    let other = Command::CreateDatabase { name: "d".into(), routing_tag: Some("host".into()), retention_ns: None };
-    assert_eq!(state.apply(&other), CommandResult::DatabaseExists { routing_tag: DEFAULT_ROUTING_TAG.into() });
+    let other = Command::CreateDatabase {
+        name: "d".into(),
+        routing_tag: Some("host".into()),
+        retention_ns: None,
+    };
+    assert_eq!(
+        state.apply(&other),
+        CommandResult::DatabaseExists {
+            routing_tag: DEFAULT_ROUTING_TAG.into()
+        }
+    );
     assert_eq!(create(&mut state, "d"), CommandResult::Done);
 }
 
@@ -191,37 +350,69 @@ fn retention_cutoff_is_monotonic_and_dropped_with_its_database() {
     create(&mut state, "d");
     let id = state.catalog.databases["d"].id;
     for (cutoff, expected) in [(10, 10), (5, 10), (20, 20)] {
-        state.apply(&Command::AdvanceCutoff { database: id, cutoff: Timestamp(cutoff) });
+        state.apply(&Command::AdvanceCutoff {
+            database: id,
+            cutoff: Timestamp(cutoff),
+        });
         assert_eq!(state.cutoffs[&id], Timestamp(expected));
     }
-    state.apply(&Command::DropDatabase { name: "d".into(), request_id: 7 });
+    state.apply(&Command::DropDatabase {
+        name: "d".into(),
+        request_id: 7,
+    });
     assert!(state.cutoffs.is_empty());
 }
 
 fn token(name: &str, permission: Permission) -> Token {
     let token = Token::admin(name, TokenHash::from_secret(name), Timestamp(1));
-    Token { permissions: vec![permission], ..token }
+    Token {
+        permissions: vec![permission],
+        ..token
+    }
 }
 
 #[test]
 fn last_admin_token_is_protected_and_token_count_is_limited() {
     let mut state = ClusterState::default();
-    let create = |state: &mut ClusterState, token: &Token| state.apply(&Command::CreateToken { token: token.clone() });
-    let revoke = |state: &mut ClusterState, name: &str| state.apply(&Command::RevokeToken { name: name.into() });
-    let (root, device) = (token("root", Permission::Admin), token("device", Permission::Write));
+    let create = |state: &mut ClusterState, token: &Token| {
+        state.apply(&Command::CreateToken {
+            token: token.clone(),
+        })
+    };
+    let revoke = |state: &mut ClusterState, name: &str| {
+        state.apply(&Command::RevokeToken { name: name.into() })
+    };
+    let (root, device) = (
+        token("root", Permission::Admin),
+        token("device", Permission::Write),
+    );
     assert_eq!(create(&mut state, &root), CommandResult::Done);
     assert_eq!(create(&mut state, &device), CommandResult::Done);
     assert_eq!(create(&mut state, &device), CommandResult::Done);
-    assert_eq!(create(&mut state, &token("root", Permission::Read)), CommandResult::TokenExists);
+    assert_eq!(
+        create(&mut state, &token("root", Permission::Read)),
+        CommandResult::TokenExists
+    );
     assert_eq!(revoke(&mut state, "root"), CommandResult::LastAdminToken);
     assert_eq!(revoke(&mut state, "device"), CommandResult::Done);
     assert_eq!(revoke(&mut state, "device"), CommandResult::Done);
     assert_eq!(revoke(&mut state, "root"), CommandResult::LastAdminToken);
-    let replacement = Token { hash: TokenHash::from_secret("new"), ..root };
-    assert_eq!(state.apply(&Command::ResetToken { token: replacement.clone() }), CommandResult::Done);
+    let replacement = Token {
+        hash: TokenHash::from_secret("new"),
+        ..root
+    };
+    assert_eq!(
+        state.apply(&Command::ResetToken {
+            token: replacement.clone()
+        }),
+        CommandResult::Done
+    );
     assert_eq!(*state.tokens["root"], replacement);
     for index in state.tokens.len()..MAX_TOKENS {
-        assert_eq!(create(&mut state, &token(&index.to_string(), Permission::Read)), CommandResult::Done);
+        assert_eq!(
+            create(&mut state, &token(&index.to_string(), Permission::Read)),
+            CommandResult::Done
+        );
     }
     assert_eq!(create(&mut state, &device), CommandResult::TooManyTokens);
 }
@@ -230,7 +421,10 @@ fn last_admin_token_is_protected_and_token_count_is_limited() {
 fn snapshot_without_tokens_decodes() {
     let mut saved = serde_json::to_value(ClusterState::default()).unwrap();
     saved.as_object_mut().unwrap().remove("tokens");
-    assert_eq!(serde_json::from_value::<ClusterState>(saved).unwrap(), ClusterState::default());
+    assert_eq!(
+        serde_json::from_value::<ClusterState>(saved).unwrap(),
+        ClusterState::default()
+    );
 }
 
 #[test]
@@ -240,24 +434,45 @@ fn second_concurrent_drain_fails_its_precondition() {
         state.apply(&Command::Register(NodeInfo::for_test(id)));
     }
     let mut drain = |node, expected_draining: &[NodeId]| {
-        state.apply(&Command::SetNodeState { node, state: NodeState::Draining, expected_draining: Some(expected_draining.to_vec()) })
+        state.apply(&Command::SetNodeState {
+            node,
+            state: NodeState::Draining,
+            expected_draining: Some(expected_draining.to_vec()),
+        })
     };
     let [a, b] = [NodeId(1), NodeId(2)];
     assert_eq!(
         [drain(a, &[]), drain(a, &[]), drain(b, &[]), drain(b, &[a])],
-        [CommandResult::Done, CommandResult::Done, CommandResult::PreconditionFailed, CommandResult::Done]
+        [
+            CommandResult::Done,
+            CommandResult::Done,
+            CommandResult::PreconditionFailed,
+            CommandResult::Done
+        ]
     );
 }
 
 #[test]
 fn removed_node_cannot_register_again() {
-    let node = |id, name: &str| NodeInfo { name: name.to_owned(), ..NodeInfo::for_test(id) };
+    let node = |id, name: &str| NodeInfo {
+        name: name.to_owned(),
+        ..NodeInfo::for_test(id)
+    };
     let mut state = ClusterState::default();
     state.apply(&Command::Register(node(1, "a")));
     state.apply(&Command::Register(node(2, "a")));
     assert!(state.nodes[&NodeId(1)].is_removed);
-    assert_eq!(state.apply(&Command::Register(node(1, "a"))), CommandResult::PreconditionFailed);
-    assert_eq!((state.nodes[&NodeId(2)].state, state.nodes[&NodeId(2)].is_removed), (NodeState::Active, false));
+    assert_eq!(
+        state.apply(&Command::Register(node(1, "a"))),
+        CommandResult::PreconditionFailed
+    );
+    assert_eq!(
+        (
+            state.nodes[&NodeId(2)].state,
+            state.nodes[&NodeId(2)].is_removed
+        ),
+        (NodeState::Active, false)
+    );
 }
 
 #[test]
@@ -276,26 +491,72 @@ fn shard_map_changes_when_the_split_completes() {
     state.apply(&bootstrap(1, 2));
     let range = state.shards.as_ref().unwrap().ranges[1].clone();
     let at = range.start + 10;
-    let split = |at, version| Command::StartSplit { shard: ShardId(1), at, version: Epoch(version), requested_at: Timestamp(5) };
+    let split = |at, version| Command::StartSplit {
+        shard: ShardId(1),
+        at,
+        version: Epoch(version),
+        requested_at: Timestamp(5),
+    };
     for invalid in [split(range.start, 1), split(at, 2)] {
         assert_eq!(state.apply(&invalid), CommandResult::PreconditionFailed);
     }
-    assert_eq!(state.apply(&split(at, 1)), CommandResult::SplitStarted { child: ShardId(2) });
-    assert_eq!(state.apply(&split(at, 1)), CommandResult::SplitStarted { child: ShardId(2) }, "a retry after a lost response");
-    assert_eq!(state.apply(&split(at + 1, 1)), CommandResult::PreconditionFailed, "only one split at a time");
+    assert_eq!(
+        state.apply(&split(at, 1)),
+        CommandResult::SplitStarted { child: ShardId(2) }
+    );
+    assert_eq!(
+        state.apply(&split(at, 1)),
+        CommandResult::SplitStarted { child: ShardId(2) },
+        "a retry after a lost response"
+    );
+    assert_eq!(
+        state.apply(&split(at + 1, 1)),
+        CommandResult::PreconditionFailed,
+        "only one split at a time"
+    );
     assert_eq!(state.shards.as_ref().unwrap().ranges.len(), 2);
-    let complete = Command::CompleteSplit { shard: ShardId(1), child: ShardId(2), at: Timestamp(9) };
-    assert_eq!((state.apply(&complete), state.apply(&complete)), (CommandResult::Done, CommandResult::Done));
+    let complete = Command::CompleteSplit {
+        shard: ShardId(1),
+        child: ShardId(2),
+        at: Timestamp(9),
+    };
+    assert_eq!(
+        (state.apply(&complete), state.apply(&complete)),
+        (CommandResult::Done, CommandResult::Done)
+    );
     let map = state.shards.as_ref().unwrap();
-    assert_eq!((map.range_of(at).shard, map.range_of(at - 1).shard, map.ranges.len()), (ShardId(2), ShardId(1), 3));
-    assert_eq!(state.placements[&ShardId(2)].split_from, Some((ShardId(1), Epoch(2))));
+    assert_eq!(
+        (
+            map.range_of(at).shard,
+            map.range_of(at - 1).shard,
+            map.ranges.len()
+        ),
+        (ShardId(2), ShardId(1), 3)
+    );
+    assert_eq!(
+        state.placements[&ShardId(2)].split_from,
+        Some((ShardId(1), Epoch(2)))
+    );
     let operation = &state.operations.operations()[0];
     assert_eq!(
-        (operation.kind, operation.state, operation.child, operation.finished),
-        (OperationKind::Split, OperationState::Done, Some(ShardId(2)), Some(Timestamp(9)))
+        (
+            operation.kind,
+            operation.state,
+            operation.child,
+            operation.finished
+        ),
+        (
+            OperationKind::Split,
+            OperationState::Done,
+            Some(ShardId(2)),
+            Some(Timestamp(9))
+        )
     );
     let json = serde_json::to_vec(&state).unwrap();
-    assert_eq!(serde_json::from_slice::<ClusterState>(&json).unwrap(), state);
+    assert_eq!(
+        serde_json::from_slice::<ClusterState>(&json).unwrap(),
+        state
+    );
 }
 
 #[test]
@@ -303,17 +564,37 @@ fn commands_and_state_round_trip() {
     let mut state = ClusterState::default();
     let commands = vec![
         bootstrap(u128::MAX, 3),
-        Command::CreateDatabase { name: "d".into(), routing_tag: Some("host".into()), retention_ns: Some(5) },
+        Command::CreateDatabase {
+            name: "d".into(),
+            routing_tag: Some("host".into()),
+            retention_ns: Some(5),
+        },
         Command::AddColumns {
             database: "d".into(),
-            tables: vec![("t".into(), vec![NewColumn { name: "host".into(), field: None }])],
+            tables: vec![(
+                "t".into(),
+                vec![NewColumn {
+                    name: "host".into(),
+                    field: None,
+                }],
+            )],
             all_or_none: true,
         },
-        Command::SetRetention { database: "d".into(), retention_ns: None },
-        Command::AdvanceCutoff { database: DatabaseId(1), cutoff: Timestamp(-4) },
+        Command::SetRetention {
+            database: "d".into(),
+            retention_ns: None,
+        },
+        Command::AdvanceCutoff {
+            database: DatabaseId(1),
+            cutoff: Timestamp(-4),
+        },
         Command::RecordTime { now: Timestamp(7) },
-        Command::CreateToken { token: token("root", Permission::Admin) },
-        Command::RevokeToken { name: "none".into() },
+        Command::CreateToken {
+            token: token("root", Permission::Admin),
+        },
+        Command::RevokeToken {
+            name: "none".into(),
+        },
     ];
     let decoded = Command::decode(&Command::encode(&commands)).unwrap();
     assert_eq!(decoded, commands);
@@ -321,7 +602,12 @@ fn commands_and_state_round_trip() {
         state.apply(c);
     });
     let json = serde_json::to_vec(&state).unwrap();
-    assert_eq!(serde_json::from_slice::<ClusterState>(&json).unwrap().after_load(), state);
+    assert_eq!(
+        serde_json::from_slice::<ClusterState>(&json)
+            .unwrap()
+            .after_load(),
+        state
+    );
     assert!(Command::decode(b"\x02[]").is_err());
 }
 
@@ -329,9 +615,21 @@ fn commands_and_state_round_trip() {
 fn ids_lost_in_recovery_are_never_reused() {
     let ids = |state: &ClusterState| {
         let databases = state.catalog.databases.values();
-        let columns = |table: &TableSchema| table.columns().iter().map(|column| (table.id, column.id)).collect::<Vec<_>>();
-        let tables: Vec<_> = databases.clone().flat_map(|d| d.tables.values().map(|table| table.id)).collect();
-        let columns: Vec<_> = databases.clone().flat_map(|d| d.tables.values().flat_map(|table| columns(table))).collect();
+        let columns = |table: &TableSchema| {
+            table
+                .columns()
+                .iter()
+                .map(|column| (table.id, column.id))
+                .collect::<Vec<_>>()
+        };
+        let tables: Vec<_> = databases
+            .clone()
+            .flat_map(|d| d.tables.values().map(|table| table.id))
+            .collect();
+        let columns: Vec<_> = databases
+            .clone()
+            .flat_map(|d| d.tables.values().flat_map(|table| columns(table)))
+            .collect();
         (databases.map(|d| d.id).collect::<Vec<_>>(), tables, columns)
     };
     let field: &[_] = &[("v", Some(ColumnType::F64))];
@@ -339,7 +637,12 @@ fn ids_lost_in_recovery_are_never_reused() {
         create(state, name);
         add(state, name, field);
         add(state, "t", &[(name, Some(ColumnType::I64))]);
-        state.apply(&Command::StartSplit { shard: ShardId(0), at: 1 << 40, version: Epoch(1), requested_at: Timestamp(1) })
+        state.apply(&Command::StartSplit {
+            shard: ShardId(0),
+            at: 1 << 40,
+            version: Epoch(1),
+            requested_at: Timestamp(1),
+        })
     };
     let mut state = ClusterState::default();
     state.apply(&bootstrap(1, 2));
@@ -347,19 +650,44 @@ fn ids_lost_in_recovery_are_never_reused() {
     add(&mut state, "t", field);
     let before = ids(&state);
     let mut lost = state.clone();
-    let CommandResult::SplitStarted { child: lost_child } = grow(&mut lost, "lost") else { panic!("the split must start") };
+    let CommandResult::SplitStarted { child: lost_child } = grow(&mut lost, "lost") else {
+        panic!("the split must start")
+    };
     let latest_lost_version = lost.catalog.databases["d"].tables["t"].version;
 
     state.prepare_recovery(&[]);
     assert_eq!(ids(&state), before, "existing ids are unchanged");
-    assert!(state.catalog.databases["d"].tables["t"].version >= latest_lost_version, "rows with lost columns can be read and flushed");
-    assert!(state.catalog.is_dropped(TableId(before.1[0].0 + 1)), "rows of lost tables are dropped");
-    let CommandResult::SplitStarted { child } = grow(&mut state, "new") else { panic!("the split must start") };
+    assert!(
+        state.catalog.databases["d"].tables["t"].version >= latest_lost_version,
+        "rows with lost columns can be read and flushed"
+    );
+    assert!(
+        state.catalog.is_dropped(TableId(before.1[0].0 + 1)),
+        "rows of lost tables are dropped"
+    );
+    let CommandResult::SplitStarted { child } = grow(&mut state, "new") else {
+        panic!("the split must start")
+    };
     assert_ne!(child, lost_child);
     let (new, lost) = (ids(&state), ids(&lost));
-    assert!(new.0.iter().filter(|id| !before.0.contains(id)).all(|id| !lost.0.contains(id)));
-    assert!(new.1.iter().filter(|id| !before.1.contains(id)).all(|id| !lost.1.contains(id)));
-    assert!(new.2.iter().filter(|id| !before.2.contains(id)).all(|id| !lost.2.contains(id)));
+    assert!(
+        new.0
+            .iter()
+            .filter(|id| !before.0.contains(id))
+            .all(|id| !lost.0.contains(id))
+    );
+    assert!(
+        new.1
+            .iter()
+            .filter(|id| !before.1.contains(id))
+            .all(|id| !lost.1.contains(id))
+    );
+    assert!(
+        new.2
+            .iter()
+            .filter(|id| !before.2.contains(id))
+            .all(|id| !lost.2.contains(id))
+    );
 }
 
 #[test]
@@ -374,10 +702,24 @@ fn lost_split_is_restored_once_with_its_original_id() {
         version: Epoch(version),
         requested_at: Timestamp(1),
     };
-    assert_eq!(state.apply(&restore(1, 2)), CommandResult::PreconditionFailed, "the range version does not match");
-    assert_eq!(state.apply(&restore(1, 1)), CommandResult::SplitStarted { child: ShardId(1) });
+    assert_eq!(
+        state.apply(&restore(1, 2)),
+        CommandResult::PreconditionFailed,
+        "the range version does not match"
+    );
+    assert_eq!(
+        state.apply(&restore(1, 1)),
+        CommandResult::SplitStarted { child: ShardId(1) }
+    );
     assert_eq!(state.apply(&restore(1, 1)), CommandResult::Done);
-    state.apply(&Command::CompleteSplit { shard: ShardId(0), child: ShardId(1), at: Timestamp(2) });
+    state.apply(&Command::CompleteSplit {
+        shard: ShardId(0),
+        child: ShardId(1),
+        at: Timestamp(2),
+    });
     assert_eq!(state.apply(&restore(1, 1)), CommandResult::Done);
-    assert_eq!(state.shards.as_ref().unwrap().range_of(1 << 40).shard, ShardId(1));
+    assert_eq!(
+        state.shards.as_ref().unwrap().range_of(1 << 40).shard,
+        ShardId(1)
+    );
 }

@@ -29,13 +29,21 @@ pub(super) struct DistinctSumAccumulator {
 
 impl DistinctSumAccumulator {
     pub(super) fn new(data_type: &DataType) -> DistinctSumAccumulator {
-        DistinctSumAccumulator { data_type: data_type.clone(), counts: HashMap::new(), sum: 0 }
+        DistinctSumAccumulator {
+            data_type: data_type.clone(),
+            counts: HashMap::new(),
+            sum: 0,
+        }
     }
 }
 
 impl Accumulator for DistinctSumAccumulator {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        for value in cast(&values[0], &DataType::Int64)?.as_primitive::<Int64Type>().iter().flatten() {
+        for value in cast(&values[0], &DataType::Int64)?
+            .as_primitive::<Int64Type>()
+            .iter()
+            .flatten()
+        {
             *self.counts.entry(value).or_insert_with(|| {
                 self.sum += i128::from(value);
                 0
@@ -45,8 +53,14 @@ impl Accumulator for DistinctSumAccumulator {
     }
 
     fn retract_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        for value in cast(&values[0], &DataType::Int64)?.as_primitive::<Int64Type>().iter().flatten() {
-            let Entry::Occupied(mut count) = self.counts.entry(value) else { continue };
+        for value in cast(&values[0], &DataType::Int64)?
+            .as_primitive::<Int64Type>()
+            .iter()
+            .flatten()
+        {
+            let Entry::Occupied(mut count) = self.counts.entry(value) else {
+                continue;
+            };
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
@@ -63,19 +77,30 @@ impl Accumulator for DistinctSumAccumulator {
     /// Returns the distinct values as a list, which is the state format of DataFusion's
     /// accumulator.
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
-        let values = cast(&Int64Array::from_iter_values(self.counts.keys().copied()), &self.data_type)?;
-        Ok(vec![SingleRowListArrayBuilder::new(values).build_list_scalar()])
+        let values = cast(
+            &Int64Array::from_iter_values(self.counts.keys().copied()),
+            &self.data_type,
+        )?;
+        Ok(vec![
+            SingleRowListArrayBuilder::new(values).build_list_scalar(),
+        ])
     }
 
     fn merge_batch(&mut self, states: &[ArrayRef]) -> Result<()> {
-        states[0].as_list::<i32>().iter().flatten().try_for_each(|values| self.update_batch(&[values]))
+        states[0]
+            .as_list::<i32>()
+            .iter()
+            .flatten()
+            .try_for_each(|values| self.update_batch(&[values]))
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
         match i64::try_from(self.sum) {
-            Ok(sum) => ScalarValue::Int64(Some(sum).filter(|_| !self.counts.is_empty())).cast_to(&self.data_type),
+            Ok(sum) => ScalarValue::Int64(Some(sum).filter(|_| !self.counts.is_empty()))
+                .cast_to(&self.data_type),
             Err(_) => exec_err!(
-                "integer overflow: the sum {} of the distinct values does not fit in 64 bits; sum smaller values, for example in a larger unit",
+                "integer overflow: the sum {} of the distinct values does not fit in 64 bits; \
+                 sum smaller values, for example in a larger unit",
                 self.sum
             ),
         }

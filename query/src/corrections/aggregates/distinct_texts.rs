@@ -12,7 +12,9 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{ArrayRef, AsArray, BooleanArray, Int64Array, LargeBinaryArray, ListArray};
+use datafusion::arrow::array::{
+    ArrayRef, AsArray, BooleanArray, Int64Array, LargeBinaryArray, ListArray,
+};
 use datafusion::arrow::buffer::OffsetBuffer;
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
@@ -21,15 +23,19 @@ use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
 use datafusion::logical_expr::{
-    Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, EmitTo, GroupsAccumulator, ReversedUDAF, SetMonotonicity, Signature,
-    StatisticsArgs,
+    Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, EmitTo, GroupsAccumulator,
+    ReversedUDAF, SetMonotonicity, Signature, StatisticsArgs,
 };
 use hashbrown::HashSet;
 
 /// Replaces DataFusion's `count`.
 pub(crate) fn register(session: &mut SessionState) {
-    let inner = session.udaf("count").expect("built-in function should be registered");
-    session.register_udaf(Arc::new(AggregateUDF::new_from_impl(CountUdaf(inner)))).expect("registering a function cannot fail");
+    let inner = session
+        .udaf("count")
+        .expect("built-in function should be registered");
+    session
+        .register_udaf(Arc::new(AggregateUDF::new_from_impl(CountUdaf(inner))))
+        .expect("registering a function cannot fail");
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -38,12 +44,17 @@ struct CountUdaf(Arc<AggregateUDF>);
 /// Returns the value type of a distinct count over strings or binary values, or `None` for any
 /// other count.
 fn distinct_string_type<'a>(args: &AccumulatorArgs<'a>) -> Option<&'a DataType> {
-    let [field] = args.expr_fields else { return None };
+    let [field] = args.expr_fields else {
+        return None;
+    };
     let data_type = match field.data_type() {
         DataType::Dictionary(_, values) => values.as_ref(),
         data_type => data_type,
     };
-    let is_bytes = matches!(data_type, DataType::Binary | DataType::LargeBinary | DataType::BinaryView);
+    let is_bytes = matches!(
+        data_type,
+        DataType::Binary | DataType::LargeBinary | DataType::BinaryView
+    );
     (args.is_distinct && (data_type.is_string() || is_bytes)).then_some(data_type)
 }
 
@@ -67,14 +78,19 @@ impl AggregateUDFImpl for CountUdaf {
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
         match distinct_string_type(&args) {
             // A window function creates one accumulator per partition.
-            Some(data_type) => {
-                Ok(Box::new(DistinctStringAccumulator { data_type: data_type.clone(), sets: vec![StringSet::new()], bytes: 0 }))
-            }
+            Some(data_type) => Ok(Box::new(DistinctStringAccumulator {
+                data_type: data_type.clone(),
+                sets: vec![StringSet::new()],
+                bytes: 0,
+            })),
             None => self.0.inner().accumulator(args),
         }
     }
 
-    fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
+    fn create_sliding_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn Accumulator>> {
         self.0.inner().create_sliding_accumulator(args)
     }
 
@@ -82,9 +98,16 @@ impl AggregateUDFImpl for CountUdaf {
         distinct_string_type(&args).is_some() || self.0.inner().groups_accumulator_supported(args)
     }
 
-    fn create_groups_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn GroupsAccumulator>> {
+    fn create_groups_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn GroupsAccumulator>> {
         match distinct_string_type(&args) {
-            Some(data_type) => Ok(Box::new(DistinctStringAccumulator { data_type: data_type.clone(), sets: Vec::new(), bytes: 0 })),
+            Some(data_type) => Ok(Box::new(DistinctStringAccumulator {
+                data_type: data_type.clone(),
+                sets: Vec::new(),
+                bytes: 0,
+            })),
             None => self.0.inner().create_groups_accumulator(args),
         }
     }
@@ -137,23 +160,43 @@ impl DistinctStringAccumulator {
 
     fn take_groups(&mut self, emit_to: EmitTo) -> Vec<StringSet> {
         let emitted = emit_to.take_needed(&mut self.sets);
-        self.bytes -= emitted.iter().map(|set| set.allocation_size() + set.iter().map(|string| string.len()).sum::<usize>()).sum::<usize>();
+        self.bytes -= emitted
+            .iter()
+            .map(|set| set.allocation_size() + set.iter().map(|string| string.len()).sum::<usize>())
+            .sum::<usize>();
         emitted
     }
 
     /// Builds a list array from the concatenated strings and the length of each list.
-    fn build_lists<'a>(&self, strings: impl Iterator<Item = &'a [u8]>, lengths: impl Iterator<Item = usize>) -> Result<Vec<ArrayRef>> {
-        let strings = cast(&strings.map(Some).collect::<LargeBinaryArray>(), &self.data_type)?;
+    fn build_lists<'a>(
+        &self,
+        strings: impl Iterator<Item = &'a [u8]>,
+        lengths: impl Iterator<Item = usize>,
+    ) -> Result<Vec<ArrayRef>> {
+        let strings = cast(
+            &strings.map(Some).collect::<LargeBinaryArray>(),
+            &self.data_type,
+        )?;
         let item = Arc::new(Field::new_list_field(self.data_type.clone(), true));
-        Ok(vec![Arc::new(ListArray::try_new(item, OffsetBuffer::from_lengths(lengths), strings, None)?)])
+        Ok(vec![Arc::new(ListArray::try_new(
+            item,
+            OffsetBuffer::from_lengths(lengths),
+            strings,
+            None,
+        )?)])
     }
 }
 
 /// Yields the string of each row, or `None` if it is NULL or the row is filtered out.
-fn filtered_strings<'a>(strings: &'a ArrayRef, filter: Option<&'a BooleanArray>) -> impl Iterator<Item = Option<&'a [u8]>> {
+fn filtered_strings<'a>(
+    strings: &'a ArrayRef,
+    filter: Option<&'a BooleanArray>,
+) -> impl Iterator<Item = Option<&'a [u8]>> {
     let mut mask = filter.map(BooleanArray::iter);
     strings.as_binary::<i64>().iter().map(move |string| {
-        let is_selected = mask.as_mut().is_none_or(|is_selected| is_selected.next() == Some(Some(true)));
+        let is_selected = mask
+            .as_mut()
+            .is_none_or(|is_selected| is_selected.next() == Some(Some(true)));
         string.filter(|_| is_selected)
     })
 }
@@ -169,31 +212,49 @@ impl GroupsAccumulator for DistinctStringAccumulator {
         self.sets.resize_with(num_groups, StringSet::new);
         let strings = cast(&values[0], &DataType::LargeBinary)?;
         for (string, group) in filtered_strings(&strings, filter).zip(group_indices) {
-            string.into_iter().for_each(|string| self.insert(*group, string));
+            string
+                .into_iter()
+                .for_each(|string| self.insert(*group, string));
         }
         Ok(())
     }
 
-    fn merge_batch(&mut self, states: &[ArrayRef], group_indices: &[usize], num_groups: usize) -> Result<()> {
+    fn merge_batch(
+        &mut self,
+        states: &[ArrayRef],
+        group_indices: &[usize],
+        num_groups: usize,
+    ) -> Result<()> {
         self.sets.resize_with(num_groups, StringSet::new);
         for (list, group) in states[0].as_list::<i32>().iter().zip(group_indices) {
             let Some(list) = list else { continue };
             let strings = cast(&list, &DataType::LargeBinary)?;
-            filtered_strings(&strings, None).flatten().for_each(|string| self.insert(*group, string));
+            filtered_strings(&strings, None)
+                .flatten()
+                .for_each(|string| self.insert(*group, string));
         }
         Ok(())
     }
 
     fn evaluate(&mut self, emit_to: EmitTo) -> Result<ArrayRef> {
-        Ok(Arc::new(Int64Array::from_iter_values(self.take_groups(emit_to).iter().map(|set| set.len() as i64))))
+        Ok(Arc::new(Int64Array::from_iter_values(
+            self.take_groups(emit_to).iter().map(|set| set.len() as i64),
+        )))
     }
 
     fn state(&mut self, emit_to: EmitTo) -> Result<Vec<ArrayRef>> {
         let sets = self.take_groups(emit_to);
-        self.build_lists(sets.iter().flatten().map(AsRef::as_ref), sets.iter().map(StringSet::len))
+        self.build_lists(
+            sets.iter().flatten().map(AsRef::as_ref),
+            sets.iter().map(StringSet::len),
+        )
     }
 
-    fn convert_to_state(&self, values: &[ArrayRef], filter: Option<&BooleanArray>) -> Result<Vec<ArrayRef>> {
+    fn convert_to_state(
+        &self,
+        values: &[ArrayRef],
+        filter: Option<&BooleanArray>,
+    ) -> Result<Vec<ArrayRef>> {
         let strings = cast(&values[0], &DataType::LargeBinary)?;
         self.build_lists(
             filtered_strings(&strings, filter).flatten(),
@@ -221,7 +282,10 @@ impl Accumulator for DistinctStringAccumulator {
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
-        let list = self.build_lists(self.sets[0].iter().map(AsRef::as_ref), std::iter::once(self.sets[0].len()))?;
+        let list = self.build_lists(
+            self.sets[0].iter().map(AsRef::as_ref),
+            std::iter::once(self.sets[0].len()),
+        )?;
         Ok(vec![ScalarValue::List(Arc::new(list[0].as_list().clone()))])
     }
 
@@ -235,23 +299,66 @@ mod tests {
     use datafusion::arrow::array::{AsArray, StringArray};
     use datafusion::arrow::datatypes::Int64Type;
 
-    use super::{BooleanArray, DataType, DistinctStringAccumulator, EmitTo, GroupsAccumulator, cast};
+    use super::{
+        BooleanArray, DataType, DistinctStringAccumulator, EmitTo, GroupsAccumulator, cast,
+    };
 
     #[test]
     fn counts_every_string_type_on_every_path_and_releases_memory() {
         use DataType::{Binary, BinaryView, LargeBinary, LargeUtf8, Utf8, Utf8View};
-        let strings = StringArray::from(vec![Some("a"), Some(""), Some("a"), None, Some("more than twelve bytes"), Some("b"), Some("c")]);
-        let mask = BooleanArray::from(vec![Some(true), Some(true), Some(true), Some(true), Some(true), Some(false), None]);
+        let strings = StringArray::from(vec![
+            Some("a"),
+            Some(""),
+            Some("a"),
+            None,
+            Some("more than twelve bytes"),
+            Some("b"),
+            Some("c"),
+        ]);
+        let mask = BooleanArray::from(vec![
+            Some(true),
+            Some(true),
+            Some(true),
+            Some(true),
+            Some(true),
+            Some(false),
+            None,
+        ]);
         let group_indices = [0, 0, 0, 1, 2, 2, 2];
         for data_type in [Utf8, LargeUtf8, Utf8View, Binary, LargeBinary, BinaryView] {
-            let sets = || DistinctStringAccumulator { data_type: data_type.clone(), sets: Vec::new(), bytes: 0 };
-            let (values, mut partial, mut merged) = ([cast(&strings, &data_type).unwrap()], sets(), sets());
-            partial.update_batch(&values, &group_indices, Some(&mask), 3).unwrap();
+            let sets = || DistinctStringAccumulator {
+                data_type: data_type.clone(),
+                sets: Vec::new(),
+                bytes: 0,
+            };
+            let (values, mut partial, mut merged) =
+                ([cast(&strings, &data_type).unwrap()], sets(), sets());
+            partial
+                .update_batch(&values, &group_indices, Some(&mask), 3)
+                .unwrap();
             assert!((23..1_000).contains(&partial.size()), "{}", partial.size());
-            merged.merge_batch(&partial.state(EmitTo::First(1)).unwrap(), &[0], 1).unwrap();
-            merged.merge_batch(&partial.state(EmitTo::All).unwrap(), &[1, 2], 3).unwrap();
-            merged.merge_batch(&partial.convert_to_state(&values, Some(&mask)).unwrap(), &group_indices.map(|group| group + 3), 6).unwrap();
-            assert_eq!(merged.evaluate(EmitTo::All).unwrap().as_primitive::<Int64Type>().values(), &[2, 0, 1, 2, 0, 1], "{data_type}");
+            merged
+                .merge_batch(&partial.state(EmitTo::First(1)).unwrap(), &[0], 1)
+                .unwrap();
+            merged
+                .merge_batch(&partial.state(EmitTo::All).unwrap(), &[1, 2], 3)
+                .unwrap();
+            merged
+                .merge_batch(
+                    &partial.convert_to_state(&values, Some(&mask)).unwrap(),
+                    &group_indices.map(|group| group + 3),
+                    6,
+                )
+                .unwrap();
+            assert_eq!(
+                merged
+                    .evaluate(EmitTo::All)
+                    .unwrap()
+                    .as_primitive::<Int64Type>()
+                    .values(),
+                &[2, 0, 1, 2, 0, 1],
+                "{data_type}"
+            );
             assert_eq!((partial.bytes, merged.bytes), (0, 0));
         }
     }

@@ -19,7 +19,10 @@ use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
 use datafusion::logical_expr::utils::AggregateOrderSensitivity;
-use datafusion::logical_expr::{Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, GroupsAccumulator, ReversedUDAF, Signature};
+use datafusion::logical_expr::{
+    Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, GroupsAccumulator, ReversedUDAF,
+    Signature,
+};
 use datafusion::physical_expr::PhysicalSortExpr;
 
 use super::ordered_lists;
@@ -27,8 +30,12 @@ use super::ordered_lists;
 /// Replaces DataFusion's versions of these aggregates.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["bit_xor", "array_agg", "string_agg"] {
-        let inner = session.udaf(name).expect("built-in function should be registered");
-        session.register_udaf(wrap_udaf(inner)).expect("registering a function cannot fail");
+        let inner = session
+            .udaf(name)
+            .expect("built-in function should be registered");
+        session
+            .register_udaf(wrap_udaf(inner))
+            .expect("registering a function cannot fail");
     }
 }
 
@@ -66,15 +73,26 @@ impl AggregateUDFImpl for DistinctAwareUdaf {
             return self.0.inner().accumulator(args);
         }
         // The distinct accumulator sorts its values at the end, so the input order does not matter.
-        let requested_order: Vec<PhysicalSortExpr> = args.order_bys.iter().map(PhysicalSortExpr::reverse).collect();
-        self.0.inner().accumulator(AccumulatorArgs { order_bys: &requested_order, is_reversed: false, ..args })
+        let requested_order: Vec<PhysicalSortExpr> = args
+            .order_bys
+            .iter()
+            .map(PhysicalSortExpr::reverse)
+            .collect();
+        self.0.inner().accumulator(AccumulatorArgs {
+            order_bys: &requested_order,
+            is_reversed: false,
+            ..args
+        })
     }
 
     fn groups_accumulator_supported(&self, args: AccumulatorArgs<'_>) -> bool {
         !args.is_distinct && self.0.inner().groups_accumulator_supported(args)
     }
 
-    fn create_groups_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn GroupsAccumulator>> {
+    fn create_groups_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn GroupsAccumulator>> {
         self.0.inner().create_groups_accumulator(args)
     }
 
@@ -82,8 +100,15 @@ impl AggregateUDFImpl for DistinctAwareUdaf {
         self.0.inner().order_sensitivity()
     }
 
-    fn with_beneficial_ordering(self: Arc<Self>, is_ordered: bool) -> Result<Option<Arc<dyn AggregateUDFImpl>>> {
-        let inner = self.0.as_ref().clone().with_beneficial_ordering(is_ordered)?;
+    fn with_beneficial_ordering(
+        self: Arc<Self>,
+        is_ordered: bool,
+    ) -> Result<Option<Arc<dyn AggregateUDFImpl>>> {
+        let inner = self
+            .0
+            .as_ref()
+            .clone()
+            .with_beneficial_ordering(is_ordered)?;
         Ok(inner.map(|inner| Arc::new(DistinctAwareUdaf(Arc::new(inner))) as _))
     }
 

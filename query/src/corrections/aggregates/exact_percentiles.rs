@@ -10,39 +10,72 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{ArrayRef, AsArray, BooleanArray, Float64Array, ListArray, RecordBatch};
+use datafusion::arrow::array::{
+    ArrayRef, AsArray, BooleanArray, Float64Array, ListArray, RecordBatch,
+};
 use datafusion::arrow::buffer::OffsetBuffer;
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Float64Type, Schema};
 use datafusion::common::{Result, ScalarValue, exec_datafusion_err};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
-use datafusion::logical_expr::function::{AccumulatorArgs, AggregateFunctionSimplification, StateFieldsArgs};
+use datafusion::logical_expr::function::{
+    AccumulatorArgs, AggregateFunctionSimplification, StateFieldsArgs,
+};
 use datafusion::logical_expr::utils::format_state_name;
-use datafusion::logical_expr::{Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, EmitTo, GroupsAccumulator, Signature};
+use datafusion::logical_expr::{
+    Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, EmitTo, GroupsAccumulator,
+    Signature,
+};
 
 use crate::corrections::passes_filter;
 
 /// Replaces DataFusion's `percentile_cont`.
 pub(crate) fn register(session: &mut SessionState) {
-    let inner = session.udaf("percentile_cont").expect("built-in function should be registered");
-    session.register_udaf(Arc::new(AggregateUDF::new_from_impl(PercentileUdaf(inner)))).expect("registering a function cannot fail");
+    let inner = session
+        .udaf("percentile_cont")
+        .expect("built-in function should be registered");
+    session
+        .register_udaf(Arc::new(AggregateUDF::new_from_impl(PercentileUdaf(inner))))
+        .expect("registering a function cannot fail");
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct PercentileUdaf(Arc<AggregateUDF>);
 
 impl PercentileUdaf {
-    fn new_accumulator(&self, args: AccumulatorArgs<'_>, num_groups: usize) -> Result<PercentileAccumulator> {
+    fn new_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+        num_groups: usize,
+    ) -> Result<PercentileAccumulator> {
         let requested = args.exprs[1].clone();
         let (data_type, is_distinct) = (args.return_field.data_type().clone(), args.is_distinct);
-        let is_descending = args.order_bys.first().is_some_and(|key| key.options.descending);
+        let is_descending = args
+            .order_bys
+            .first()
+            .is_some_and(|key| key.options.descending);
         // Let DataFusion validate that the percentile is a constant between 0 and 1.
         self.0.accumulator(args)?;
-        let requested = requested.evaluate(&RecordBatch::new_empty(Arc::new(Schema::empty())))?.into_array(1)?;
-        let requested = cast(&requested, &DataType::Float64)?.as_primitive::<Float64Type>().value(0);
-        let quantile = if is_descending { 1.0 - requested } else { requested };
-        Ok(PercentileAccumulator { quantile, is_distinct, data_type, values: vec![Vec::new(); num_groups], bytes: 0, is_sliding: false })
+        let requested = requested
+            .evaluate(&RecordBatch::new_empty(Arc::new(Schema::empty())))?
+            .into_array(1)?;
+        let requested = cast(&requested, &DataType::Float64)?
+            .as_primitive::<Float64Type>()
+            .value(0);
+        let quantile = if is_descending {
+            1.0 - requested
+        } else {
+            requested
+        };
+        Ok(PercentileAccumulator {
+            quantile,
+            is_distinct,
+            data_type,
+            values: vec![Vec::new(); num_groups],
+            bytes: 0,
+            is_sliding: false,
+        })
     }
 }
 
@@ -64,22 +97,35 @@ impl AggregateUDFImpl for PercentileUdaf {
     }
 
     fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {
-        Ok(vec![Arc::new(Field::new_list(format_state_name(args.name, "values"), item_field(), true))])
+        Ok(vec![Arc::new(Field::new_list(
+            format_state_name(args.name, "values"),
+            item_field(),
+            true,
+        ))])
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
         Ok(Box::new(self.new_accumulator(args, 1)?))
     }
 
-    fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        Ok(Box::new(PercentileAccumulator { is_sliding: true, ..self.new_accumulator(args, 1)? }))
+    fn create_sliding_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn Accumulator>> {
+        Ok(Box::new(PercentileAccumulator {
+            is_sliding: true,
+            ..self.new_accumulator(args, 1)?
+        }))
     }
 
     fn groups_accumulator_supported(&self, _args: AccumulatorArgs<'_>) -> bool {
         true
     }
 
-    fn create_groups_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn GroupsAccumulator>> {
+    fn create_groups_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn GroupsAccumulator>> {
         Ok(Box::new(self.new_accumulator(args, 0)?))
     }
 
@@ -128,7 +174,8 @@ impl PercentileAccumulator {
             group_values.shrink_to(2 * group_values.len());
             group_values.reserve_exact(group_values.len());
         }
-        self.bytes = self.bytes + group_values.capacity() * size_of::<f64>() - old_capacity * size_of::<f64>();
+        self.bytes = self.bytes + group_values.capacity() * size_of::<f64>()
+            - old_capacity * size_of::<f64>();
     }
 
     fn take_groups(&mut self, emit_to: EmitTo) -> Vec<Vec<f64>> {
@@ -151,23 +198,49 @@ fn percentile(values: &mut Vec<f64>, quantile: f64, is_distinct: bool) -> Option
     let rank = quantile * values.len().checked_sub(1)? as f64;
     let (_, &mut lower, above) = values.select_nth_unstable_by(rank as usize, f64::total_cmp);
     let weight = rank.fract();
-    Some(match above.iter().copied().min_by(f64::total_cmp).filter(|upper| weight > 0.0 && *upper != lower) {
-        None => lower,
-        Some(upper) if (upper - lower).is_finite() => lower + (upper - lower) * weight,
-        Some(upper) => lower * (1.0 - weight) + upper * weight,
-    })
+    Some(
+        match above
+            .iter()
+            .copied()
+            .min_by(f64::total_cmp)
+            .filter(|upper| weight > 0.0 && *upper != lower)
+        {
+            None => lower,
+            Some(upper) if (upper - lower).is_finite() => lower + (upper - lower) * weight,
+            Some(upper) => lower * (1.0 - weight) + upper * weight,
+        },
+    )
 }
 
-fn build_lists(values: impl Iterator<Item = f64>, lengths: impl Iterator<Item = usize>) -> Result<Vec<ArrayRef>> {
+fn build_lists(
+    values: impl Iterator<Item = f64>,
+    lengths: impl Iterator<Item = usize>,
+) -> Result<Vec<ArrayRef>> {
     let values = Float64Array::from_iter_values(values);
-    i32::try_from(values.len())
-        .map_err(|_| exec_datafusion_err!("too many values for percentile_cont; use approx_percentile_cont, which needs little memory"))?;
-    Ok(vec![Arc::new(ListArray::try_new(item_field(), OffsetBuffer::from_lengths(lengths), Arc::new(values), None)?)])
+    i32::try_from(values.len()).map_err(|_| {
+        exec_datafusion_err!(
+            "too many values for percentile_cont; use approx_percentile_cont, which needs \
+                 little memory"
+        )
+    })?;
+    Ok(vec![Arc::new(ListArray::try_new(
+        item_field(),
+        OffsetBuffer::from_lengths(lengths),
+        Arc::new(values),
+        None,
+    )?)])
 }
 
 /// Yields the value of each row, or `None` if it is NULL or the row is filtered out.
-fn filtered_values<'a>(floats: &'a ArrayRef, filter: Option<&'a BooleanArray>) -> impl Iterator<Item = Option<f64>> {
-    floats.as_primitive::<Float64Type>().iter().enumerate().map(move |(row, value)| value.filter(|_| passes_filter(filter, row)))
+fn filtered_values<'a>(
+    floats: &'a ArrayRef,
+    filter: Option<&'a BooleanArray>,
+) -> impl Iterator<Item = Option<f64>> {
+    floats
+        .as_primitive::<Float64Type>()
+        .iter()
+        .enumerate()
+        .map(move |(row, value)| value.filter(|_| passes_filter(filter, row)))
 }
 
 impl GroupsAccumulator for PercentileAccumulator {
@@ -185,18 +258,31 @@ impl GroupsAccumulator for PercentileAccumulator {
         Ok(())
     }
 
-    fn merge_batch(&mut self, states: &[ArrayRef], group_indices: &[usize], num_groups: usize) -> Result<()> {
+    fn merge_batch(
+        &mut self,
+        states: &[ArrayRef],
+        group_indices: &[usize],
+        num_groups: usize,
+    ) -> Result<()> {
         self.values.resize_with(num_groups, Vec::new);
         let lists = states[0].as_list::<i32>();
         let values = lists.values().as_primitive::<Float64Type>().values();
         for (offsets, group) in lists.offsets().windows(2).zip(group_indices) {
-            self.add(*group, values[offsets[0] as usize..offsets[1] as usize].iter().copied());
+            self.add(
+                *group,
+                values[offsets[0] as usize..offsets[1] as usize]
+                    .iter()
+                    .copied(),
+            );
         }
         Ok(())
     }
 
     fn evaluate(&mut self, emit_to: EmitTo) -> Result<ArrayRef> {
-        let results = self.take_groups(emit_to).into_iter().map(|mut values| percentile(&mut values, self.quantile, self.is_distinct));
+        let results = self
+            .take_groups(emit_to)
+            .into_iter()
+            .map(|mut values| percentile(&mut values, self.quantile, self.is_distinct));
         Ok(cast(&results.collect::<Float64Array>(), &self.data_type)?)
     }
 
@@ -206,9 +292,16 @@ impl GroupsAccumulator for PercentileAccumulator {
         build_lists(emitted.into_iter().flatten(), lengths.into_iter())
     }
 
-    fn convert_to_state(&self, values: &[ArrayRef], filter: Option<&BooleanArray>) -> Result<Vec<ArrayRef>> {
+    fn convert_to_state(
+        &self,
+        values: &[ArrayRef],
+        filter: Option<&BooleanArray>,
+    ) -> Result<Vec<ArrayRef>> {
         let floats = cast(&values[0], &DataType::Float64)?;
-        build_lists(filtered_values(&floats, filter).flatten(), filtered_values(&floats, filter).map(|value| usize::from(value.is_some())))
+        build_lists(
+            filtered_values(&floats, filter).flatten(),
+            filtered_values(&floats, filter).map(|value| usize::from(value.is_some())),
+        )
     }
 
     fn size(&self) -> usize {
@@ -219,7 +312,10 @@ impl GroupsAccumulator for PercentileAccumulator {
 /// Treats all input as a single group.
 impl Accumulator for PercentileAccumulator {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        self.add(0, filtered_values(&cast(&values[0], &DataType::Float64)?, None).flatten());
+        self.add(
+            0,
+            filtered_values(&cast(&values[0], &DataType::Float64)?, None).flatten(),
+        );
         Ok(())
     }
 
@@ -237,8 +333,13 @@ impl Accumulator for PercentileAccumulator {
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        let values = if self.is_sliding { &mut self.values[0].clone() } else { &mut self.values[0] };
-        ScalarValue::Float64(percentile(values, self.quantile, self.is_distinct)).cast_to(&self.data_type)
+        let values = if self.is_sliding {
+            &mut self.values[0].clone()
+        } else {
+            &mut self.values[0]
+        };
+        ScalarValue::Float64(percentile(values, self.quantile, self.is_distinct))
+            .cast_to(&self.data_type)
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
@@ -267,7 +368,14 @@ mod tests {
             is_sliding: false,
         };
         (0..100_000).for_each(|n| accumulator.add(0, [f64::from(n % 10)]));
-        assert!(accumulator.bytes <= 20 * size_of::<f64>(), "{}", accumulator.bytes);
-        assert_eq!(Accumulator::evaluate(&mut accumulator).unwrap(), ScalarValue::from(4.5));
+        assert!(
+            accumulator.bytes <= 20 * size_of::<f64>(),
+            "{}",
+            accumulator.bytes
+        );
+        assert_eq!(
+            Accumulator::evaluate(&mut accumulator).unwrap(),
+            ScalarValue::from(4.5)
+        );
     }
 }

@@ -20,18 +20,24 @@ use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
 use datafusion::logical_expr::utils::AggregateOrderSensitivity;
 use datafusion::logical_expr::{
-    Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, EmitTo, GroupsAccumulator, ReversedUDAF, SetMonotonicity, Signature,
-    StatisticsArgs,
+    Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, EmitTo, GroupsAccumulator,
+    ReversedUDAF, SetMonotonicity, Signature, StatisticsArgs,
 };
 
-use super::struct_extremes::{StructMinMaxAccumulator, StructMinMaxGroupsAccumulator, StructOrdering};
+use super::struct_extremes::{
+    StructMinMaxAccumulator, StructMinMaxGroupsAccumulator, StructOrdering,
+};
 use super::whole_sums::with_return_type;
 
 /// Replaces DataFusion's `min` and `max`.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["max", "min"] {
-        let inner = session.udaf(name).expect("built-in function should be registered");
-        session.register_udaf(Arc::new(AggregateUDF::new_from_impl(MinMaxUdaf(inner)))).expect("registering a function cannot fail");
+        let inner = session
+            .udaf(name)
+            .expect("built-in function should be registered");
+        session
+            .register_udaf(Arc::new(AggregateUDF::new_from_impl(MinMaxUdaf(inner))))
+            .expect("registering a function cannot fail");
     }
 }
 
@@ -41,7 +47,10 @@ struct MinMaxUdaf(Arc<AggregateUDF>);
 impl MinMaxUdaf {
     /// Returns the ordering of the values if they are structs.
     fn struct_ordering(&self, args: &AccumulatorArgs<'_>) -> Option<StructOrdering> {
-        StructOrdering::try_new(args.return_field.data_type(), self.is_descending() == Some(true))
+        StructOrdering::try_new(
+            args.return_field.data_type(),
+            self.is_descending() == Some(true),
+        )
     }
 }
 
@@ -63,11 +72,16 @@ impl AggregateUDFImpl for MinMaxUdaf {
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        self.struct_ordering(&args)
-            .map_or_else(|| self.0.inner().accumulator(args), |order| Ok(Box::new(StructMinMaxAccumulator::new(order, false))))
+        self.struct_ordering(&args).map_or_else(
+            || self.0.inner().accumulator(args),
+            |order| Ok(Box::new(StructMinMaxAccumulator::new(order, false))),
+        )
     }
 
-    fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
+    fn create_sliding_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn Accumulator>> {
         self.struct_ordering(&args).map_or_else(
             || self.0.inner().create_sliding_accumulator(args),
             |order| Ok(Box::new(StructMinMaxAccumulator::new(order, true))),
@@ -78,7 +92,10 @@ impl AggregateUDFImpl for MinMaxUdaf {
         self.0.inner().groups_accumulator_supported(args)
     }
 
-    fn create_groups_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn GroupsAccumulator>> {
+    fn create_groups_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn GroupsAccumulator>> {
         if let Some(order) = self.struct_ordering(&args) {
             return Ok(Box::new(StructMinMaxGroupsAccumulator::new(order)));
         }
@@ -86,7 +103,10 @@ impl AggregateUDFImpl for MinMaxUdaf {
         if !data_type.is_floating() {
             return self.0.inner().create_groups_accumulator(args);
         }
-        let inner = self.0.inner().create_groups_accumulator(with_return_type(&args, &DataType::Int64))?;
+        let inner = self
+            .0
+            .inner()
+            .create_groups_accumulator(with_return_type(&args, &DataType::Int64))?;
         Ok(Box::new(FloatMinMaxAccumulator { inner, data_type }))
     }
 
@@ -133,11 +153,25 @@ impl GroupsAccumulator for FloatMinMaxAccumulator {
         filter: Option<&BooleanArray>,
         num_groups: usize,
     ) -> Result<()> {
-        self.inner.update_batch(&[to_ordered_integers(&values[0])?], group_indices, filter, num_groups)
+        self.inner.update_batch(
+            &[to_ordered_integers(&values[0])?],
+            group_indices,
+            filter,
+            num_groups,
+        )
     }
 
-    fn merge_batch(&mut self, states: &[ArrayRef], group_indices: &[usize], num_groups: usize) -> Result<()> {
-        self.inner.merge_batch(&[to_ordered_integers(&states[0])?], group_indices, num_groups)
+    fn merge_batch(
+        &mut self,
+        states: &[ArrayRef],
+        group_indices: &[usize],
+        num_groups: usize,
+    ) -> Result<()> {
+        self.inner.merge_batch(
+            &[to_ordered_integers(&states[0])?],
+            group_indices,
+            num_groups,
+        )
     }
 
     fn evaluate(&mut self, emit_to: EmitTo) -> Result<ArrayRef> {
@@ -145,10 +179,18 @@ impl GroupsAccumulator for FloatMinMaxAccumulator {
     }
 
     fn state(&mut self, emit_to: EmitTo) -> Result<Vec<ArrayRef>> {
-        self.inner.state(emit_to)?.iter().map(|column| from_ordered_integers(column, &self.data_type)).collect()
+        self.inner
+            .state(emit_to)?
+            .iter()
+            .map(|column| from_ordered_integers(column, &self.data_type))
+            .collect()
     }
 
-    fn convert_to_state(&self, values: &[ArrayRef], filter: Option<&BooleanArray>) -> Result<Vec<ArrayRef>> {
+    fn convert_to_state(
+        &self,
+        values: &[ArrayRef],
+        filter: Option<&BooleanArray>,
+    ) -> Result<Vec<ArrayRef>> {
         self.inner
             .convert_to_state(&[to_ordered_integers(&values[0])?], filter)?
             .iter()
@@ -163,13 +205,16 @@ impl GroupsAccumulator for FloatMinMaxAccumulator {
 
 fn to_ordered_integers(floats: &ArrayRef) -> Result<ArrayRef> {
     let floats = cast(floats, &DataType::Float64)?;
-    let integers: PrimitiveArray<Int64Type> = floats.as_primitive::<Float64Type>().unary(|float| total_order_bits(float.to_bits() as i64));
+    let integers: PrimitiveArray<Int64Type> = floats
+        .as_primitive::<Float64Type>()
+        .unary(|float| total_order_bits(float.to_bits() as i64));
     Ok(Arc::new(integers))
 }
 
 fn from_ordered_integers(integers: &ArrayRef, data_type: &DataType) -> Result<ArrayRef> {
-    let floats: PrimitiveArray<Float64Type> =
-        integers.as_primitive::<Int64Type>().unary(|integer| f64::from_bits(total_order_bits(integer) as u64));
+    let floats: PrimitiveArray<Float64Type> = integers
+        .as_primitive::<Int64Type>()
+        .unary(|integer| f64::from_bits(total_order_bits(integer) as u64));
     Ok(cast(&floats, data_type)?)
 }
 
@@ -185,9 +230,23 @@ mod tests {
 
     #[test]
     fn integer_mapping_preserves_float_order() {
-        let ascending = [f64::NEG_INFINITY, f64::MIN, -1.5, -0.0, 0.0, f64::MIN_POSITIVE, 2.0, f64::MAX, f64::INFINITY, f64::NAN];
+        let ascending = [
+            f64::NEG_INFINITY,
+            f64::MIN,
+            -1.5,
+            -0.0,
+            0.0,
+            f64::MIN_POSITIVE,
+            2.0,
+            f64::MAX,
+            f64::INFINITY,
+            f64::NAN,
+        ];
         let integers = ascending.map(|float| total_order_bits(float.to_bits() as i64));
         assert!(integers.is_sorted());
-        assert_eq!(integers.map(|integer| total_order_bits(integer) as u64), ascending.map(f64::to_bits));
+        assert_eq!(
+            integers.map(|integer| total_order_bits(integer) as u64),
+            ascending.map(f64::to_bits)
+        );
     }
 }

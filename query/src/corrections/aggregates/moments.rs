@@ -20,7 +20,10 @@ use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
 use datafusion::logical_expr::utils::format_state_name;
-use datafusion::logical_expr::{Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, EmitTo, GroupsAccumulator, Signature};
+use datafusion::logical_expr::{
+    Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, EmitTo, GroupsAccumulator,
+    Signature,
+};
 
 use crate::corrections::passes_filter;
 use crate::corrections::windows::moving::PartialAggregate;
@@ -31,14 +34,30 @@ pub(super) type StatisticFn = fn(Moments) -> Option<f64>;
 const FUNCTIONS: [(&str, StatisticFn); 15] = [
     ("var", |m| (m.count > 1.0).then(|| m.xx / (m.count - 1.0))),
     ("var_pop", |m| Some(m.xx / m.count)),
-    ("stddev", |m| (m.count > 1.0).then(|| (m.xx / (m.count - 1.0)).sqrt())),
+    ("stddev", |m| {
+        (m.count > 1.0).then(|| (m.xx / (m.count - 1.0)).sqrt())
+    }),
     ("stddev_pop", |m| Some((m.xx / m.count).sqrt())),
-    ("covar_samp", |m| (m.count > 1.0).then(|| m.xy / (m.count - 1.0))),
+    ("covar_samp", |m| {
+        (m.count > 1.0).then(|| m.xy / (m.count - 1.0))
+    }),
     ("covar_pop", |m| Some(m.xy / m.count)),
-    ("corr", |m| (m.xx != 0.0 && m.yy != 0.0).then(|| (m.xy / m.xx.sqrt() / m.yy.sqrt()).clamp(-1.0, 1.0))),
-    ("regr_r2", |m| (m.xx != 0.0).then(|| if m.yy == 0.0 { 1.0 } else { m.xy / m.xx * (m.xy / m.yy) })),
+    ("corr", |m| {
+        (m.xx != 0.0 && m.yy != 0.0).then(|| (m.xy / m.xx.sqrt() / m.yy.sqrt()).clamp(-1.0, 1.0))
+    }),
+    ("regr_r2", |m| {
+        (m.xx != 0.0).then(|| {
+            if m.yy == 0.0 {
+                1.0
+            } else {
+                m.xy / m.xx * (m.xy / m.yy)
+            }
+        })
+    }),
     ("regr_slope", |m| (m.xx != 0.0).then(|| m.xy / m.xx)),
-    ("regr_intercept", |m| (m.xx != 0.0).then(|| m.mean_y - m.xy / m.xx * m.mean_x)),
+    ("regr_intercept", |m| {
+        (m.xx != 0.0).then(|| m.mean_y - m.xy / m.xx * m.mean_x)
+    }),
     ("regr_avgy", |m| Some(m.mean_y)),
     ("regr_avgx", |m| Some(m.mean_x)),
     ("regr_syy", |m| Some(m.yy)),
@@ -49,14 +68,21 @@ const FUNCTIONS: [(&str, StatisticFn); 15] = [
 /// Replaces DataFusion's versions of these aggregates.
 pub(crate) fn register(session: &mut SessionState) {
     for (name, _) in FUNCTIONS {
-        let inner = session.udaf(name).expect("built-in function should be registered");
-        session.register_udaf(Arc::new(AggregateUDF::new_from_impl(MomentsUdaf(inner)))).expect("registering a function cannot fail");
+        let inner = session
+            .udaf(name)
+            .expect("built-in function should be registered");
+        session
+            .register_udaf(Arc::new(AggregateUDF::new_from_impl(MomentsUdaf(inner))))
+            .expect("registering a function cannot fail");
     }
 }
 
 /// Returns the statistic with this function name, if it is implemented here.
 pub(crate) fn statistic_by_name(function: &str) -> Option<StatisticFn> {
-    FUNCTIONS.iter().find(|(name, _)| *name == function).map(|(_, value)| *value)
+    FUNCTIONS
+        .iter()
+        .find(|(name, _)| *name == function)
+        .map(|(_, value)| *value)
 }
 
 /// Count, means and second central moments of a set of (y, x) pairs. Single-argument functions use
@@ -78,28 +104,63 @@ impl Moments {
     fn from_pair(y: f64, x: f64) -> Moments {
         // The deviation of a non-finite value is undefined.
         let deviation = |value: f64| if value.is_finite() { 0.0 } else { f64::NAN };
-        Moments { count: 1.0, mean_y: y, mean_x: x, yy: deviation(y), xx: deviation(x), xy: deviation(y) + deviation(x) }
+        Moments {
+            count: 1.0,
+            mean_y: y,
+            mean_x: x,
+            yy: deviation(y),
+            xx: deviation(x),
+            xy: deviation(y) + deviation(x),
+        }
     }
 
     fn to_state(self) -> [f64; 6] {
-        [self.count, self.mean_y, self.mean_x, self.yy, self.xx, self.xy]
+        [
+            self.count,
+            self.mean_y,
+            self.mean_x,
+            self.yy,
+            self.xx,
+            self.xy,
+        ]
     }
 
     fn from_state([count, mean_y, mean_x, yy, xx, xy]: [f64; 6]) -> Moments {
-        Moments { count, mean_y, mean_x, yy, xx, xy }
+        Moments {
+            count,
+            mean_y,
+            mean_x,
+            yy,
+            xx,
+            xy,
+        }
     }
 
     fn evaluate(self, statistic: StatisticFn) -> Option<f64> {
-        Some(self).filter(|total| total.count > 0.0).and_then(statistic)
+        Some(self)
+            .filter(|total| total.count > 0.0)
+            .and_then(statistic)
     }
 }
 
 /// Calls `callback` with the index and moments of each row that passes the filter and has no NULL
 /// argument.
-fn for_each_row(values: &[ArrayRef], filter: Option<&BooleanArray>, mut callback: impl FnMut(usize, Moments)) -> Result<()> {
-    let (y, x) = (cast(&values[0], &DataType::Float64)?, cast(&values[values.len() - 1], &DataType::Float64)?);
-    let (y, x) = (y.as_primitive::<Float64Type>(), x.as_primitive::<Float64Type>());
-    for row in (0..y.len()).filter(|&row| y.is_valid(row) && x.is_valid(row) && passes_filter(filter, row)) {
+fn for_each_row(
+    values: &[ArrayRef],
+    filter: Option<&BooleanArray>,
+    mut callback: impl FnMut(usize, Moments),
+) -> Result<()> {
+    let (y, x) = (
+        cast(&values[0], &DataType::Float64)?,
+        cast(&values[values.len() - 1], &DataType::Float64)?,
+    );
+    let (y, x) = (
+        y.as_primitive::<Float64Type>(),
+        x.as_primitive::<Float64Type>(),
+    );
+    for row in
+        (0..y.len()).filter(|&row| y.is_valid(row) && x.is_valid(row) && passes_filter(filter, row))
+    {
         callback(row, Moments::from_pair(y.value(row), x.value(row)));
     }
     Ok(())
@@ -116,7 +177,11 @@ impl PartialAggregate for Moments {
             return if self.count == 0.0 { other } else { self };
         }
         let count = self.count + other.count;
-        let (y, x, other_fraction) = (other.mean_y - self.mean_y, other.mean_x - self.mean_x, other.count / count);
+        let (y, x, other_fraction) = (
+            other.mean_y - self.mean_y,
+            other.mean_x - self.mean_x,
+            other.count / count,
+        );
         let weight = self.count * other_fraction;
         Moments {
             count,
@@ -135,8 +200,13 @@ struct MomentsUdaf(Arc<AggregateUDF>);
 
 impl MomentsUdaf {
     fn groups(&self, groups: usize, args: &AccumulatorArgs<'_>) -> MomentsAccumulator {
-        let statistic = statistic_by_name(self.name()).expect("the function is listed in FUNCTIONS");
-        MomentsAccumulator { statistic, num_args: args.exprs.len(), moments: vec![Moments::default(); groups] }
+        let statistic =
+            statistic_by_name(self.name()).expect("the function is listed in FUNCTIONS");
+        MomentsAccumulator {
+            statistic,
+            num_args: args.exprs.len(),
+            moments: vec![Moments::default(); groups],
+        }
     }
 }
 
@@ -160,21 +230,34 @@ impl AggregateUDFImpl for MomentsUdaf {
     fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {
         match args.is_distinct {
             true => self.0.inner().state_fields(args),
-            false => {
-                Ok(STATE_FIELDS.map(|column| Arc::new(Field::new(format_state_name(args.name, column), DataType::Float64, true))).into())
-            }
+            false => Ok(STATE_FIELDS
+                .map(|column| {
+                    Arc::new(Field::new(
+                        format_state_name(args.name, column),
+                        DataType::Float64,
+                        true,
+                    ))
+                })
+                .into()),
         }
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        if args.is_distinct { self.0.inner().accumulator(args) } else { Ok(Box::new(self.groups(1, &args))) }
+        if args.is_distinct {
+            self.0.inner().accumulator(args)
+        } else {
+            Ok(Box::new(self.groups(1, &args)))
+        }
     }
 
     fn groups_accumulator_supported(&self, args: AccumulatorArgs<'_>) -> bool {
         !args.is_distinct
     }
 
-    fn create_groups_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn GroupsAccumulator>> {
+    fn create_groups_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn GroupsAccumulator>> {
         Ok(Box::new(self.groups(0, &args)))
     }
 
@@ -194,7 +277,11 @@ struct MomentsAccumulator {
 
 fn to_state_columns(moments: &[Moments]) -> Vec<ArrayRef> {
     (0..STATE_FIELDS.len())
-        .map(|column| Arc::new(Float64Array::from_iter_values(moments.iter().map(|m| m.to_state()[column]))) as _)
+        .map(|column| {
+            Arc::new(Float64Array::from_iter_values(
+                moments.iter().map(|m| m.to_state()[column]),
+            )) as _
+        })
         .collect()
 }
 
@@ -212,18 +299,30 @@ impl GroupsAccumulator for MomentsAccumulator {
         })
     }
 
-    fn merge_batch(&mut self, states: &[ArrayRef], group_indices: &[usize], num_groups: usize) -> Result<()> {
+    fn merge_batch(
+        &mut self,
+        states: &[ArrayRef],
+        group_indices: &[usize],
+        num_groups: usize,
+    ) -> Result<()> {
         self.moments.resize(num_groups, Moments::default());
-        let state_columns: [&Float64Array; 6] = std::array::from_fn(|column| states[column].as_primitive());
+        let state_columns: [&Float64Array; 6] =
+            std::array::from_fn(|column| states[column].as_primitive());
         for (row, &group) in group_indices.iter().enumerate() {
-            self.moments[group] = self.moments[group].merge(Moments::from_state(state_columns.map(|column| column.value(row))));
+            self.moments[group] = self.moments[group].merge(Moments::from_state(
+                state_columns.map(|column| column.value(row)),
+            ));
         }
         Ok(())
     }
 
     fn evaluate(&mut self, emit_to: EmitTo) -> Result<ArrayRef> {
         Ok(Arc::new(
-            emit_to.take_needed(&mut self.moments).into_iter().map(|total| total.evaluate(self.statistic)).collect::<Float64Array>(),
+            emit_to
+                .take_needed(&mut self.moments)
+                .into_iter()
+                .map(|total| total.evaluate(self.statistic))
+                .collect::<Float64Array>(),
         ))
     }
 
@@ -231,9 +330,15 @@ impl GroupsAccumulator for MomentsAccumulator {
         Ok(to_state_columns(&emit_to.take_needed(&mut self.moments)))
     }
 
-    fn convert_to_state(&self, values: &[ArrayRef], filter: Option<&BooleanArray>) -> Result<Vec<ArrayRef>> {
+    fn convert_to_state(
+        &self,
+        values: &[ArrayRef],
+        filter: Option<&BooleanArray>,
+    ) -> Result<Vec<ArrayRef>> {
         let mut moments = vec![Moments::default(); values[0].len()];
-        for_each_row(&values[..self.num_args], filter, |row, row_moments| moments[row] = row_moments)?;
+        for_each_row(&values[..self.num_args], filter, |row, row_moments| {
+            moments[row] = row_moments
+        })?;
         Ok(to_state_columns(&moments))
     }
 
@@ -246,7 +351,9 @@ impl GroupsAccumulator for MomentsAccumulator {
 impl Accumulator for MomentsAccumulator {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
         let total = &mut self.moments[0];
-        for_each_row(&values[..self.num_args], None, |_, row_moments| *total = total.merge(row_moments))
+        for_each_row(&values[..self.num_args], None, |_, row_moments| {
+            *total = total.merge(row_moments)
+        })
     }
 
     fn merge_batch(&mut self, states: &[ArrayRef]) -> Result<()> {
@@ -254,7 +361,9 @@ impl Accumulator for MomentsAccumulator {
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        Ok(ScalarValue::Float64(self.moments[0].evaluate(self.statistic)))
+        Ok(ScalarValue::Float64(
+            self.moments[0].evaluate(self.statistic),
+        ))
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {

@@ -10,7 +10,9 @@
 
 use datafusion::arrow::array::{ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
-use datafusion::arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType, Decimal128Type, Field, FieldRef, Int64Type};
+use datafusion::arrow::datatypes::{
+    DECIMAL128_MAX_PRECISION, DataType, Decimal128Type, Field, FieldRef, Int64Type,
+};
 use datafusion::common::{Result, ScalarValue, exec_err};
 use datafusion::logical_expr::Accumulator;
 
@@ -30,17 +32,33 @@ impl DurationSumAccumulator {
     }
 
     pub(super) fn new(data_type: &DataType, is_mean: bool) -> DurationSumAccumulator {
-        DurationSumAccumulator { data_type: data_type.clone(), is_mean, count: 0, sum: 0 }
+        DurationSumAccumulator {
+            data_type: data_type.clone(),
+            is_mean,
+            count: 0,
+            sum: 0,
+        }
     }
 
     /// Returns the intermediate state fields of the aggregate called `name`.
     pub(super) fn state_fields(name: &str) -> Vec<FieldRef> {
-        let fields = [("count", DataType::Int64), ("sum", DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0))];
-        fields.map(|(suffix, data_type)| Field::new(format!("{name}[{suffix}]"), data_type, true).into()).into()
+        let fields = [
+            ("count", DataType::Int64),
+            ("sum", DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0)),
+        ];
+        fields
+            .map(|(suffix, data_type)| {
+                Field::new(format!("{name}[{suffix}]"), data_type, true).into()
+            })
+            .into()
     }
 
     fn add(&mut self, durations: &ArrayRef, sign: i64) -> Result<()> {
-        for duration in cast(durations, &DataType::Int64)?.as_primitive::<Int64Type>().iter().flatten() {
+        for duration in cast(durations, &DataType::Int64)?
+            .as_primitive::<Int64Type>()
+            .iter()
+            .flatten()
+        {
             self.count += sign;
             self.sum += i128::from(sign) * i128::from(duration);
         }
@@ -62,12 +80,23 @@ impl Accumulator for DurationSumAccumulator {
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
-        Ok(vec![ScalarValue::Int64(Some(self.count)), ScalarValue::Decimal128(Some(self.sum), DECIMAL128_MAX_PRECISION, 0)])
+        Ok(vec![
+            ScalarValue::Int64(Some(self.count)),
+            ScalarValue::Decimal128(Some(self.sum), DECIMAL128_MAX_PRECISION, 0),
+        ])
     }
 
     fn merge_batch(&mut self, states: &[ArrayRef]) -> Result<()> {
-        self.count += states[0].as_primitive::<Int64Type>().iter().flatten().sum::<i64>();
-        self.sum += states[1].as_primitive::<Decimal128Type>().iter().flatten().sum::<i128>();
+        self.count += states[0]
+            .as_primitive::<Int64Type>()
+            .iter()
+            .flatten()
+            .sum::<i64>();
+        self.sum += states[1]
+            .as_primitive::<Decimal128Type>()
+            .iter()
+            .flatten()
+            .sum::<i128>();
         Ok(())
     }
 
@@ -75,9 +104,16 @@ impl Accumulator for DurationSumAccumulator {
         if self.count == 0 {
             return ScalarValue::try_from(&self.data_type);
         }
-        match i64::try_from(if self.is_mean { self.sum / i128::from(self.count) } else { self.sum }) {
+        match i64::try_from(if self.is_mean {
+            self.sum / i128::from(self.count)
+        } else {
+            self.sum
+        }) {
             Ok(duration) => ScalarValue::Int64(Some(duration)).cast_to(&self.data_type),
-            Err(_) => exec_err!("duration overflow: the sum does not fit in 64 bits; use sum(extract(epoch FROM …)) to sum seconds"),
+            Err(_) => exec_err!(
+                "duration overflow: the sum does not fit in 64 bits; use sum(extract(epoch FROM \
+                 …)) to sum seconds"
+            ),
         }
     }
 

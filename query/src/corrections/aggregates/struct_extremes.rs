@@ -28,10 +28,22 @@ pub(super) struct StructOrdering {
 impl StructOrdering {
     /// Returns `None` if the type is not a struct or cannot be ordered.
     pub(super) fn try_new(data_type: &DataType, is_max: bool) -> Option<StructOrdering> {
-        let DataType::Struct(_) = data_type else { return None };
-        let options = SortOptions { descending: is_max, nulls_first: is_max };
-        let converter = RowConverter::new(vec![SortField::new_with_options(data_type.clone(), options)]).ok()?;
-        Some(StructOrdering { converter, data_type: data_type.clone() })
+        let DataType::Struct(_) = data_type else {
+            return None;
+        };
+        let options = SortOptions {
+            descending: is_max,
+            nulls_first: is_max,
+        };
+        let converter = RowConverter::new(vec![SortField::new_with_options(
+            data_type.clone(),
+            options,
+        )])
+        .ok()?;
+        Some(StructOrdering {
+            converter,
+            data_type: data_type.clone(),
+        })
     }
 
     fn encode(&self, values: &ArrayRef) -> Result<Rows> {
@@ -39,10 +51,16 @@ impl StructOrdering {
     }
 
     fn decode<'a>(&self, rows: impl Iterator<Item = Option<&'a OwnedRow>>) -> Result<ArrayRef> {
-        let null = self.encode(&new_null_array(&self.data_type, 1))?.row(0).owned();
+        let null = self
+            .encode(&new_null_array(&self.data_type, 1))?
+            .row(0)
+            .owned();
         let rows: Vec<_> = rows.map(|row| row.unwrap_or(&null).row()).collect();
         // The row converter decodes a dictionary to its value type.
-        Ok(cast(&self.converter.convert_rows(rows)?[0], &self.data_type)?)
+        Ok(cast(
+            &self.converter.convert_rows(rows)?[0],
+            &self.data_type,
+        )?)
     }
 }
 
@@ -56,7 +74,11 @@ pub(super) struct StructMinMaxGroupsAccumulator {
 
 impl StructMinMaxGroupsAccumulator {
     pub(super) fn new(order: StructOrdering) -> StructMinMaxGroupsAccumulator {
-        StructMinMaxGroupsAccumulator { order, best: Vec::new(), bytes: 0 }
+        StructMinMaxGroupsAccumulator {
+            order,
+            best: Vec::new(),
+            bytes: 0,
+        }
     }
 }
 
@@ -73,8 +95,10 @@ impl GroupsAccumulator for StructMinMaxGroupsAccumulator {
         num_groups: usize,
     ) -> Result<()> {
         self.best.resize(num_groups, None);
-        let is_selected =
-            |index: usize| values[0].is_valid(index) && filter.is_none_or(|filter| filter.is_valid(index) && filter.value(index));
+        let is_selected = |index: usize| {
+            values[0].is_valid(index)
+                && filter.is_none_or(|filter| filter.is_valid(index) && filter.value(index))
+        };
         for (index, row) in self.order.encode(&values[0])?.iter().enumerate() {
             let best = &mut self.best[group_indices[index]];
             if is_selected(index) && best.as_ref().is_none_or(|first| row < first.row()) {
@@ -85,7 +109,12 @@ impl GroupsAccumulator for StructMinMaxGroupsAccumulator {
         Ok(())
     }
 
-    fn merge_batch(&mut self, states: &[ArrayRef], group_indices: &[usize], num_groups: usize) -> Result<()> {
+    fn merge_batch(
+        &mut self,
+        states: &[ArrayRef],
+        group_indices: &[usize],
+        num_groups: usize,
+    ) -> Result<()> {
         self.update_batch(states, group_indices, None, num_groups)
     }
 
@@ -99,9 +128,18 @@ impl GroupsAccumulator for StructMinMaxGroupsAccumulator {
         Ok(vec![self.evaluate(emit_to)?])
     }
 
-    fn convert_to_state(&self, values: &[ArrayRef], filter: Option<&BooleanArray>) -> Result<Vec<ArrayRef>> {
-        let Some(filter) = filter else { return Ok(vec![values[0].clone()]) };
-        let excluded: BooleanArray = filter.iter().map(|is_selected| is_selected != Some(true)).collect();
+    fn convert_to_state(
+        &self,
+        values: &[ArrayRef],
+        filter: Option<&BooleanArray>,
+    ) -> Result<Vec<ArrayRef>> {
+        let Some(filter) = filter else {
+            return Ok(vec![values[0].clone()]);
+        };
+        let excluded: BooleanArray = filter
+            .iter()
+            .map(|is_selected| is_selected != Some(true))
+            .collect();
         Ok(vec![nullif(&values[0], &excluded)?])
     }
 
@@ -123,14 +161,28 @@ pub(super) struct StructMinMaxAccumulator {
 
 impl StructMinMaxAccumulator {
     pub(super) fn new(order: StructOrdering, is_sliding: bool) -> StructMinMaxAccumulator {
-        StructMinMaxAccumulator { order, candidates: VecDeque::new(), is_sliding }
+        StructMinMaxAccumulator {
+            order,
+            candidates: VecDeque::new(),
+            is_sliding,
+        }
     }
 }
 
 impl Accumulator for StructMinMaxAccumulator {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        for (_, row) in self.order.encode(&values[0])?.iter().enumerate().filter(|(index, _)| values[0].is_valid(*index)) {
-            while self.candidates.pop_back_if(|last| row < last.row()).is_some() {}
+        for (_, row) in self
+            .order
+            .encode(&values[0])?
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| values[0].is_valid(*index))
+        {
+            while self
+                .candidates
+                .pop_back_if(|last| row < last.row())
+                .is_some()
+            {}
             if self.is_sliding || self.candidates.is_empty() {
                 self.candidates.push_back(row.owned());
             }
@@ -154,7 +206,10 @@ impl Accumulator for StructMinMaxAccumulator {
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        ScalarValue::try_from_array(&self.order.decode([self.candidates.front()].into_iter())?, 0)
+        ScalarValue::try_from_array(
+            &self.order.decode([self.candidates.front()].into_iter())?,
+            0,
+        )
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
@@ -162,6 +217,8 @@ impl Accumulator for StructMinMaxAccumulator {
     }
 
     fn size(&self) -> usize {
-        size_of::<StructMinMaxAccumulator>() + self.order.converter.size() + self.candidates.iter().map(row_size).sum::<usize>()
+        size_of::<StructMinMaxAccumulator>()
+            + self.order.converter.size()
+            + self.candidates.iter().map(row_size).sum::<usize>()
     }
 }

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, ListArray, PrimitiveArray};
 use datafusion::arrow::compute::{max, min};
 use datafusion::arrow::datatypes::{
-    ArrowPrimitiveType, DECIMAL128_MAX_PRECISION, DECIMAL256_MAX_PRECISION, DataType, Decimal128Type, Decimal256Type, Field, FieldRef,
-    Int64Type, UInt64Type, i256,
+    ArrowPrimitiveType, DECIMAL128_MAX_PRECISION, DECIMAL256_MAX_PRECISION, DataType,
+    Decimal128Type, Decimal256Type, Field, FieldRef, Int64Type, UInt64Type, i256,
 };
 use datafusion::common::{DataFusionError, Result, ScalarValue};
 use datafusion::execution::FunctionRegistry;
@@ -24,8 +24,8 @@ use datafusion::logical_expr::expr::AggregateFunction;
 use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
 use datafusion::logical_expr::utils::AggregateOrderSensitivity;
 use datafusion::logical_expr::{
-    Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, EmitTo, Expr, GroupsAccumulator, Operator, ReversedUDAF, SetMonotonicity,
-    Signature, StatisticsArgs,
+    Accumulator, AggregateUDF, AggregateUDFImpl, Documentation, EmitTo, Expr, GroupsAccumulator,
+    Operator, ReversedUDAF, SetMonotonicity, Signature, StatisticsArgs,
 };
 
 use super::distinct_sums::DistinctSumAccumulator;
@@ -38,8 +38,14 @@ const MAX_DECIMAL128: u128 = 10u128.pow(DECIMAL128_MAX_PRECISION as u32) - 1;
 /// Replaces DataFusion's `sum`, and its `avg`, which overflows in the same way on durations.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["sum", "avg"] {
-        let inner = session.udaf(name).expect("built-in function should be registered");
-        session.register_udaf(Arc::new(AggregateUDF::new_from_impl(CheckedSumUdaf { inner }))).expect("registering a function cannot fail");
+        let inner = session
+            .udaf(name)
+            .expect("built-in function should be registered");
+        session
+            .register_udaf(Arc::new(AggregateUDF::new_from_impl(CheckedSumUdaf {
+                inner,
+            })))
+            .expect("registering a function cannot fail");
     }
 }
 
@@ -49,9 +55,17 @@ struct CheckedSumUdaf {
 }
 
 /// Returns a copy of `args` with a different return type.
-pub(super) fn with_return_type<'a>(args: &AccumulatorArgs<'a>, data_type: &DataType) -> AccumulatorArgs<'a> {
+pub(super) fn with_return_type<'a>(
+    args: &AccumulatorArgs<'a>,
+    data_type: &DataType,
+) -> AccumulatorArgs<'a> {
     AccumulatorArgs {
-        return_field: Arc::new(args.return_field.as_ref().clone().with_data_type(data_type.clone())),
+        return_field: Arc::new(
+            args.return_field
+                .as_ref()
+                .clone()
+                .with_data_type(data_type.clone()),
+        ),
         schema: args.schema,
         ignore_nulls: args.ignore_nulls,
         order_bys: args.order_bys,
@@ -110,18 +124,29 @@ impl AggregateUDFImpl for CheckedSumUdaf {
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
         if DurationSumAccumulator::supports(args.return_field.data_type(), args.is_distinct) {
-            return Ok(Box::new(DurationSumAccumulator::new(args.return_field.data_type(), self.name() == "avg")));
+            return Ok(Box::new(DurationSumAccumulator::new(
+                args.return_field.data_type(),
+                self.name() == "avg",
+            )));
         }
         if self.name() == "sum" && matches!(args.return_field.data_type(), DataType::Duration(_)) {
-            return Ok(Box::new(DistinctSumAccumulator::new(args.return_field.data_type())));
+            return Ok(Box::new(DistinctSumAccumulator::new(
+                args.return_field.data_type(),
+            )));
         }
         self.create_accumulator(&args, |args| self.inner.accumulator(args))
             .map(|accumulator| accumulator.map_or_else(|inner| inner, |sum| Box::new(sum) as _))
     }
 
-    fn create_sliding_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
+    fn create_sliding_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn Accumulator>> {
         if DurationSumAccumulator::supports(args.return_field.data_type(), args.is_distinct) {
-            return Ok(Box::new(DurationSumAccumulator::new(args.return_field.data_type(), self.name() == "avg")));
+            return Ok(Box::new(DurationSumAccumulator::new(
+                args.return_field.data_type(),
+                self.name() == "avg",
+            )));
         }
         if args.is_distinct {
             return match args.return_field.data_type() {
@@ -136,10 +161,14 @@ impl AggregateUDFImpl for CheckedSumUdaf {
     }
 
     fn groups_accumulator_supported(&self, args: AccumulatorArgs<'_>) -> bool {
-        !DurationSumAccumulator::supports(args.return_field.data_type(), args.is_distinct) && self.inner.groups_accumulator_supported(args)
+        !DurationSumAccumulator::supports(args.return_field.data_type(), args.is_distinct)
+            && self.inner.groups_accumulator_supported(args)
     }
 
-    fn create_groups_accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn GroupsAccumulator>> {
+    fn create_groups_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn GroupsAccumulator>> {
         self.create_accumulator(&args, |args| self.inner.create_groups_accumulator(args))
             .map(|accumulator| accumulator.map_or_else(|inner| inner, |sum| Box::new(sum) as _))
     }
@@ -167,7 +196,8 @@ impl AggregateUDFImpl for CheckedSumUdaf {
         literal: &Expr,
         is_left: bool,
     ) -> Result<Option<Expr>> {
-        self.inner.simplify_expr_op_literal(call, arg, op, literal, is_left)
+        self.inner
+            .simplify_expr_op_literal(call, arg, op, literal, is_left)
     }
 
     fn value_from_stats(&self, statistics: &StatisticsArgs<'_>) -> Option<ScalarValue> {
@@ -203,7 +233,9 @@ impl<A: ?Sized> WideningSum<A> {
         if self.is_wide {
             return false;
         }
-        self.max_magnitude = self.max_magnitude.saturating_add(magnitude_bound(values).saturating_mul(values.len() as u128));
+        self.max_magnitude = self
+            .max_magnitude
+            .saturating_add(magnitude_bound(values).saturating_mul(values.len() as u128));
         let limit = match self.data_type {
             DataType::UInt64 => u64::MAX.into(),
             DataType::Int64 => i64::MAX as u128,
@@ -225,11 +257,22 @@ fn magnitude_bound(values: &ArrayRef) -> u128 {
         }
         DataType::Decimal128(..) => {
             let values = values.as_primitive::<Decimal128Type>();
-            [min(values), max(values)].into_iter().flatten().map(i128::unsigned_abs).max().unwrap_or(0)
+            [min(values), max(values)]
+                .into_iter()
+                .flatten()
+                .map(i128::unsigned_abs)
+                .max()
+                .unwrap_or(0)
         }
         _ => {
             let values = values.as_primitive::<Int64Type>();
-            [min(values), max(values)].into_iter().flatten().map(i64::unsigned_abs).max().unwrap_or(0).into()
+            [min(values), max(values)]
+                .into_iter()
+                .flatten()
+                .map(i64::unsigned_abs)
+                .max()
+                .unwrap_or(0)
+                .into()
         }
     }
 }
@@ -245,12 +288,15 @@ fn widen_columns(columns: &[ArrayRef]) -> Vec<ArrayRef> {
     columns[0] = match columns[0].data_type() {
         DataType::UInt64 => wide::<UInt64Type>(&columns[0]),
         DataType::Decimal128(_, scale) => {
-            let wide = columns[0].as_primitive::<Decimal128Type>().unary::<_, Decimal256Type>(i256::from_i128);
+            let wide = columns[0]
+                .as_primitive::<Decimal128Type>()
+                .unary::<_, Decimal256Type>(i256::from_i128);
             Arc::new(wide.with_data_type(DataType::Decimal256(DECIMAL256_MAX_PRECISION, *scale)))
         }
-        DataType::List(_) => {
-            replace_list_values(&columns[0], widen_columns(&[columns[0].as_list::<i32>().values().clone()]).swap_remove(0))
-        }
+        DataType::List(_) => replace_list_values(
+            &columns[0],
+            widen_columns(&[columns[0].as_list::<i32>().values().clone()]).swap_remove(0),
+        ),
         _ => wide::<Int64Type>(&columns[0]),
     };
     columns
@@ -261,21 +307,30 @@ fn narrow_columns(columns: &[ArrayRef], data_type: &DataType) -> Result<Vec<Arra
     fn narrow<T: ArrowPrimitiveType<Native: TryFrom<i128>>>(values: &ArrayRef) -> Result<ArrayRef> {
         let try_narrow = |value: i128| {
             let hint = "cast to another type, as in sum(x::DOUBLE) or sum(x::DECIMAL(38, 0))";
-            T::Native::try_from(value)
-                .map_err(|_| DataFusionError::Execution(format!("integer overflow: the sum {value} does not fit in 64 bits; {hint}")))
+            T::Native::try_from(value).map_err(|_| {
+                DataFusionError::Execution(format!(
+                    "integer overflow: the sum {value} does not fit in 64 bits; {hint}"
+                ))
+            })
         };
-        Ok(Arc::new(values.as_primitive::<Decimal128Type>().try_unary::<_, T, _>(try_narrow)?))
+        Ok(Arc::new(
+            values
+                .as_primitive::<Decimal128Type>()
+                .try_unary::<_, T, _>(try_narrow)?,
+        ))
     }
     let mut columns = columns.to_vec();
     columns[0] = match (columns[0].data_type(), data_type) {
         (DataType::List(_), _) => {
-            let values = narrow_columns(&[columns[0].as_list::<i32>().values().clone()], data_type)?.swap_remove(0);
+            let values =
+                narrow_columns(&[columns[0].as_list::<i32>().values().clone()], data_type)?
+                    .swap_remove(0);
             replace_list_values(&columns[0], values)
         }
         (_, DataType::Decimal128(..)) => {
             let try_narrow = |value: i256| {
-                let message =
-                    "decimal overflow: the sum has more than 38 digits; reduce the scale or cast to another type, as in sum(x::DOUBLE)";
+                let message = "decimal overflow: the sum has more than 38 digits; reduce the scale or cast \
+                     to another type, as in sum(x::DOUBLE)";
                 value
                     .to_i128()
                     .filter(|value| value.unsigned_abs() <= MAX_DECIMAL128)
@@ -297,7 +352,12 @@ fn narrow_columns(columns: &[ArrayRef], data_type: &DataType) -> Result<Vec<Arra
 fn replace_list_values(lists: &ArrayRef, values: ArrayRef) -> ArrayRef {
     let lists = lists.as_list::<i32>();
     let field = Arc::new(Field::new_list_field(values.data_type().clone(), true));
-    Arc::new(ListArray::new(field, lists.offsets().clone(), values, lists.nulls().cloned()))
+    Arc::new(ListArray::new(
+        field,
+        lists.offsets().clone(),
+        values,
+        lists.nulls().cloned(),
+    ))
 }
 
 fn scalars_to_arrays(values: &[ScalarValue]) -> Result<Vec<ArrayRef>> {
@@ -308,7 +368,8 @@ impl WideningSum<dyn Accumulator> {
     fn widen_if_needed(&mut self, values: &ArrayRef) -> Result<()> {
         if self.needs_widening(values) {
             let state = self.narrow.state()?;
-            self.wide.merge_batch(&widen_columns(&scalars_to_arrays(&state)?))?;
+            self.wide
+                .merge_batch(&widen_columns(&scalars_to_arrays(&state)?))?;
         }
         Ok(())
     }
@@ -317,16 +378,28 @@ impl WideningSum<dyn Accumulator> {
 impl Accumulator for WideningSum<dyn Accumulator> {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
         self.widen_if_needed(&values[0])?;
-        if self.is_wide { self.wide.update_batch(&widen_columns(values)) } else { self.narrow.update_batch(values) }
+        if self.is_wide {
+            self.wide.update_batch(&widen_columns(values))
+        } else {
+            self.narrow.update_batch(values)
+        }
     }
 
     fn merge_batch(&mut self, states: &[ArrayRef]) -> Result<()> {
         self.widen_if_needed(&states[0])?;
-        if self.is_wide { self.wide.merge_batch(&widen_columns(states)) } else { self.narrow.merge_batch(states) }
+        if self.is_wide {
+            self.wide.merge_batch(&widen_columns(states))
+        } else {
+            self.narrow.merge_batch(states)
+        }
     }
 
     fn retract_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        if self.is_wide { self.wide.retract_batch(&widen_columns(values)) } else { self.narrow.retract_batch(values) }
+        if self.is_wide {
+            self.wide.retract_batch(&widen_columns(values))
+        } else {
+            self.narrow.retract_batch(values)
+        }
     }
 
     fn supports_retract_batch(&self) -> bool {
@@ -346,7 +419,10 @@ impl Accumulator for WideningSum<dyn Accumulator> {
             return self.narrow.state();
         }
         let state = self.wide.state()?;
-        narrow_columns(&scalars_to_arrays(&state)?, &self.data_type)?.iter().map(|column| ScalarValue::try_from_array(column, 0)).collect()
+        narrow_columns(&scalars_to_arrays(&state)?, &self.data_type)?
+            .iter()
+            .map(|column| ScalarValue::try_from_array(column, 0))
+            .collect()
     }
 
     fn size(&self) -> usize {
@@ -360,7 +436,8 @@ impl WideningSum<dyn GroupsAccumulator> {
             let state = self.narrow.state(EmitTo::All)?;
             let all_groups: Vec<usize> = (0..state[0].len()).collect();
             // Pass only the existing groups: any additional group would be marked as non-NULL.
-            self.wide.merge_batch(&widen_columns(&state), &all_groups, all_groups.len())?;
+            self.wide
+                .merge_batch(&widen_columns(&state), &all_groups, all_groups.len())?;
         }
         Ok(())
     }
@@ -376,22 +453,36 @@ impl GroupsAccumulator for WideningSum<dyn GroupsAccumulator> {
     ) -> Result<()> {
         self.widen_if_needed(&values[0])?;
         match self.is_wide {
-            true => self.wide.update_batch(&widen_columns(values), group_indices, filter, num_groups),
-            false => self.narrow.update_batch(values, group_indices, filter, num_groups),
+            true => {
+                self.wide
+                    .update_batch(&widen_columns(values), group_indices, filter, num_groups)
+            }
+            false => self
+                .narrow
+                .update_batch(values, group_indices, filter, num_groups),
         }
     }
 
-    fn merge_batch(&mut self, states: &[ArrayRef], group_indices: &[usize], num_groups: usize) -> Result<()> {
+    fn merge_batch(
+        &mut self,
+        states: &[ArrayRef],
+        group_indices: &[usize],
+        num_groups: usize,
+    ) -> Result<()> {
         self.widen_if_needed(&states[0])?;
         match self.is_wide {
-            true => self.wide.merge_batch(&widen_columns(states), group_indices, num_groups),
+            true => self
+                .wide
+                .merge_batch(&widen_columns(states), group_indices, num_groups),
             false => self.narrow.merge_batch(states, group_indices, num_groups),
         }
     }
 
     fn evaluate(&mut self, emit_to: EmitTo) -> Result<ArrayRef> {
         match self.is_wide {
-            true => Ok(narrow_columns(&[self.wide.evaluate(emit_to)?], &self.data_type)?.swap_remove(0)),
+            true => Ok(
+                narrow_columns(&[self.wide.evaluate(emit_to)?], &self.data_type)?.swap_remove(0),
+            ),
             false => self.narrow.evaluate(emit_to),
         }
     }
@@ -403,7 +494,11 @@ impl GroupsAccumulator for WideningSum<dyn GroupsAccumulator> {
         }
     }
 
-    fn convert_to_state(&self, values: &[ArrayRef], filter: Option<&BooleanArray>) -> Result<Vec<ArrayRef>> {
+    fn convert_to_state(
+        &self,
+        values: &[ArrayRef],
+        filter: Option<&BooleanArray>,
+    ) -> Result<Vec<ArrayRef>> {
         self.narrow.convert_to_state(values, filter)
     }
 

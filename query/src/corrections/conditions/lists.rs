@@ -27,14 +27,19 @@ pub(crate) fn simplify_without_merging(
     let mut has_list_pair = false;
     plan_node.apply_expressions(|expression| {
         has_list_pair |= expression.exists(|expr| Ok(combines_lists(expr)))?;
-        Ok(if has_list_pair { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
+        Ok(if has_list_pair {
+            TreeNodeRecursion::Stop
+        } else {
+            TreeNodeRecursion::Continue
+        })
     })?;
     if !has_list_pair {
         return rule.rewrite(plan_node, config);
     }
     let plan_node = rewrite_node_exprs(plan_node, alias_lists)?.data;
-    rule.rewrite(plan_node, config)?
-        .map_data(|plan_node| Ok(rewrite_node_exprs(plan_node, |expression| Ok(expression.unalias_nested()))?.data))
+    rule.rewrite(plan_node, config)?.map_data(|plan_node| {
+        Ok(rewrite_node_exprs(plan_node, |expression| Ok(expression.unalias_nested()))?.data)
+    })
 }
 
 fn alias_lists(expression: Expr) -> Result<Transformed<Expr>> {
@@ -42,13 +47,22 @@ fn alias_lists(expression: Expr) -> Result<Transformed<Expr>> {
         true => expression.transform_up(alias_list_columns)?,
         false => Transformed::no(expression),
     };
-    expression.transform_data(|expression| expression.transform_up(|expr| Ok(alias_second_list(expr))))
+    expression
+        .transform_data(|expression| expression.transform_up(|expr| Ok(alias_second_list(expr))))
 }
 
 /// Returns whether `expr` is an `OR` whose sides may have a common term that DataFusion factors
 /// out.
 fn may_have_common_term(expr: &Expr) -> bool {
-    let is_conjunction = |side: &Expr| matches!(side, Expr::BinaryExpr(BinaryExpr { op: Operator::And, .. }));
+    let is_conjunction = |side: &Expr| {
+        matches!(
+            side,
+            Expr::BinaryExpr(BinaryExpr {
+                op: Operator::And,
+                ..
+            })
+        )
+    };
     matches!(expr, Expr::BinaryExpr(BinaryExpr { left, op: Operator::Or, right }) if is_conjunction(left) && is_conjunction(right))
 }
 
@@ -64,7 +78,9 @@ fn alias_list_columns(expr: Expr) -> Result<Transformed<Expr>> {
         Ok(match expr {
             Expr::Column(_) => Transformed::new(expr.alias(&name), true, TreeNodeRecursion::Jump),
             // Aliases in the operand of an `IN` subquery would not be removed afterwards.
-            Expr::Alias(_) | Expr::InSubquery(_) => Transformed::new(expr, false, TreeNodeRecursion::Jump),
+            Expr::Alias(_) | Expr::InSubquery(_) => {
+                Transformed::new(expr, false, TreeNodeRecursion::Jump)
+            }
             _ => Transformed::no(expr),
         })
     })
@@ -73,12 +89,21 @@ fn alias_list_columns(expr: Expr) -> Result<Transformed<Expr>> {
 /// Returns whether both sides of an `AND` or `OR` are lists or may become lists. Merging
 /// `x = 1 OR x = 2` into one list is harmless, so it does not count.
 fn combines_lists(expr: &Expr) -> bool {
-    let Expr::BinaryExpr(BinaryExpr { left, op: op @ (Operator::And | Operator::Or), right }) = expr else { return false };
+    let Expr::BinaryExpr(BinaryExpr {
+        left,
+        op: op @ (Operator::And | Operator::Or),
+        right,
+    }) = expr
+    else {
+        return false;
+    };
     let has_list = |side: &Expr| {
         let result = side.exists(|expr| {
             Ok(match expr {
                 Expr::InList(_) | Expr::Not(_) => true,
-                Expr::BinaryExpr(BinaryExpr { op: Operator::Or, .. }) => *op == Operator::And,
+                Expr::BinaryExpr(BinaryExpr {
+                    op: Operator::Or, ..
+                }) => *op == Operator::And,
                 _ => false,
             })
         });

@@ -33,21 +33,36 @@ impl AnalyzerRule for HideLossyCasts {
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         rewrite_all_exprs_with_schema(plan, |sub_expr, schema| {
-            Ok(if is_lossy(&sub_expr, schema) { Transformed::yes(make_opaque(sub_expr)) } else { Transformed::no(sub_expr) })
+            Ok(if is_lossy(&sub_expr, schema) {
+                Transformed::yes(make_opaque(sub_expr))
+            } else {
+                Transformed::no(sub_expr)
+            })
         })
     }
 }
 
 fn is_lossy(sub_expr: &Expr, schema: &DFSchema) -> bool {
-    let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = sub_expr else { return false };
-    let (Ok(from), to) = (expr.get_type(schema), field.data_type()) else { return false };
+    let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = sub_expr
+    else {
+        return false;
+    };
+    let (Ok(from), to) = (expr.get_type(schema), field.data_type()) else {
+        return false;
+    };
     let is_lossy = match (scale(&from), scale(to)) {
         (Some(from_scale), Some(to_scale)) => {
-            to_scale < from_scale || (matches!(sub_expr, Expr::TryCast(_)) && !is_injective_cast(&from, to))
+            to_scale < from_scale
+                || (matches!(sub_expr, Expr::TryCast(_)) && !is_injective_cast(&from, to))
         }
         // For timestamps the reverse cast is the lossy one: it truncates the literal that a coarser
         // timestamp is compared with.
-        _ => matches!((&from, to), (DataType::Timestamp(..), DataType::Timestamp(..))) && !is_injective_cast(to, &from),
+        _ => {
+            matches!(
+                (&from, to),
+                (DataType::Timestamp(..), DataType::Timestamp(..))
+            ) && !is_injective_cast(to, &from)
+        }
     };
     is_lossy && (expr.any_column_refs() || expr.contains_outer())
 }
@@ -56,7 +71,9 @@ fn is_lossy(sub_expr: &Expr, schema: &DFSchema) -> bool {
 fn scale(data_type: &DataType) -> Option<i8> {
     use DataType::{Decimal32, Decimal64, Decimal128, Decimal256};
     match data_type {
-        Decimal32(_, scale) | Decimal64(_, scale) | Decimal128(_, scale) | Decimal256(_, scale) => Some(*scale),
+        Decimal32(_, scale) | Decimal64(_, scale) | Decimal128(_, scale) | Decimal256(_, scale) => {
+            Some(*scale)
+        }
         _ => data_type.is_integer().then_some(0),
     }
 }

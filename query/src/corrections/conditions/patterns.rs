@@ -30,10 +30,14 @@ impl AnalyzerRule for ProtectRegexPatterns {
         use Operator::{RegexIMatch, RegexMatch, RegexNotIMatch, RegexNotMatch};
         rewrite_all_exprs(plan, |mut expr| {
             let is_changed = match &mut expr {
-                Expr::BinaryExpr(BinaryExpr { op: RegexMatch | RegexIMatch | RegexNotMatch | RegexNotIMatch, right, .. }) => {
-                    prefix_empty_group(right)
+                Expr::BinaryExpr(BinaryExpr {
+                    op: RegexMatch | RegexIMatch | RegexNotMatch | RegexNotIMatch,
+                    right,
+                    ..
+                }) => prefix_empty_group(right),
+                Expr::ScalarFunction(call) if call.name() == "regexp_like" => {
+                    call.args.get_mut(1).is_some_and(prefix_empty_group)
                 }
-                Expr::ScalarFunction(call) if call.name() == "regexp_like" => call.args.get_mut(1).is_some_and(prefix_empty_group),
                 _ => false,
             };
             Transformed::new_transformed(expr, is_changed)
@@ -43,8 +47,13 @@ impl AnalyzerRule for ProtectRegexPatterns {
 
 /// Prefixes a literal pattern with an empty group if needed. Returns whether it did.
 fn prefix_empty_group(pattern: &mut Expr) -> bool {
-    let Expr::Literal(value, _) = pattern else { return false };
-    let (ScalarValue::Utf8(Some(text)) | ScalarValue::LargeUtf8(Some(text)) | ScalarValue::Utf8View(Some(text))) = value else {
+    let Expr::Literal(value, _) = pattern else {
+        return false;
+    };
+    let (ScalarValue::Utf8(Some(text))
+    | ScalarValue::LargeUtf8(Some(text))
+    | ScalarValue::Utf8View(Some(text))) = value
+    else {
         return false;
     };
     let is_needed = text.contains('\\') || text == ".*";

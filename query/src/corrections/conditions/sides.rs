@@ -35,7 +35,8 @@ impl AnalyzerRule for NormalizeComparisons {
 /// a constant after analysis.
 pub(crate) fn normalize_stacked_filters(plan: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
     plan.transform_down(|plan_node| match plan_node {
-        LogicalPlan::Filter(_) => plan_node.map_expressions(|condition| condition.transform_up(|expr| Ok(move_column_left(expr)))),
+        LogicalPlan::Filter(_) => plan_node
+            .map_expressions(|condition| condition.transform_up(|expr| Ok(move_column_left(expr)))),
         _ => Ok(Transformed::new(plan_node, false, TreeNodeRecursion::Stop)),
     })
     .map(|plan| Transformed::new_transformed(plan.data, plan.transformed))
@@ -44,11 +45,17 @@ pub(crate) fn normalize_stacked_filters(plan: LogicalPlan) -> Result<Transformed
 fn move_column_left(expr: Expr) -> Transformed<Expr> {
     use Operator::{Eq, Gt, GtEq, Lt, LtEq};
     match expr {
-        Expr::BinaryExpr(BinaryExpr { left, op: op @ (Eq | Lt | LtEq | Gt | GtEq), right })
-            if right.any_column_refs() && !left.any_column_refs() && !left.contains_outer() =>
-        {
+        Expr::BinaryExpr(BinaryExpr {
+            left,
+            op: op @ (Eq | Lt | LtEq | Gt | GtEq),
+            right,
+        }) if right.any_column_refs() && !left.any_column_refs() && !left.contains_outer() => {
             let op = op.swap().expect("comparison operators can be swapped");
-            Transformed::yes(Expr::BinaryExpr(BinaryExpr { left: right, op, right: left }))
+            Transformed::yes(Expr::BinaryExpr(BinaryExpr {
+                left: right,
+                op,
+                right: left,
+            }))
         }
         expr => Transformed::no(expr),
     }

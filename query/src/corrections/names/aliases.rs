@@ -23,15 +23,18 @@ use std::ops::ControlFlow;
 
 use datafusion::execution::session_state::SessionState;
 use datafusion::sql::sqlparser::ast::{
-    Expr, Function, Ident, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, Statement, TableAlias, TableFactor,
-    TableWithJoins, Value, VisitMut, VisitorMut, visit_expressions,
+    Expr, Function, Ident, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, Statement,
+    TableAlias, TableFactor, TableWithJoins, Value, VisitMut, VisitorMut, visit_expressions,
 };
 
 use super::using::table_qualifier;
 
 /// Rewrites the statement so that shadowed names are unambiguous.
 pub(crate) fn resolve_shadowed_names(statement: &mut Statement, session: &SessionState) {
-    let _ = statement.visit(&mut AliasResolver { session, generated_aliases: 0 });
+    let _ = statement.visit(&mut AliasResolver {
+        session,
+        generated_aliases: 0,
+    });
 }
 
 struct AliasResolver<'a> {
@@ -44,16 +47,25 @@ impl VisitorMut for AliasResolver<'_> {
     type Break = ();
 
     fn post_visit_select(&mut self, select: &mut Select) -> ControlFlow<()> {
-        if (select.having.is_none() && select.qualify.is_none()) || !tables(&mut select.from).any(is_unnamed_subquery) {
+        if (select.having.is_none() && select.qualify.is_none())
+            || !tables(&mut select.from).any(is_unnamed_subquery)
+        {
             return ControlFlow::Continue(());
         }
         let shadowing = shadowing_aliases(&select.projection, &mut select.from);
         let mut may_be_input_column = false;
-        for condition in [&mut select.having, &mut select.qualify].into_iter().flatten() {
-            visit_identifiers(condition, &|expr| self.is_aggregate_or_window(expr), |name, is_in_call| {
-                may_be_input_column |= is_in_call && shadowing.contains(name.value.as_str());
-                None
-            });
+        for condition in [&mut select.having, &mut select.qualify]
+            .into_iter()
+            .flatten()
+        {
+            visit_identifiers(
+                condition,
+                &|expr| self.is_aggregate_or_window(expr),
+                |name, is_in_call| {
+                    may_be_input_column |= is_in_call && shadowing.contains(name.value.as_str());
+                    None
+                },
+            );
         }
         if may_be_input_column {
             self.alias_subqueries(&mut select.from);
@@ -62,26 +74,45 @@ impl VisitorMut for AliasResolver<'_> {
     }
 
     fn post_visit_query(&mut self, query: &mut Query) -> ControlFlow<()> {
-        let (SetExpr::Select(select), Some(order)) = (query.body.as_mut(), &mut query.order_by) else { return ControlFlow::Continue(()) };
-        let OrderByKind::Expressions(keys) = &mut order.kind else { return ControlFlow::Continue(()) };
+        let (SetExpr::Select(select), Some(order)) = (query.body.as_mut(), &mut query.order_by)
+        else {
+            return ControlFlow::Continue(());
+        };
+        let OrderByKind::Expressions(keys) = &mut order.kind else {
+            return ControlFlow::Continue(());
+        };
         self.expand_positions(keys, &select.projection);
-        if keys.iter().all(|key| matches!(key.expr, Expr::Identifier(_) | Expr::Value(_))) {
+        if keys
+            .iter()
+            .all(|key| matches!(key.expr, Expr::Identifier(_) | Expr::Value(_)))
+        {
             return ControlFlow::Continue(());
         }
-        let Select { projection, from, .. } = select.as_mut();
-        let aliases: HashSet<&str> = aliased_items(projection).map(|(_, alias)| alias.value.as_str()).collect();
+        let Select {
+            projection, from, ..
+        } = select.as_mut();
+        let aliases: HashSet<&str> = aliased_items(projection)
+            .map(|(_, alias)| alias.value.as_str())
+            .collect();
         let alias_by_expr: HashMap<&Expr, &Ident> = aliased_items(projection).collect();
         let is_alias = |expr: &Expr| matches!(expr, Expr::Identifier(name) if aliases.contains(name.value.as_str()));
         let session = self.session;
-        let is_aggregate = |expr: &Expr| matches!(expr, Expr::Function(call) if is_aggregate(call, session));
-        for key in keys.iter_mut().filter(|key| !is_alias(&key.expr) && contains_expr(&key.expr, is_alias)) {
+        let is_aggregate =
+            |expr: &Expr| matches!(expr, Expr::Function(call) if is_aggregate(call, session));
+        for key in keys
+            .iter_mut()
+            .filter(|key| !is_alias(&key.expr) && contains_expr(&key.expr, is_alias))
+        {
             if let Some(alias) = alias_by_expr.get(&key.expr) {
                 key.expr = Expr::Identifier((*alias).clone());
                 continue;
             }
             visit_identifiers(&mut key.expr, &is_aggregate, |name, is_in_call| {
-                let table = (is_in_call && aliases.contains(name.value.as_str())).then(|| self.single_table_qualifier(from))??;
-                Some(Expr::CompoundIdentifier(table.into_iter().chain([name.clone()]).collect()))
+                let table = (is_in_call && aliases.contains(name.value.as_str()))
+                    .then(|| self.single_table_qualifier(from))??;
+                Some(Expr::CompoundIdentifier(
+                    table.into_iter().chain([name.clone()]).collect(),
+                ))
             });
         }
         ControlFlow::Continue(())
@@ -97,18 +128,36 @@ impl AliasResolver<'_> {
     /// is copied at most once and never if it contains a subquery, so the statement at most doubles
     /// in size. Expressions that mention an alias are skipped too.
     fn expand_positions(&self, keys: &mut [OrderByExpr], projection: &[SelectItem]) {
-        let is_one_column = |item: &&SelectItem| matches!(item, SelectItem::UnnamedExpr(_) | SelectItem::ExprWithAlias { .. });
-        let mut columns: Vec<Option<&SelectItem>> = projection.iter().take_while(is_one_column).map(Some).collect();
-        let aliases: HashSet<&str> = aliased_items(projection).map(|(_, alias)| alias.value.as_str()).collect();
-        let is_aggregate = |expr: &Expr| matches!(expr, Expr::Function(call) if is_aggregate(call, self.session));
+        let is_one_column = |item: &&SelectItem| {
+            matches!(
+                item,
+                SelectItem::UnnamedExpr(_) | SelectItem::ExprWithAlias { .. }
+            )
+        };
+        let mut columns: Vec<Option<&SelectItem>> = projection
+            .iter()
+            .take_while(is_one_column)
+            .map(Some)
+            .collect();
+        let aliases: HashSet<&str> = aliased_items(projection)
+            .map(|(_, alias)| alias.value.as_str())
+            .collect();
+        let is_aggregate =
+            |expr: &Expr| matches!(expr, Expr::Function(call) if is_aggregate(call, self.session));
         let prevents_copy = |expr: &Expr| match expr {
             Expr::Identifier(name) => aliases.contains(name.value.as_str()),
-            _ => matches!(expr, Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. }),
+            _ => matches!(
+                expr,
+                Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. }
+            ),
         };
         for key in keys {
             if let Expr::Value(number) = &key.expr
                 && let Value::Number(number, _) = &number.value
-                && let Some(column) = number.parse::<usize>().ok().and_then(|number| columns.get_mut(number.checked_sub(1)?))
+                && let Some(column) = number
+                    .parse::<usize>()
+                    .ok()
+                    .and_then(|number| columns.get_mut(number.checked_sub(1)?))
                 && let Some(SelectItem::UnnamedExpr(value)) = column.take()
                 && !is_aggregate(value)
                 && contains_expr(value, is_aggregate)
@@ -121,10 +170,19 @@ impl AliasResolver<'_> {
 
     fn alias_subqueries(&mut self, from: &mut [TableWithJoins]) {
         for table in tables(from) {
-            if let TableFactor::Derived { alias: alias @ None, .. } = table {
+            if let TableFactor::Derived {
+                alias: alias @ None,
+                ..
+            } = table
+            {
                 self.generated_aliases += 1;
                 let name = Ident::new(format!("unnamed_subquery_{}", self.generated_aliases));
-                *alias = Some(TableAlias { explicit: true, name, columns: Vec::new(), at: None });
+                *alias = Some(TableAlias {
+                    explicit: true,
+                    name,
+                    columns: Vec::new(),
+                    at: None,
+                });
             }
         }
     }
@@ -135,17 +193,29 @@ impl AliasResolver<'_> {
             return None;
         }
         self.alias_subqueries(from);
-        table_qualifier(&from[0].relation)?.0.iter().map(|expr| expr.as_ident().cloned()).collect()
+        table_qualifier(&from[0].relation)?
+            .0
+            .iter()
+            .map(|expr| expr.as_ident().cloned())
+            .collect()
     }
 }
 
 fn is_aggregate(call: &Function, session: &SessionState) -> bool {
     let name = call.name.0.last().and_then(|name| name.as_ident());
-    call.over.is_none() && name.is_some_and(|name| session.aggregate_functions().contains_key(&name.value.to_lowercase()))
+    call.over.is_none()
+        && name.is_some_and(|name| {
+            session
+                .aggregate_functions()
+                .contains_key(&name.value.to_lowercase())
+        })
 }
 
 fn tables(from: &mut [TableWithJoins]) -> impl Iterator<Item = &mut TableFactor> {
-    from.iter_mut().flat_map(|table| std::iter::once(&mut table.relation).chain(table.joins.iter_mut().map(|join| &mut join.relation)))
+    from.iter_mut().flat_map(|table| {
+        std::iter::once(&mut table.relation)
+            .chain(table.joins.iter_mut().map(|join| &mut join.relation))
+    })
 }
 
 fn is_unnamed_subquery(table: &mut TableFactor) -> bool {
@@ -162,7 +232,10 @@ fn aliased_items(projection: &[SelectItem]) -> impl Iterator<Item = (&Expr, &Ide
 
 /// Returns the aliases known to shadow an input column, because the select list uses a column of
 /// that name or a subquery produces one.
-fn shadowing_aliases<'a>(projection: &'a [SelectItem], from: &mut [TableWithJoins]) -> HashSet<&'a str> {
+fn shadowing_aliases<'a>(
+    projection: &'a [SelectItem],
+    from: &mut [TableWithJoins],
+) -> HashSet<&'a str> {
     let mut columns = HashSet::new();
     for item in projection {
         let _ = visit_expressions(item, |expr| {
@@ -176,20 +249,41 @@ fn shadowing_aliases<'a>(projection: &'a [SelectItem], from: &mut [TableWithJoin
         if let TableFactor::Derived { subquery, .. } = table
             && let Some(inner_select) = subquery.body.as_select()
         {
-            columns.extend(aliased_items(&inner_select.projection).map(|(_, alias)| alias.value.clone()));
+            columns.extend(
+                aliased_items(&inner_select.projection).map(|(_, alias)| alias.value.clone()),
+            );
         }
     }
-    aliased_items(projection).map(|(_, alias)| alias.value.as_str()).filter(|alias| columns.contains(*alias)).collect()
+    aliased_items(projection)
+        .map(|(_, alias)| alias.value.as_str())
+        .filter(|alias| columns.contains(*alias))
+        .collect()
 }
 
 fn contains_expr(expression: &Expr, predicate: impl Fn(&Expr) -> bool) -> bool {
-    visit_expressions(expression, |expr| if predicate(expr) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }).is_break()
+    visit_expressions(expression, |expr| {
+        if predicate(expr) {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
+    })
+    .is_break()
 }
 
 /// Calls `callback` with each unqualified name in `expression` and whether it is inside a call
 /// matched by `is_call`. The callback may return a replacement.
-fn visit_identifiers(expression: &mut Expr, is_call: &dyn Fn(&Expr) -> bool, callback: impl FnMut(&Ident, bool) -> Option<Expr>) {
-    let _ = expression.visit(&mut IdentifierVisitor { is_call, callback, call_depth: 0, scope_depth: 0 });
+fn visit_identifiers(
+    expression: &mut Expr,
+    is_call: &dyn Fn(&Expr) -> bool,
+    callback: impl FnMut(&Ident, bool) -> Option<Expr>,
+) {
+    let _ = expression.visit(&mut IdentifierVisitor {
+        is_call,
+        callback,
+        call_depth: 0,
+        scope_depth: 0,
+    });
 }
 
 struct IdentifierVisitor<'a, F> {

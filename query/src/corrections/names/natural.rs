@@ -16,7 +16,8 @@ use std::ops::ControlFlow;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::{Expr as Planned, LogicalPlan};
 use datafusion::sql::sqlparser::ast::{
-    Expr, Ident, JoinConstraint, JoinOperator, Query, Select, Statement, TableFactor, TableWithJoins, Visit, Visitor,
+    Expr, Ident, JoinConstraint, JoinOperator, Query, Select, Statement, TableFactor,
+    TableWithJoins, Visit, Visitor,
 };
 
 use crate::Result;
@@ -47,21 +48,45 @@ impl NaturalJoinNames {
         }
         let mut misresolved = HashSet::new();
         plan.apply_with_subqueries(|plan_node| {
-            let LogicalPlan::Subquery(nested) = plan_node else { return Ok(TreeNodeRecursion::Continue) };
-            let join_columns: HashSet<String> = nested.subquery.using_columns()?.into_iter().flatten().map(|column| column.name).collect();
+            let LogicalPlan::Subquery(nested) = plan_node else {
+                return Ok(TreeNodeRecursion::Continue);
+            };
+            let join_columns: HashSet<String> = nested
+                .subquery
+                .using_columns()?
+                .into_iter()
+                .flatten()
+                .map(|column| column.name)
+                .collect();
             nested.subquery.apply_with_subqueries(|plan_node| {
-                misresolved.extend(plan_node.all_out_ref_exprs().into_iter().filter_map(|outer| match outer {
-                    Planned::OuterReferenceColumn(_, column) if join_columns.contains(&column.name) => Some(column.name),
-                    _ => None,
-                }));
+                misresolved.extend(
+                    plan_node
+                        .all_out_ref_exprs()
+                        .into_iter()
+                        .filter_map(|outer| match outer {
+                            Planned::OuterReferenceColumn(_, column)
+                                if join_columns.contains(&column.name) =>
+                            {
+                                Some(column.name)
+                            }
+                            _ => None,
+                        }),
+                );
                 Ok(TreeNodeRecursion::Continue)
             })
         })?;
-        let Some(name) = self.names.iter().find(|name| misresolved.contains(&name.value)) else { return Ok(()) };
+        let Some(name) = self
+            .names
+            .iter()
+            .find(|name| misresolved.contains(&name.value))
+        else {
+            return Ok(());
+        };
         let column_name = &name.value;
         Err(Error::sql_at(
             format!(
-                "ambiguous column {column_name}: both the NATURAL JOIN and the outer query have it; qualify it with a table name or use JOIN … USING ({column_name})"
+                "ambiguous column {column_name}: both the NATURAL JOIN and the outer query have \
+                 it; qualify it with a table name or use JOIN … USING ({column_name})"
             ),
             name.span.start,
         ))
@@ -82,7 +107,8 @@ impl Visitor for NaturalJoinNames {
     }
 
     fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<()> {
-        self.affected_scopes.push(self.outer_depth > 0 && select.from.iter().any(is_natural));
+        self.affected_scopes
+            .push(self.outer_depth > 0 && select.from.iter().any(is_natural));
         ControlFlow::Continue(())
     }
 
@@ -92,12 +118,14 @@ impl Visitor for NaturalJoinNames {
     }
 
     fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
-        self.outer_depth += usize::from(matches!(table, TableFactor::Derived { lateral: true, .. }));
+        self.outer_depth +=
+            usize::from(matches!(table, TableFactor::Derived { lateral: true, .. }));
         ControlFlow::Continue(())
     }
 
     fn post_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
-        self.outer_depth -= usize::from(matches!(table, TableFactor::Derived { lateral: true, .. }));
+        self.outer_depth -=
+            usize::from(matches!(table, TableFactor::Derived { lateral: true, .. }));
         ControlFlow::Continue(())
     }
 
@@ -117,8 +145,7 @@ impl Visitor for NaturalJoinNames {
 
 fn is_natural(tables: &TableWithJoins) -> bool {
     use JoinOperator::{Inner, Join, Left, LeftOuter};
-    let is_nested_natural =
-        |table: &TableFactor| matches!(table, TableFactor::NestedJoin { table_with_joins, .. } if is_natural(table_with_joins));
+    let is_nested_natural = |table: &TableFactor| matches!(table, TableFactor::NestedJoin { table_with_joins, .. } if is_natural(table_with_joins));
     is_nested_natural(&tables.relation)
         || tables.joins.iter().any(|join| {
             is_nested_natural(&join.relation)

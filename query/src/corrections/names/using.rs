@@ -17,9 +17,9 @@
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    ExcludeSelectItem, Expr, Ident, Join, JoinConstraint, JoinOperator, ObjectName, Query, Select, SelectItem,
-    SelectItemQualifiedWildcardKind, SetExpr, Statement, TableAlias, TableFactor, TableWithJoins, VisitMut, VisitorMut,
-    WildcardAdditionalOptions,
+    ExcludeSelectItem, Expr, Ident, Join, JoinConstraint, JoinOperator, ObjectName, Query, Select,
+    SelectItem, SelectItemQualifiedWildcardKind, SetExpr, Statement, TableAlias, TableFactor,
+    TableWithJoins, VisitMut, VisitorMut, WildcardAdditionalOptions,
 };
 
 use crate::Result;
@@ -29,7 +29,10 @@ use crate::error::Error;
 /// Expands `*` and qualifies join columns. Returns an error for a name that would resolve to the
 /// wrong side.
 pub(crate) fn resolve_join_columns(statement: &mut Statement) -> Result<()> {
-    statement.visit(&mut JoinColumnResolver::default()).break_value().map_or(Ok(()), Err)
+    statement
+        .visit(&mut JoinColumnResolver::default())
+        .break_value()
+        .map_or(Ok(()), Err)
 }
 
 /// Holds, for each enclosing query and `SELECT`, the names that DataFusion would resolve to the
@@ -52,7 +55,9 @@ impl VisitorMut for JoinColumnResolver {
             misresolved.retain(|name| !is_unique_output(select, name));
             if joins_more_than_two(&select.from) {
                 let mut names = ColumnQualifier::from(&select.from);
-                names.qualified_names.retain(|(name, _)| !is_unique_output(select, name));
+                names
+                    .qualified_names
+                    .retain(|(name, _)| !is_unique_output(select, name));
                 let _ = query.order_by.visit(&mut names);
             }
         }
@@ -74,12 +79,20 @@ impl VisitorMut for JoinColumnResolver {
             let mut items = Vec::with_capacity(select.projection.len());
             for item in std::mem::take(&mut select.projection) {
                 match item {
-                    SelectItem::Wildcard(options) if joined.is_expandable && options == WildcardAdditionalOptions::default() => {
+                    SelectItem::Wildcard(options)
+                        if joined.is_expandable
+                            && options == WildcardAdditionalOptions::default() =>
+                    {
                         items.extend(joined.expand_wildcard())
                     }
                     SelectItem::Wildcard(options) if joined.is_outer => {
-                        let message = "cannot expand * after an outer join with USING or NATURAL; list the columns, as in a.*, b.* EXCLUDE (x), or alias each subquery and name each column in USING";
-                        return ControlFlow::Break(Error::sql_at(message, options.wildcard_token.0.span.start));
+                        let message = "cannot expand * after an outer join with USING or NATURAL; list the \
+                             columns, as in a.*, b.* EXCLUDE (x), or alias each subquery and name \
+                             each column in USING";
+                        return ControlFlow::Break(Error::sql_at(
+                            message,
+                            options.wildcard_token.0.span.start,
+                        ));
                     }
                     item => items.push(item),
                 }
@@ -106,7 +119,12 @@ impl VisitorMut for JoinColumnResolver {
 
     fn pre_visit_expr(&mut self, expression: &mut Expr) -> ControlFlow<Error> {
         match expression {
-            Expr::Identifier(name) if self.0.last().is_some_and(|misresolved| misresolved.contains(&name.value)) => {
+            Expr::Identifier(name)
+                if self
+                    .0
+                    .last()
+                    .is_some_and(|misresolved| misresolved.contains(&name.value)) =>
+            {
                 ControlFlow::Break(ambiguous_column_error(name))
             }
             _ => ControlFlow::Continue(()),
@@ -122,7 +140,10 @@ struct ColumnQualifier {
 
 impl ColumnQualifier {
     fn from(tables: &[TableWithJoins]) -> ColumnQualifier {
-        ColumnQualifier { qualified_names: common_using_columns(tables), query_depth: 0 }
+        ColumnQualifier {
+            qualified_names: common_using_columns(tables),
+            query_depth: 0,
+        }
     }
 }
 
@@ -147,7 +168,10 @@ impl VisitorMut for ColumnQualifier {
     fn post_visit_expr(&mut self, expression: &mut Expr) -> ControlFlow<()> {
         if let Expr::Identifier(name) = expression
             && self.query_depth == 0
-            && let Some((_, qualified)) = self.qualified_names.iter().find(|(shared, _)| *shared == name.value)
+            && let Some((_, qualified)) = self
+                .qualified_names
+                .iter()
+                .find(|(shared, _)| *shared == name.value)
         {
             *expression = qualified.clone();
         }
@@ -158,7 +182,9 @@ impl VisitorMut for ColumnQualifier {
 /// Returns the columns that every join in `FROM` lists in `USING`, qualified with the first table.
 /// Only inner and left joins count.
 fn common_using_columns(tables: &[TableWithJoins]) -> Vec<(String, Expr)> {
-    let [TableWithJoins { relation, joins }] = tables else { return Vec::new() };
+    let [TableWithJoins { relation, joins }] = tables else {
+        return Vec::new();
+    };
     let is_nested = |table: &TableFactor| matches!(table, TableFactor::NestedJoin { .. });
     if is_nested(relation) || joins.iter().any(|join| is_nested(&join.relation)) {
         return Vec::new();
@@ -167,22 +193,37 @@ fn common_using_columns(tables: &[TableWithJoins]) -> Vec<(String, Expr)> {
         JoinOperator::Join(JoinConstraint::Using(names))
         | JoinOperator::Inner(JoinConstraint::Using(names))
         | JoinOperator::Left(JoinConstraint::Using(names))
-        | JoinOperator::LeftOuter(JoinConstraint::Using(names)) => {
-            names.iter().filter_map(|name| Some(name.0.last()?.as_ident()?.value.clone())).collect()
-        }
+        | JoinOperator::LeftOuter(JoinConstraint::Using(names)) => names
+            .iter()
+            .filter_map(|name| Some(name.0.last()?.as_ident()?.value.clone()))
+            .collect(),
         _ => Vec::new(),
     };
     let mut shared = joins.first().map(using_columns).unwrap_or_default();
-    joins.iter().skip(1).for_each(|join| shared.retain(|name| using_columns(join).contains(name)));
-    let Ok(mut first) = JoinScope::table(relation) else { return Vec::new() };
-    shared.into_iter().filter_map(|name| first.exclude_column(&name).map(|qualified| (name, qualified))).collect()
+    joins
+        .iter()
+        .skip(1)
+        .for_each(|join| shared.retain(|name| using_columns(join).contains(name)));
+    let Ok(mut first) = JoinScope::table(relation) else {
+        return Vec::new();
+    };
+    shared
+        .into_iter()
+        .filter_map(|name| {
+            first
+                .exclude_column(&name)
+                .map(|qualified| (name, qualified))
+        })
+        .collect()
 }
 
 /// Returns the qualifier of a table's columns, or `None` if they have no common qualifier.
 pub(crate) fn table_qualifier(table: &TableFactor) -> Option<ObjectName> {
     match table {
         _ if let Some(alias) = table_alias(table) => Some(ObjectName::from(alias.name.clone())),
-        TableFactor::Table { name, args: None, .. } => Some(name.clone()),
+        TableFactor::Table {
+            name, args: None, ..
+        } => Some(name.clone()),
         // This is the name that DataFusion gives a table function.
         TableFactor::Table { name, .. } => Some(ObjectName::from(Ident::new(format!("{name}()")))),
         _ => None,
@@ -193,9 +234,11 @@ pub(crate) fn table_qualifier(table: &TableFactor) -> Option<ObjectName> {
 pub(crate) fn table_alias(table: &TableFactor) -> Option<&TableAlias> {
     use TableFactor::{Derived, Function, NestedJoin, Table, UNNEST};
     match table {
-        Table { alias, .. } | Derived { alias, .. } | NestedJoin { alias, .. } | UNNEST { alias, .. } | Function { alias, .. } => {
-            alias.as_ref()
-        }
+        Table { alias, .. }
+        | Derived { alias, .. }
+        | NestedJoin { alias, .. }
+        | UNNEST { alias, .. }
+        | Function { alias, .. } => alias.as_ref(),
         _ => None,
     }
 }
@@ -219,7 +262,10 @@ struct JoinScope {
 
 impl JoinScope {
     fn from(tables: &[TableWithJoins]) -> Result<JoinScope> {
-        let mut scope = JoinScope { is_expandable: true, ..JoinScope::default() };
+        let mut scope = JoinScope {
+            is_expandable: true,
+            ..JoinScope::default()
+        };
         for table in tables {
             let mut joined = JoinScope::table(&table.relation)?;
             for join in &table.joins {
@@ -231,7 +277,11 @@ impl JoinScope {
     }
 
     fn table(table: &TableFactor) -> Result<JoinScope> {
-        if let TableFactor::NestedJoin { table_with_joins, alias: None } = table {
+        if let TableFactor::NestedJoin {
+            table_with_joins,
+            alias: None,
+        } = table
+        {
             return JoinScope::from(std::slice::from_ref(table_with_joins.as_ref()));
         }
         let name = table_qualifier(table);
@@ -243,7 +293,10 @@ impl JoinScope {
     }
 
     fn join(mut self, join: &Join) -> Result<JoinScope> {
-        use JoinOperator::{FullOuter, Inner, Join as Plain, Left, LeftAnti, LeftOuter, LeftSemi, Right, RightAnti, RightOuter, RightSemi};
+        use JoinOperator::{
+            FullOuter, Inner, Join as Plain, Left, LeftAnti, LeftOuter, LeftSemi, Right, RightAnti,
+            RightOuter, RightSemi,
+        };
         let mut right = JoinScope::table(&join.relation)?;
         let (is_left_padded, is_right_padded, constraint) = match &join.join_operator {
             Plain(constraint) | Inner(constraint) => (false, false, constraint),
@@ -255,24 +308,30 @@ impl JoinScope {
             _ => return Ok(self.concat(right)),
         };
         let is_outer = is_left_padded || is_right_padded;
-        let (mut new_coalesced, mut misresolved, mut is_expandable) = (Vec::new(), Vec::new(), true);
+        let (mut new_coalesced, mut misresolved, mut is_expandable) =
+            (Vec::new(), Vec::new(), true);
         match constraint {
             JoinConstraint::Using(names) => {
                 for name in names.iter().filter_map(|name| name.0.last()?.as_ident()) {
-                    if self.misresolved.contains(&name.value) || right.misresolved.contains(&name.value) {
+                    if self.misresolved.contains(&name.value)
+                        || right.misresolved.contains(&name.value)
+                    {
                         return Err(ambiguous_column_error(name));
                     }
                     let name = &name.value;
                     is_expandable &= match (is_left_padded, is_right_padded) {
                         (false, _) => right.exclude_column(name).is_some(),
                         (true, false) => self.exclude_column(name).is_some(),
-                        (true, true) => match (self.exclude_column(name), right.exclude_column(name)) {
-                            (Some(a), Some(b)) => {
-                                new_coalesced.push((name.clone(), function_call("coalesce", [a, b])));
-                                true
+                        (true, true) => {
+                            match (self.exclude_column(name), right.exclude_column(name)) {
+                                (Some(a), Some(b)) => {
+                                    new_coalesced
+                                        .push((name.clone(), function_call("coalesce", [a, b])));
+                                    true
+                                }
+                                _ => false,
                             }
-                            _ => false,
-                        },
+                        }
                     };
                     if is_left_padded {
                         misresolved.push(name.clone());
@@ -280,7 +339,8 @@ impl JoinScope {
                 }
             }
             JoinConstraint::Natural if is_left_padded => {
-                let message = "NATURAL RIGHT JOIN and NATURAL FULL JOIN are not supported; use JOIN … USING with explicit columns";
+                let message = "NATURAL RIGHT JOIN and NATURAL FULL JOIN are not supported; use JOIN … \
+                     USING with explicit columns";
                 return Err(Error::sql(message));
             }
             JoinConstraint::Natural => is_expandable = false,
@@ -308,22 +368,47 @@ impl JoinScope {
     /// Excludes a column from the only table that can supply it and returns its qualified name.
     /// Returns `None` unless there is exactly one such table.
     fn exclude_column(&mut self, name: &str) -> Option<Expr> {
-        let mut candidates = self.tables.iter_mut().filter(|(_, excluded)| excluded.iter().all(|column| column != name));
-        let (Some((table, excluded)), None) = (candidates.next(), candidates.next()) else { return None };
+        let mut candidates = self
+            .tables
+            .iter_mut()
+            .filter(|(_, excluded)| excluded.iter().all(|column| column != name));
+        let (Some((table, excluded)), None) = (candidates.next(), candidates.next()) else {
+            return None;
+        };
         excluded.push(name.to_owned());
-        let parts = table.0.iter().filter_map(|name_part| name_part.as_ident().cloned());
-        Some(Expr::CompoundIdentifier(parts.chain([Ident::new(name)]).collect()))
+        let parts = table
+            .0
+            .iter()
+            .filter_map(|name_part| name_part.as_ident().cloned());
+        Some(Expr::CompoundIdentifier(
+            parts.chain([Ident::new(name)]).collect(),
+        ))
     }
 
     /// Returns the select items for `*`, with each join column once.
     fn expand_wildcard(&self) -> impl Iterator<Item = SelectItem> {
-        let coalesced =
-            self.coalesced.iter().map(|(name, value)| SelectItem::ExprWithAlias { expr: value.clone(), alias: Ident::new(name) });
+        let coalesced = self
+            .coalesced
+            .iter()
+            .map(|(name, value)| SelectItem::ExprWithAlias {
+                expr: value.clone(),
+                alias: Ident::new(name),
+            });
         let tables = self.tables.iter().map(|(table, excluded)| {
-            let excluded: Vec<_> = excluded.iter().map(|name| ObjectName::from(Ident::new(name))).collect();
-            let opt_exclude = (!excluded.is_empty()).then_some(ExcludeSelectItem::Multiple(excluded));
-            let options = WildcardAdditionalOptions { opt_exclude, ..WildcardAdditionalOptions::default() };
-            SelectItem::QualifiedWildcard(SelectItemQualifiedWildcardKind::ObjectName(table.clone()), options)
+            let excluded: Vec<_> = excluded
+                .iter()
+                .map(|name| ObjectName::from(Ident::new(name)))
+                .collect();
+            let opt_exclude =
+                (!excluded.is_empty()).then_some(ExcludeSelectItem::Multiple(excluded));
+            let options = WildcardAdditionalOptions {
+                opt_exclude,
+                ..WildcardAdditionalOptions::default()
+            };
+            SelectItem::QualifiedWildcard(
+                SelectItemQualifiedWildcardKind::ObjectName(table.clone()),
+                options,
+            )
         });
         coalesced.chain(tables)
     }
@@ -333,7 +418,9 @@ impl JoinScope {
 fn is_unique_output(select: &Select, name: &str) -> bool {
     let matches = select.projection.iter().filter(|item| match item {
         SelectItem::ExprWithAlias { alias, .. } => alias.value == name,
-        SelectItem::UnnamedExpr(Expr::CompoundIdentifier(parts)) => parts.last().is_some_and(|last| last.value == name),
+        SelectItem::UnnamedExpr(Expr::CompoundIdentifier(parts)) => {
+            parts.last().is_some_and(|last| last.value == name)
+        }
         SelectItem::Wildcard(_) => true,
         _ => false,
     });
@@ -343,7 +430,8 @@ fn is_unique_output(select: &Select, name: &str) -> bool {
 fn ambiguous_column_error(name: &Ident) -> Error {
     let column_name = &name.value;
     let message = format!(
-        "ambiguous column {column_name} after RIGHT or FULL JOIN … USING ({column_name}); use coalesce(a.{column_name}, b.{column_name}) or qualify it with a table name"
+        "ambiguous column {column_name} after RIGHT or FULL JOIN … USING ({column_name}); use \
+         coalesce(a.{column_name}, b.{column_name}) or qualify it with a table name"
     );
     Error::sql_at(message, name.span.start)
 }

@@ -5,7 +5,8 @@
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    ObjectName, Select, SelectItem, SelectItemQualifiedWildcardKind, Statement, TableFactor, TableWithJoins, VisitMut, VisitorMut,
+    ObjectName, Select, SelectItem, SelectItemQualifiedWildcardKind, Statement, TableFactor,
+    TableWithJoins, VisitMut, VisitorMut,
 };
 
 use super::using::table_qualifier;
@@ -23,9 +24,17 @@ impl VisitorMut for FullNames {
     fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<()> {
         let mut tables = None;
         for item in &mut select.projection {
-            let SelectItem::QualifiedWildcard(SelectItemQualifiedWildcardKind::ObjectName(written), _) = item else { continue };
+            let SelectItem::QualifiedWildcard(
+                SelectItemQualifiedWildcardKind::ObjectName(written),
+                _,
+            ) = item
+            else {
+                continue;
+            };
             let tables = tables.get_or_insert_with(|| names_in(&select.from));
-            let mut fitting = tables.iter().filter(|table| parts(table).ends_with(&parts(written)));
+            let mut fitting = tables
+                .iter()
+                .filter(|table| parts(table).ends_with(&parts(written)));
             if let (Some(table), None) = (fitting.next(), fitting.next()) {
                 *written = table.clone();
             }
@@ -35,9 +44,18 @@ impl VisitorMut for FullNames {
 }
 
 fn names_in(from: &[TableWithJoins]) -> Vec<ObjectName> {
-    let tables = from.iter().flat_map(|listed| listed.joins.iter().map(|join| &join.relation).chain([&listed.relation]));
+    let tables = from.iter().flat_map(|listed| {
+        listed
+            .joins
+            .iter()
+            .map(|join| &join.relation)
+            .chain([&listed.relation])
+    });
     let names = tables.flat_map(|table| match table {
-        TableFactor::NestedJoin { table_with_joins, alias: None } => names_in(std::slice::from_ref(table_with_joins)),
+        TableFactor::NestedJoin {
+            table_with_joins,
+            alias: None,
+        } => names_in(std::slice::from_ref(table_with_joins)),
         _ => Vec::from_iter(table_qualifier(table)),
     });
     names.collect()
@@ -45,5 +63,9 @@ fn names_in(from: &[TableWithJoins]) -> Vec<ObjectName> {
 
 /// With or without quotes they are the same.
 fn parts(name: &ObjectName) -> Vec<&str> {
-    name.0.iter().filter_map(|part| part.as_ident()).map(|part| part.value.as_str()).collect()
+    name.0
+        .iter()
+        .filter_map(|part| part.as_ident())
+        .map(|part| part.value.as_str())
+        .collect()
 }

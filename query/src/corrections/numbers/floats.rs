@@ -8,12 +8,17 @@
 
 use std::ops::ControlFlow;
 
-use datafusion::sql::sqlparser::ast::{ArrayElemTypeDef, DataType, ExactNumberInfo, Expr, Statement, TypedString, visit_expressions_mut};
+use datafusion::sql::sqlparser::ast::{
+    ArrayElemTypeDef, DataType, ExactNumberInfo, Expr, Statement, TypedString,
+    visit_expressions_mut,
+};
 
 /// Replaces `FLOAT` with `DOUBLE` in all casts, including inside list and struct types.
 pub(crate) fn widen_float_casts(statement: &mut Statement) {
     let _ = visit_expressions_mut(statement, |expr| {
-        if let Expr::Cast { data_type, .. } | Expr::TypedString(TypedString { data_type, .. }) = expr {
+        if let Expr::Cast { data_type, .. } | Expr::TypedString(TypedString { data_type, .. }) =
+            expr
+        {
             widen(data_type);
         }
         ControlFlow::<()>::Continue(())
@@ -25,9 +30,16 @@ fn widen(data_type: &mut DataType) {
     let mut pending = vec![data_type];
     while let Some(data_type) = pending.pop() {
         match data_type {
-            DataType::Float(ExactNumberInfo::None) => *data_type = DataType::Double(ExactNumberInfo::None),
-            DataType::Array(ArrayElemTypeDef::SquareBracket(element, _) | ArrayElemTypeDef::AngleBracket(element)) => pending.push(element),
-            DataType::Struct(fields, _) => pending.extend(fields.iter_mut().map(|field| &mut field.field_type)),
+            DataType::Float(ExactNumberInfo::None) => {
+                *data_type = DataType::Double(ExactNumberInfo::None)
+            }
+            DataType::Array(
+                ArrayElemTypeDef::SquareBracket(element, _)
+                | ArrayElemTypeDef::AngleBracket(element),
+            ) => pending.push(element),
+            DataType::Struct(fields, _) => {
+                pending.extend(fields.iter_mut().map(|field| &mut field.field_type))
+            }
             _ => {}
         }
     }

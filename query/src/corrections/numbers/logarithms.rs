@@ -29,18 +29,29 @@ impl AnalyzerRule for ExactLogarithms {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        rewrite_all_exprs_with_schema(plan, |expr, schema| Ok(rewrite_log(&expr, schema).map_or(Transformed::no(expr), Transformed::yes)))
+        rewrite_all_exprs_with_schema(plan, |expr, schema| {
+            Ok(rewrite_log(&expr, schema).map_or(Transformed::no(expr), Transformed::yes))
+        })
     }
 }
 
 fn rewrite_log(expr: &Expr, schema: &DFSchema) -> Option<Expr> {
-    let Expr::ScalarFunction(ScalarFunction { func, args }) = expr else { return None };
+    let Expr::ScalarFunction(ScalarFunction { func, args }) = expr else {
+        return None;
+    };
     let (base, value) = match (func.name(), &args[..]) {
         ("log", [value]) => (ScalarValue::from(10.0), value),
         ("log", [base, value]) => (base.as_literal()?.cast_to(&DataType::Float64).ok()?, value),
         _ => return None,
     };
-    let (_, function) = [(10.0, log10()), (2.0, log2())].into_iter().find(|(candidate, _)| base == ScalarValue::from(*candidate))?;
+    let (_, function) = [(10.0, log10()), (2.0, log2())]
+        .into_iter()
+        .find(|(candidate, _)| base == ScalarValue::from(*candidate))?;
     // Cast back to the type that the parent nodes were planned with.
-    function.call(vec![value.clone().cast_to(&DataType::Float64, schema).ok()?]).cast_to(&expr.get_type(schema).ok()?, schema).ok()
+    function
+        .call(vec![
+            value.clone().cast_to(&DataType::Float64, schema).ok()?,
+        ])
+        .cast_to(&expr.get_type(schema).ok()?, schema)
+        .ok()
 }

@@ -21,8 +21,8 @@ use datafusion::execution::session_state::SessionState;
 use datafusion::functions::utils::make_scalar_function;
 use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::{
-    BinaryExpr, ColumnarValue, Expr, ExprSchemable, LogicalPlan, Operator, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
-    Volatility,
+    BinaryExpr, ColumnarValue, Expr, ExprSchemable, LogicalPlan, Operator, ScalarFunctionArgs,
+    ScalarUDF, ScalarUDFImpl, Signature, Volatility,
 };
 use datafusion::optimizer::AnalyzerRule;
 
@@ -32,11 +32,15 @@ const NAN_32: f32 = f32::from_bits(0x7fc0_0000);
 const NAN_64: f64 = f64::from_bits(0x7ff8_0000_0000_0000);
 
 /// Functions that can return NaN for a non-NaN argument.
-const NAN_PRODUCING_FUNCTIONS: [&str; 8] = ["ln", "log", "log2", "log10", "power", "acos", "asin", "atanh"];
+const NAN_PRODUCING_FUNCTIONS: [&str; 8] = [
+    "ln", "log", "log2", "log10", "power", "acos", "asin", "atanh",
+];
 
 /// Registers the function that [`CanonicalizeNan`] inserts.
 pub(crate) fn register(session: &mut SessionState) {
-    session.register_udf(Arc::new(ScalarUDF::new_from_impl(CanonicalNanUdf::new()))).expect("registering a function cannot fail");
+    session
+        .register_udf(Arc::new(ScalarUDF::new_from_impl(CanonicalNanUdf::new())))
+        .expect("registering a function cannot fail");
 }
 
 /// Analyzer rule that wraps expressions that can produce NaN. Runs after type coercion.
@@ -52,7 +56,10 @@ impl AnalyzerRule for CanonicalizeNan {
         let udf = Arc::new(ScalarUDF::new_from_impl(CanonicalNanUdf::new()));
         rewrite_all_exprs_with_schema(plan, |expr, schema| {
             Ok(match may_produce_nan(&expr, schema) {
-                true => Transformed::yes(Expr::ScalarFunction(ScalarFunction::new_udf(udf.clone(), vec![expr]))),
+                true => Transformed::yes(Expr::ScalarFunction(ScalarFunction::new_udf(
+                    udf.clone(),
+                    vec![expr],
+                ))),
                 false => Transformed::no(expr),
             })
         })
@@ -62,14 +69,26 @@ impl AnalyzerRule for CanonicalizeNan {
 fn may_produce_nan(expr: &Expr, schema: &DFSchema) -> bool {
     let is_candidate = match expr {
         // Most divisors are nonzero constants.
-        Expr::BinaryExpr(BinaryExpr { op: Operator::Divide, right, .. }) => {
+        Expr::BinaryExpr(BinaryExpr {
+            op: Operator::Divide,
+            right,
+            ..
+        }) => {
             !matches!(right.as_literal(), Some(ScalarValue::Float64(Some(divisor))) if *divisor != 0.0)
         }
-        Expr::BinaryExpr(BinaryExpr { op: Operator::Modulo, .. }) | Expr::Negative(_) => true,
+        Expr::BinaryExpr(BinaryExpr {
+            op: Operator::Modulo,
+            ..
+        })
+        | Expr::Negative(_) => true,
         Expr::ScalarFunction(call) => NAN_PRODUCING_FUNCTIONS.contains(&call.name()),
         _ => false,
     };
-    is_candidate && matches!(expr.get_type(schema), Ok(DataType::Float32 | DataType::Float64))
+    is_candidate
+        && matches!(
+            expr.get_type(schema),
+            Ok(DataType::Float32 | DataType::Float64)
+        )
 }
 
 /// Replaces every NaN with the canonical NaN and leaves other values unchanged.
@@ -80,7 +99,9 @@ struct CanonicalNanUdf {
 
 impl CanonicalNanUdf {
     fn new() -> CanonicalNanUdf {
-        CanonicalNanUdf { signature: Signature::any(1, Volatility::Immutable) }
+        CanonicalNanUdf {
+            signature: Signature::any(1, Volatility::Immutable),
+        }
     }
 }
 
@@ -106,11 +127,15 @@ fn canonicalize(values: &ArrayRef) -> ArrayRef {
     match values.data_type() {
         DataType::Float64 => {
             let values = values.as_primitive::<Float64Type>();
-            Arc::new(values.unary::<_, Float64Type>(|value| if value.is_nan() { NAN_64 } else { value }))
+            Arc::new(
+                values.unary::<_, Float64Type>(|value| if value.is_nan() { NAN_64 } else { value }),
+            )
         }
         DataType::Float32 => {
             let values = values.as_primitive::<Float32Type>();
-            Arc::new(values.unary::<_, Float32Type>(|value| if value.is_nan() { NAN_32 } else { value }))
+            Arc::new(
+                values.unary::<_, Float32Type>(|value| if value.is_nan() { NAN_32 } else { value }),
+            )
         }
         _ => values.clone(),
     }

@@ -24,7 +24,9 @@ use datafusion::common::tree_node::{Transformed, TreeNode};
 use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::logical_expr::expr::{AggregateFunction, InList, WindowFunctionParams};
 use datafusion::logical_expr::utils::find_aggregate_exprs;
-use datafusion::logical_expr::{Aggregate, BinaryExpr, Distinct, DistinctOn, Expr, ExprSchemable, LogicalPlan, Operator, lit};
+use datafusion::logical_expr::{
+    Aggregate, BinaryExpr, Distinct, DistinctOn, Expr, ExprSchemable, LogicalPlan, Operator, lit,
+};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig, OptimizerRule};
 
@@ -68,30 +70,63 @@ impl AnalyzerRule for NormalizeZeroKeys {
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         let plan = rewrite_all_exprs_with_schema(plan, |mut sub_expr, schema| {
-            let Expr::WindowFunction(window) = &mut sub_expr else { return Ok(Transformed::no(sub_expr)) };
-            let WindowFunctionParams { args, distinct, partition_by, order_by, .. } = &mut window.params;
+            let Expr::WindowFunction(window) = &mut sub_expr else {
+                return Ok(Transformed::no(sub_expr));
+            };
+            let WindowFunctionParams {
+                args,
+                distinct,
+                partition_by,
+                order_by,
+                ..
+            } = &mut window.params;
             let distinct = args.iter_mut().filter(|_| *distinct);
-            let is_changed = add_zero(distinct.chain(partition_by).chain(order_by.iter_mut().map(|key| &mut key.expr)), schema);
+            let is_changed = add_zero(
+                distinct
+                    .chain(partition_by)
+                    .chain(order_by.iter_mut().map(|key| &mut key.expr)),
+                schema,
+            );
             Ok(Transformed::new_transformed(sub_expr, is_changed))
         })?;
         let plan = plan.transform_up_with_subqueries(|mut plan_node| {
             match &mut plan_node {
                 LogicalPlan::Sort(sort) => {
                     // Skip the last key, since rows that tie on it may come in any order.
-                    let is_changed = add_zero(sort.expr.iter_mut().rev().skip(1).map(|key| &mut key.expr), sort.input.schema());
+                    let is_changed = add_zero(
+                        sort.expr.iter_mut().rev().skip(1).map(|key| &mut key.expr),
+                        sort.input.schema(),
+                    );
                     Ok(Transformed::new_transformed(plan_node, is_changed))
                 }
-                LogicalPlan::Distinct(Distinct::On(DistinctOn { on_expr, sort_expr: Some(order), input, .. })) => {
-                    let keys = order.iter_mut().rev().skip(1).map(|key| &mut key.expr).filter(|key| !on_expr.contains(key));
+                LogicalPlan::Distinct(Distinct::On(DistinctOn {
+                    on_expr,
+                    sort_expr: Some(order),
+                    input,
+                    ..
+                })) => {
+                    let keys = order
+                        .iter_mut()
+                        .rev()
+                        .skip(1)
+                        .map(|key| &mut key.expr)
+                        .filter(|key| !on_expr.contains(key));
                     let is_changed = add_zero(keys, input.schema());
                     Ok(Transformed::new_transformed(plan_node, is_changed))
                 }
                 LogicalPlan::Aggregate(aggregate) => {
-                    let (keys, schema) = (leading_order_keys(aggregate), aggregate.input.schema().clone());
+                    let (keys, schema) = (
+                        leading_order_keys(aggregate),
+                        aggregate.input.schema().clone(),
+                    );
                     if keys.is_empty() {
                         Ok(Transformed::no(plan_node))
                     } else {
-                        rewrite_node_exprs(plan_node, |e| e.transform_up(|sub_expr| Ok(normalize_order_keys(sub_expr, &keys, &schema))))
+                        rewrite_node_exprs(plan_node, |e| {
+                            e.transform_up(|sub_expr| {
+                                Ok(normalize_order_keys(sub_expr, &keys, &schema))
+                            })
+                        })
                     }
                 }
                 _ => Ok(Transformed::no(plan_node)),
@@ -104,20 +139,35 @@ impl AnalyzerRule for NormalizeZeroKeys {
 /// Returns the non-final `ORDER BY` keys of a node's aggregate functions. Group keys are excluded,
 /// because DataFusion must still recognize them.
 fn leading_order_keys(aggregate: &Aggregate) -> HashSet<Expr> {
-    let orders = find_aggregate_exprs(&aggregate.aggr_expr).into_iter().filter_map(|call| match call {
-        Expr::AggregateFunction(call) => Some(call.params.order_by),
-        _ => None,
-    });
-    orders.flat_map(|order| order.into_iter().rev().skip(1)).map(|key| key.expr).filter(|key| !aggregate.group_expr.contains(key)).collect()
+    let orders = find_aggregate_exprs(&aggregate.aggr_expr)
+        .into_iter()
+        .filter_map(|call| match call {
+            Expr::AggregateFunction(call) => Some(call.params.order_by),
+            _ => None,
+        });
+    orders
+        .flat_map(|order| order.into_iter().rev().skip(1))
+        .map(|key| key.expr)
+        .filter(|key| !aggregate.group_expr.contains(key))
+        .collect()
 }
 
 /// Normalizes `keys` wherever they occur, even in last position, so that one sort can serve all
 /// aggregates.
-fn normalize_order_keys(mut sub_expr: Expr, keys: &HashSet<Expr>, schema: &DFSchema) -> Transformed<Expr> {
+fn normalize_order_keys(
+    mut sub_expr: Expr,
+    keys: &HashSet<Expr>,
+    schema: &DFSchema,
+) -> Transformed<Expr> {
     let is_changed = match &mut sub_expr {
-        Expr::AggregateFunction(AggregateFunction { params, .. }) if !params.distinct => {
-            add_zero(params.order_by.iter_mut().map(|key| &mut key.expr).filter(|key| keys.contains(&**key)), schema)
-        }
+        Expr::AggregateFunction(AggregateFunction { params, .. }) if !params.distinct => add_zero(
+            params
+                .order_by
+                .iter_mut()
+                .map(|key| &mut key.expr)
+                .filter(|key| keys.contains(&**key)),
+            schema,
+        ),
         _ => false,
     };
     Transformed::new_transformed(sub_expr, is_changed)
@@ -139,14 +189,29 @@ impl OptimizerRule for NormalizeDistinctZeros {
         Some(ApplyOrder::BottomUp)
     }
 
-    fn rewrite(&self, plan: LogicalPlan, _config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
-        let LogicalPlan::Aggregate(aggregate) = &plan else { return Ok(Transformed::no(plan)) };
+    fn rewrite(
+        &self,
+        plan: LogicalPlan,
+        _config: &dyn OptimizerConfig,
+    ) -> Result<Transformed<LogicalPlan>> {
+        let LogicalPlan::Aggregate(aggregate) = &plan else {
+            return Ok(Transformed::no(plan));
+        };
         let schema = aggregate.input.schema().clone();
         let normalize = |mut sub_expr: Expr| {
             let is_changed = match &mut sub_expr {
                 // Rewrite `ORDER BY` too: with `DISTINCT` it may refer only to the arguments.
-                Expr::AggregateFunction(AggregateFunction { params, .. }) if params.distinct && !params.args.iter().any(is_normalized) => {
-                    add_zero(params.args.iter_mut().take(1).chain(params.order_by.iter_mut().map(|key| &mut key.expr)), &schema)
+                Expr::AggregateFunction(AggregateFunction { params, .. })
+                    if params.distinct && !params.args.iter().any(is_normalized) =>
+                {
+                    add_zero(
+                        params
+                            .args
+                            .iter_mut()
+                            .take(1)
+                            .chain(params.order_by.iter_mut().map(|key| &mut key.expr)),
+                        &schema,
+                    )
                 }
                 _ => false,
             };
@@ -190,18 +255,41 @@ impl OptimizerRule for ExpandInListZeros {
         Some(ApplyOrder::BottomUp)
     }
 
-    fn rewrite(&self, plan: LogicalPlan, _config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
-        rewrite_node_exprs(plan, |e| e.transform_up(|sub_expr| Ok(add_opposite_zero(sub_expr))))
+    fn rewrite(
+        &self,
+        plan: LogicalPlan,
+        _config: &dyn OptimizerConfig,
+    ) -> Result<Transformed<LogicalPlan>> {
+        rewrite_node_exprs(plan, |e| {
+            e.transform_up(|sub_expr| Ok(add_opposite_zero(sub_expr)))
+        })
     }
 }
 
 /// Adds the opposite zero to a list that contains only one of them.
 fn add_opposite_zero(sub_expr: Expr) -> Transformed<Expr> {
-    let Expr::InList(InList { expr, mut list, negated }) = sub_expr else { return Transformed::no(sub_expr) };
-    let missing = list.iter().filter_map(opposite_zero).find(|other| !list.contains(other));
+    let Expr::InList(InList {
+        expr,
+        mut list,
+        negated,
+    }) = sub_expr
+    else {
+        return Transformed::no(sub_expr);
+    };
+    let missing = list
+        .iter()
+        .filter_map(opposite_zero)
+        .find(|other| !list.contains(other));
     let is_changed = missing.is_some();
     list.extend(missing);
-    Transformed::new_transformed(Expr::InList(InList { expr, list, negated }), is_changed)
+    Transformed::new_transformed(
+        Expr::InList(InList {
+            expr,
+            list,
+            negated,
+        }),
+        is_changed,
+    )
 }
 
 fn opposite_zero(value: &Expr) -> Option<Expr> {

@@ -28,7 +28,11 @@ impl OptimizerRule for ComputedKeys {
         Some(ApplyOrder::BottomUp)
     }
 
-    fn rewrite(&self, plan: LogicalPlan, config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+    fn rewrite(
+        &self,
+        plan: LogicalPlan,
+        config: &dyn OptimizerConfig,
+    ) -> Result<Transformed<LogicalPlan>> {
         let mut sort = match plan {
             LogicalPlan::Sort(sort) if sort.expr.iter().any(|by| may_refuse(&by.expr)) => sort,
             plan => return Ok(Transformed::no(plan)),
@@ -40,7 +44,9 @@ impl OptimizerRule for ComputedKeys {
             let key = std::mem::replace(&mut by.expr, Expr::Column(Column::from_name(&name)));
             columns.push(key.unalias().alias(name));
         }
-        sort.input = Arc::new(LogicalPlan::Projection(Projection::try_new(columns, sort.input)?));
+        sort.input = Arc::new(LogicalPlan::Projection(Projection::try_new(
+            columns, sort.input,
+        )?));
         let above = Projection::new_from_schema(Arc::new(LogicalPlan::Sort(sort)), schema);
         Ok(Transformed::yes(LogicalPlan::Projection(above)))
     }
@@ -51,7 +57,11 @@ fn may_refuse(key: &Expr) -> bool {
     use Operator::{Gt, GtEq, Lt, LtEq, Minus, Plus};
     let is_computed = |operand: &Expr| !matches!(operand, Expr::Column(_) | Expr::Literal(..));
     let refuses = |part: &Expr| match part {
-        Expr::BinaryExpr(BinaryExpr { left, op: Plus | Minus | Lt | LtEq | Gt | GtEq, right }) => is_computed(left) || is_computed(right),
+        Expr::BinaryExpr(BinaryExpr {
+            left,
+            op: Plus | Minus | Lt | LtEq | Gt | GtEq,
+            right,
+        }) => is_computed(left) || is_computed(right),
         Expr::Negative(operand) => is_computed(operand),
         _ => false,
     };

@@ -17,10 +17,18 @@ use datafusion::physical_plan::aggregates::AggregateExec;
 pub(crate) struct DistinctLimits;
 
 impl PhysicalOptimizerRule for DistinctLimits {
-    fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        _config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = plan.transform_up(|step| match step.downcast_ref::<AggregateExec>() {
-            Some(groups) if stops_early(groups) && !groups.is_unordered_unfiltered_group_by_distinct() => {
-                Ok(Transformed::yes(Arc::new(groups.with_new_limit_options(None)) as Arc<dyn ExecutionPlan>))
+            Some(groups)
+                if stops_early(groups) && !groups.is_unordered_unfiltered_group_by_distinct() =>
+            {
+                Ok(Transformed::yes(
+                    Arc::new(groups.with_new_limit_options(None)) as Arc<dyn ExecutionPlan>,
+                ))
             }
             _ => Ok(Transformed::no(step)),
         })?;
@@ -38,5 +46,8 @@ impl PhysicalOptimizerRule for DistinctLimits {
 
 /// Whether it is a DISTINCT that is content with any groups, once it has enough.
 fn stops_early(groups: &AggregateExec) -> bool {
-    groups.aggr_expr().is_empty() && groups.limit_options().is_some_and(|limit| limit.descending.is_none())
+    groups.aggr_expr().is_empty()
+        && groups
+            .limit_options()
+            .is_some_and(|limit| limit.descending.is_none())
 }

@@ -25,7 +25,9 @@ use datafusion::physical_plan::aggregates::{AggregateExec, AggregateMode};
 use datafusion::physical_plan::joins::HashJoinExec;
 use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
-use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ExecutionPlanProperties, ReplaceChildrenOptions};
+use datafusion::physical_plan::{
+    ChildrenPropertiesMode, ExecutionPlan, ExecutionPlanProperties, ReplaceChildrenOptions,
+};
 
 use crate::corrections::forget::ResetPropertiesExec;
 
@@ -43,16 +45,36 @@ impl PhysicalOptimizerRule for DiscardInvalidOrderings {
         }
         let has_invalid_key = plan.exists(|operator| Ok(reports_invalid_key(operator)))?;
         let plan = plan.transform_up(|operator| {
-            if has_invalid_key && operator.downcast_ref::<AggregateExec>().is_some_and(emits_final_groups) {
-                return Ok(Transformed::yes(Arc::new(ResetPropertiesExec::new(operator)) as PlanRef));
+            if has_invalid_key
+                && operator
+                    .downcast_ref::<AggregateExec>()
+                    .is_some_and(emits_final_groups)
+            {
+                return Ok(Transformed::yes(
+                    Arc::new(ResetPropertiesExec::new(operator)) as PlanRef,
+                ));
             }
-            let Some(join) = operator.downcast_ref::<HashJoinExec>() else { return Ok(Transformed::no(operator)) };
-            let has_order = |operator: &PlanRef| Ok(operator.output_ordering().is_some() || ordering_len(operator) > 0);
-            if !matches!(join.join_type(), JoinType::Inner | JoinType::Right) || !join.left().exists(has_order)? {
+            let Some(join) = operator.downcast_ref::<HashJoinExec>() else {
+                return Ok(Transformed::no(operator));
+            };
+            let has_order = |operator: &PlanRef| {
+                Ok(operator.output_ordering().is_some() || ordering_len(operator) > 0)
+            };
+            if !matches!(join.join_type(), JoinType::Inner | JoinType::Right)
+                || !join.left().exists(has_order)?
+            {
                 return Ok(Transformed::no(operator));
             }
-            let inputs = vec![Arc::new(ResetPropertiesExec::new(join.left().clone())) as PlanRef, join.right().clone()];
-            operator.replace_children(inputs, ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute)).map(Transformed::yes)
+            let inputs = vec![
+                Arc::new(ResetPropertiesExec::new(join.left().clone())) as PlanRef,
+                join.right().clone(),
+            ];
+            operator
+                .replace_children(
+                    inputs,
+                    ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
+                )
+                .map(Transformed::yes)
         })?;
         Ok(plan.data)
     }
@@ -68,8 +90,14 @@ impl PhysicalOptimizerRule for DiscardInvalidOrderings {
 
 /// Returns the length of the longest ordering that an operator sorts by or requires.
 fn ordering_len(operator: &PlanRef) -> usize {
-    let sorted = operator.downcast_ref::<SortExec>().map(|sort| sort.expr().len());
-    let required = operator.required_input_ordering().into_iter().flatten().map(|order| order.first().len());
+    let sorted = operator
+        .downcast_ref::<SortExec>()
+        .map(|sort| sort.expr().len());
+    let required = operator
+        .required_input_ordering()
+        .into_iter()
+        .flatten()
+        .map(|order| order.first().len());
     required.chain(sorted).max().unwrap_or(0)
 }
 
@@ -79,22 +107,43 @@ fn emits_final_groups(aggregate: &AggregateExec) -> bool {
 
 /// Returns whether an operator reports a key whose columns are not copies of a key of its input.
 fn reports_invalid_key(operator: &PlanRef) -> bool {
-    let (values, group_key_len): (Vec<&Arc<dyn PhysicalExpr>>, _) = if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
-        (projection.expr().iter().map(|column| &column.expr).collect(), None)
-    } else if let Some(aggregate) = operator.downcast_ref::<AggregateExec>() {
-        let groups = aggregate.group_expr().expr();
-        (groups.iter().map(|(value, _)| value).collect(), Some(groups.len()))
-    } else {
-        return false;
-    };
+    let (values, group_key_len): (Vec<&Arc<dyn PhysicalExpr>>, _) =
+        if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
+            (
+                projection
+                    .expr()
+                    .iter()
+                    .map(|column| &column.expr)
+                    .collect(),
+                None,
+            )
+        } else if let Some(aggregate) = operator.downcast_ref::<AggregateExec>() {
+            let groups = aggregate.group_expr().expr();
+            (
+                groups.iter().map(|(value, _)| value).collect(),
+                Some(groups.len()),
+            )
+        } else {
+            return false;
+        };
     let source_column = |index: &usize| Some(values.get(*index)?.downcast_ref::<Column>()?.index());
-    unique_keys(operator).filter(|key| Some(key.len()) != group_key_len).any(|key| {
-        let source_columns: Vec<usize> = key.iter().filter_map(source_column).collect();
-        !unique_keys(operator.children()[0]).any(|input_key| input_key.iter().all(|column| source_columns.contains(column)))
-    })
+    unique_keys(operator)
+        .filter(|key| Some(key.len()) != group_key_len)
+        .any(|key| {
+            let source_columns: Vec<usize> = key.iter().filter_map(source_column).collect();
+            !unique_keys(operator.children()[0]).any(|input_key| {
+                input_key
+                    .iter()
+                    .all(|column| source_columns.contains(column))
+            })
+        })
 }
 
 /// Returns the column indices of each unique key.
 fn unique_keys(operator: &PlanRef) -> impl Iterator<Item = &Vec<usize>> {
-    operator.equivalence_properties().constraints().iter().map(|(Constraint::PrimaryKey(key) | Constraint::Unique(key))| key)
+    operator
+        .equivalence_properties()
+        .constraints()
+        .iter()
+        .map(|(Constraint::PrimaryKey(key) | Constraint::Unique(key))| key)
 }

@@ -28,14 +28,21 @@ use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties};
 pub(crate) struct RefineMergeKeys;
 
 impl PhysicalOptimizerRule for RefineMergeKeys {
-    fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        _config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = plan.transform_up(|operator| {
-            let Some(merge) = operator.downcast_ref::<SortPreservingMergeExec>() else { return Ok(Transformed::no(operator)) };
+            let Some(merge) = operator.downcast_ref::<SortPreservingMergeExec>() else {
+                return Ok(Transformed::no(operator));
+            };
             let order = finest_ordering(merge)?;
             if order == merge.expr() {
                 return Ok(Transformed::no(operator));
             }
-            let finer = SortPreservingMergeExec::new(order.clone(), merge.input().clone()).with_fetch(merge.fetch());
+            let finer = SortPreservingMergeExec::new(order.clone(), merge.input().clone())
+                .with_fetch(merge.fetch());
             Ok(Transformed::yes(Arc::new(finer) as Arc<dyn ExecutionPlan>))
         })?;
         Ok(plan.data)

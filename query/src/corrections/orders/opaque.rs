@@ -20,7 +20,9 @@ use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result};
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::expr::Cast;
-use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, Projection, Sort};
+use datafusion::logical_expr::{
+    BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, Projection, Sort,
+};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
 
@@ -50,7 +52,11 @@ impl IdentityFunction for OpaqueUdf {
 pub(crate) struct HideManyToOne;
 
 impl HideManyToOne {
-    fn hide(&self, expression: Expr, should_hide: impl Fn(&Expr) -> Result<bool>) -> Result<Transformed<Expr>> {
+    fn hide(
+        &self,
+        expression: Expr,
+        should_hide: impl Fn(&Expr) -> Result<bool>,
+    ) -> Result<Transformed<Expr>> {
         expression.transform_down(|sub_expr| {
             if matches!(&sub_expr, Expr::ScalarFunction(f) if f.name() == OpaqueUdf::NAME) {
                 return Ok(Transformed::new(sub_expr, false, TreeNodeRecursion::Jump));
@@ -58,7 +64,11 @@ impl HideManyToOne {
             if !should_hide(&sub_expr)? || sub_expr.column_refs().is_empty() {
                 return Ok(Transformed::no(sub_expr));
             }
-            Ok(Transformed::new(make_opaque(sub_expr), true, TreeNodeRecursion::Jump))
+            Ok(Transformed::new(
+                make_opaque(sub_expr),
+                true,
+                TreeNodeRecursion::Jump,
+            ))
         })
     }
 }
@@ -72,19 +82,30 @@ impl OptimizerRule for HideManyToOne {
         Some(ApplyOrder::BottomUp)
     }
 
-    fn rewrite(&self, plan: LogicalPlan, _config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+    fn rewrite(
+        &self,
+        plan: LogicalPlan,
+        _config: &dyn OptimizerConfig,
+    ) -> Result<Transformed<LogicalPlan>> {
         match &plan {
             LogicalPlan::Filter(filter) => {
                 let schema = filter.input.schema().clone();
-                rewrite_node_exprs(plan, |e| self.hide(e, |sub_expr| is_many_to_one(sub_expr, &schema)))
-            }
-            LogicalPlan::Projection(Projection { input, .. }) | LogicalPlan::Sort(Sort { input, .. }) => {
-                let schema = input.schema().clone();
                 rewrite_node_exprs(plan, |e| {
-                    self.hide(e, |sub_expr| Ok(is_time_of_day(sub_expr) || is_nullable_connective(sub_expr, &schema)))
+                    self.hide(e, |sub_expr| is_many_to_one(sub_expr, &schema))
                 })
             }
-            _ => rewrite_node_exprs(plan, |e| self.hide(e, |sub_expr| Ok(is_time_of_day(sub_expr)))),
+            LogicalPlan::Projection(Projection { input, .. })
+            | LogicalPlan::Sort(Sort { input, .. }) => {
+                let schema = input.schema().clone();
+                rewrite_node_exprs(plan, |e| {
+                    self.hide(e, |sub_expr| {
+                        Ok(is_time_of_day(sub_expr) || is_nullable_connective(sub_expr, &schema))
+                    })
+                })
+            }
+            _ => rewrite_node_exprs(plan, |e| {
+                self.hide(e, |sub_expr| Ok(is_time_of_day(sub_expr)))
+            }),
         }
     }
 }
@@ -94,15 +115,25 @@ fn is_time_of_day(sub_expr: &Expr) -> bool {
 }
 
 fn is_nullable_connective(sub_expr: &Expr, schema: &DFSchema) -> bool {
-    matches!(sub_expr, Expr::BinaryExpr(BinaryExpr { op: Operator::And | Operator::Or, .. })) && sub_expr.nullable(schema).unwrap_or(true)
+    matches!(
+        sub_expr,
+        Expr::BinaryExpr(BinaryExpr {
+            op: Operator::And | Operator::Or,
+            ..
+        })
+    ) && sub_expr.nullable(schema).unwrap_or(true)
 }
 
 fn is_many_to_one(sub_expr: &Expr, schema: &DFSchema) -> Result<bool> {
     Ok(match sub_expr {
-        Expr::Cast(Cast { expr, field }) => !is_injective_cast(&expr.get_type(schema)?, field.data_type()),
-        Expr::BinaryExpr(BinaryExpr { left, op: Operator::Divide, right }) => {
-            left.get_type(schema)?.is_integer() && right.get_type(schema)?.is_integer()
+        Expr::Cast(Cast { expr, field }) => {
+            !is_injective_cast(&expr.get_type(schema)?, field.data_type())
         }
+        Expr::BinaryExpr(BinaryExpr {
+            left,
+            op: Operator::Divide,
+            right,
+        }) => left.get_type(schema)?.is_integer() && right.get_type(schema)?.is_integer(),
         _ => false,
     })
 }
@@ -122,14 +153,17 @@ pub(crate) fn is_injective_cast(from: &DataType, to: &DataType) -> bool {
         return true;
     }
     match (from, to) {
-        (Timestamp(a, _) | Duration(a), Timestamp(b, _) | Duration(b)) => resolution(a) <= resolution(b),
+        (Timestamp(a, _) | Duration(a), Timestamp(b, _) | Duration(b)) => {
+            resolution(a) <= resolution(b)
+        }
         (Timestamp(..) | Duration(_) | Date64, Int64)
         | (Int64, Timestamp(..) | Duration(_) | Date64)
         | (Date32, Timestamp(..) | Date64) => true,
         (Boolean, _) => to.is_numeric(),
         (Int8, Int16 | Int32 | Int64 | Float32 | Float64)
         | (UInt8, UInt16 | UInt32 | UInt64 | Int16 | Int32 | Int64 | Float32 | Float64) => true,
-        (Int16, Int32 | Int64 | Float32 | Float64) | (UInt16, UInt32 | UInt64 | Int32 | Int64 | Float32 | Float64) => true,
+        (Int16, Int32 | Int64 | Float32 | Float64)
+        | (UInt16, UInt32 | UInt64 | Int32 | Int64 | Float32 | Float64) => true,
         (Int32, Int64 | Float64) | (UInt32, UInt64 | Int64 | Float64) | (Float32, Float64) => true,
         _ => false,
     }
@@ -154,7 +188,11 @@ mod tests {
             (Int64, UInt64, false),
             (Float64, Boolean, false),
         ] {
-            assert_eq!(is_injective_cast(&from, &to), is_injective, "{from} to {to}");
+            assert_eq!(
+                is_injective_cast(&from, &to),
+                is_injective,
+                "{from} to {to}"
+            );
         }
     }
 }

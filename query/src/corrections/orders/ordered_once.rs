@@ -20,7 +20,13 @@ use datafusion::optimizer::{AnalyzerRule, ApplyOrder, OptimizerConfig, Optimizer
 use crate::expressions::rewrite_node_exprs;
 
 /// Aggregates whose result depends on their `ORDER BY` clause.
-const ORDER_SENSITIVE_AGGREGATES: [&str; 5] = ["array_agg", "string_agg", "first_value", "last_value", "nth_value"];
+const ORDER_SENSITIVE_AGGREGATES: [&str; 5] = [
+    "array_agg",
+    "string_agg",
+    "first_value",
+    "last_value",
+    "nth_value",
+];
 
 /// Analyzer and optimizer rule that removes redundant sort keys.
 #[derive(Debug)]
@@ -32,7 +38,9 @@ impl AnalyzerRule for DeduplicateSortKeys {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        Ok(plan.transform_up_with_subqueries(remove_redundant_keys)?.data)
+        Ok(plan
+            .transform_up_with_subqueries(remove_redundant_keys)?
+            .data)
     }
 }
 
@@ -47,7 +55,11 @@ impl OptimizerRule for DeduplicateSortKeys {
         Some(ApplyOrder::BottomUp)
     }
 
-    fn rewrite(&self, plan: LogicalPlan, _config: &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>> {
+    fn rewrite(
+        &self,
+        plan: LogicalPlan,
+        _config: &dyn OptimizerConfig,
+    ) -> Result<Transformed<LogicalPlan>> {
         match plan {
             LogicalPlan::Aggregate(_) => remove_redundant_keys(plan),
             plan => Ok(Transformed::no(plan)),
@@ -58,18 +70,29 @@ impl OptimizerRule for DeduplicateSortKeys {
 fn remove_redundant_keys(plan_node: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
     if let LogicalPlan::Distinct(Distinct::On(mut distinct)) = plan_node {
         let schema = distinct.input.schema().clone();
-        let is_changed = distinct.sort_expr.as_mut().is_some_and(|order| dedup_sort_keys(order, &schema));
-        return Ok(Transformed::new_transformed(LogicalPlan::Distinct(Distinct::On(distinct)), is_changed));
+        let is_changed = distinct
+            .sort_expr
+            .as_mut()
+            .is_some_and(|order| dedup_sort_keys(order, &schema));
+        return Ok(Transformed::new_transformed(
+            LogicalPlan::Distinct(Distinct::On(distinct)),
+            is_changed,
+        ));
     }
     let schema = merge_schema(&plan_node.inputs());
     rewrite_node_exprs(plan_node, |e| {
         e.transform_up(|expr| match expr {
             Expr::AggregateFunction(mut call) => {
-                let is_changed = match ORDER_SENSITIVE_AGGREGATES.contains(&call.func.name()) || call.func.supports_within_group_clause() {
+                let is_changed = match ORDER_SENSITIVE_AGGREGATES.contains(&call.func.name())
+                    || call.func.supports_within_group_clause()
+                {
                     true => dedup_sort_keys(&mut call.params.order_by, &schema),
                     false => !std::mem::take(&mut call.params.order_by).is_empty(),
                 };
-                Ok(Transformed::new_transformed(Expr::AggregateFunction(call), is_changed))
+                Ok(Transformed::new_transformed(
+                    Expr::AggregateFunction(call),
+                    is_changed,
+                ))
             }
             other => Ok(Transformed::no(other)),
         })
@@ -92,7 +115,11 @@ pub(crate) fn dedup_sort_keys(order: &mut Vec<SortExpr>, schema: &DFSchema) -> b
 /// Strips casts to the operand's own type, as the physical planner does.
 fn strip_noop_casts(value: Expr, schema: &DFSchema) -> Expr {
     match value {
-        Expr::Cast(Cast { expr, field }) if expr.get_type(schema).is_ok_and(|data_type| data_type == *field.data_type()) => {
+        Expr::Cast(Cast { expr, field })
+            if expr
+                .get_type(schema)
+                .is_ok_and(|data_type| data_type == *field.data_type()) =>
+        {
             strip_noop_casts(*expr, schema)
         }
         value => value,

@@ -21,14 +21,20 @@ use datafusion::common::{Result, ScalarValue};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::function::{PartitionEvaluatorArgs, WindowUDFFieldArgs};
-use datafusion::logical_expr::{Documentation, LimitEffect, PartitionEvaluator, Signature, WindowUDF, WindowUDFImpl};
+use datafusion::logical_expr::{
+    Documentation, LimitEffect, PartitionEvaluator, Signature, WindowUDF, WindowUDFImpl,
+};
 use datafusion::physical_plan::PhysicalExpr;
 
 /// Replaces DataFusion's ranking functions.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["row_number", "rank", "dense_rank", "percent_rank", "ntile"] {
-        let inner = session.udwf(name).expect("built-in function should be registered");
-        session.register_udwf(Arc::new(WindowUDF::new_from_impl(RankingUdwf(inner)))).expect("registering a function cannot fail");
+        let inner = session
+            .udwf(name)
+            .expect("built-in function should be registered");
+        session
+            .register_udwf(Arc::new(WindowUDF::new_from_impl(RankingUdwf(inner))))
+            .expect("registering a function cannot fail");
     }
 }
 
@@ -45,13 +51,23 @@ impl WindowUDFImpl for RankingUdwf {
         self.0.signature()
     }
 
-    fn partition_evaluator(&self, args: PartitionEvaluatorArgs) -> Result<Box<dyn PartitionEvaluator>> {
-        Ok(Box::new(SignedEvaluator(self.0.inner().partition_evaluator(args)?)))
+    fn partition_evaluator(
+        &self,
+        args: PartitionEvaluatorArgs,
+    ) -> Result<Box<dyn PartitionEvaluator>> {
+        Ok(Box::new(SignedEvaluator(
+            self.0.inner().partition_evaluator(args)?,
+        )))
     }
 
     fn field(&self, args: WindowUDFFieldArgs) -> Result<FieldRef> {
         let field = self.0.inner().field(args)?;
-        Ok(Arc::new(field.as_ref().clone().with_data_type(signed_type(field.data_type()).clone())))
+        Ok(Arc::new(
+            field
+                .as_ref()
+                .clone()
+                .with_data_type(signed_type(field.data_type()).clone()),
+        ))
     }
 
     fn limit_effect(&self, args: &[Arc<dyn PhysicalExpr>]) -> LimitEffect {
@@ -64,7 +80,11 @@ impl WindowUDFImpl for RankingUdwf {
 }
 
 fn signed_type(data_type: &DataType) -> &DataType {
-    if *data_type == DataType::UInt64 { &DataType::Int64 } else { data_type }
+    if *data_type == DataType::UInt64 {
+        &DataType::Int64
+    } else {
+        data_type
+    }
 }
 
 fn cast_to_signed(numbers: &ArrayRef) -> Result<ArrayRef> {

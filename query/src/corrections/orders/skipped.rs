@@ -17,7 +17,9 @@ use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode};
 use datafusion::physical_expr::expressions::lit;
-use datafusion::physical_expr::{Distribution, LexRequirement, OrderingRequirements, PhysicalSortRequirement};
+use datafusion::physical_expr::{
+    Distribution, LexRequirement, OrderingRequirements, PhysicalSortRequirement,
+};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_optimizer::output_requirements::OutputRequirementExec;
 use datafusion::physical_plan::limit::GlobalLimitExec;
@@ -31,16 +33,23 @@ use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceCh
 pub(crate) struct PreserveOffsetSort;
 
 impl PhysicalOptimizerRule for PreserveOffsetSort {
-    fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|operator| match operator.downcast_ref::<GlobalLimitExec>() {
-            Some(limit) if limit.skip() > 0 && limit.fetch().is_none() => {
-                Ok(map_input(operator, require_sort)?.update_data(block_sort_pushdown))
-            }
-            // A sort directly below this limit would keep only `fetch` rows instead of
-            // `skip + fetch` (`pushdown_sorts`).
-            Some(limit) if limit.skip() > 0 => map_input(operator, require_sort),
-            _ => add_explicit_limit(operator),
-        })?;
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        _config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let plan =
+            plan.transform_up(
+                |operator| match operator.downcast_ref::<GlobalLimitExec>() {
+                    Some(limit) if limit.skip() > 0 && limit.fetch().is_none() => {
+                        Ok(map_input(operator, require_sort)?.update_data(block_sort_pushdown))
+                    }
+                    // A sort directly below this limit would keep only `fetch` rows instead of
+                    // `skip + fetch` (`pushdown_sorts`).
+                    Some(limit) if limit.skip() > 0 => map_input(operator, require_sort),
+                    _ => add_explicit_limit(operator),
+                },
+            )?;
         Ok(plan.data)
     }
 
@@ -55,11 +64,21 @@ impl PhysicalOptimizerRule for PreserveOffsetSort {
 
 /// Adds an explicit limit to a top-k sort above an `OFFSET`. If the sort turns out to be redundant,
 /// it is removed together with its own limit (`pushdown_sorts`).
-fn add_explicit_limit(operator: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
-    let has_offset =
-        |operator: &Arc<dyn ExecutionPlan>| Ok(operator.downcast_ref::<GlobalLimitExec>().is_some_and(|limit| limit.skip() > 0));
-    match operator.downcast_ref::<SortExec>().and_then(SortExec::fetch) {
-        Some(fetch) if operator.exists(has_offset)? => Ok(Transformed::yes(Arc::new(GlobalLimitExec::new(operator, 0, Some(fetch))))),
+fn add_explicit_limit(
+    operator: Arc<dyn ExecutionPlan>,
+) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+    let has_offset = |operator: &Arc<dyn ExecutionPlan>| {
+        Ok(operator
+            .downcast_ref::<GlobalLimitExec>()
+            .is_some_and(|limit| limit.skip() > 0))
+    };
+    match operator
+        .downcast_ref::<SortExec>()
+        .and_then(SortExec::fetch)
+    {
+        Some(fetch) if operator.exists(has_offset)? => Ok(Transformed::yes(Arc::new(
+            GlobalLimitExec::new(operator, 0, Some(fetch)),
+        ))),
         _ => Ok(Transformed::no(operator)),
     }
 }
@@ -69,16 +88,33 @@ fn add_explicit_limit(operator: Arc<dyn ExecutionPlan>) -> Result<Transformed<Ar
 fn block_sort_pushdown(operator: Arc<dyn ExecutionPlan>) -> Arc<dyn ExecutionPlan> {
     let constant = PhysicalSortRequirement::new(lit(0_i64), Some(SortOptions::default()));
     let order = OrderingRequirements::new(LexRequirement::from([constant]));
-    Arc::new(OutputRequirementExec::new(operator, Some(order), Distribution::UnspecifiedDistribution, None))
+    Arc::new(OutputRequirementExec::new(
+        operator,
+        Some(order),
+        Distribution::UnspecifiedDistribution,
+        None,
+    ))
 }
 
 /// Marks the ordering of the sort below any projections as required.
 fn require_sort(operator: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
     if let Some(sort) = operator.downcast_ref::<SortExec>() {
-        let (order, fetch) = (OrderingRequirements::from(sort.expr().clone()), sort.fetch());
-        return Ok(Transformed::yes(Arc::new(OutputRequirementExec::new(operator, Some(order), Distribution::SinglePartition, fetch))));
+        let (order, fetch) = (
+            OrderingRequirements::from(sort.expr().clone()),
+            sort.fetch(),
+        );
+        return Ok(Transformed::yes(Arc::new(OutputRequirementExec::new(
+            operator,
+            Some(order),
+            Distribution::SinglePartition,
+            fetch,
+        ))));
     }
-    if operator.is::<ProjectionExec>() { map_input(operator, require_sort) } else { Ok(Transformed::no(operator)) }
+    if operator.is::<ProjectionExec>() {
+        map_input(operator, require_sort)
+    } else {
+        Ok(Transformed::no(operator))
+    }
 }
 
 /// Applies `change` to the first input of an operator.
@@ -90,5 +126,10 @@ fn map_input(
     if !input.transformed {
         return Ok(Transformed::no(operator));
     }
-    operator.replace_children(vec![input.data], ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute)).map(Transformed::yes)
+    operator
+        .replace_children(
+            vec![input.data],
+            ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
+        )
+        .map(Transformed::yes)
 }

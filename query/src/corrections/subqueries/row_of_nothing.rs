@@ -42,10 +42,15 @@ fn has_empty_input_row(plan_node: &LogicalPlan, usage: SubqueryUsage) -> Result<
         input_has_row |= has_empty_input_row(input, usage)?;
     }
     match plan_node {
-        LogicalPlan::Aggregate(aggregate) if !input_has_row && !correlated_terms(&aggregate.input).is_empty() => {
+        LogicalPlan::Aggregate(aggregate)
+            if !input_has_row && !correlated_terms(&aggregate.input).is_empty() =>
+        {
             match aggregate.group_expr[..] {
                 [Expr::GroupingSet(_), ..] => {
-                    plan_err!("a correlated subquery cannot use ROLLUP, CUBE or GROUPING SETS; join the tables and group the result")
+                    plan_err!(
+                        "a correlated subquery cannot use ROLLUP, CUBE or GROUPING SETS; join \
+                         the tables and group the result"
+                    )
                 }
                 _ => Ok(aggregate.group_expr.is_empty()),
             }
@@ -53,21 +58,31 @@ fn has_empty_input_row(plan_node: &LogicalPlan, usage: SubqueryUsage) -> Result<
         _ if !input_has_row => Ok(false),
         LogicalPlan::Filter(filter) if filter.predicate.contains_outer() => {
             plan_err!(
-                "a subquery cannot compare the result of a correlated aggregate with the outer query; move the comparison to the outer query"
+                "a subquery cannot compare the result of a correlated aggregate with the outer \
+                 query; move the comparison to the outer query"
             )
         }
         LogicalPlan::Filter(_) if usage == SubqueryUsage::InnerLateral => {
             plan_err!(
-                "an aggregate without GROUP BY in a LATERAL subquery cannot have HAVING; move the condition to the outer WHERE clause"
+                "an aggregate without GROUP BY in a LATERAL subquery cannot have HAVING; move \
+                 the condition to the outer WHERE clause"
             )
         }
         LogicalPlan::Projection(projection)
-            if usage != SubqueryUsage::Predicate && projection.expr.iter().any(|value| !value.any_column_refs()) =>
+            if usage != SubqueryUsage::Predicate
+                && projection.expr.iter().any(|value| !value.any_column_refs()) =>
         {
-            plan_err!("a correlated subquery cannot select a constant next to an aggregate; move the constant to the outer SELECT")
+            plan_err!(
+                "a correlated subquery cannot select a constant next to an aggregate; move the \
+                 constant to the outer SELECT"
+            )
         }
-        LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_) | LogicalPlan::Join(_) | LogicalPlan::Window(_) => plan_err!(
-            "a correlated subquery cannot group, join or aggregate the result of an ungrouped aggregate; do that in the outer query"
+        LogicalPlan::Aggregate(_)
+        | LogicalPlan::Distinct(_)
+        | LogicalPlan::Join(_)
+        | LogicalPlan::Window(_) => plan_err!(
+            "a correlated subquery cannot group, join or aggregate the result of an ungrouped \
+             aggregate; do that in the outer query"
         ),
         _ => Ok(true),
     }

@@ -22,23 +22,39 @@ use model::Timestamp;
 pub(crate) struct DateArithmeticPlanner;
 
 impl ExprPlanner for DateArithmeticPlanner {
-    fn plan_binary_op(&self, mut binary: RawBinaryExpr, schema: &DFSchema) -> Result<PlannerResult<RawBinaryExpr>> {
+    fn plan_binary_op(
+        &self,
+        mut binary: RawBinaryExpr,
+        schema: &DFSchema,
+    ) -> Result<PlannerResult<RawBinaryExpr>> {
         if !matches!(binary.op, BinaryOperator::Plus | BinaryOperator::Minus) {
             return Ok(PlannerResult::Original(binary));
         }
-        let is_date = |side: &Expr| matches!(side.get_type(schema), Ok(DataType::Date32 | DataType::Date64));
+        let is_date = |side: &Expr| {
+            matches!(
+                side.get_type(schema),
+                Ok(DataType::Date32 | DataType::Date64)
+            )
+        };
         let may_have_time_part = |side: &Expr| match interval_literal(side) {
             Some(interval) => interval.nanoseconds % Timestamp::DAY != 0,
-            None => matches!(side.get_type(schema), Ok(DataType::Interval(_) | DataType::Duration(_))),
+            None => matches!(
+                side.get_type(schema),
+                Ok(DataType::Interval(_) | DataType::Duration(_))
+            ),
         };
         // Check the right operand first: in a long sum it is the short one.
         let date = if may_have_time_part(&binary.right) && is_date(&binary.left) {
             Some(&mut binary.left)
         } else {
-            (is_date(&binary.right) && may_have_time_part(&binary.left)).then_some(&mut binary.right)
+            (is_date(&binary.right) && may_have_time_part(&binary.left))
+                .then_some(&mut binary.right)
         };
         if let Some(date) = date {
-            *date = cast(std::mem::take(date), DataType::Timestamp(TimeUnit::Nanosecond, None));
+            *date = cast(
+                std::mem::take(date),
+                DataType::Timestamp(TimeUnit::Nanosecond, None),
+            );
         }
         Ok(PlannerResult::Original(binary))
     }

@@ -36,10 +36,29 @@ impl AnalyzerRule for RoundFloatTimestamps {
 }
 
 fn rewrite_to_timestamp(expr: &Expr, schema: &DFSchema) -> Option<Expr> {
-    let Expr::ScalarFunction(call) = expr else { return None };
-    let ("to_timestamp", [seconds]) = (call.name(), &call.args[..]) else { return None };
-    let data_type = seconds.get_type(schema).ok()?.is_floating().then(|| expr.get_type(schema).ok())??;
-    let DataType::Timestamp(_, zone) = &data_type else { return None };
-    let microseconds = cast(round().call(vec![cast(seconds.clone(), DataType::Float64) * lit(1e6)]), DataType::Int64);
-    Some(cast(cast(microseconds, DataType::Timestamp(TimeUnit::Microsecond, zone.clone())), data_type))
+    let Expr::ScalarFunction(call) = expr else {
+        return None;
+    };
+    let ("to_timestamp", [seconds]) = (call.name(), &call.args[..]) else {
+        return None;
+    };
+    let data_type = seconds
+        .get_type(schema)
+        .ok()?
+        .is_floating()
+        .then(|| expr.get_type(schema).ok())??;
+    let DataType::Timestamp(_, zone) = &data_type else {
+        return None;
+    };
+    let microseconds = cast(
+        round().call(vec![cast(seconds.clone(), DataType::Float64) * lit(1e6)]),
+        DataType::Int64,
+    );
+    Some(cast(
+        cast(
+            microseconds,
+            DataType::Timestamp(TimeUnit::Microsecond, zone.clone()),
+        ),
+        data_type,
+    ))
 }

@@ -42,29 +42,68 @@ fn wall_clock_columns(plan_node: &LogicalPlan) -> Result<HashSet<Column>> {
     for input in plan_node.inputs() {
         input_columns.extend(wall_clock_columns(input)?);
     }
-    plan_node.apply_subqueries(|subquery| wall_clock_columns(subquery).map(|_| TreeNodeRecursion::Continue))?;
+    plan_node.apply_subqueries(|subquery| {
+        wall_clock_columns(subquery).map(|_| TreeNodeRecursion::Continue)
+    })?;
     plan_node.apply_expressions(|value| {
         value.apply(|expr| match expr {
-            Expr::Cast(cast) if matches!(cast.field.data_type(), DataType::Timestamp(_, Some(_))) && is_wall_clock(&cast.expr, &input_columns) => {
-                plan_err!("cannot apply a time zone to the result of to_local_time; use date_trunc('day', time AT TIME ZONE '…') to truncate in local time and keep the zone")
+            Expr::Cast(cast)
+                if matches!(cast.field.data_type(), DataType::Timestamp(_, Some(_)))
+                    && is_wall_clock(&cast.expr, &input_columns) =>
+            {
+                plan_err!(
+                    "cannot apply a time zone to the result of to_local_time; use \
+                     date_trunc('day', time AT TIME ZONE '…') to truncate in local time and keep \
+                     the zone"
+                )
             }
             _ => Ok(TreeNodeRecursion::Continue),
         })
     })?;
     let are_local: Vec<bool> = match plan_node {
-        LogicalPlan::Projection(projection) => projection.expr.iter().map(|value| is_wall_clock(value, &input_columns)).collect(),
-        LogicalPlan::Aggregate(aggregate) if !matches!(aggregate.group_expr[..], [Expr::GroupingSet(_)]) => {
-            aggregate.group_expr.iter().chain(&aggregate.aggr_expr).map(|value| is_wall_clock(value, &input_columns)).collect()
+        LogicalPlan::Projection(projection) => projection
+            .expr
+            .iter()
+            .map(|value| is_wall_clock(value, &input_columns))
+            .collect(),
+        LogicalPlan::Aggregate(aggregate)
+            if !matches!(aggregate.group_expr[..], [Expr::GroupingSet(_)]) =>
+        {
+            aggregate
+                .group_expr
+                .iter()
+                .chain(&aggregate.aggr_expr)
+                .map(|value| is_wall_clock(value, &input_columns))
+                .collect()
         }
-        LogicalPlan::Distinct(Distinct::On(distinct)) => {
-            distinct.select_expr.iter().map(|value| is_wall_clock(value, &input_columns)).collect()
-        }
+        LogicalPlan::Distinct(Distinct::On(distinct)) => distinct
+            .select_expr
+            .iter()
+            .map(|value| is_wall_clock(value, &input_columns))
+            .collect(),
         LogicalPlan::Window(window) => {
-            let inherited = window.input.schema().columns().into_iter().map(|column| input_columns.contains(&column));
-            inherited.chain(window.window_expr.iter().map(|value| is_wall_clock(value, &input_columns))).collect()
+            let inherited = window
+                .input
+                .schema()
+                .columns()
+                .into_iter()
+                .map(|column| input_columns.contains(&column));
+            inherited
+                .chain(
+                    window
+                        .window_expr
+                        .iter()
+                        .map(|value| is_wall_clock(value, &input_columns)),
+                )
+                .collect()
         }
         LogicalPlan::SubqueryAlias(_) | LogicalPlan::Union(_) if !input_columns.is_empty() => {
-            plan_node.inputs()[0].schema().columns().iter().map(|column| input_columns.contains(column)).collect()
+            plan_node.inputs()[0]
+                .schema()
+                .columns()
+                .iter()
+                .map(|column| input_columns.contains(column))
+                .collect()
         }
         _ => return Ok(input_columns),
     };
@@ -72,7 +111,9 @@ fn wall_clock_columns(plan_node: &LogicalPlan) -> Result<HashSet<Column>> {
         .schema()
         .iter()
         .zip(are_local)
-        .filter(|((_, field), is_local)| *is_local && matches!(field.data_type(), DataType::Timestamp(_, None)));
+        .filter(|((_, field), is_local)| {
+            *is_local && matches!(field.data_type(), DataType::Timestamp(_, None))
+        });
     Ok(local.map(|(column, _)| column.into()).collect())
 }
 
@@ -83,14 +124,32 @@ fn is_wall_clock(time: &Expr, local: &HashSet<Column>) -> bool {
         Expr::Column(column) => local.contains(column),
         Expr::Alias(alias) => is_wall_clock(&alias.expr, local),
         Expr::BinaryExpr(binary) => {
-            is_wall_clock(&binary.left, local) || (binary.left.as_literal().is_some() && is_wall_clock(&binary.right, local))
+            is_wall_clock(&binary.left, local)
+                || (binary.left.as_literal().is_some() && is_wall_clock(&binary.right, local))
         }
-        Expr::Cast(cast) => matches!(cast.field.data_type(), DataType::Timestamp(_, None)) && is_wall_clock(&cast.expr, local),
-        Expr::WindowFunction(call) => call.params.args.first().is_some_and(|time| is_wall_clock(time, local)),
-        Expr::Case(case) => case.when_then_expr.iter().map(|(_, then)| then).chain(&case.else_expr).any(|then| is_wall_clock(then, local)),
-        Expr::AggregateFunction(call) => call.params.args.first().is_some_and(|time| is_wall_clock(time, local)),
+        Expr::Cast(cast) => {
+            matches!(cast.field.data_type(), DataType::Timestamp(_, None))
+                && is_wall_clock(&cast.expr, local)
+        }
+        Expr::WindowFunction(call) => call
+            .params
+            .args
+            .first()
+            .is_some_and(|time| is_wall_clock(time, local)),
+        Expr::Case(case) => case
+            .when_then_expr
+            .iter()
+            .map(|(_, then)| then)
+            .chain(&case.else_expr)
+            .any(|then| is_wall_clock(then, local)),
+        Expr::AggregateFunction(call) => call
+            .params
+            .args
+            .first()
+            .is_some_and(|time| is_wall_clock(time, local)),
         Expr::ScalarFunction(call) => match (call.name(), &call.args[..]) {
-            ("date_trunc" | "date_bin" | "time_bucket", [_, time, ..]) | ("coalesce", [time, ..]) => is_wall_clock(time, local),
+            ("date_trunc" | "date_bin" | "time_bucket", [_, time, ..])
+            | ("coalesce", [time, ..]) => is_wall_clock(time, local),
             (name, _) => name == "to_local_time",
         },
         _ => false,

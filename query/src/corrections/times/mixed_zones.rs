@@ -31,12 +31,21 @@ impl AnalyzerRule for RejectMixedZones {
         plan.apply_with_subqueries(|plan_node| {
             if let LogicalPlan::Union(union) = plan_node {
                 for column in 0..union.schema.fields().len() {
-                    let fields = union.inputs.iter().filter_map(|input| input.schema().fields().get(column));
-                    ensure_single_zone(fields.map(|field| field.data_type().clone()).filter(has_zone))?;
+                    let fields = union
+                        .inputs
+                        .iter()
+                        .filter_map(|input| input.schema().fields().get(column));
+                    ensure_single_zone(
+                        fields
+                            .map(|field| field.data_type().clone())
+                            .filter(has_zone),
+                    )?;
                 }
             }
             let schema = merge_schema(&plan_node.inputs());
-            plan_node.apply_expressions(|value| value.apply(|expr| check_expr(expr, &schema).map(|()| TreeNodeRecursion::Continue)))
+            plan_node.apply_expressions(|value| {
+                value.apply(|expr| check_expr(expr, &schema).map(|()| TreeNodeRecursion::Continue))
+            })
         })?;
         Ok(plan)
     }
@@ -55,7 +64,10 @@ fn check_expr(expr: &Expr, schema: &DFSchema) -> Result<()> {
                 .filter(|then| !is_local(then, schema))
                 .filter_map(|then| type_of(then)),
         ),
-        Expr::ScalarFunction(call) if ["coalesce", "nvl", "nvl2", "greatest", "least", "make_array"].contains(&call.name()) => {
+        Expr::ScalarFunction(call)
+            if ["coalesce", "nvl", "nvl2", "greatest", "least", "make_array"]
+                .contains(&call.name()) =>
+        {
             ensure_single_zone(call.args.iter().filter_map(type_of).filter(has_zone))
         }
         _ => Ok(()),
@@ -68,15 +80,19 @@ fn has_zone(data_type: &DataType) -> bool {
 
 fn ensure_single_zone(types: impl Iterator<Item = DataType>) -> Result<()> {
     let mut zones = types.filter_map(|data_type| match data_type {
-        DataType::Timestamp(_, zone) => {
-            Some(zone.filter(|zone| !["+00", "+00:00", "Etc/UTC"].contains(&&**zone)).unwrap_or_else(|| "UTC".into()))
-        }
+        DataType::Timestamp(_, zone) => Some(
+            zone.filter(|zone| !["+00", "+00:00", "Etc/UTC"].contains(&&**zone))
+                .unwrap_or_else(|| "UTC".into()),
+        ),
         _ => None,
     });
-    let Some(first) = zones.next() else { return Ok(()) };
+    let Some(first) = zones.next() else {
+        return Ok(());
+    };
     match zones.find(|zone| *zone != first) {
         Some(other) => plan_err!(
-            "a column cannot mix the time zones '{first}' and '{other}'; use one zone, or wrap each timestamp in to_local_time(…) to get its wall-clock time"
+            "a column cannot mix the time zones '{first}' and '{other}'; use one zone, or wrap \
+             each timestamp in to_local_time(…) to get its wall-clock time"
         ),
         None => Ok(()),
     }

@@ -35,13 +35,20 @@ impl AnalyzerRule for CompleteTimestampLiterals {
 /// Appends missing seconds to a string that is cast to a timestamp. Returns an error for a unitless
 /// string that is cast to an interval.
 pub(crate) fn complete_literal(mut sub_expr: Expr) -> Result<Transformed<Expr>> {
-    let Expr::Cast(Cast { expr, field }) = &mut sub_expr else { return Ok(Transformed::no(sub_expr)) };
-    match (field.data_type(), expr.as_literal().and_then(|text| text.try_as_str()?)) {
+    let Expr::Cast(Cast { expr, field }) = &mut sub_expr else {
+        return Ok(Transformed::no(sub_expr));
+    };
+    match (
+        field.data_type(),
+        expr.as_literal().and_then(|text| text.try_as_str()?),
+    ) {
         (DataType::Timestamp(..), Some(text)) if let Some(completed) = with_seconds(text) => {
             **expr = lit(completed);
             Ok(Transformed::yes(sub_expr))
         }
-        (DataType::Interval(_), Some(text)) if text.trim().parse::<f64>().is_ok_and(|number| number != 0.0) => {
+        (DataType::Interval(_), Some(text))
+            if text.trim().parse::<f64>().is_ok_and(|number| number != 0.0) =>
+        {
             plan_err!("interval '{text}' has no unit; write '{text} seconds'")
         }
         _ => Ok(Transformed::no(sub_expr)),
@@ -59,7 +66,8 @@ fn with_seconds(text: &str) -> Option<String> {
         expected => byte == *expected,
     };
     let has_valid_suffix = zone.is_empty() || zone.starts_with(['Z', 'z', '+', '-', ' ']);
-    (minutes.bytes().zip(TEMPLATE).all(matches_template) && has_valid_suffix).then(|| format!("{minutes}:00{zone}"))
+    (minutes.bytes().zip(TEMPLATE).all(matches_template) && has_valid_suffix)
+        .then(|| format!("{minutes}:00{zone}"))
 }
 
 #[cfg(test)]

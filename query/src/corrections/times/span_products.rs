@@ -16,7 +16,8 @@ use std::sync::Arc;
 use datafusion::arrow::array::{ArrayRef, ArrowPrimitiveType, AsArray, PrimitiveArray};
 use datafusion::arrow::compute::try_binary;
 use datafusion::arrow::datatypes::{
-    DataType, DurationNanosecondType, Float64Type, Int64Type, IntervalMonthDayNano, IntervalMonthDayNanoType, TimeUnit,
+    DataType, DurationNanosecondType, Float64Type, Int64Type, IntervalMonthDayNano,
+    IntervalMonthDayNanoType, TimeUnit,
 };
 use datafusion::arrow::error::ArrowError;
 use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
@@ -26,7 +27,8 @@ use datafusion::execution::session_state::SessionState;
 use datafusion::functions::utils::make_scalar_function;
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
 use datafusion::logical_expr::{
-    BinaryExpr, ColumnarValue, Expr, ExprSchemable, Operator, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility,
+    BinaryExpr, ColumnarValue, Expr, ExprSchemable, Operator, ScalarFunctionArgs, ScalarUDF,
+    ScalarUDFImpl, Signature, Volatility,
 };
 use datafusion::sql::sqlparser::ast::BinaryOperator;
 use model::Timestamp;
@@ -40,7 +42,9 @@ const MAX_NESTED_PRODUCTS: usize = 16;
 /// Registers the functions that [`IntervalArithmeticPlanner`] inserts.
 pub(crate) fn register(session: &mut SessionState) {
     for is_division in [false, true] {
-        session.register_udf(Arc::new(IntervalProductUdf::function(is_division))).expect("registering a function cannot fail");
+        session
+            .register_udf(Arc::new(IntervalProductUdf::function(is_division)))
+            .expect("registering a function cannot fail");
     }
 }
 
@@ -50,7 +54,11 @@ pub(crate) fn register(session: &mut SessionState) {
 pub(crate) struct IntervalArithmeticPlanner;
 
 impl ExprPlanner for IntervalArithmeticPlanner {
-    fn plan_binary_op(&self, product: RawBinaryExpr, schema: &DFSchema) -> Result<PlannerResult<RawBinaryExpr>> {
+    fn plan_binary_op(
+        &self,
+        product: RawBinaryExpr,
+        schema: &DFSchema,
+    ) -> Result<PlannerResult<RawBinaryExpr>> {
         let is_division = match product.op {
             BinaryOperator::Multiply => false,
             BinaryOperator::Divide => true,
@@ -59,8 +67,15 @@ impl ExprPlanner for IntervalArithmeticPlanner {
         // A product that is still an operator must be numeric. Checking this first avoids walking a
         // long chain once per factor.
         let is_interval = |side: &Expr| {
-            !matches!(side, Expr::BinaryExpr(BinaryExpr { op: Operator::Multiply | Operator::Divide, .. }))
-                && side.get_type(schema).is_ok_and(|data_type| matches!(data_type, DataType::Interval(_) | DataType::Duration(_)))
+            !matches!(
+                side,
+                Expr::BinaryExpr(BinaryExpr {
+                    op: Operator::Multiply | Operator::Divide,
+                    ..
+                })
+            ) && side.get_type(schema).is_ok_and(|data_type| {
+                matches!(data_type, DataType::Interval(_) | DataType::Duration(_))
+            })
         };
         let operands = match (is_interval(&product.left), is_interval(&product.right)) {
             (false, false) => return Ok(PlannerResult::Original(product)),
@@ -68,14 +83,20 @@ impl ExprPlanner for IntervalArithmeticPlanner {
             (false, true) if !is_division => vec![product.right, product.left],
             _ => {
                 return plan_err!(
-                    "an interval can only be multiplied or divided by a number; use extract(epoch FROM …) to convert it to seconds"
+                    "an interval can only be multiplied or divided by a number; use \
+                     extract(epoch FROM …) to convert it to seconds"
                 );
             }
         };
         if count_products(&operands[0])? > MAX_NESTED_PRODUCTS {
-            return plan_err!("too many nested multiplications or divisions of an interval; group the numbers in parentheses");
+            return plan_err!(
+                "too many nested multiplications or divisions of an interval; group the numbers \
+                 in parentheses"
+            );
         }
-        Ok(PlannerResult::Planned(IntervalProductUdf::function(is_division).call(operands)))
+        Ok(PlannerResult::Planned(
+            IntervalProductUdf::function(is_division).call(operands),
+        ))
     }
 }
 
@@ -98,7 +119,10 @@ struct IntervalProductUdf {
 
 impl IntervalProductUdf {
     fn function(is_division: bool) -> ScalarUDF {
-        ScalarUDF::new_from_impl(IntervalProductUdf { signature: Signature::user_defined(Volatility::Immutable), is_division })
+        ScalarUDF::new_from_impl(IntervalProductUdf {
+            signature: Signature::user_defined(Volatility::Immutable),
+            is_division,
+        })
     }
 
     /// Computes the product for each row. `by_integer` and `by_float` return `None` on overflow.
@@ -112,19 +136,36 @@ impl IntervalProductUdf {
         let to_error = |number: f64| match self.is_division && number == 0.0 {
             true => ArrowError::DivideByZero,
             false => ArrowError::ComputeError(format!(
-                "interval overflow: an interval {} {number:?} is out of range; convert it to seconds with extract(epoch FROM …)",
-                if self.is_division { "divided by" } else { "multiplied by" }
+                "interval overflow: an interval {} {number:?} is out of range; convert it to \
+                 seconds with extract(epoch FROM …)",
+                if self.is_division {
+                    "divided by"
+                } else {
+                    "multiplied by"
+                }
             )),
         };
         let products: PrimitiveArray<T> = match numbers.as_primitive_opt::<Int64Type>() {
             Some(integers) => try_binary(intervals, integers, |interval, number| {
-                let (factor, divisor) = if self.is_division { (1, number.into()) } else { (number.into(), 1) };
+                let (factor, divisor) = if self.is_division {
+                    (1, number.into())
+                } else {
+                    (number.into(), 1)
+                };
                 by_integer(interval, factor, divisor).ok_or_else(|| to_error(number as f64))
             }),
-            None => try_binary(intervals, numbers.as_primitive::<Float64Type>(), |interval, number| {
-                let (factor, divisor) = if self.is_division { (1.0, number) } else { (number, 1.0) };
-                by_float(interval, factor, divisor).ok_or_else(|| to_error(number))
-            }),
+            None => try_binary(
+                intervals,
+                numbers.as_primitive::<Float64Type>(),
+                |interval, number| {
+                    let (factor, divisor) = if self.is_division {
+                        (1.0, number)
+                    } else {
+                        (number, 1.0)
+                    };
+                    by_float(interval, factor, divisor).ok_or_else(|| to_error(number))
+                },
+            ),
         }?;
         Ok(Arc::new(products))
     }
@@ -132,7 +173,11 @@ impl IntervalProductUdf {
 
 impl ScalarUDFImpl for IntervalProductUdf {
     fn name(&self) -> &str {
-        if self.is_division { "span_divided" } else { "span_times" }
+        if self.is_division {
+            "span_divided"
+        } else {
+            "span_times"
+        }
     }
 
     fn signature(&self) -> &Signature {
@@ -148,7 +193,9 @@ impl ScalarUDFImpl for IntervalProductUdf {
         match number {
             _ if number.is_integer() || number.is_null() => Ok(vec![interval, DataType::Int64]),
             _ if number.is_numeric() => Ok(vec![interval, DataType::Float64]),
-            _ => plan_err!("an interval can only be multiplied or divided by a number, got {number}"),
+            _ => {
+                plan_err!("an interval can only be multiplied or divided by a number, got {number}")
+            }
         }
     }
 
@@ -158,11 +205,24 @@ impl ScalarUDFImpl for IntervalProductUdf {
 
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let products = |arrays: &[ArrayRef]| match arrays[0].data_type() {
-            &INTERVAL => self.evaluate::<IntervalMonthDayNanoType>([&arrays[0], &arrays[1]], interval_by_integer, interval_by_float),
+            &INTERVAL => self.evaluate::<IntervalMonthDayNanoType>(
+                [&arrays[0], &arrays[1]],
+                interval_by_integer,
+                interval_by_float,
+            ),
             _ => self.evaluate::<DurationNanosecondType>(
                 [&arrays[0], &arrays[1]],
-                |interval, factor, divisor| (i128::from(interval) * factor).checked_div(divisor)?.try_into().ok(),
-                |interval, factor, divisor| round_nanoseconds(interval as f64 * factor / divisor)?.try_into().ok(),
+                |interval, factor, divisor| {
+                    (i128::from(interval) * factor)
+                        .checked_div(divisor)?
+                        .try_into()
+                        .ok()
+                },
+                |interval, factor, divisor| {
+                    round_nanoseconds(interval as f64 * factor / divisor)?
+                        .try_into()
+                        .ok()
+                },
             ),
         };
         make_scalar_function(products, vec![])(&args.args)
@@ -171,21 +231,42 @@ impl ScalarUDFImpl for IntervalProductUdf {
 
 /// Computes `interval * factor / divisor`, where one of the two numbers is 1 and the other fits in
 /// 64 bits.
-fn interval_by_integer(interval: IntervalMonthDayNano, factor: i128, divisor: i128) -> Option<IntervalMonthDayNano> {
+fn interval_by_integer(
+    interval: IntervalMonthDayNano,
+    factor: i128,
+    divisor: i128,
+) -> Option<IntervalMonthDayNano> {
     let months = i128::from(interval.months) * factor;
-    let days = i128::from(interval.days) * factor + months.checked_rem(divisor)? * i128::from(DAYS_PER_MONTH);
-    let nanos = i128::from(interval.nanoseconds) * factor + days % divisor * i128::from(Timestamp::DAY);
+    let days = i128::from(interval.days) * factor
+        + months.checked_rem(divisor)? * i128::from(DAYS_PER_MONTH);
+    let nanos =
+        i128::from(interval.nanoseconds) * factor + days % divisor * i128::from(Timestamp::DAY);
     checked_interval(months / divisor, days / divisor, nanos / divisor)
 }
 
-fn interval_by_float(interval: IntervalMonthDayNano, factor: f64, divisor: f64) -> Option<IntervalMonthDayNano> {
-    let [months, days, nanos] =
-        [interval.months.into(), interval.days.into(), interval.nanoseconds as f64].map(|component| component * factor / divisor);
+fn interval_by_float(
+    interval: IntervalMonthDayNano,
+    factor: f64,
+    divisor: f64,
+) -> Option<IntervalMonthDayNano> {
+    let [months, days, nanos] = [
+        interval.months.into(),
+        interval.days.into(),
+        interval.nanoseconds as f64,
+    ]
+    .map(|component| component * factor / divisor);
     let nanos = round_nanoseconds(nanos)?;
     // Round the fractional day to microseconds, so that a tenth of a month is exactly three days.
     let carry = (months.fract() * f64::from(DAYS_PER_MONTH) + days.fract()) * Timestamp::DAY as f64;
-    let (carry, day) = (round_nanoseconds((carry / 1e3).round())? * 1_000, i128::from(Timestamp::DAY));
-    checked_interval(months as i128, (days as i128).checked_add(carry / day)?, nanos + carry % day)
+    let (carry, day) = (
+        round_nanoseconds((carry / 1e3).round())? * 1_000,
+        i128::from(Timestamp::DAY),
+    );
+    checked_interval(
+        months as i128,
+        (days as i128).checked_add(carry / day)?,
+        nanos + carry % day,
+    )
 }
 
 /// Rounds a float to whole nanoseconds, or to whole microseconds if it is too large for nanosecond
@@ -200,7 +281,11 @@ fn round_nanoseconds(float: f64) -> Option<i128> {
 }
 
 fn checked_interval(months: i128, days: i128, nanoseconds: i128) -> Option<IntervalMonthDayNano> {
-    Some(IntervalMonthDayNano::new(months.try_into().ok()?, days.try_into().ok()?, nanoseconds.try_into().ok()?))
+    Some(IntervalMonthDayNano::new(
+        months.try_into().ok()?,
+        days.try_into().ok()?,
+        nanoseconds.try_into().ok()?,
+    ))
 }
 
 #[cfg(test)]
@@ -212,7 +297,11 @@ mod tests {
 
     fn any_interval() -> impl Strategy<Value = IntervalMonthDayNano> {
         let component = || prop_oneof![-400..400, any::<i32>()];
-        (component(), component(), prop_oneof![-Timestamp::DAY..Timestamp::DAY, any::<i64>()])
+        (
+            component(),
+            component(),
+            prop_oneof![-Timestamp::DAY..Timestamp::DAY, any::<i64>()],
+        )
             .prop_map(|(m, d, n)| IntervalMonthDayNano::new(m, d, n))
     }
 

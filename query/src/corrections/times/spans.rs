@@ -15,10 +15,13 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, AsArray, Decimal128Array, IntervalMonthDayNanoArray};
+use datafusion::arrow::array::{
+    Array, ArrayRef, AsArray, Decimal128Array, IntervalMonthDayNanoArray,
+};
 use datafusion::arrow::compute::kernels::cast_utils::IntervalUnit as Unit;
 use datafusion::arrow::datatypes::{
-    DECIMAL128_MAX_PRECISION, DataType, IntervalMonthDayNano, IntervalMonthDayNanoType, IntervalUnit, TimeUnit,
+    DECIMAL128_MAX_PRECISION, DataType, IntervalMonthDayNano, IntervalMonthDayNanoType,
+    IntervalUnit, TimeUnit,
 };
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
@@ -28,7 +31,8 @@ use datafusion::execution::session_state::SessionState;
 use datafusion::functions::utils::make_scalar_function;
 use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::{
-    ColumnarValue, Expr, ExprSchemable, LogicalPlan, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility, cast, lit,
+    ColumnarValue, Expr, ExprSchemable, LogicalPlan, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl,
+    Signature, Volatility, cast, lit,
 };
 use datafusion::optimizer::AnalyzerRule;
 use model::Timestamp;
@@ -47,7 +51,9 @@ pub(crate) fn register(session: &mut SessionState) {
         IntervalExtremeUdf::function(false),
         IntervalExtremeUdf::function(true),
     ] {
-        session.register_udf(function).expect("registering a function cannot fail");
+        session
+            .register_udf(function)
+            .expect("registering a function cannot fail");
     }
 }
 
@@ -73,20 +79,29 @@ impl AnalyzerRule for IntervalsByLength {
 /// Rewrites a comparison of intervals to compare their lengths.
 fn compare_by_length(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
     let operands = comparison_operands(&mut expr);
-    if operands.is_empty() || !operands.iter().all(|e| matches!(e.get_type(schema), Ok(DataType::Interval(_)))) {
+    if operands.is_empty()
+        || !operands
+            .iter()
+            .all(|e| matches!(e.get_type(schema), Ok(DataType::Interval(_))))
+    {
         return Transformed::no(expr);
     }
     let length_udf = Arc::new(ScalarUDF::new_from_impl(IntervalLengthUdf::new()));
     for interval in operands {
         let normalized = cast(std::mem::take(interval), INTERVAL);
-        *interval = Expr::ScalarFunction(ScalarFunction::new_udf(length_udf.clone(), vec![normalized]));
+        *interval = Expr::ScalarFunction(ScalarFunction::new_udf(
+            length_udf.clone(),
+            vec![normalized],
+        ));
     }
     Transformed::yes(expr)
 }
 
 /// Rewrites `least` and `greatest` of intervals to compare their lengths.
 fn rewrite_least_greatest(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
-    let Expr::ScalarFunction(ScalarFunction { func, args }) = &mut expr else { return Transformed::no(expr) };
+    let Expr::ScalarFunction(ScalarFunction { func, args }) = &mut expr else {
+        return Transformed::no(expr);
+    };
     let is_interval = |choice: &Expr| matches!(choice.get_type(schema), Ok(INTERVAL));
     if !["least", "greatest"].contains(&func.name()) || !args.iter().all(is_interval) {
         return Transformed::no(expr);
@@ -113,7 +128,11 @@ impl IntervalExtremeUdf {
 
 impl ScalarUDFImpl for IntervalExtremeUdf {
     fn name(&self) -> &str {
-        if self.is_longest { "alluvium.longest" } else { "alluvium.shortest" }
+        if self.is_longest {
+            "alluvium.longest"
+        } else {
+            "alluvium.shortest"
+        }
     }
 
     fn signature(&self) -> &Signature {
@@ -127,11 +146,20 @@ impl ScalarUDFImpl for IntervalExtremeUdf {
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let sign = if self.is_longest { -1 } else { 1 };
         let select = |choices: &[ArrayRef]| -> Result<ArrayRef> {
-            let choices: Vec<&IntervalMonthDayNanoArray> = choices.iter().map(|choice| choice.as_primitive()).collect();
+            let choices: Vec<&IntervalMonthDayNanoArray> =
+                choices.iter().map(|choice| choice.as_primitive()).collect();
             let select_row = |row| {
-                choices.iter().filter(|c| c.is_valid(row)).map(|c| c.value(row)).min_by_key(|interval| sign * interval_length(*interval))
+                choices
+                    .iter()
+                    .filter(|c| c.is_valid(row))
+                    .map(|c| c.value(row))
+                    .min_by_key(|interval| sign * interval_length(*interval))
             };
-            Ok(Arc::new((0..choices[0].len()).map(select_row).collect::<IntervalMonthDayNanoArray>()))
+            Ok(Arc::new(
+                (0..choices[0].len())
+                    .map(select_row)
+                    .collect::<IntervalMonthDayNanoArray>(),
+            ))
         };
         make_scalar_function(select, vec![])(&args.args)
     }
@@ -151,7 +179,9 @@ struct IntervalLengthUdf {
 
 impl IntervalLengthUdf {
     fn new() -> IntervalLengthUdf {
-        IntervalLengthUdf { signature: Signature::any(1, Volatility::Immutable) }
+        IntervalLengthUdf {
+            signature: Signature::any(1, Volatility::Immutable),
+        }
     }
 }
 
@@ -170,8 +200,12 @@ impl ScalarUDFImpl for IntervalLengthUdf {
 
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let lengths = |intervals: &[ArrayRef]| -> Result<ArrayRef> {
-            let lengths: Decimal128Array = intervals[0].as_primitive::<IntervalMonthDayNanoType>().unary(interval_length);
-            Ok(Arc::new(lengths.with_precision_and_scale(DECIMAL128_MAX_PRECISION, 0)?))
+            let lengths: Decimal128Array = intervals[0]
+                .as_primitive::<IntervalMonthDayNanoType>()
+                .unary(interval_length);
+            Ok(Arc::new(
+                lengths.with_precision_and_scale(DECIMAL128_MAX_PRECISION, 0)?,
+            ))
         };
         make_scalar_function(lengths, vec![])(&args.args)
     }
@@ -179,10 +213,16 @@ impl ScalarUDFImpl for IntervalLengthUdf {
 
 /// Rewrites the extraction of the epoch or of a sub-second unit from a duration to use 64 bits.
 fn rewrite_date_part(expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
-    let Expr::ScalarFunction(ScalarFunction { func, args }) = &expr else { return Transformed::no(expr) };
-    let ("date_part", [field, duration]) = (func.name(), &args[..]) else { return Transformed::no(expr) };
-    let (Some(field), Ok(DataType::Duration(unit))) = (field.as_literal().and_then(|field| field.try_as_str()?), duration.get_type(schema))
-    else {
+    let Expr::ScalarFunction(ScalarFunction { func, args }) = &expr else {
+        return Transformed::no(expr);
+    };
+    let ("date_part", [field, duration]) = (func.name(), &args[..]) else {
+        return Transformed::no(expr);
+    };
+    let (Some(field), Ok(DataType::Duration(unit))) = (
+        field.as_literal().and_then(|field| field.try_as_str()?),
+        duration.get_type(schema),
+    ) else {
         return Transformed::no(expr);
     };
     let fraction = match field.parse() {
@@ -192,7 +232,13 @@ fn rewrite_date_part(expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
         _ => None,
     };
     if let (Some(fraction), Ok(data_type)) = (fraction, expr.get_type(schema)) {
-        return Transformed::yes(cast(cast(cast(duration.clone(), DataType::Duration(fraction)), DataType::Int64), data_type));
+        return Transformed::yes(cast(
+            cast(
+                cast(duration.clone(), DataType::Duration(fraction)),
+                DataType::Int64,
+            ),
+            data_type,
+        ));
     }
     if !field.eq_ignore_ascii_case("epoch") {
         return Transformed::no(expr);
@@ -203,5 +249,7 @@ fn rewrite_date_part(expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
         TimeUnit::Microsecond => 1e6,
         TimeUnit::Nanosecond => 1e9,
     };
-    Transformed::yes(cast(cast(duration.clone(), DataType::Int64), DataType::Float64) / lit(units_per_second))
+    Transformed::yes(
+        cast(cast(duration.clone(), DataType::Int64), DataType::Float64) / lit(units_per_second),
+    )
 }

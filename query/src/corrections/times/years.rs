@@ -20,7 +20,8 @@ use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::preimage::PreimageResult;
 use datafusion::logical_expr::simplify::SimplifyContext;
 use datafusion::logical_expr::{
-    ColumnarValue, Documentation, Expr, LogicalPlan, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
+    ColumnarValue, Documentation, Expr, LogicalPlan, ReturnFieldArgs, ScalarFunctionArgs,
+    ScalarUDF, ScalarUDFImpl, Signature,
 };
 use datafusion::optimizer::AnalyzerRule;
 
@@ -31,8 +32,12 @@ const NAME: &str = "date_part";
 /// Replaces DataFusion's `date_part`. Calls that the planner generates itself are replaced by
 /// [`WrapDatePart`].
 pub(crate) fn register(session: &mut SessionState) {
-    let inner = session.udf(NAME).expect("built-in function should be registered");
-    session.register_udf(Arc::new(ScalarUDF::new_from_impl(DatePartUdf { inner }))).expect("registering a function cannot fail");
+    let inner = session
+        .udf(NAME)
+        .expect("built-in function should be registered");
+    session
+        .register_udf(Arc::new(ScalarUDF::new_from_impl(DatePartUdf { inner })))
+        .expect("registering a function cannot fail");
 }
 
 /// Analyzer rule that substitutes [`DatePartUdf`] for DataFusion's `date_part`.
@@ -85,9 +90,18 @@ impl ScalarUDFImpl for DatePartUdf {
         self.inner.invoke_with_args(args)
     }
 
-    fn preimage(&self, args: &[Expr], year: &Expr, info: &SimplifyContext) -> Result<PreimageResult> {
+    fn preimage(
+        &self,
+        args: &[Expr],
+        year: &Expr,
+        info: &SimplifyContext,
+    ) -> Result<PreimageResult> {
         Ok(match self.inner.preimage(args, year, info)? {
-            PreimageResult::Range { interval, .. } if interval.lower().is_null() || interval.upper().is_null() => PreimageResult::None,
+            PreimageResult::Range { interval, .. }
+                if interval.lower().is_null() || interval.upper().is_null() =>
+            {
+                PreimageResult::None
+            }
             result => result,
         })
     }

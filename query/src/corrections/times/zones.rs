@@ -38,7 +38,8 @@ impl AnalyzerRule for AssumeUtc {
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         rewrite_all_exprs_with_schema(plan, |sub_expr, schema| {
-            cast_via_utc(sub_expr, schema)?.transform_data(|sub_expr| Ok(strip_zones(sub_expr, schema)))
+            cast_via_utc(sub_expr, schema)?
+                .transform_data(|sub_expr| Ok(strip_zones(sub_expr, schema)))
         })
     }
 }
@@ -60,14 +61,24 @@ impl AnalyzerRule for AssumeUtcAfterCoercion {
 
 /// Casts a timestamp without a zone to UTC before it is cast to another zone.
 pub(crate) fn cast_via_utc(mut sub_expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
-    let Expr::Cast(Cast { expr: time, field }) = &mut sub_expr else { return Ok(Transformed::no(sub_expr)) };
-    let DataType::Timestamp(_, Some(zone)) = field.data_type() else { return Ok(Transformed::no(sub_expr)) };
+    let Expr::Cast(Cast { expr: time, field }) = &mut sub_expr else {
+        return Ok(Transformed::no(sub_expr));
+    };
+    let DataType::Timestamp(_, Some(zone)) = field.data_type() else {
+        return Ok(Transformed::no(sub_expr));
+    };
     if zone.parse::<Tz>().is_err() {
-        return plan_err!("unknown time zone '{zone}'; use a name or offset such as 'Europe/Berlin', 'UTC' or '+02:00'");
+        return plan_err!(
+            "unknown time zone '{zone}'; use a name or offset such as 'Europe/Berlin', 'UTC' or \
+             '+02:00'"
+        );
     }
     Ok(match time.get_type(schema) {
         Ok(DataType::Timestamp(unit, None)) if **zone != *UTC && !is_local(time, schema) => {
-            **time = cast(std::mem::take(time.as_mut()), DataType::Timestamp(unit, Some(UTC.into())));
+            **time = cast(
+                std::mem::take(time.as_mut()),
+                DataType::Timestamp(unit, Some(UTC.into())),
+            );
             Transformed::yes(sub_expr)
         }
         _ => Transformed::no(sub_expr),
@@ -77,18 +88,33 @@ pub(crate) fn cast_via_utc(mut sub_expr: Expr, schema: &DFSchema) -> Result<Tran
 /// Returns whether a timestamp without a zone is wall-clock time: a literal without a zone or a
 /// date, possibly shifted by an interval or truncated. A timestamp column never is.
 pub(super) fn is_local(time: &Expr, schema: &DFSchema) -> bool {
-    let is_date = |value: &Expr| matches!(value.get_type(schema), Ok(DataType::Date32 | DataType::Date64));
+    let is_date = |value: &Expr| {
+        matches!(
+            value.get_type(schema),
+            Ok(DataType::Date32 | DataType::Date64)
+        )
+    };
     match time {
-        Expr::Cast(Cast { expr, field }) if matches!(field.data_type(), DataType::Timestamp(_, None)) => {
-            expr.as_literal().is_some_and(is_literal_without_zone) || is_local(expr, schema) || is_date(expr)
+        Expr::Cast(Cast { expr, field })
+            if matches!(field.data_type(), DataType::Timestamp(_, None)) =>
+        {
+            expr.as_literal().is_some_and(is_literal_without_zone)
+                || is_local(expr, schema)
+                || is_date(expr)
         }
-        Expr::BinaryExpr(BinaryExpr { left, op: Operator::Plus | Operator::Minus, right }) => {
+        Expr::BinaryExpr(BinaryExpr {
+            left,
+            op: Operator::Plus | Operator::Minus,
+            right,
+        }) => {
             // The difference of two timestamps is never a local time.
             let is_time = matches!(right.get_type(schema), Ok(DataType::Timestamp(..)));
             is_local(if is_time { right } else { left }, schema)
         }
         Expr::ScalarFunction(call) => match (call.name(), &call.args[..]) {
-            ("date_trunc" | "date_bin" | "time_bucket", [_, time, ..]) => is_local(time, schema) || is_date(time),
+            ("date_trunc" | "date_bin" | "time_bucket", [_, time, ..]) => {
+                is_local(time, schema) || is_date(time)
+            }
             _ => false,
         },
         _ => false,
@@ -96,8 +122,14 @@ pub(super) fn is_local(time: &Expr, schema: &DFSchema) -> bool {
 }
 
 fn is_literal_without_zone(value: &ScalarValue) -> bool {
-    let is_time_of_day = |rest: &str| rest.bytes().all(|byte| byte.is_ascii_digit() || b":. ".contains(&byte));
-    value.try_as_str().flatten().is_some_and(|text| text.get("2026-01-31T".len()..).is_none_or(is_time_of_day))
+    let is_time_of_day = |rest: &str| {
+        rest.bytes()
+            .all(|byte| byte.is_ascii_digit() || b":. ".contains(&byte))
+    };
+    value
+        .try_as_str()
+        .flatten()
+        .is_some_and(|text| text.get("2026-01-31T".len()..).is_none_or(is_time_of_day))
 }
 
 /// Strips the zones from a comparison that also has an operand without a zone.
@@ -105,9 +137,18 @@ fn strip_zones(mut sub_expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
     // The subquery keeps its zone, which coercion would apply to a literal operand.
     if let Expr::InSubquery(in_subquery) = &mut sub_expr
         && let Ok(DataType::Timestamp(unit, None)) = in_subquery.expr.get_type(schema)
-        && in_subquery.subquery.subquery.schema().fields().iter().any(|field| matches!(field.data_type(), DataType::Timestamp(_, Some(_))))
+        && in_subquery
+            .subquery
+            .subquery
+            .schema()
+            .fields()
+            .iter()
+            .any(|field| matches!(field.data_type(), DataType::Timestamp(_, Some(_))))
     {
-        *in_subquery.expr = cast(std::mem::take(in_subquery.expr.as_mut()), DataType::Timestamp(unit, Some(UTC.into())));
+        *in_subquery.expr = cast(
+            std::mem::take(in_subquery.expr.as_mut()),
+            DataType::Timestamp(unit, Some(UTC.into())),
+        );
         return Transformed::yes(sub_expr);
     }
     let mut zoned: Vec<(&mut Expr, TimeUnit)> = Vec::new();

@@ -13,8 +13,9 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Expr, NamedWindowDefinition, NamedWindowExpr, Query, Select, SetExpr, Statement, Value, VisitMut, VisitorMut, WindowFrameBound,
-    WindowFrameUnits, WindowSpec, WindowType, visit_expressions,
+    Expr, NamedWindowDefinition, NamedWindowExpr, Query, Select, SetExpr, Statement, Value,
+    VisitMut, VisitorMut, WindowFrameBound, WindowFrameUnits, WindowSpec, WindowType,
+    visit_expressions,
 };
 
 use crate::Result;
@@ -27,7 +28,10 @@ const MAX_INLINED_BYTES: usize = 4 << 20;
 /// Replaces each window reference with its definition. Returns an error if a window is undefined or
 /// extended illegally.
 pub(crate) fn inline_named_windows(statement: &mut Statement) -> Result<()> {
-    statement.visit(&mut WindowInliner::default()).break_value().map_or(Ok(()), Err)
+    statement
+        .visit(&mut WindowInliner::default())
+        .break_value()
+        .map_or(Ok(()), Err)
 }
 
 type WindowDefinitions = HashMap<String, WindowSpec>;
@@ -72,7 +76,10 @@ impl VisitorMut for WindowInliner {
             && let Some(definitions) = self.scopes.last()
             && let Some(window) = call.over.take()
         {
-            match resolve_window(window, definitions, &mut self.inlined_bytes).map(quote_frame_intervals).and_then(validate_frame_offsets) {
+            match resolve_window(window, definitions, &mut self.inlined_bytes)
+                .map(quote_frame_intervals)
+                .and_then(validate_frame_offsets)
+            {
                 Ok(window) => call.over = Some(WindowType::WindowSpec(window)),
                 Err(e) => return ControlFlow::Break(e),
             }
@@ -88,7 +95,10 @@ impl WindowInliner {
             // A self-referencing definition would be inlined forever.
             visit_expressions(window, |expr| match expr {
                 Expr::Function(call) if call.over.is_some() => {
-                    let message = format!("the definition of window {name} contains a window function; compute it in a subquery");
+                    let message = format!(
+                        "the definition of window {name} contains a window function; compute it \
+                         in a subquery"
+                    );
                     ControlFlow::Break(Error::sql_at(message, name.span.start))
                 }
                 _ => ControlFlow::Continue(()),
@@ -107,7 +117,11 @@ impl WindowInliner {
     }
 }
 
-fn resolve_window(window: WindowType, definitions: &WindowDefinitions, inlined_bytes: &mut usize) -> Result<WindowSpec> {
+fn resolve_window(
+    window: WindowType,
+    definitions: &WindowDefinitions,
+    inlined_bytes: &mut usize,
+) -> Result<WindowSpec> {
     let (name, extension) = match window {
         WindowType::NamedWindow(name) => (name, None),
         WindowType::WindowSpec(mut window) => match window.window_name.take() {
@@ -116,16 +130,25 @@ fn resolve_window(window: WindowType, definitions: &WindowDefinitions, inlined_b
         },
     };
     let Some(window) = definitions.get(&name.value) else {
-        let message = format!("undefined window {name}; define it with WINDOW {name} AS (…) before any window that extends it");
+        let message = format!(
+            "undefined window {name}; define it with WINDOW {name} AS (…) before any window that \
+             extends it"
+        );
         return Err(Error::sql_at(message, name.span.start));
     };
     *inlined_bytes += window.to_string().len();
     if *inlined_bytes > MAX_INLINED_BYTES {
         let what = "the named windows expand to too many bytes".to_owned();
-        return Err(Error::TooLarge { description: what, limit: MAX_INLINED_BYTES, setting: "" });
+        return Err(Error::TooLarge {
+            description: what,
+            limit: MAX_INLINED_BYTES,
+            setting: "",
+        });
     }
     let mut window = window.clone();
-    let Some(extension) = extension else { return Ok(window) };
+    let Some(extension) = extension else {
+        return Ok(window);
+    };
     let has_clauses = !extension.order_by.is_empty() || extension.window_frame.is_some();
     let reason = if !extension.partition_by.is_empty() {
         "cannot have its own PARTITION BY"
@@ -140,14 +163,22 @@ fn resolve_window(window: WindowType, definitions: &WindowDefinitions, inlined_b
         window.window_frame = extension.window_frame.or(window.window_frame);
         return Ok(window);
     };
-    Err(Error::sql_at(format!("a window that extends {name} {reason}"), name.span.start))
+    Err(Error::sql_at(
+        format!("a window that extends {name} {reason}"),
+        name.span.start,
+    ))
 }
 
 /// Quotes the number in a frame bound such as `INTERVAL 1 DAY`, which DataFusion accepts everywhere
 /// except in frames.
 fn quote_frame_intervals(mut window: WindowSpec) -> WindowSpec {
-    for bound in window.window_frame.iter_mut().flat_map(|frame| std::iter::once(&mut frame.start_bound).chain(&mut frame.end_bound)) {
-        if let WindowFrameBound::Preceding(Some(offset)) | WindowFrameBound::Following(Some(offset)) = bound
+    for bound in window
+        .window_frame
+        .iter_mut()
+        .flat_map(|frame| std::iter::once(&mut frame.start_bound).chain(&mut frame.end_bound))
+    {
+        if let WindowFrameBound::Preceding(Some(offset)) | WindowFrameBound::Following(Some(offset)) =
+            bound
             && let Expr::Interval(interval) = offset.as_mut()
             && let Expr::Value(literal) = interval.value.as_mut()
             && let Value::Number(number, _) = &mut literal.value
@@ -160,14 +191,20 @@ fn quote_frame_intervals(mut window: WindowSpec) -> WindowSpec {
 
 /// Rejects a `ROWS` or `GROUPS` offset so large that DataFusion's index arithmetic would wrap.
 fn validate_frame_offsets(window: WindowSpec) -> Result<WindowSpec> {
-    let frame = window.window_frame.iter().filter(|frame| frame.units != WindowFrameUnits::Range);
-    for bound in frame.flat_map(|frame| std::iter::once(&frame.start_bound).chain(&frame.end_bound)) {
+    let frame = window
+        .window_frame
+        .iter()
+        .filter(|frame| frame.units != WindowFrameUnits::Range);
+    for bound in frame.flat_map(|frame| std::iter::once(&frame.start_bound).chain(&frame.end_bound))
+    {
         if let WindowFrameBound::Preceding(Some(offset)) | WindowFrameBound::Following(Some(offset)) = bound
             // DataFusion treats `INTERVAL '5'` as 5.
             && let offset = offset.to_string().replace(|letter: char| !letter.is_ascii_digit(), "")
             && offset.parse::<u64>().is_ok_and(|offset| i64::try_from(offset).is_err())
         {
-            return Err(Error::sql(format!("window frame offset {offset} is too large; use UNBOUNDED")));
+            return Err(Error::sql(format!(
+                "window frame offset {offset} is too large; use UNBOUNDED"
+            )));
         }
     }
     Ok(window)

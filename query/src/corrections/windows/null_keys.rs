@@ -36,17 +36,33 @@ impl PhysicalOptimizerRule for BufferNullableRangeWindows {
         true
     }
 
-    fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        _config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = plan.transform_up(|operator| {
-            let Some(window) = operator.downcast_ref::<BoundedWindowAggExec>() else { return Ok(Transformed::no(operator)) };
+            let Some(window) = operator.downcast_ref::<BoundedWindowAggExec>() else {
+                return Ok(Transformed::no(operator));
+            };
             let (functions, input) = (window.window_expr(), window.input());
             // `WindowAggExec` requires the rows of each partition to be contiguous.
             let is_sorted = window.input_order_mode == InputOrderMode::Sorted;
-            if !is_sorted || !functions.iter().any(|function| needs_whole_partition(function, &input.schema())) {
+            if !is_sorted
+                || !functions
+                    .iter()
+                    .any(|function| needs_whole_partition(function, &input.schema()))
+            {
                 return Ok(Transformed::no(operator));
             }
-            let buffered = WindowAggExec::try_new(functions.to_vec(), input.clone(), !window.partition_keys().is_empty())?;
-            Ok(Transformed::yes(Arc::new(buffered) as Arc<dyn ExecutionPlan>))
+            let buffered = WindowAggExec::try_new(
+                functions.to_vec(),
+                input.clone(),
+                !window.partition_keys().is_empty(),
+            )?;
+            Ok(Transformed::yes(
+                Arc::new(buffered) as Arc<dyn ExecutionPlan>
+            ))
         })?;
         Ok(plan.data)
     }
@@ -55,6 +71,11 @@ impl PhysicalOptimizerRule for BufferNullableRangeWindows {
 fn needs_whole_partition(function: &Arc<dyn WindowExpr>, input: &Schema) -> bool {
     let frame = function.get_window_frame();
     let ends_before = matches!(&frame.end_bound, WindowFrameBound::Preceding(n) if !n.is_null());
-    let may_be_null = || function.order_by().iter().any(|key| key.expr.nullable(input).unwrap_or(true));
+    let may_be_null = || {
+        function
+            .order_by()
+            .iter()
+            .any(|key| key.expr.nullable(input).unwrap_or(true))
+    };
     frame.units == WindowFrameUnits::Range && ends_before && may_be_null()
 }

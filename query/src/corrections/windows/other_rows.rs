@@ -16,8 +16,12 @@ use datafusion::arrow::datatypes::{DataType, FieldRef};
 use datafusion::common::Result;
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
-use datafusion::logical_expr::function::{ExpressionArgs, PartitionEvaluatorArgs, WindowUDFFieldArgs};
-use datafusion::logical_expr::{Documentation, PartitionEvaluator, ReversedUDWF, Signature, WindowUDF, WindowUDFImpl};
+use datafusion::logical_expr::function::{
+    ExpressionArgs, PartitionEvaluatorArgs, WindowUDFFieldArgs,
+};
+use datafusion::logical_expr::{
+    Documentation, PartitionEvaluator, ReversedUDWF, Signature, WindowUDF, WindowUDFImpl,
+};
 use datafusion::physical_plan::PhysicalExpr;
 
 use crate::stop::cancellable_evaluator;
@@ -25,8 +29,12 @@ use crate::stop::cancellable_evaluator;
 /// Replaces DataFusion's versions of these window functions.
 pub(crate) fn register(session: &mut SessionState) {
     for name in ["lead", "lag", "first_value", "last_value", "nth_value"] {
-        let inner = session.udwf(name).expect("built-in function should be registered");
-        session.register_udwf(Arc::new(WindowUDF::new_from_impl(ValueFunctionUdwf(inner)))).expect("registering a function cannot fail");
+        let inner = session
+            .udwf(name)
+            .expect("built-in function should be registered");
+        session
+            .register_udwf(Arc::new(WindowUDF::new_from_impl(ValueFunctionUdwf(inner))))
+            .expect("registering a function cannot fail");
     }
 }
 
@@ -46,10 +54,17 @@ impl WindowUDFImpl for ValueFunctionUdwf {
         self.0.inner().expressions(args)
     }
 
-    fn partition_evaluator(&self, args: PartitionEvaluatorArgs) -> Result<Box<dyn PartitionEvaluator>> {
+    fn partition_evaluator(
+        &self,
+        args: PartitionEvaluatorArgs,
+    ) -> Result<Box<dyn PartitionEvaluator>> {
         let skips_nulls = args.ignore_nulls() && matches!(self.name(), "lead" | "lag");
         let inner = self.0.inner().partition_evaluator(args)?;
-        Ok(if skips_nulls { Box::new(WholePartitionEvaluator(inner)) } else { cancellable_evaluator(inner) })
+        Ok(if skips_nulls {
+            Box::new(WholePartitionEvaluator(inner))
+        } else {
+            cancellable_evaluator(inner)
+        })
     }
 
     fn field(&self, args: WindowUDFFieldArgs) -> Result<FieldRef> {
@@ -62,7 +77,9 @@ impl WindowUDFImpl for ValueFunctionUdwf {
 
     fn reverse_expr(&self) -> ReversedUDWF {
         match self.0.inner().reverse_expr() {
-            ReversedUDWF::Reversed(inner) => ReversedUDWF::Reversed(Arc::new(WindowUDF::new_from_impl(ValueFunctionUdwf(inner)))),
+            ReversedUDWF::Reversed(inner) => {
+                ReversedUDWF::Reversed(Arc::new(WindowUDF::new_from_impl(ValueFunctionUdwf(inner))))
+            }
             other => other,
         }
     }

@@ -27,11 +27,20 @@ use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
 pub(crate) struct KeepLimitAboveWindow;
 
 impl PhysicalOptimizerRule for KeepLimitAboveWindow {
-    fn optimize(&self, plan: Arc<dyn ExecutionPlan>, _config: &ConfigOptions) -> Result<Arc<dyn ExecutionPlan>> {
-        let has_unpartitioned_window =
-            |operator: &Arc<dyn ExecutionPlan>| Ok(window_exprs(operator).iter().any(|window| window.partition_by().is_empty()));
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        _config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let has_unpartitioned_window = |operator: &Arc<dyn ExecutionPlan>| {
+            Ok(window_exprs(operator)
+                .iter()
+                .any(|window| window.partition_by().is_empty()))
+        };
         let plan = plan.transform_up(|operator| match operator.downcast_ref::<SortExec>() {
-            Some(sort) if sort.fetch().is_some() && operator.exists(has_unpartitioned_window)? => {
+            Some(sort)
+                if sort.fetch().is_some() && operator.exists(has_unpartitioned_window)? =>
+            {
                 let limit = GlobalLimitExec::new(Arc::new(sort.with_fetch(None)), 0, sort.fetch());
                 Ok(Transformed::yes(Arc::new(limit) as Arc<dyn ExecutionPlan>))
             }
@@ -51,6 +60,14 @@ impl PhysicalOptimizerRule for KeepLimitAboveWindow {
 
 /// Returns the window expressions that an operator computes.
 pub(crate) fn window_exprs(operator: &Arc<dyn ExecutionPlan>) -> &[Arc<dyn WindowExpr>] {
-    let bounded = operator.downcast_ref::<BoundedWindowAggExec>().map(BoundedWindowAggExec::window_expr);
-    bounded.or_else(|| operator.downcast_ref::<WindowAggExec>().map(WindowAggExec::window_expr)).unwrap_or_default()
+    let bounded = operator
+        .downcast_ref::<BoundedWindowAggExec>()
+        .map(BoundedWindowAggExec::window_expr);
+    bounded
+        .or_else(|| {
+            operator
+                .downcast_ref::<WindowAggExec>()
+                .map(WindowAggExec::window_expr)
+        })
+        .unwrap_or_default()
 }

@@ -12,15 +12,27 @@ async fn start_two_storage_nodes_and_coordinator() -> TestCluster {
     for node in [0, 2] {
         let uses_task_requests = || async {
             test_cluster.node(node).query(BY_OS).await;
-            test_cluster.take_request_paths().iter().all(|path| path == TASK)
+            test_cluster
+                .take_request_paths()
+                .iter()
+                .all(|path| path == TASK)
         };
-        test_cluster.wait_until("the capabilities of the peers are known", uses_task_requests).await;
+        test_cluster
+            .wait_until(
+                "the capabilities of the peers are known",
+                uses_task_requests,
+            )
+            .await;
     }
     test_cluster
 }
 
 async fn rows_scanned(node: &TestNode, sql: &str) -> u64 {
-    let mut result = node.engine.run("default", sql, RunOptions::default()).await.unwrap();
+    let mut result = node
+        .engine
+        .run("default", sql, RunOptions::default())
+        .await
+        .unwrap();
     while let Some(batch) = result.next().await {
         batch.unwrap();
     }
@@ -38,8 +50,16 @@ async fn single_stage_plan_sends_one_request_per_peer_and_reports_rows_scanned()
         "SELECT * FROM phone WHERE steps > 3",
     ] {
         for (node, peer_count) in [(2, 2), (0, 1)] {
-            assert_eq!(rows_scanned(test_cluster.node(node), sql).await, 600, "node {node}: {sql}");
-            assert_eq!(test_cluster.take_request_paths(), vec![TASK; peer_count], "node {node}: {sql}");
+            assert_eq!(
+                rows_scanned(test_cluster.node(node), sql).await,
+                600,
+                "node {node}: {sql}"
+            );
+            assert_eq!(
+                test_cluster.take_request_paths(),
+                vec![TASK; peer_count],
+                "node {node}: {sql}"
+            );
         }
     }
     let two_scans = "SELECT count(*) FROM phone WHERE celsius > (SELECT avg(celsius) FROM phone)";
@@ -53,12 +73,17 @@ async fn plan_that_scans_a_node_twice_uses_channels() {
     let test_cluster = start_two_storage_nodes_and_coordinator().await;
     for sql in [
         "SELECT count(*) FROM phone a JOIN phone b ON a.steps = b.steps",
-        "SELECT p.n + w.n FROM (SELECT count(*) AS n FROM phone) p, (SELECT count(*) AS n FROM watch) w",
-        "SELECT a.n, b.n AS m FROM (SELECT count(*) AS n FROM phone WHERE device_id = 'p1') a, (SELECT count(*) AS n FROM phone) b",
+        "SELECT p.n + w.n FROM (SELECT count(*) AS n FROM phone) p, (SELECT count(*) AS n FROM \
+         watch) w",
+        "SELECT a.n, b.n AS m FROM (SELECT count(*) AS n FROM phone WHERE device_id = 'p1') a, \
+         (SELECT count(*) AS n FROM phone) b",
     ] {
         test_cluster.node(2).query(sql).await;
         let paths = test_cluster.take_request_paths();
-        assert!(!paths.is_empty() && !paths.iter().any(|path| path == TASK), "{sql}: {paths:?}");
+        assert!(
+            !paths.is_empty() && !paths.iter().any(|path| path == TASK),
+            "{sql}: {paths:?}"
+        );
     }
     test_cluster.shutdown().await;
 }
@@ -71,10 +96,24 @@ async fn older_peers_are_queried_with_the_older_protocol() {
     populate(test_cluster.node(2)).await;
     test_cluster.disable_path(RUNS_TASKS);
     for node in [0, 2] {
-        assert_eq!(test_cluster.node(node).query("SELECT steps FROM phone").await.lines().count(), 601);
-        assert_eq!(test_cluster.node(node).query(BY_OS).await, "os,n\na,300\nb,300\n");
+        assert_eq!(
+            test_cluster
+                .node(node)
+                .query("SELECT steps FROM phone")
+                .await
+                .lines()
+                .count(),
+            601
+        );
+        assert_eq!(
+            test_cluster.node(node).query(BY_OS).await,
+            "os,n\na,300\nb,300\n"
+        );
     }
     let paths = test_cluster.take_request_paths();
-    assert!(paths.iter().any(|path| path == RUNS_TASKS) && !paths.iter().any(|path| path == TASK), "{paths:?}");
+    assert!(
+        paths.iter().any(|path| path == RUNS_TASKS) && !paths.iter().any(|path| path == TASK),
+        "{paths:?}"
+    );
     test_cluster.shutdown().await;
 }

@@ -6,10 +6,18 @@ use super::*;
 use crate::manifest::tests::file;
 
 fn sized(name: &str, day: i32, log_range: std::ops::RangeInclusive<u64>, rows: u64) -> FileMeta {
-    FileMeta { rows, ..file(name, day, log_range) }
+    FileMeta {
+        rows,
+        ..file(name, day, log_range)
+    }
 }
 
-fn late_file(name: &str, days: &[i32], log_range: std::ops::RangeInclusive<u64>, rows: u64) -> FileMeta {
+fn late_file(
+    name: &str,
+    days: &[i32],
+    log_range: std::ops::RangeInclusive<u64>,
+    rows: u64,
+) -> FileMeta {
     FileMeta {
         rows,
         day: None,
@@ -19,16 +27,31 @@ fn late_file(name: &str, days: &[i32], log_range: std::ops::RangeInclusive<u64>,
     }
 }
 
-const FULL: CompactionMode = CompactionMode::Full { up_to: LogIndex(u64::MAX) };
+const FULL: CompactionMode = CompactionMode::Full {
+    up_to: LogIndex(u64::MAX),
+};
 
-fn next_compaction(files: &[FileMeta], mode: CompactionMode) -> Option<(Vec<u64>, CompactionAction)> {
-    let plan = pick_compaction(files, &BTreeMap::new(), &HashRange::default(), None, mode, &CompactionConstraints::default())?;
+fn next_compaction(
+    files: &[FileMeta],
+    mode: CompactionMode,
+) -> Option<(Vec<u64>, CompactionAction)> {
+    let plan = pick_compaction(
+        files,
+        &BTreeMap::new(),
+        &HashRange::default(),
+        None,
+        mode,
+        &CompactionConstraints::default(),
+    )?;
     Some((plan.inputs.iter().map(|f| f.from.0).collect(), plan.action))
 }
 
 /// Returns files of one day with the given row counts, in write order.
 fn day_files(rows: &[u64]) -> Vec<FileMeta> {
-    rows.iter().enumerate().map(|(i, &rows)| sized(&format!("f{i}"), 1, i as u64 * 10..=i as u64 * 10 + 9, rows)).collect()
+    rows.iter()
+        .enumerate()
+        .map(|(i, &rows)| sized(&format!("f{i}"), 1, i as u64 * 10..=i as u64 * 10 + 9, rows))
+        .collect()
 }
 
 const M: u64 = 1 << 20;
@@ -50,22 +73,31 @@ fn enough_adjacent_files_of_similar_size_are_compacted() {
         (
             &[100; 40],
             Some(&[
-                0, 10, 20, 30, 40, 50, 60, 70, 80, 90, 100, 110, 120, 130, 140, 150, 160, 170, 180, 190, 200, 210, 220, 230, 240, 250, 260,
-                270, 280, 290, 300, 310,
+                0, 10, 20, 30, 40, 50, 60, 70, 80, 90, 100, 110, 120, 130, 140, 150, 160, 170, 180,
+                190, 200, 210, 220, 230, 240, 250, 260, 270, 280, 290, 300, 310,
             ]),
         ),
     ];
     for (rows, expected) in cases {
         let expected = expected.map(|from| (from.to_vec(), CompactionAction::Merge(1)));
-        assert_eq!(next_compaction(&day_files(rows), CompactionMode::Incremental), expected, "{rows:?}");
+        assert_eq!(
+            next_compaction(&day_files(rows), CompactionMode::Incremental),
+            expected,
+            "{rows:?}"
+        );
     }
 }
 
 #[test]
 fn idle_day_is_recompressed_but_not_rewritten_for_each_late_row() {
-    let idle_since = |since| CompactionMode::IncludeIdleDays { since: LogIndex(since) };
+    let idle_since = |since| CompactionMode::IncludeIdleDays {
+        since: LogIndex(since),
+    };
     assert_eq!(next_compaction(&day_files(&[M; 3]), idle_since(28)), None);
-    assert_eq!(next_compaction(&day_files(&[M; 3]), idle_since(29)), Some((vec![0, 10, 20], CompactionAction::Merge(1))));
+    assert_eq!(
+        next_compaction(&day_files(&[M; 3]), idle_since(29)),
+        Some((vec![0, 10, 20], CompactionAction::Merge(1)))
+    );
     assert_eq!(
         next_compaction(&[late_file("l", &[1, 2], 0..=9, 5)], idle_since(9)),
         Some((vec![0], CompactionAction::RewriteLate(vec![])))
@@ -74,41 +106,86 @@ fn idle_day_is_recompressed_but_not_rewritten_for_each_late_row() {
     for flushed in day_files(&[&[M][..], &[3; 200]].concat()) {
         let mode = idle_since(flushed.to.0);
         live.push(flushed);
-        while let Some(plan) =
-            pick_compaction(&live, &BTreeMap::new(), &HashRange::default(), None, mode, &CompactionConstraints::default())
-        {
+        while let Some(plan) = pick_compaction(
+            &live,
+            &BTreeMap::new(),
+            &HashRange::default(),
+            None,
+            mode,
+            &CompactionConstraints::default(),
+        ) {
             rewritten += plan.inputs.iter().map(|f| f.rows).sum::<u64>();
             assert!(rewritten < 2 * M);
             live.retain(|f| !plan.inputs.contains(f));
             live.extend(simulate_outputs(&plan, rewritten as usize));
         }
-        assert!(live.len() <= 2 && live.iter().all(|f| f.level > 0), "{live:?}");
+        assert!(
+            live.len() <= 2 && live.iter().all(|f| f.level > 0),
+            "{live:?}"
+        );
     }
 }
 
 #[test]
 fn full_compaction_leaves_one_compacted_file_per_day() {
-    assert_eq!(next_compaction(&day_files(&[5, 1_000_000]), FULL), Some((vec![0, 10], CompactionAction::Merge(1))));
+    assert_eq!(
+        next_compaction(&day_files(&[5, 1_000_000]), FULL),
+        Some((vec![0, 10], CompactionAction::Merge(1)))
+    );
     // A single flushed file is recompressed exactly once.
-    assert_eq!(next_compaction(&day_files(&[5]), FULL), Some((vec![0], CompactionAction::Merge(1))));
-    let compacted = FileMeta { level: 1, ..file("a", 1, 0..=9) };
-    assert_eq!(next_compaction(std::slice::from_ref(&compacted), FULL), None);
-    let other_day = FileMeta { level: 1, ..file("b", 2, 0..=9) };
+    assert_eq!(
+        next_compaction(&day_files(&[5]), FULL),
+        Some((vec![0], CompactionAction::Merge(1)))
+    );
+    let compacted = FileMeta {
+        level: 1,
+        ..file("a", 1, 0..=9)
+    };
+    assert_eq!(
+        next_compaction(std::slice::from_ref(&compacted), FULL),
+        None
+    );
+    let other_day = FileMeta {
+        level: 1,
+        ..file("b", 2, 0..=9)
+    };
     assert_eq!(next_compaction(&[compacted, other_day], FULL), None);
 }
 
 #[test]
 fn full_compaction_ignores_files_flushed_after_the_request() {
-    let full_up_to = |to| CompactionMode::Full { up_to: LogIndex(to) };
+    let full_up_to = |to| CompactionMode::Full {
+        up_to: LogIndex(to),
+    };
     let files = day_files(&[5, 5, 5]);
-    assert_eq!(next_compaction(&files, full_up_to(19)), Some((vec![0, 10], CompactionAction::Merge(1))));
-    let merged = FileMeta { level: 1, ..sized("m", 1, 0..=19, 10) };
-    assert_eq!(next_compaction(&[merged, files[2].clone()], full_up_to(19)), None);
-    let late: Vec<FileMeta> = (0..3).map(|i| late_file(&format!("l{i}"), &[1, 2], i * 10..=i * 10 + 9, 100)).collect();
-    assert_eq!(next_compaction(&late, full_up_to(19)), Some((vec![0, 10], CompactionAction::RewriteLate(vec![]))));
+    assert_eq!(
+        next_compaction(&files, full_up_to(19)),
+        Some((vec![0, 10], CompactionAction::Merge(1)))
+    );
+    let merged = FileMeta {
+        level: 1,
+        ..sized("m", 1, 0..=19, 10)
+    };
+    assert_eq!(
+        next_compaction(&[merged, files[2].clone()], full_up_to(19)),
+        None
+    );
+    let late: Vec<FileMeta> = (0..3)
+        .map(|i| late_file(&format!("l{i}"), &[1, 2], i * 10..=i * 10 + 9, 100))
+        .collect();
+    assert_eq!(
+        next_compaction(&late, full_up_to(19)),
+        Some((vec![0, 10], CompactionAction::RewriteLate(vec![])))
+    );
     // Another leader has compacted across the index limit. Earlier rows must not end up ordered
     // after that file.
-    let (own, late) = (file("own", 1, 15..=40), [late_file("a", &[1, 2], 0..=9, 100), late_file("b", &[3, 4], 20..=29, 100)]);
+    let (own, late) = (
+        file("own", 1, 15..=40),
+        [
+            late_file("a", &[1, 2], 0..=9, 100),
+            late_file("b", &[3, 4], 20..=29, 100),
+        ],
+    );
     assert_eq!(
         next_compaction(&[late[0].clone(), late[1].clone(), own], full_up_to(30)),
         Some((vec![0], CompactionAction::RewriteLate(vec![1])))
@@ -118,39 +195,90 @@ fn full_compaction_ignores_files_flushed_after_the_request() {
 #[test]
 fn late_files_are_compacted_and_only_interleaved_days_are_split_off() {
     let many: Vec<i32> = (0..100).collect();
-    let small: Vec<FileMeta> = (0..6).map(|i| late_file(&format!("l{i}"), &many, i * 10..=i * 10 + 9, 100)).collect();
+    let small: Vec<FileMeta> = (0..6)
+        .map(|i| late_file(&format!("l{i}"), &many, i * 10..=i * 10 + 9, 100))
+        .collect();
     let incremental = CompactionMode::Incremental;
     assert_eq!(next_compaction(&small[..5], incremental), None);
-    assert_eq!(next_compaction(&small, incremental), Some((vec![0, 10, 20, 30, 40, 50], CompactionAction::RewriteLate(vec![]))));
+    assert_eq!(
+        next_compaction(&small, incremental),
+        Some((
+            vec![0, 10, 20, 30, 40, 50],
+            CompactionAction::RewriteLate(vec![])
+        ))
+    );
     // Compacting across this file would reorder the late rows of day 3.
     let mut between = small.clone();
     between.push(file("own", 3, 25..=25));
-    assert_eq!(next_compaction(&between, incremental), Some((vec![0], CompactionAction::RewriteLate(vec![3]))));
+    assert_eq!(
+        next_compaction(&between, incremental),
+        Some((vec![0], CompactionAction::RewriteLate(vec![3])))
+    );
     // In a full compaction they are merged first; then the days that have their own files are split
     // off.
-    assert_eq!(next_compaction(&small, FULL), Some((vec![0, 10, 20, 30, 40, 50], CompactionAction::RewriteLate(vec![]))));
-    assert_eq!(next_compaction(&small[..1], FULL), Some((vec![0], CompactionAction::RewriteLate(vec![]))));
-    let merged = FileMeta { level: 1, ..late_file("m", &many, 0..=59, 600) };
+    assert_eq!(
+        next_compaction(&small, FULL),
+        Some((
+            vec![0, 10, 20, 30, 40, 50],
+            CompactionAction::RewriteLate(vec![])
+        ))
+    );
+    assert_eq!(
+        next_compaction(&small[..1], FULL),
+        Some((vec![0], CompactionAction::RewriteLate(vec![])))
+    );
+    let merged = FileMeta {
+        level: 1,
+        ..late_file("m", &many, 0..=59, 600)
+    };
     assert_eq!(next_compaction(std::slice::from_ref(&merged), FULL), None);
-    assert_eq!(next_compaction(&[merged, file("own", 3, 70..=79)], FULL), Some((vec![0], CompactionAction::RewriteLate(vec![3]))));
+    assert_eq!(
+        next_compaction(&[merged, file("own", 3, 70..=79)], FULL),
+        Some((vec![0], CompactionAction::RewriteLate(vec![3])))
+    );
     let with_few_days = late_file("f", &many[..MAX_DAYS_TO_SPLIT], 0..=9, 100);
-    assert_eq!(next_compaction(&[with_few_days], FULL), Some((vec![0], CompactionAction::RewriteLate(many[..MAX_DAYS_TO_SPLIT].to_vec()))));
+    assert_eq!(
+        next_compaction(&[with_few_days], FULL),
+        Some((
+            vec![0],
+            CompactionAction::RewriteLate(many[..MAX_DAYS_TO_SPLIT].to_vec())
+        ))
+    );
 }
 
 #[test]
 fn day_with_enough_late_rows_gets_its_own_file() {
     /// Rows per day and days forced into separate files; then the expected days with their own file
     /// and days that share one.
-    type Case = (&'static [(i32, u64)], &'static [i32], &'static [i32], &'static [i32]);
+    type Case = (
+        &'static [(i32, u64)],
+        &'static [i32],
+        &'static [i32],
+        &'static [i32],
+    );
     let cases: [Case; 5] = [
         (&[(1, 5), (2, 5), (3, 5)], &[], &[], &[1, 2, 3]),
-        (&[(1, 5), (2, MIN_OWN_FILE_ROWS), (3, 5)], &[], &[2], &[1, 3]),
-        (&[(1, 5), (2, MIN_OWN_FILE_ROWS), (3, 5), (4, 5)], &[3], &[2, 3], &[1, 4]),
+        (
+            &[(1, 5), (2, MIN_OWN_FILE_ROWS), (3, 5)],
+            &[],
+            &[2],
+            &[1, 3],
+        ),
+        (
+            &[(1, 5), (2, MIN_OWN_FILE_ROWS), (3, 5), (4, 5)],
+            &[3],
+            &[2, 3],
+            &[1, 4],
+        ),
         (&[(1, 5), (2, 5)], &[2], &[1, 2], &[]),
         (&[], &[2], &[], &[]),
     ];
     for (rows, separate_days, own, shared) in cases {
-        assert_eq!(partition_late_days(&rows.iter().copied().collect(), separate_days), (own.to_vec(), shared.to_vec()), "{rows:?}");
+        assert_eq!(
+            partition_late_days(&rows.iter().copied().collect(), separate_days),
+            (own.to_vec(), shared.to_vec()),
+            "{rows:?}"
+        );
     }
 }
 
@@ -160,44 +288,116 @@ fn day_is_not_compacted_across_a_late_file() {
     files[3] = late_file("l", &[0, 1], 30..=39, 10);
     assert_eq!(next_compaction(&files, CompactionMode::Incremental), None);
     files[3] = late_file("l", &[0, 2], 30..=39, 10);
-    assert_eq!(next_compaction(&files, CompactionMode::Incremental), Some((vec![0, 10, 20, 40, 50, 60, 70], CompactionAction::Merge(1))));
+    assert_eq!(
+        next_compaction(&files, CompactionMode::Incremental),
+        Some((vec![0, 10, 20, 40, 50, 60, 70], CompactionAction::Merge(1)))
+    );
 }
 
 #[test]
 fn late_file_with_unknown_days_is_rewritten_first_and_never_spanned() {
     let mut files = day_files(&[M; 8]);
-    files[3] = FileMeta { days: None, min_time: 0, max_time: 3 * Timestamp::DAY, ..late_file("l", &[], 30..=39, 10) };
-    assert_eq!(next_compaction(&files, CompactionMode::Incremental), Some((vec![30], CompactionAction::RewriteLate(Vec::new()))));
-    let corrupt = CompactionConstraints { corrupt_files: BTreeSet::from([files[3].path.clone()]), ..CompactionConstraints::default() };
-    assert_eq!(pick_compaction(&files, &BTreeMap::new(), &HashRange::default(), None, CompactionMode::Incremental, &corrupt), None);
+    files[3] = FileMeta {
+        days: None,
+        min_time: 0,
+        max_time: 3 * Timestamp::DAY,
+        ..late_file("l", &[], 30..=39, 10)
+    };
+    assert_eq!(
+        next_compaction(&files, CompactionMode::Incremental),
+        Some((vec![30], CompactionAction::RewriteLate(Vec::new())))
+    );
+    let corrupt = CompactionConstraints {
+        corrupt_files: BTreeSet::from([files[3].path.clone()]),
+        ..CompactionConstraints::default()
+    };
+    assert_eq!(
+        pick_compaction(
+            &files,
+            &BTreeMap::new(),
+            &HashRange::default(),
+            None,
+            CompactionMode::Incremental,
+            &corrupt
+        ),
+        None
+    );
 }
 
 #[test]
 fn oversized_compaction_does_not_block_a_smaller_one() {
-    let for_day = |day: i32, bytes: u64| day_files(&[M; 6]).into_iter().map(move |file| FileMeta { day: Some(day), bytes, ..file });
+    let for_day = |day: i32, bytes: u64| {
+        day_files(&[M; 6]).into_iter().map(move |file| FileMeta {
+            day: Some(day),
+            bytes,
+            ..file
+        })
+    };
     let files: Vec<FileMeta> = for_day(1, 100).chain(for_day(2, 10)).collect();
     let action = |max_input_bytes| {
-        let constraints = CompactionConstraints { max_input_bytes, ..CompactionConstraints::default() };
-        Some(pick_compaction(&files, &BTreeMap::new(), &HashRange::default(), None, CompactionMode::Incremental, &constraints)?.action)
+        let constraints = CompactionConstraints {
+            max_input_bytes,
+            ..CompactionConstraints::default()
+        };
+        Some(
+            pick_compaction(
+                &files,
+                &BTreeMap::new(),
+                &HashRange::default(),
+                None,
+                CompactionMode::Incremental,
+                &constraints,
+            )?
+            .action,
+        )
     };
     assert_eq!(
         [600, 599, 60, 59].map(action),
-        [Some(CompactionAction::Merge(1)), Some(CompactionAction::Merge(2)), Some(CompactionAction::Merge(2)), None]
+        [
+            Some(CompactionAction::Merge(1)),
+            Some(CompactionAction::Merge(2)),
+            Some(CompactionAction::Merge(2)),
+            None
+        ]
     );
 }
 
 #[test]
 fn corrupt_file_is_neither_read_nor_spanned() {
     let next_compaction = |files: &[FileMeta], corrupt: &FileMeta| {
-        let corrupt = CompactionConstraints { corrupt_files: BTreeSet::from([corrupt.path.clone()]), ..CompactionConstraints::default() };
-        let plan = pick_compaction(files, &BTreeMap::new(), &HashRange::default(), None, CompactionMode::Incremental, &corrupt)?;
-        Some((plan.inputs.iter().map(|f| f.from.0).collect::<Vec<_>>(), plan.action))
+        let corrupt = CompactionConstraints {
+            corrupt_files: BTreeSet::from([corrupt.path.clone()]),
+            ..CompactionConstraints::default()
+        };
+        let plan = pick_compaction(
+            files,
+            &BTreeMap::new(),
+            &HashRange::default(),
+            None,
+            CompactionMode::Incremental,
+            &corrupt,
+        )?;
+        Some((
+            plan.inputs.iter().map(|f| f.from.0).collect::<Vec<_>>(),
+            plan.action,
+        ))
     };
     let files = day_files(&[M; 9]);
     assert_eq!(next_compaction(&files, &files[3]), None);
-    assert_eq!(next_compaction(&files, &files[2]), Some((vec![30, 40, 50, 60, 70, 80], CompactionAction::Merge(1))));
-    let late: Vec<FileMeta> = (0..7).map(|i| late_file(&format!("l{i}"), &[0, 1], i * 10..=i * 10 + 9, 10)).collect();
-    assert_eq!(next_compaction(&late, &late[0]), Some((vec![10, 20, 30, 40, 50, 60], CompactionAction::RewriteLate(vec![]))));
+    assert_eq!(
+        next_compaction(&files, &files[2]),
+        Some((vec![30, 40, 50, 60, 70, 80], CompactionAction::Merge(1)))
+    );
+    let late: Vec<FileMeta> = (0..7)
+        .map(|i| late_file(&format!("l{i}"), &[0, 1], i * 10..=i * 10 + 9, 10))
+        .collect();
+    assert_eq!(
+        next_compaction(&late, &late[0]),
+        Some((
+            vec![10, 20, 30, 40, 50, 60],
+            CompactionAction::RewriteLate(vec![])
+        ))
+    );
     assert_eq!(next_compaction(&late, &late[3]), None);
 }
 
@@ -206,20 +406,41 @@ fn expired_files_are_picked_first_by_their_database_cutoff() {
     let files = [file("a", 1, 0..=9), file("b", 3, 10..=19)];
     let cutoffs = |database: u32| BTreeMap::from([(database, 2 * Timestamp::DAY)]);
     let plan_with = |cutoffs| {
-        pick_compaction(&files, &cutoffs, &HashRange::default(), None, CompactionMode::Incremental, &CompactionConstraints::default())
+        pick_compaction(
+            &files,
+            &cutoffs,
+            &HashRange::default(),
+            None,
+            CompactionMode::Incremental,
+            &CompactionConstraints::default(),
+        )
     };
     assert_eq!(plan_with(cutoffs(2)), None);
     let expired = plan_with(cutoffs(1)).unwrap();
-    assert_eq!((expired.action, expired.inputs), (CompactionAction::Expire, vec![files[0].clone()]));
+    assert_eq!(
+        (expired.action, expired.inputs),
+        (CompactionAction::Expire, vec![files[0].clone()])
+    );
 }
 
 #[test]
 fn late_file_is_rewritten_once_its_rows_have_been_expired_for_a_day() {
-    let files = [FileMeta { min_time: Timestamp::DAY, max_time: 900 * Timestamp::DAY, ..late_file("a", &[1, 900], 0..=9, 2) }];
+    let files = [FileMeta {
+        min_time: Timestamp::DAY,
+        max_time: 900 * Timestamp::DAY,
+        ..late_file("a", &[1, 900], 0..=9, 2)
+    }];
     let action = |cutoff| {
         let cutoffs = BTreeMap::from([(files[0].database.0, cutoff)]);
-        pick_compaction(&files, &cutoffs, &HashRange::default(), None, CompactionMode::Incremental, &CompactionConstraints::default())
-            .map(|plan| plan.action)
+        pick_compaction(
+            &files,
+            &cutoffs,
+            &HashRange::default(),
+            None,
+            CompactionMode::Incremental,
+            &CompactionConstraints::default(),
+        )
+        .map(|plan| plan.action)
     };
     assert_eq!(
         [i64::MIN, 2 * Timestamp::DAY, 2 * Timestamp::DAY + 1].map(action),
@@ -231,17 +452,38 @@ fn late_file_is_rewritten_once_its_rows_have_been_expired_for_a_day() {
 fn files_with_large_rows_are_weighted_by_bytes() {
     let files_with_sizes = |rows: u64, bytes: &[u64]| -> Vec<FileMeta> {
         let files = day_files(&vec![rows; bytes.len()]);
-        files.into_iter().zip(bytes).map(|(file, &bytes)| FileMeta { bytes, ..file }).collect()
+        files
+            .into_iter()
+            .zip(bytes)
+            .map(|(file, &bytes)| FileMeta { bytes, ..file })
+            .collect()
     };
-    let next_compaction = |files: &[FileMeta]| next_compaction(files, CompactionMode::Incremental).map(|(inputs, _)| inputs.len());
+    let next_compaction = |files: &[FileMeta]| {
+        next_compaction(files, CompactionMode::Incremental).map(|(inputs, _)| inputs.len())
+    };
     const G: u64 = 1 << 30;
     // A file of a few GiB with a few large rows is not rewritten for small files.
-    assert_eq!(next_compaction(&files_with_sizes(1_000, &[G, 9_000, 9_000, 9_000, 9_000, 9_000])), None);
+    assert_eq!(
+        next_compaction(&files_with_sizes(
+            1_000,
+            &[G, 9_000, 9_000, 9_000, 9_000, 9_000]
+        )),
+        None
+    );
     assert_eq!(next_compaction(&files_with_sizes(1_000, &[G; 6])), Some(6));
     // The input size of one compaction is limited.
-    assert_eq!(next_compaction(&files_with_sizes(1_000, &[G; 40])), Some(32));
-    assert_eq!(next_compaction(&files_with_sizes(1_000, &[5 * G; 20])), Some(6));
-    assert_eq!(next_compaction(&files_with_sizes(1_000, &[7 * G; 20])), None);
+    assert_eq!(
+        next_compaction(&files_with_sizes(1_000, &[G; 40])),
+        Some(32)
+    );
+    assert_eq!(
+        next_compaction(&files_with_sizes(1_000, &[5 * G; 20])),
+        Some(6)
+    );
+    assert_eq!(
+        next_compaction(&files_with_sizes(1_000, &[7 * G; 20])),
+        None
+    );
 }
 
 #[test]
@@ -266,17 +508,28 @@ fn simulate_outputs(plan: &CompactionPlan, id: usize) -> Vec<FileMeta> {
     let (from, to) = plan.log_range();
     let mut rows: BTreeMap<i32, u64> = BTreeMap::new();
     for file in &plan.inputs {
-        file.days().iter().for_each(|&day| *rows.entry(day).or_default() += file.rows.div_ceil(file.days().len() as u64));
+        file.days().iter().for_each(|&day| {
+            *rows.entry(day).or_default() += file.rows.div_ceil(file.days().len() as u64)
+        });
     }
-    let for_day = |day: i32| FileMeta { level: plan.level(), ..sized(&format!("o{id}-{day}"), day, from.0..=to.0, rows[&day]) };
+    let for_day = |day: i32| FileMeta {
+        level: plan.level(),
+        ..sized(&format!("o{id}-{day}"), day, from.0..=to.0, rows[&day])
+    };
     match &plan.action {
         CompactionAction::Expire => Vec::new(),
         CompactionAction::Merge(day) => vec![for_day(*day)],
         CompactionAction::RewriteLate(separate_days) => {
             let (own, shared) = partition_late_days(&rows, separate_days);
             let late_rows = shared.iter().map(|day| rows[day]).sum();
-            let late = FileMeta { level: plan.level(), ..late_file(&format!("o{id}"), &shared, from.0..=to.0, late_rows) };
-            own.into_iter().map(for_day).chain((!shared.is_empty()).then_some(late)).collect()
+            let late = FileMeta {
+                level: plan.level(),
+                ..late_file(&format!("o{id}"), &shared, from.0..=to.0, late_rows)
+            };
+            own.into_iter()
+                .map(for_day)
+                .chain((!shared.is_empty()).then_some(late))
+                .collect()
         }
     }
 }
@@ -290,11 +543,21 @@ fn rows_spread_over_many_days_do_not_create_a_file_per_day() {
             // The newest day differs for each flush, and always gets its own file.
             let (log_range, newest) = (i as u64 * 10..=i as u64 * 10 + 9, 20_000 - i);
             live.push(sized(&format!("f{i}"), newest, log_range.clone(), 1));
-            live.push(late_file(&format!("f{i}"), &(0..newest).collect::<Vec<_>>(), log_range, newest as u64));
+            live.push(late_file(
+                &format!("f{i}"),
+                &(0..newest).collect::<Vec<_>>(),
+                log_range,
+                newest as u64,
+            ));
         }
-        while let Some(plan) =
-            pick_compaction(&live, &BTreeMap::new(), &HashRange::default(), None, mode, &CompactionConstraints::default())
-        {
+        while let Some(plan) = pick_compaction(
+            &live,
+            &BTreeMap::new(),
+            &HashRange::default(),
+            None,
+            mode,
+            &CompactionConstraints::default(),
+        ) {
             let new = simulate_outputs(&plan, written);
             written += new.len();
             assert!(written < 200, "{written} files");
@@ -309,7 +572,11 @@ fn rows_spread_over_many_days_do_not_create_a_file_per_day() {
 
 /// Generates the outputs of one flush: a file for each of some days, and a `late/` file for others.
 fn any_flush() -> impl Strategy<Value = (BTreeMap<i32, u64>, BTreeSet<i32>, u64)> {
-    (prop::collection::btree_map(0..4i32, 1..3 * M, 0..3), prop::collection::btree_set(0..5i32, 0..4), 1..200_000u64)
+    (
+        prop::collection::btree_map(0..4i32, 1..3 * M, 0..3),
+        prop::collection::btree_set(0..5i32, 0..4),
+        1..200_000u64,
+    )
 }
 
 proptest! {

@@ -4,8 +4,8 @@ use std::cell::OnceCell;
 use std::sync::Arc;
 
 use arrow::array::{
-    ArrayRef, BooleanArray, PrimitiveArray, RecordBatch, RecordBatchOptions, StringViewArray, StringViewBuilder, TimestampNanosecondArray,
-    UInt32Array, new_null_array,
+    ArrayRef, BooleanArray, PrimitiveArray, RecordBatch, RecordBatchOptions, StringViewArray,
+    StringViewBuilder, TimestampNanosecondArray, UInt32Array, new_null_array,
 };
 use arrow::buffer::{BooleanBuffer, NullBuffer, ScalarBuffer};
 use arrow::compute::take;
@@ -25,21 +25,55 @@ impl SortedRows {
     /// Returns the rows as record batches with the request's projection.
     pub(crate) fn read(self, request: &ScanRequest) -> BatchIter {
         let schema = projected_schema(&request.table, &request.projection);
-        let columns: Vec<ColumnSource> = request.projection.iter().map(|c| self.column(request, *c)).collect();
-        let mut tags: Vec<u16> =
-            columns.iter().filter_map(|c| if let ColumnSource::Tag(position) = c { Some(*position) } else { None }).collect();
+        let columns: Vec<ColumnSource> = request
+            .projection
+            .iter()
+            .map(|c| self.column(request, *c))
+            .collect();
+        let mut tags: Vec<u16> = columns
+            .iter()
+            .filter_map(|c| {
+                if let ColumnSource::Tag(position) = c {
+                    Some(*position)
+                } else {
+                    None
+                }
+            })
+            .collect();
         tags.sort_unstable();
         tags.dedup();
         // An absent tag takes no space in the memtable, but takes a string view in a record batch.
         let row_bytes = self.table.bytes / self.table.rows.max(1) + tags.len() * size_of::<u128>();
         let batch_rows = rows_per_batch(row_bytes as u64, request.batch_rows);
-        Box::new(SortedBatchIter { sorted: self, schema, columns, tags, batch_rows, position: 0, run: 0 })
+        Box::new(SortedBatchIter {
+            sorted: self,
+            schema,
+            columns,
+            tags,
+            batch_rows,
+            position: 0,
+            run: 0,
+        })
     }
 
     fn column(&self, request: &ScanRequest, column: ScanColumn) -> ColumnSource {
-        let ScanColumn::Column(id) = column else { return ColumnSource::Time };
-        match request.table.column_by_id(id).expect("the projection names only columns of the request's table").kind {
-            ColumnKind::Field(kind) => ColumnSource::Field(self.table.chunks.iter().map(|chunk| chunk.column_index(id)).collect(), kind),
+        let ScanColumn::Column(id) = column else {
+            return ColumnSource::Time;
+        };
+        match request
+            .table
+            .column_by_id(id)
+            .expect("the projection names only columns of the request's table")
+            .kind
+        {
+            ColumnKind::Field(kind) => ColumnSource::Field(
+                self.table
+                    .chunks
+                    .iter()
+                    .map(|chunk| chunk.column_index(id))
+                    .collect(),
+                kind,
+            ),
             ColumnKind::Tag { position } => ColumnSource::Tag(position),
         }
     }
@@ -82,7 +116,9 @@ impl SortedBatchIter {
         let (start, rows) = (self.position, end - self.position);
         let first_run = self.run;
         let runs = self.run_indices(start, end);
-        let tags = self.tag_values(first_run..first_run + runs.values().last().map_or(0, |last| *last as usize + 1));
+        let tags = self.tag_values(
+            first_run..first_run + runs.values().last().map_or(0, |last| *last as usize + 1),
+        );
         let latest = OnceCell::new();
         let columns: Vec<ArrayRef> = self
             .columns
@@ -91,30 +127,48 @@ impl SortedBatchIter {
                 ColumnSource::Time => {
                     let times: Vec<i64> = match &self.sorted.version_ends {
                         None => self.sorted.times[start..end].to_vec(),
-                        Some(_) => (start..end).map(|i| self.sorted.times[self.versions(i).start]).collect(),
+                        Some(_) => (start..end)
+                            .map(|i| self.sorted.times[self.versions(i).start])
+                            .collect(),
                     };
                     Arc::new(TimestampNanosecondArray::new(times.into(), None)) as ArrayRef
                 }
                 ColumnSource::Tag(position) => {
-                    let values = &tags[self.tags.binary_search(position).expect("every projected tag is in `tags`")];
+                    let values = &tags[self
+                        .tags
+                        .binary_search(position)
+                        .expect("every projected tag is in `tags`")];
                     take(values, &runs, None).expect("every run has a value")
                 }
-                ColumnSource::Field(column_indices, kind) => self.build_field(column_indices, *kind, start..end, &latest),
+                ColumnSource::Field(column_indices, kind) => {
+                    self.build_field(column_indices, *kind, start..end, &latest)
+                }
             })
             .collect();
         self.position = end;
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
-        RecordBatch::try_new_with_options(self.schema.clone(), columns, &options).expect("the columns match the schema")
+        RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)
+            .expect("the columns match the schema")
     }
 
     /// Returns one array per projected tag, with one value per run. Each key is decoded once for
     /// all its tags.
     fn tag_values(&self, runs: std::ops::Range<usize>) -> Vec<StringViewArray> {
-        let mut columns: Vec<StringViewBuilder> = self.tags.iter().map(|_| StringViewBuilder::with_capacity(runs.len())).collect();
+        let mut columns: Vec<StringViewBuilder> = self
+            .tags
+            .iter()
+            .map(|_| StringViewBuilder::with_capacity(runs.len()))
+            .collect();
         for &(series, _) in &self.sorted.runs[runs] {
-            let (mut tags, mut next) = (KeyTags::new(series::key(&self.sorted.table.keys, series)), 0);
+            let (mut tags, mut next) = (
+                KeyTags::new(series::key(&self.sorted.table.keys, series)),
+                0,
+            );
             for (column, &position) in columns.iter_mut().zip(&self.tags) {
-                column.append_option(tags.nth(usize::from(position - next)).and_then(|tag| tag.expect("series keys are well formed")));
+                column.append_option(
+                    tags.nth(usize::from(position - next))
+                        .and_then(|tag| tag.expect("series keys are well formed")),
+                );
                 next = position + 1;
             }
         }
@@ -156,41 +210,70 @@ impl SortedBatchIter {
         latest: &OnceCell<RowSelection>,
     ) -> ArrayRef {
         let chunks = &self.sorted.table.chunks;
-        let chunk_columns: Vec<Option<&FieldColumn>> =
-            chunks.iter().zip(column_indices).map(|(chunk, index)| index.map(|at| chunk.column_at(at))).collect();
+        let chunk_columns: Vec<Option<&FieldColumn>> = chunks
+            .iter()
+            .zip(column_indices)
+            .map(|(chunk, index)| index.map(|at| chunk.column_at(at)))
+            .collect();
         // Fast path: devices usually send all their fields, so no per-row null check is needed.
-        let has_no_nulls =
-            (chunks.iter().zip(&chunk_columns)).all(|(c, column)| column.is_some_and(|p| p.valid.is_none() && p.values.len() == c.rows()));
+        let has_no_nulls = (chunks.iter().zip(&chunk_columns)).all(|(c, column)| {
+            column.is_some_and(|p| p.valid.is_none() && p.values.len() == c.rows())
+        });
         let latest_version = |i| self.sorted.rows[self.versions(i).end - 1];
-        let latest_non_null_version =
-            |i| self.sorted.rows[self.versions(i)].iter().rev().copied().find(|&row| has_value(&chunk_columns, row));
+        let latest_non_null_version = |i| {
+            self.sorted.rows[self.versions(i)]
+                .iter()
+                .rev()
+                .copied()
+                .find(|&row| has_value(&chunk_columns, row))
+        };
         let field_selection;
         let selection = if has_no_nulls || self.sorted.version_ends.is_none() {
-            latest.get_or_init(|| RowSelection::new(range.map(latest_version).collect(), chunks.len()))
+            latest.get_or_init(|| {
+                RowSelection::new(range.map(latest_version).collect(), chunks.len())
+            })
         } else {
-            field_selection =
-                RowSelection::new(range.map(|i| latest_non_null_version(i).unwrap_or_else(|| latest_version(i))).collect(), chunks.len());
+            field_selection = RowSelection::new(
+                range
+                    .map(|i| latest_non_null_version(i).unwrap_or_else(|| latest_version(i)))
+                    .collect(),
+                chunks.len(),
+            );
             &field_selection
         };
         let rows = selection.rows();
-        let nulls = if has_no_nulls { None } else { validity(&chunk_columns, rows) };
+        let nulls = if has_no_nulls {
+            None
+        } else {
+            validity(&chunk_columns, rows)
+        };
         match kind {
-            ColumnType::F64 => primitive_array::<Float64Type>(&chunk_columns, selection, nulls, |v| match v {
-                Values::F64(v) => v,
-                _ => unreachable!("column types must match"),
-            }),
-            ColumnType::I64 => primitive_array::<Int64Type>(&chunk_columns, selection, nulls, |v| match v {
-                Values::I64(v) => v,
-                _ => unreachable!("column types must match"),
-            }),
-            ColumnType::U64 => primitive_array::<UInt64Type>(&chunk_columns, selection, nulls, |v| match v {
-                Values::U64(v) => v,
-                _ => unreachable!("column types must match"),
-            }),
+            ColumnType::F64 => {
+                primitive_array::<Float64Type>(&chunk_columns, selection, nulls, |v| match v {
+                    Values::F64(v) => v,
+                    _ => unreachable!("column types must match"),
+                })
+            }
+            ColumnType::I64 => {
+                primitive_array::<Int64Type>(&chunk_columns, selection, nulls, |v| match v {
+                    Values::I64(v) => v,
+                    _ => unreachable!("column types must match"),
+                })
+            }
+            ColumnType::U64 => {
+                primitive_array::<UInt64Type>(&chunk_columns, selection, nulls, |v| match v {
+                    Values::U64(v) => v,
+                    _ => unreachable!("column types must match"),
+                })
+            }
             ColumnType::Bool => {
-                let bits = BooleanBuffer::collect_bool(rows.len(), |i| match chunk_columns[rows[i].chunk()].map(|c| &c.values) {
-                    Some(Values::Bool(bits)) => rows[i].row() < bits.len() && bits.get(rows[i].row()),
-                    _ => false,
+                let bits = BooleanBuffer::collect_bool(rows.len(), |i| {
+                    match chunk_columns[rows[i].chunk()].map(|c| &c.values) {
+                        Some(Values::Bool(bits)) => {
+                            rows[i].row() < bits.len() && bits.get(rows[i].row())
+                        }
+                        _ => false,
+                    }
                 });
                 Arc::new(BooleanArray::new(bits, nulls))
             }
@@ -198,7 +281,10 @@ impl SortedBatchIter {
                 let mut out = StringViewBuilder::with_capacity(rows.len());
                 for &row in rows {
                     match chunk_columns[row.chunk()] {
-                        Some(FieldColumn { values: Values::Str(strings), .. }) if has_no_nulls || has_value(&chunk_columns, row) => {
+                        Some(FieldColumn {
+                            values: Values::Str(strings),
+                            ..
+                        }) if has_no_nulls || has_value(&chunk_columns, row) => {
                             out.append_value(strings.get(row.row()))
                         }
                         _ => out.append_null(),
@@ -217,7 +303,9 @@ fn has_value(chunk_columns: &[Option<&FieldColumn>], row: RowAddress) -> bool {
 
 /// Returns the null buffer for `rows`, or `None` if no row is null.
 fn validity(chunk_columns: &[Option<&FieldColumn>], rows: &[RowAddress]) -> Option<NullBuffer> {
-    let nulls = NullBuffer::new(BooleanBuffer::collect_bool(rows.len(), |i| has_value(chunk_columns, rows[i])));
+    let nulls = NullBuffer::new(BooleanBuffer::collect_bool(rows.len(), |i| {
+        has_value(chunk_columns, rows[i])
+    }));
     (nulls.null_count() > 0).then_some(nulls)
 }
 
@@ -230,7 +318,11 @@ fn primitive_array<T: ArrowPrimitiveType>(
     if chunk_columns.iter().all(Option::is_none) {
         return new_null_array(&T::DATA_TYPE, selection.rows().len());
     }
-    let values = selection.gather(chunk_columns.iter().map(|c| c.map_or(&[] as &[T::Native], |c| slice(&c.values))));
+    let values = selection.gather(
+        chunk_columns
+            .iter()
+            .map(|c| c.map_or(&[] as &[T::Native], |c| slice(&c.values))),
+    );
     Arc::new(PrimitiveArray::<T>::new(ScalarBuffer::from(values), nulls))
 }
 
@@ -239,6 +331,7 @@ impl Iterator for SortedBatchIter {
 
     fn next(&mut self) -> Option<Self::Item> {
         let remaining = self.sorted.len() - self.position;
-        (remaining > 0).then(|| Ok(self.build_batch(self.position + remaining.min(self.batch_rows))))
+        (remaining > 0)
+            .then(|| Ok(self.build_batch(self.position + remaining.min(self.batch_rows))))
     }
 }

@@ -48,13 +48,23 @@ impl TableRows {
     /// Returns which series match the request's tag filters, or `None` if it has none.
     fn selected_series(&self, request: &ScanRequest) -> Option<Vec<bool>> {
         let filter = KeyFilter::new(request);
-        (!filter.is_empty()).then(|| (0..self.series).map(|i| filter.matches(series::key(&self.keys, i as u32))).collect())
+        (!filter.is_empty()).then(|| {
+            (0..self.series)
+                .map(|i| filter.matches(series::key(&self.keys, i as u32)))
+                .collect()
+        })
     }
 
     /// Returns the ids of the selected series in key order, if there are at most [`FEW_SERIES`].
     fn few_selected_series(&self, selected: Option<&[bool]>) -> Option<Vec<u32>> {
-        let selected = selected.filter(|selected| selected.iter().filter(|&&selected| selected).count() <= FEW_SERIES)?;
-        let mut few: Vec<u32> = (0u32..).zip(selected).filter(|(_, selected)| **selected).map(|(series, _)| series).collect();
+        let selected = selected.filter(|selected| {
+            selected.iter().filter(|&&selected| selected).count() <= FEW_SERIES
+        })?;
+        let mut few: Vec<u32> = (0u32..)
+            .zip(selected)
+            .filter(|(_, selected)| **selected)
+            .map(|(series, _)| series)
+            .collect();
         few.sort_unstable_by(|a, b| series::key(&self.keys, *a).cmp(series::key(&self.keys, *b)));
         Some(few)
     }
@@ -88,7 +98,9 @@ impl TableRows {
             if !request.overlaps_time(chunk.min_time(), chunk.max_time()) {
                 continue;
             }
-            if request.times.contains(&chunk.min_time()) && request.times.contains(&chunk.max_time()) {
+            if request.times.contains(&chunk.min_time())
+                && request.times.contains(&chunk.max_time())
+            {
                 chunk.series().iter().for_each(|&s| counts[s as usize] += 1);
             } else {
                 for (&series, time) in chunk.series().iter().zip(chunk.times()) {
@@ -97,7 +109,10 @@ impl TableRows {
             }
         }
         if let Some(selected) = &selected {
-            counts.iter_mut().zip(selected).for_each(|(count, &selected)| *count *= u32::from(selected));
+            counts
+                .iter_mut()
+                .zip(selected)
+                .for_each(|(count, &selected)| *count *= u32::from(selected));
         }
         let order = self.series_in_key_order(&counts);
         let mut runs = Vec::with_capacity(order.len());
@@ -126,7 +141,13 @@ impl TableRows {
                 }
             }
         }
-        SortedRows { table: self.clone(), rows, times, runs, version_ends: None }
+        SortedRows {
+            table: self.clone(),
+            rows,
+            times,
+            runs,
+            version_ends: None,
+        }
     }
 
     /// Fast path of [`group_by_series`](TableRows::group_by_series) for a few series, given in key
@@ -144,8 +165,18 @@ impl TableRows {
                 }
             });
         }
-        let mut sorted = SortedRows { table: self.clone(), rows: Vec::new(), times: Vec::new(), runs: Vec::new(), version_ends: None };
-        for (series, matches) in few.into_iter().zip(matches).filter(|(_, matches)| !matches.is_empty()) {
+        let mut sorted = SortedRows {
+            table: self.clone(),
+            rows: Vec::new(),
+            times: Vec::new(),
+            runs: Vec::new(),
+            version_ends: None,
+        };
+        for (series, matches) in few
+            .into_iter()
+            .zip(matches)
+            .filter(|(_, matches)| !matches.is_empty())
+        {
             sorted.rows.extend(matches.iter().map(|(row, _)| *row));
             sorted.times.extend(matches.iter().map(|(_, time)| *time));
             sorted.runs.push((series, sorted.rows.len() as u32));
@@ -174,7 +205,10 @@ impl TableRows {
             bytes[..n].copy_from_slice(&rest[..n]);
             *prefix = u64::from_be_bytes(bytes);
         }
-        entries.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| series::key(&self.keys, a.1).cmp(series::key(&self.keys, b.1))));
+        entries.sort_unstable_by(|a, b| {
+            a.0.cmp(&b.0)
+                .then_with(|| series::key(&self.keys, a.1).cmp(series::key(&self.keys, b.1)))
+        });
         entries.into_iter().map(|(_, s)| s).collect()
     }
 }
@@ -222,7 +256,11 @@ impl SortedRows {
             let mut start = 0;
             for &(_, end) in &self.runs {
                 let times = &self.times[start..end as usize];
-                ends.extend((1..times.len()).filter(|&i| times[i] != times[i - 1]).map(|i| (start + i) as u32));
+                ends.extend(
+                    (1..times.len())
+                        .filter(|&i| times[i] != times[i - 1])
+                        .map(|i| (start + i) as u32),
+                );
                 ends.push(end);
                 start = end as usize;
             }
@@ -238,11 +276,18 @@ impl SortedRows {
     /// Returns the smallest and largest series keys, or `None` if there are no rows.
     pub(crate) fn key_range(&self) -> Option<(&[u8], &[u8])> {
         let (first, last) = (self.runs.first()?, self.runs.last()?);
-        Some((series::key(&self.table.keys, first.0), series::key(&self.table.keys, last.0)))
+        Some((
+            series::key(&self.table.keys, first.0),
+            series::key(&self.table.keys, last.0),
+        ))
     }
 
     /// Returns the minimum and maximum timestamps of the rows.
     pub(crate) fn time_range(&self) -> (i64, i64) {
-        self.times.iter().fold((i64::MAX, i64::MIN), |(min, max), &time| (min.min(time), max.max(time)))
+        self.times
+            .iter()
+            .fold((i64::MAX, i64::MIN), |(min, max), &time| {
+                (min.min(time), max.max(time))
+            })
     }
 }

@@ -27,10 +27,21 @@ impl TableRows {
         let start = *request.times.start();
         // With a few series, a slot is an index into `few`. Otherwise it is the series id.
         let slots = few.as_ref().map_or(self.series, Vec::len);
-        let mut last = vec![LastRowCandidate { time: start, row: RowAddress::new(0, 0), versions: 0 }; slots];
+        let mut last = vec![
+            LastRowCandidate {
+                time: start,
+                row: RowAddress::new(0, 0),
+                versions: 0
+            };
+            slots
+        ];
         // Number of selected series for which no row has been found yet.
-        let mut unresolved = selected.as_ref().map_or(self.series, |selected| selected.iter().filter(|&&selected| selected).count());
-        let mut chunks: Vec<usize> = (0..self.chunks.len()).filter(|&c| self.chunks[c].max_time() >= start).collect();
+        let mut unresolved = selected.as_ref().map_or(self.series, |selected| {
+            selected.iter().filter(|&&selected| selected).count()
+        });
+        let mut chunks: Vec<usize> = (0..self.chunks.len())
+            .filter(|&c| self.chunks[c].max_time() >= start)
+            .collect();
         chunks.sort_by_key(|&c| Reverse(self.chunks[c].max_time()));
         let mut visited = Vec::new();
         // Once every series has a row, chunks that end before the oldest of those rows can be
@@ -46,20 +57,41 @@ impl TableRows {
                 let (time, last) = (chunk.times()[row], &mut last[slot]);
                 if time >= last.time {
                     unresolved -= usize::from(last.versions == 0);
-                    let versions = if time == last.time { last.versions + 1 } else { 1 };
-                    *last = LastRowCandidate { time, row: RowAddress::new(c, row), versions };
+                    let versions = if time == last.time {
+                        last.versions + 1
+                    } else {
+                        1
+                    };
+                    *last = LastRowCandidate {
+                        time,
+                        row: RowAddress::new(c, row),
+                        versions,
+                    };
                 }
             };
             match (&few, &selected) {
                 (Some(few), _) => for_each_row_of_series(chunk, few, visit),
                 (None, Some(selected)) => {
-                    let rows = chunk.series().iter().enumerate().filter(|(_, series)| selected[**series as usize]);
+                    let rows = chunk
+                        .series()
+                        .iter()
+                        .enumerate()
+                        .filter(|(_, series)| selected[**series as usize]);
                     rows.for_each(|(row, &series)| visit(series as usize, row));
                 }
-                (None, None) => chunk.series().iter().enumerate().for_each(|(row, &series)| visit(series as usize, row)),
+                (None, None) => chunk
+                    .series()
+                    .iter()
+                    .enumerate()
+                    .for_each(|(row, &series)| visit(series as usize, row)),
             }
             if unresolved == 0 && oldest == i64::MIN {
-                oldest = last.iter().filter(|last| last.versions > 0).map(|last| last.time).min().unwrap_or(i64::MAX);
+                oldest = last
+                    .iter()
+                    .filter(|last| last.versions > 0)
+                    .map(|last| last.time)
+                    .min()
+                    .unwrap_or(i64::MAX);
             }
         }
         self.collect_versions(&last, few.as_deref(), visited)
@@ -67,20 +99,40 @@ impl TableRows {
 
     /// Collects all versions of the rows in `last`, which is indexed by slot. The versions are all
     /// in `chunks`.
-    fn collect_versions(self: &Arc<TableRows>, last: &[LastRowCandidate], few: Option<&[u32]>, mut chunks: Vec<usize>) -> SortedRows {
+    fn collect_versions(
+        self: &Arc<TableRows>,
+        last: &[LastRowCandidate],
+        few: Option<&[u32]>,
+        mut chunks: Vec<usize>,
+    ) -> SortedRows {
         let mut next: Vec<u32> = last.iter().map(|last| last.versions).collect();
-        let mut sorted = SortedRows { table: self.clone(), rows: Vec::new(), times: Vec::new(), runs: Vec::new(), version_ends: None };
+        let mut sorted = SortedRows {
+            table: self.clone(),
+            rows: Vec::new(),
+            times: Vec::new(),
+            runs: Vec::new(),
+            version_ends: None,
+        };
         let slots: Vec<u32> = match few {
-            Some(few) => (0..few.len() as u32).filter(|&slot| next[slot as usize] > 0).collect(),
+            Some(few) => (0..few.len() as u32)
+                .filter(|&slot| next[slot as usize] > 0)
+                .collect(),
             None => self.series_in_key_order(&next),
         };
         for slot in slots {
-            let LastRowCandidate { time, row, versions } = last[slot as usize];
+            let LastRowCandidate {
+                time,
+                row,
+                versions,
+            } = last[slot as usize];
             let start = sorted.rows.len();
             next[slot as usize] = start as u32;
             sorted.rows.resize(start + versions as usize, row);
             sorted.times.resize(start + versions as usize, time);
-            sorted.runs.push((few.map_or(slot, |few| few[slot as usize]), sorted.rows.len() as u32));
+            sorted.runs.push((
+                few.map_or(slot, |few| few[slot as usize]),
+                sorted.rows.len() as u32,
+            ));
         }
         if sorted.rows.len() > sorted.runs.len() {
             // Versions must be in arrival order.
@@ -96,7 +148,11 @@ impl TableRows {
                 };
                 match few {
                     Some(few) => for_each_row_of_series(chunk, few, visit),
-                    None => chunk.series().iter().enumerate().for_each(|(row, &series)| visit(series as usize, row)),
+                    None => chunk
+                        .series()
+                        .iter()
+                        .enumerate()
+                        .for_each(|(row, &series)| visit(series as usize, row)),
                 }
             }
             sorted.version_ends = Some(sorted.runs.iter().map(|(_, end)| *end).collect());
@@ -110,7 +166,11 @@ impl TableRows {
         let selected = request.estimate_matching_series(self.series);
         // A few series need only their own slots, but with additional tags one device may have many
         // series.
-        let slots = if selected <= FEW_SERIES && request.table.tags().len() == 1 { selected } else { self.series };
+        let slots = if selected <= FEW_SERIES && request.table.tags().len() == 1 {
+            selected
+        } else {
+            self.series
+        };
         slots * size_of::<LastRowCandidate>() + selected * row_bytes
     }
 }

@@ -31,7 +31,11 @@ impl RowSelection {
             by_chunk[*next as usize] = (row.row() as u32, position);
             *next += 1;
         }
-        RowSelection { rows, by_chunk, ends: next }
+        RowSelection {
+            rows,
+            by_chunk,
+            ends: next,
+        }
     }
 
     /// Returns the rows in batch order.
@@ -41,7 +45,10 @@ impl RowSelection {
 
     /// Gathers the selected values from a column, given as one slice per chunk. Rows that a slice
     /// does not cover get the default value.
-    pub(super) fn gather<'a, T: Copy + Default + 'a>(&self, column: impl Iterator<Item = &'a [T]>) -> Vec<T> {
+    pub(super) fn gather<'a, T: Copy + Default + 'a>(
+        &self,
+        column: impl Iterator<Item = &'a [T]>,
+    ) -> Vec<T> {
         let mut values = vec![T::default(); self.rows.len()];
         let mut start = 0;
         for (chunk, &end) in column.zip(&self.ends) {

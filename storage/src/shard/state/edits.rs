@@ -5,14 +5,26 @@ use super::*;
 
 impl ShardState {
     /// Returns those of `files` whose path matches an unverified orphan.
-    pub(in crate::shard) fn matching_orphans<'a>(&self, files: &'a [FileMeta]) -> Vec<&'a FileMeta> {
-        files.iter().filter(|file| self.orphans.contains(&file.path)).collect()
+    pub(in crate::shard) fn matching_orphans<'a>(
+        &self,
+        files: &'a [FileMeta],
+    ) -> Vec<&'a FileMeta> {
+        files
+            .iter()
+            .filter(|file| self.orphans.contains(&file.path))
+            .collect()
     }
 
     /// Stages an orphan that was verified to match `file`.
     pub(in crate::shard) fn stage_orphan(&mut self, file: &FileMeta) {
         if self.orphans.remove(&file.path) {
-            self.staged.insert(file.path.clone(), StagedFile { file: Arc::new(file.clone()), written_locally: false });
+            self.staged.insert(
+                file.path.clone(),
+                StagedFile {
+                    file: Arc::new(file.clone()),
+                    written_locally: false,
+                },
+            );
         }
     }
 
@@ -32,7 +44,13 @@ impl ShardState {
     /// Stages files that this process wrote for an edit.
     pub(in crate::shard) fn stage_written(&mut self, files: &[FileMeta]) {
         for file in files {
-            self.staged.insert(file.path.clone(), StagedFile { file: Arc::new(file.clone()), written_locally: true });
+            self.staged.insert(
+                file.path.clone(),
+                StagedFile {
+                    file: Arc::new(file.clone()),
+                    written_locally: true,
+                },
+            );
         }
     }
 
@@ -40,39 +58,72 @@ impl ShardState {
     pub(in crate::shard) fn stage_received(&mut self, file: FileMeta) {
         // Read views may still use an obsolete copy. Reuse its `Arc`, so that their pins stay
         // effective.
-        let existing = self.pin_non_live(&file.path).filter(|existing| **existing == file);
+        let existing = self
+            .pin_non_live(&file.path)
+            .filter(|existing| **existing == file);
         self.orphans.remove(&file.path);
         self.purger.cancel(&file.path);
         self.manifest.dropped_hours.remove(&file.path);
         if self.live_file(&file).is_none() {
-            self.staged.insert(file.path.clone(), StagedFile { file: existing.unwrap_or_else(|| Arc::new(file)), written_locally: false });
+            self.staged.insert(
+                file.path.clone(),
+                StagedFile {
+                    file: existing.unwrap_or_else(|| Arc::new(file)),
+                    written_locally: false,
+                },
+            );
         }
     }
 
     pub(in crate::shard) fn live_file(&self, file: &FileMeta) -> Option<&Arc<FileMeta>> {
-        self.live.get(&file.table)?.iter().find(|live| live.path == file.path)
+        self.live
+            .get(&file.table)?
+            .iter()
+            .find(|live| live.path == file.path)
     }
 
     /// Returns whether the file is present but not live.
     pub(in crate::shard) fn is_staged(&self, file: &FileMeta) -> bool {
-        self.staged.get(&file.path).is_some_and(|staged| *staged.file == *file)
+        self.staged
+            .get(&file.path)
+            .is_some_and(|staged| *staged.file == *file)
     }
 
     /// Returns those of `files` that are not present. Unverified
     /// [orphans](ShardState::matching_orphans) count as missing.
-    pub(in crate::shard) fn missing<'a>(&self, files: impl IntoIterator<Item = &'a FileMeta>) -> Vec<FileMeta> {
-        let live: HashSet<&str> = self.live.values().flatten().map(|file| file.path.as_str()).collect();
-        files.into_iter().filter(|file| !live.contains(file.path.as_str()) && !self.is_staged(file)).cloned().collect()
+    pub(in crate::shard) fn missing<'a>(
+        &self,
+        files: impl IntoIterator<Item = &'a FileMeta>,
+    ) -> Vec<FileMeta> {
+        let live: HashSet<&str> = self
+            .live
+            .values()
+            .flatten()
+            .map(|file| file.path.as_str())
+            .collect();
+        files
+            .into_iter()
+            .filter(|file| !live.contains(file.path.as_str()) && !self.is_staged(file))
+            .cloned()
+            .collect()
     }
 
     /// Returns a live, staged or obsolete file. It stays on disk while the `Arc` is held.
     pub(in crate::shard) fn pin(&self, path: &str) -> Option<Arc<FileMeta>> {
-        let live = self.live.values().flatten().find(|file| file.path == path).cloned();
+        let live = self
+            .live
+            .values()
+            .flatten()
+            .find(|file| file.path == path)
+            .cloned();
         live.or_else(|| self.pin_non_live(path))
     }
 
     pub(super) fn pin_non_live(&self, path: &str) -> Option<Arc<FileMeta>> {
-        self.staged.get(path).map(|staged| staged.file.clone()).or_else(|| self.purger.find(path))
+        self.staged
+            .get(path)
+            .map(|staged| staged.file.clone())
+            .or_else(|| self.purger.find(path))
     }
 
     /// Applies an edit. The outcome depends only on the logical state, not on whether the edit's
@@ -82,7 +133,11 @@ impl ShardState {
         self.advance_applied(index);
         // Once an edit from this process has been committed, no edit from an earlier process can
         // follow.
-        self.replayed |= edit.files().iter().any(|file| self.staged.get(&file.path).is_some_and(|staged| staged.written_locally));
+        self.replayed |= edit.files().iter().any(|file| {
+            self.staged
+                .get(&file.path)
+                .is_some_and(|staged| staged.written_locally)
+        });
         let sealed = match edit {
             ManifestEdit::Flush { end, .. } => self.sealed.iter().position(|s| s.end.1 == *end),
             ManifestEdit::Compact { .. } | ManifestEdit::Rebuild { .. } => None,
@@ -94,27 +149,44 @@ impl ShardState {
             ManifestEdit::Compact { .. } => !self.is_splitting(),
             ManifestEdit::Rebuild { .. } => true,
         };
-        let has_missing_files = self.behind.is_some() || !edit.files().iter().all(|file| self.is_staged(file));
-        let local_manifest = (has_missing_files && self.behind.is_none()).then(|| self.manifest_as_of(before));
+        let has_missing_files =
+            self.behind.is_some() || !edit.files().iter().all(|file| self.is_staged(file));
+        let local_manifest =
+            (has_missing_files && self.behind.is_none()).then(|| self.manifest_as_of(before));
         let should_apply = is_applicable && !self.is_in_manifest(index);
-        let Some(removed) = should_apply.then(|| self.manifest.apply_edit(edit)).flatten() else {
+        let Some(removed) = should_apply
+            .then(|| self.manifest.apply_edit(edit))
+            .flatten()
+        else {
             self.discard_staged(edit);
             return ApplyOutcome::Ignored;
         };
-        let dropped = sealed.map(|position| self.advance_manifest(position)).unwrap_or_default();
+        let dropped = sealed
+            .map(|position| self.advance_manifest(position))
+            .unwrap_or_default();
         if let Some(local_manifest) = local_manifest {
-            self.behind = Some(Box::new(BehindState { local_manifest, edits: 0 }));
+            self.behind = Some(Box::new(BehindState {
+                local_manifest,
+                edits: 0,
+            }));
         }
         if let Some(behind) = &mut self.behind {
             behind.edits += 1;
             self.retire_files(&removed, FilePurger::add_compacted);
         } else {
             let is_compaction = matches!(edit, ManifestEdit::Compact { .. });
-            self.unsaved = self.unsaved.max(if is_compaction { UnsavedChanges::CompactionsOnly } else { UnsavedChanges::Other });
-            let files = edit.files().iter().map(|file| match self.staged.remove(&file.path) {
-                Some(staged) => staged.file,
-                None => Arc::new(file.clone()),
+            self.unsaved = self.unsaved.max(if is_compaction {
+                UnsavedChanges::CompactionsOnly
+            } else {
+                UnsavedChanges::Other
             });
+            let files = edit
+                .files()
+                .iter()
+                .map(|file| match self.staged.remove(&file.path) {
+                    Some(staged) => staged.file,
+                    None => Arc::new(file.clone()),
+                });
             let files = files.collect();
             self.add_live(files);
             self.retire_files(&removed, FilePurger::add_compacted);
@@ -133,9 +205,21 @@ impl ShardState {
         let manifest = &mut self.manifest;
         manifest.range = sealed.range;
         manifest.membership.clone_from(&sealed.membership);
-        manifest.idempotency_table.clone_from(sealed.idempotency_bytes());
-        let is_dropped = |file: &&FileMeta| manifest.dropped_tables.get(&file.table.0).is_some_and(|&at| file.to.0 <= at);
-        let dropped: Vec<FileMeta> = manifest.files.values().filter(is_dropped).cloned().collect();
+        manifest
+            .idempotency_table
+            .clone_from(sealed.idempotency_bytes());
+        let is_dropped = |file: &&FileMeta| {
+            manifest
+                .dropped_tables
+                .get(&file.table.0)
+                .is_some_and(|&at| file.to.0 <= at)
+        };
+        let dropped: Vec<FileMeta> = manifest
+            .files
+            .values()
+            .filter(is_dropped)
+            .cloned()
+            .collect();
         for file in &dropped {
             manifest.files.remove(&file.path);
             manifest.dropped_files.insert(file.path.clone());
@@ -148,9 +232,14 @@ impl ShardState {
 
     /// Passes files removed from the manifest to the purger. While the replica is behind,
     /// compaction inputs stay live because reads still need them.
-    pub(super) fn retire_files(&mut self, removed: &[FileMeta], enqueue: fn(&mut FilePurger, Arc<FileMeta>)) {
+    pub(super) fn retire_files(
+        &mut self,
+        removed: &[FileMeta],
+        enqueue: fn(&mut FilePurger, Arc<FileMeta>),
+    ) {
         let dropped = |file: &FileMeta| self.manifest.dropped_files.contains(&file.path);
-        let (behind, dropped): (bool, Vec<bool>) = (self.behind.is_some(), removed.iter().map(dropped).collect());
+        let (behind, dropped): (bool, Vec<bool>) =
+            (self.behind.is_some(), removed.iter().map(dropped).collect());
         for (file, dropped) in removed.iter().zip(dropped) {
             let retired = match self.staged.remove(&file.path) {
                 Some(staged) => Some(staged.file),
@@ -177,7 +266,10 @@ impl ShardState {
     }
 
     /// Returns the files of a table that reads use.
-    pub(in crate::shard) fn live_files(&self, table: TableId) -> impl Iterator<Item = &Arc<FileMeta>> {
+    pub(in crate::shard) fn live_files(
+        &self,
+        table: TableId,
+    ) -> impl Iterator<Item = &Arc<FileMeta>> {
         self.live.get(&table).into_iter().flatten()
     }
 
@@ -185,13 +277,18 @@ impl ShardState {
     /// is behind.
     pub(in crate::shard) fn flushed_memtables(&self) -> impl Iterator<Item = &Arc<SealedMemtable>> {
         let flushed = self.manifest.flushed.map(|(_, index)| index);
-        self.sealed.iter().take_while(move |sealed| Some(sealed.end.1) <= flushed)
+        self.sealed
+            .iter()
+            .take_while(move |sealed| Some(sealed.end.1) <= flushed)
     }
 
     /// Makes the manifest's files live and drops exactly the sealed memtables they cover. All files
     /// must be present.
     pub(in crate::shard) fn catch_up(&mut self) {
-        assert!(self.missing_manifest_files().is_empty(), "all files must be present");
+        assert!(
+            self.missing_manifest_files().is_empty(),
+            "all files must be present"
+        );
         if self.behind.take().is_some() {
             let flushed_count = self.flushed_memtables().count();
             self.sealed.drain(..flushed_count);
@@ -204,7 +301,11 @@ impl ShardState {
     pub(in crate::shard) fn manifest_for_install(&self, manifest: Manifest) -> Manifest {
         let mut dropped_files = self.manifest.dropped_files.clone();
         dropped_files.retain(|path| !manifest.files.contains_key(path));
-        Manifest { dropped_files, version: self.manifest.version, ..manifest }
+        Manifest {
+            dropped_files,
+            version: self.manifest.version,
+            ..manifest
+        }
     }
 
     /// Replaces all state with that of a saved manifest whose files are present.
@@ -231,12 +332,20 @@ impl ShardState {
 
     /// Makes the manifest's files the live files.
     pub(super) fn replace_live(&mut self) {
-        let mut previous: HashMap<String, Arc<FileMeta>> =
-            std::mem::take(&mut self.live).values().flatten().map(|file| (file.path.clone(), file.clone())).collect();
+        let mut previous: HashMap<String, Arc<FileMeta>> = std::mem::take(&mut self.live)
+            .values()
+            .flatten()
+            .map(|file| (file.path.clone(), file.clone()))
+            .collect();
         let mut files = Vec::with_capacity(self.manifest.files.len());
         for (path, file) in &self.manifest.files {
             let staged_file = self.staged.remove(path).map(|staged| staged.file);
-            files.push(previous.remove(path).or(staged_file).unwrap_or_else(|| Arc::new(file.clone())));
+            files.push(
+                previous
+                    .remove(path)
+                    .or(staged_file)
+                    .unwrap_or_else(|| Arc::new(file.clone())),
+            );
             self.orphans.remove(path);
         }
         for (path, file) in previous {
@@ -246,8 +355,12 @@ impl ShardState {
             }
         }
         (self.file_bytes, self.file_rows) = (0, 0);
-        self.pending_cache_loads =
-            files.iter().map(|file| file.table).filter(|table| !self.uncached_tables.contains_key(table)).map(|table| (table, 0)).collect();
+        self.pending_cache_loads = files
+            .iter()
+            .map(|file| file.table)
+            .filter(|table| !self.uncached_tables.contains_key(table))
+            .map(|table| (table, 0))
+            .collect();
         self.last_cache = LastCache::default();
         self.pending_flush = None;
         self.add_live(files);
@@ -280,8 +393,15 @@ impl ShardState {
     /// Removes a file from the live set and returns the `Arc` that views share, or `None` if it is
     /// not live.
     pub(super) fn take_live(&mut self, file: &FileMeta) -> Option<Arc<FileMeta>> {
-        let position = self.live.get(&file.table)?.iter().position(|f| f.path == file.path)?;
-        let removed = Arc::make_mut(&mut self.live).get_mut(&file.table).expect("the table was found above").remove(position);
+        let position = self
+            .live
+            .get(&file.table)?
+            .iter()
+            .position(|f| f.path == file.path)?;
+        let removed = Arc::make_mut(&mut self.live)
+            .get_mut(&file.table)
+            .expect("the table was found above")
+            .remove(position);
         self.file_bytes -= removed.bytes;
         self.file_rows -= removed.rows;
         Some(removed)
@@ -289,15 +409,26 @@ impl ShardState {
 
     /// Returns the paths of files that can be deleted: no saved manifest, future edit or read view
     /// can reference them. Dropped files are retained for `grace_period`.
-    pub(in crate::shard) fn collect_obsolete(&mut self, now: Instant, grace_period: Duration) -> Vec<String> {
+    pub(in crate::shard) fn collect_obsolete(
+        &mut self,
+        now: Instant,
+        grace_period: Duration,
+    ) -> Vec<String> {
         let is_local_manifest_saved = self.unsaved == UnsavedChanges::Nothing && !self.saving;
         let is_saved = is_local_manifest_saved && self.behind.is_none();
         // A child shard that has not been created yet needs all its initial files, even dropped
         // ones.
-        let is_needed_by_child = |path: &str| self.manifest.split.as_ref().is_some_and(|split| split.manifest.files.contains_key(path));
+        let is_needed_by_child = |path: &str| {
+            self.manifest
+                .split
+                .as_ref()
+                .is_some_and(|split| split.manifest.files.contains_key(path))
+        };
         // Do not wait for a newer manifest: the disk may be too full for it, or for missing files,
         // and these deletions free space.
-        let can_delete = |path: &str| (is_saved || self.saved_dropped.contains(path)) && !is_needed_by_child(path);
+        let can_delete = |path: &str| {
+            (is_saved || self.saved_dropped.contains(path)) && !is_needed_by_child(path)
+        };
         let mut obsolete = self.purger.take_dropped(now, grace_period, can_delete);
         // This is safe while behind, since the inputs that reads need stay live. Files that were
         // fetched and have since been compacted would take the space needed for the missing ones.
@@ -339,19 +470,31 @@ impl ShardState {
     /// Returns whether the recovered log was applied so long ago that no edit referencing an orphan
     /// can still be in flight.
     fn has_orphan_grace_expired(&mut self, now: Instant) -> bool {
-        self.recovered_log_end.is_some_and(|end| self.applied >= Some(end))
-            && now.saturating_duration_since(*self.replayed_since.get_or_insert(now)) >= ORPHAN_GRACE_PERIOD
+        self.recovered_log_end
+            .is_some_and(|end| self.applied >= Some(end))
+            && now.saturating_duration_since(*self.replayed_since.get_or_insert(now))
+                >= ORPHAN_GRACE_PERIOD
     }
 
     /// Returns whether a future edit or snapshot may still reference this file. That is the case if
     /// it has rows after the flushed index, or if it is a compaction output and live inputs start
     /// and end at the same indexes. The outputs of a competing compaction do not count as inputs.
     fn may_be_referenced(&self, file: &FileMeta) -> bool {
-        let live = self.live.get(&file.table).map_or(&[] as &[Arc<FileMeta>], Vec::as_slice);
+        let live = self
+            .live
+            .get(&file.table)
+            .map_or(&[] as &[Arc<FileMeta>], Vec::as_slice);
         // Levels saturate at the maximum.
-        let inputs = live.iter().filter(|input| input.level < file.level || input.level == u8::MAX);
-        let replaces_live_inputs =
-            || inputs.clone().any(|input| input.from == file.from) && inputs.clone().any(|input| input.to == file.to);
-        self.manifest.flushed.is_none_or(|(_, flushed)| file.to > flushed) || replaces_live_inputs()
+        let inputs = live
+            .iter()
+            .filter(|input| input.level < file.level || input.level == u8::MAX);
+        let replaces_live_inputs = || {
+            inputs.clone().any(|input| input.from == file.from)
+                && inputs.clone().any(|input| input.to == file.to)
+        };
+        self.manifest
+            .flushed
+            .is_none_or(|(_, flushed)| file.to > flushed)
+            || replaces_live_inputs()
     }
 }

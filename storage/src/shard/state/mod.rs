@@ -17,7 +17,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use model::{DatabaseId, DecodeError, Epoch, LogIndex, PointBatch, ShardId, TableId, Term, Timestamp};
+use model::{
+    DatabaseId, DecodeError, Epoch, LogIndex, PointBatch, ShardId, TableId, Term, Timestamp,
+};
 
 use self::newest::PendingFlush;
 use super::ShardStats;
@@ -77,7 +79,8 @@ impl SealedMemtable {
     /// Returns the encoded idempotency table for the manifest. The first call encodes it, which is
     /// slow for a large table.
     pub(super) fn idempotency_bytes(&self) -> &Bytes {
-        self.encoded_idempotency.get_or_init(|| self.idempotency.encode().into())
+        self.encoded_idempotency
+            .get_or_init(|| self.idempotency.encode().into())
     }
 }
 
@@ -157,7 +160,10 @@ pub(super) struct ShardState {
 
 impl ShardState {
     /// Restores the state as of the manifest's flushed index.
-    pub(super) fn restore(manifest: Manifest, orphans: HashSet<String>) -> Result<ShardState, DecodeError> {
+    pub(super) fn restore(
+        manifest: Manifest,
+        orphans: HashSet<String>,
+    ) -> Result<ShardState, DecodeError> {
         let flushed = manifest.flushed.map(|(_, index)| index);
         let mut state = ShardState {
             applied: flushed,
@@ -192,11 +198,22 @@ impl ShardState {
             file_rows: 0,
             manifest,
         };
-        let files: Vec<Arc<FileMeta>> = state.manifest.files.values().cloned().map(Arc::new).collect();
+        let files: Vec<Arc<FileMeta>> = state
+            .manifest
+            .files
+            .values()
+            .cloned()
+            .map(Arc::new)
+            .collect();
         state.pending_cache_loads = files.iter().map(|file| (file.table, 0)).collect();
         state.add_live(files);
         for path in &state.manifest.dropped_files {
-            let hours = state.manifest.dropped_hours.get(path).copied().unwrap_or_default();
+            let hours = state
+                .manifest
+                .dropped_hours
+                .get(path)
+                .copied()
+                .unwrap_or_default();
             state.purger.restore_dropped(path.clone(), hours);
         }
         Ok(state)
@@ -213,7 +230,11 @@ impl ShardState {
     }
 
     fn advance_applied(&mut self, index: LogIndex) {
-        assert!(self.applied.is_none_or(|applied| index > applied), "entry {index} applied after {:?}", self.applied);
+        assert!(
+            self.applied.is_none_or(|applied| index > applied),
+            "entry {index} applied after {:?}",
+            self.applied
+        );
         self.applied = Some(index);
     }
 
@@ -224,13 +245,19 @@ impl ShardState {
 
     /// Returns a copy of the manifest with `as_of` advanced to `applied`.
     fn manifest_as_of(&self, applied: Option<LogIndex>) -> Manifest {
-        Manifest { as_of: self.manifest.as_of.max(applied), ..self.manifest.clone() }
+        Manifest {
+            as_of: self.manifest.as_of.max(applied),
+            ..self.manifest.clone()
+        }
     }
 
     /// Records that the entries after `last` are permanently lost. New entries at those indexes
     /// must take effect, even if the manifest already includes effects of the lost ones.
     pub(super) fn reset_after_log_loss(&mut self, last: LogIndex) {
-        let local_manifest = self.behind.as_mut().map(|behind| &mut behind.local_manifest);
+        let local_manifest = self
+            .behind
+            .as_mut()
+            .map(|behind| &mut behind.local_manifest);
         for manifest in [&mut self.manifest].into_iter().chain(local_manifest) {
             if manifest.as_of.max(manifest.split_done) > Some(last) {
                 manifest.as_of = manifest.as_of.min(Some(last));
@@ -242,7 +269,9 @@ impl ShardState {
 
     /// Returns the latest manifest whose files are all present.
     pub(super) fn local_manifest(&self) -> &Manifest {
-        self.behind.as_ref().map_or(&self.manifest, |behind| &behind.local_manifest)
+        self.behind
+            .as_ref()
+            .map_or(&self.manifest, |behind| &behind.local_manifest)
     }
 
     /// Marks the saved manifest as outdated, unless the replica is behind, in which case it must
@@ -253,7 +282,11 @@ impl ShardState {
         }
     }
 
-    pub(super) fn apply_write(&mut self, index: LogIndex, writes: &[ShardWrite]) -> Vec<ApplyOutcome> {
+    pub(super) fn apply_write(
+        &mut self,
+        index: LogIndex,
+        writes: &[ShardWrite],
+    ) -> Vec<ApplyOutcome> {
         self.advance_applied(index);
         let mut batches = Vec::with_capacity(writes.iter().map(|write| write.batches.len()).sum());
         let outcome = |write| {
@@ -270,7 +303,9 @@ impl ShardState {
     /// Returns the outcome of a write that must not be stored: a duplicate, a misrouted write, or a
     /// write to a dropped table.
     fn check_write(&mut self, index: LogIndex, write: &ShardWrite) -> Option<ApplyOutcome> {
-        let wrong_range = ApplyOutcome::WrongRange { current: self.range.version };
+        let wrong_range = ApplyOutcome::WrongRange {
+            current: self.range.version,
+        };
         let is_misrouted = write.range_version != self.range.version;
         // All shard writes of a keyed request share one sequence number. One routed with a
         // pre-split shard map has rows of both halves, and only this half may have stored its
@@ -287,8 +322,14 @@ impl ShardState {
             return Some(wrong_range);
         }
         // During replay, the manifest may already contain a drop at a later index.
-        let is_dropped = |table: TableId| self.manifest.dropped_tables.get(&table.0).is_some_and(|&at| at < index.0);
-        let has_dropped = !self.manifest.dropped_tables.is_empty() && write.batches.iter().any(|batch| is_dropped(batch.table));
+        let is_dropped = |table: TableId| {
+            self.manifest
+                .dropped_tables
+                .get(&table.0)
+                .is_some_and(|&at| at < index.0)
+        };
+        let has_dropped = !self.manifest.dropped_tables.is_empty()
+            && write.batches.iter().any(|batch| is_dropped(batch.table));
         has_dropped.then_some(ApplyOutcome::TableDropped)
     }
 
@@ -304,7 +345,13 @@ impl ShardState {
         ApplyOutcome::Applied
     }
 
-    fn seal_memtable(&mut self, term: Term, index: LogIndex, range_version: Epoch, split: Option<Split>) {
+    fn seal_memtable(
+        &mut self,
+        term: Term,
+        index: LogIndex,
+        range_version: Epoch,
+        split: Option<Split>,
+    ) {
         // A replica restored from the state at this seal would not have the buffered chunks.
         self.chunks.clear();
         let memtable = std::mem::take(&mut self.active);
@@ -331,7 +378,12 @@ impl ShardState {
         }
     }
 
-    pub(super) fn apply_retention(&mut self, index: LogIndex, database: DatabaseId, cutoff: Timestamp) -> ApplyOutcome {
+    pub(super) fn apply_retention(
+        &mut self,
+        index: LogIndex,
+        database: DatabaseId,
+        cutoff: Timestamp,
+    ) -> ApplyOutcome {
         self.advance_applied(index);
         if self.is_in_manifest(index) {
             return ApplyOutcome::Applied;
@@ -347,7 +399,11 @@ impl ShardState {
         ApplyOutcome::Applied
     }
 
-    pub(super) fn apply_drop_tables(&mut self, index: LogIndex, tables: &[TableId]) -> ApplyOutcome {
+    pub(super) fn apply_drop_tables(
+        &mut self,
+        index: LogIndex,
+        tables: &[TableId],
+    ) -> ApplyOutcome {
         self.advance_applied(index);
         self.chunks.clear();
         self.release_cache_of(tables);
@@ -360,7 +416,12 @@ impl ShardState {
         self.retire_files(&removed, FilePurger::add_dropped);
         if self.behind.is_some() {
             // All live files of these tables predate the drop.
-            let live_files: Vec<Arc<FileMeta>> = tables.iter().filter_map(|table| self.live.get(table)).flatten().cloned().collect();
+            let live_files: Vec<Arc<FileMeta>> = tables
+                .iter()
+                .filter_map(|table| self.live.get(table))
+                .flatten()
+                .cloned()
+                .collect();
             for file in live_files {
                 if let Some(file) = self.take_live(&file) {
                     self.purger.add_dropped(file);
@@ -393,11 +454,17 @@ impl ShardState {
 
     /// Returns the memtable sealed at index `end`.
     pub(super) fn sealed_at(&self, end: LogIndex) -> Option<Arc<SealedMemtable>> {
-        self.sealed.iter().find(|sealed| sealed.end.1 == end).cloned()
+        self.sealed
+            .iter()
+            .find(|sealed| sealed.end.1 == end)
+            .cloned()
     }
 
     pub(super) fn capture(&self, parquet: Arc<ParquetFiles>) -> ReadView {
-        ReadView { memtables: self.memtables().collect(), ..self.capture_files(parquet) }
+        ReadView {
+            memtables: self.memtables().collect(),
+            ..self.capture_files(parquet)
+        }
     }
 
     /// Captures a view of the files only, for long-running readers that must not retain memtables.
@@ -416,8 +483,14 @@ impl ShardState {
     }
 
     fn memtables(&self) -> impl Iterator<Item = MemtableView> {
-        let sealed = self.sealed.iter().map(|s| MemtableView { tables: s.tables.clone(), range_version: s.range_version });
-        sealed.chain([MemtableView { tables: self.active.snapshot(), range_version: self.range.version }])
+        let sealed = self.sealed.iter().map(|s| MemtableView {
+            tables: s.tables.clone(),
+            range_version: s.range_version,
+        });
+        sealed.chain([MemtableView {
+            tables: self.active.snapshot(),
+            range_version: self.range.version,
+        }])
     }
 
     /// Returns the size of all memtables in bytes.
@@ -436,13 +509,21 @@ impl ShardState {
     pub(super) fn has_unflushed(&self, table: Option<TableId>) -> bool {
         match table {
             None => self.active.rows() > 0 || self.sealed.iter().any(|s| s.rows > 0),
-            Some(table) => self.active.snapshot().contains_key(&table) || self.sealed.iter().any(|s| s.tables.contains_key(&table)),
+            Some(table) => {
+                self.active.snapshot().contains_key(&table)
+                    || self.sealed.iter().any(|s| s.tables.contains_key(&table))
+            }
         }
     }
 
     /// Returns the live files, sorted by path.
     pub(super) fn files(&self) -> Vec<FileMeta> {
-        let mut files: Vec<FileMeta> = self.live.values().flatten().map(|file| (**file).clone()).collect();
+        let mut files: Vec<FileMeta> = self
+            .live
+            .values()
+            .flatten()
+            .map(|file| (**file).clone())
+            .collect();
         files.sort_by(|a, b| a.path.cmp(&b.path));
         files
     }
@@ -459,8 +540,17 @@ impl ShardState {
             Some(behind) => behind.local_manifest.clone(),
             None => self.manifest_as_of(self.applied),
         };
-        let live: HashMap<&str, &Arc<FileMeta>> = self.live.values().flatten().map(|file| (file.path.as_str(), file)).collect();
-        let pin = |path: &String| live.get(path.as_str()).map(|&file| file.clone()).or_else(|| self.pin_non_live(path));
+        let live: HashMap<&str, &Arc<FileMeta>> = self
+            .live
+            .values()
+            .flatten()
+            .map(|file| (file.path.as_str(), file))
+            .collect();
+        let pin = |path: &String| {
+            live.get(path.as_str())
+                .map(|&file| file.clone())
+                .or_else(|| self.pin_non_live(path))
+        };
         let pins = manifest.files.keys().filter_map(pin).collect();
         (manifest, pins)
     }
@@ -472,7 +562,8 @@ impl ShardState {
     /// Returns the manifest to save if the saved one is outdated.
     /// [`end_save`](ShardState::end_save) must be called before the next save.
     pub(super) fn begin_save(&mut self) -> Option<Manifest> {
-        self.saving = std::mem::replace(&mut self.unsaved, UnsavedChanges::Nothing) != UnsavedChanges::Nothing;
+        self.saving = std::mem::replace(&mut self.unsaved, UnsavedChanges::Nothing)
+            != UnsavedChanges::Nothing;
         (std::mem::take(&mut self.hours_unsaved) || self.saving).then(|| match &self.behind {
             Some(behind) => behind.local_manifest.clone(),
             None => self.manifest_as_of(self.applied),
@@ -497,9 +588,13 @@ impl ShardState {
     /// Returns whether the next save may be deferred. Thousands of small compactions must not each
     /// rewrite a manifest with thousands of files.
     pub(super) fn can_defer_save(&self, now: Instant) -> bool {
-        let bytes = self.manifest.files.len() * MANIFEST_BYTES_PER_FILE + 2 * self.manifest.idempotency_table.len();
-        let delay = Duration::from_secs_f64(bytes as f64 / MANIFEST_BYTES_PER_S as f64).min(MAX_SAVE_DELAY);
-        self.unsaved == UnsavedChanges::CompactionsOnly && bytes > SMALL_MANIFEST_BYTES && self.saved_at.is_some_and(|at| now < at + delay)
+        let bytes = self.manifest.files.len() * MANIFEST_BYTES_PER_FILE
+            + 2 * self.manifest.idempotency_table.len();
+        let delay =
+            Duration::from_secs_f64(bytes as f64 / MANIFEST_BYTES_PER_S as f64).min(MAX_SAVE_DELAY);
+        self.unsaved == UnsavedChanges::CompactionsOnly
+            && bytes > SMALL_MANIFEST_BYTES
+            && self.saved_at.is_some_and(|at| now < at + delay)
     }
 
     /// Forces another save, after a failure that leaves it unknown which manifest is on disk.
@@ -511,7 +606,9 @@ impl ShardState {
         ShardStats {
             applied: self.applied,
             flushed: self.local_manifest().flushed.map(|(_, index)| index),
-            memtable_rows: (self.active.rows() + self.sealed.iter().map(|sealed| sealed.rows).sum::<usize>()) as u64,
+            memtable_rows: (self.active.rows()
+                + self.sealed.iter().map(|sealed| sealed.rows).sum::<usize>())
+                as u64,
             memtable_bytes: self.memtable_bytes(),
             files: self.live.values().map(Vec::len).sum::<usize>() as u64,
             file_bytes: self.file_bytes,

@@ -25,7 +25,8 @@ impl ShardState {
 
     /// Returns whether the flushed index and range version are still those of `view`.
     pub(in crate::shard) fn has_same_flushed_state(&self, view: &ReadView) -> bool {
-        self.local_manifest().flushed.map(|(_, index)| index) == view.flushed && self.range.version == view.range.version
+        self.local_manifest().flushed.map(|(_, index)| index) == view.flushed
+            && self.range.version == view.range.version
     }
 
     /// Installs a table's cache loaded from the files of `view`. `rows` is `None` if it was too
@@ -44,7 +45,11 @@ impl ShardState {
             self.exclude_from_cache(table);
             return;
         };
-        let dropped = self.manifest.dropped_tables.get(&table.0).is_some_and(|&at| flushed.is_none_or(|flushed| at > flushed.0));
+        let dropped = self
+            .manifest
+            .dropped_tables
+            .get(&table.0)
+            .is_some_and(|&at| flushed.is_none_or(|flushed| at > flushed.0));
         if dropped {
             return;
         }
@@ -67,16 +72,29 @@ impl ShardState {
         max_bytes: usize,
     ) {
         // If a split intervened, the rows include both halves.
-        self.pending_flush = (view.range.version == self.range.version).then_some(PendingFlush { end, last_cache, max_bytes });
+        self.pending_flush = (view.range.version == self.range.version).then_some(PendingFlush {
+            end,
+            last_cache,
+            max_bytes,
+        });
     }
 
     /// Drops the flushed memtables up to position `last` and updates the last-value cache.
     pub(super) fn complete_flush(&mut self, end: LogIndex, last: usize) {
         let flushed_memtables: Vec<Arc<SealedMemtable>> = self.sealed.drain(..=last).collect();
         let mut pending = self.pending_flush.take().filter(|e| e.end == end);
-        for &table in flushed_memtables.iter().flat_map(|sealed| sealed.tables.keys()) {
-            let computed = pending.as_mut().and_then(|e| Some((e.last_cache.remove(&table)??, e.max_bytes)));
-            let dropped = self.manifest.dropped_tables.get(&table.0).is_some_and(|&at| at > end.0);
+        for &table in flushed_memtables
+            .iter()
+            .flat_map(|sealed| sealed.tables.keys())
+        {
+            let computed = pending
+                .as_mut()
+                .and_then(|e| Some((e.last_cache.remove(&table)??, e.max_bytes)));
+            let dropped = self
+                .manifest
+                .dropped_tables
+                .get(&table.0)
+                .is_some_and(|&at| at > end.0);
             match computed.filter(|_| !dropped) {
                 Some((rows, max_bytes)) => self.cache_table(table, rows, max_bytes),
                 None => {
@@ -92,7 +110,8 @@ impl ShardState {
 
     fn exclude_from_cache(&mut self, table: TableId) {
         self.uncached_tables.entry(table).or_insert_with(|| {
-            tracing::info!(%table, "table excluded from last-value cache: loading is too slow or exceeds last_rows_bytes; latest() will scan its files");
+            tracing::info!(%table, "table excluded from last-value cache: loading is too slow or exceeds \
+                 last_rows_bytes; latest() will scan its files");
             0
         });
     }
@@ -100,16 +119,26 @@ impl ShardState {
     /// Counts a flush of the table and returns whether to load its cache. The cause of an exclusion
     /// may have been temporary.
     fn should_load_after_flush(&mut self, table: TableId) -> bool {
-        let Some(flushes) = self.uncached_tables.get_mut(&table) else { return true };
+        let Some(flushes) = self.uncached_tables.get_mut(&table) else {
+            return true;
+        };
         *flushes += 1;
         *flushes >= RETRY_AFTER_FLUSHES && flushes.is_power_of_two()
     }
 
     /// Handles dropped tables. If that frees cache memory, excluded tables are retried.
     pub(super) fn release_cache_of(&mut self, dropped: &[TableId]) {
-        self.uncached_tables.retain(|table, _| !dropped.contains(table));
-        if dropped.iter().any(|&table| self.last_cache.get(table).is_some()) {
-            self.pending_cache_loads.extend(std::mem::take(&mut self.uncached_tables).into_keys().map(|table| (table, 0)));
+        self.uncached_tables
+            .retain(|table, _| !dropped.contains(table));
+        if dropped
+            .iter()
+            .any(|&table| self.last_cache.get(table).is_some())
+        {
+            self.pending_cache_loads.extend(
+                std::mem::take(&mut self.uncached_tables)
+                    .into_keys()
+                    .map(|table| (table, 0)),
+            );
         }
     }
 

@@ -21,7 +21,10 @@ impl ShardState {
         }
         // The arrival time distinguishes a retry from the previous attempt.
         let attempt_id = |write: &ShardWrite| (write.producer_id, write.sequence, write.arrived_at);
-        let is_same_attempt = self.chunks.last().is_none_or(|last| attempt_id(last) == attempt_id(&chunk.write));
+        let is_same_attempt = self
+            .chunks
+            .last()
+            .is_none_or(|last| attempt_id(last) == attempt_id(&chunk.write));
         if !is_same_attempt || self.chunks.len() != chunk.index as usize {
             return ApplyOutcome::Ignored;
         }

@@ -6,7 +6,12 @@ use super::*;
 impl ShardState {
     /// Narrows the range to the lower half. Rows of the upper half stay hidden until compaction
     /// removes them.
-    pub(in crate::shard) fn split(&mut self, term: Term, index: LogIndex, split: &Split) -> ApplyOutcome {
+    pub(in crate::shard) fn split(
+        &mut self,
+        term: Term,
+        index: LogIndex,
+        split: &Split,
+    ) -> ApplyOutcome {
         self.advance_applied(index);
         // During replay, the manifest may already record that a split completed at or after this
         // index.
@@ -19,7 +24,12 @@ impl ShardState {
     }
 
     /// Sets the range to the one in the shard map, without creating a child.
-    pub(in crate::shard) fn apply_range(&mut self, term: Term, index: LogIndex, range: HashRange) -> ApplyOutcome {
+    pub(in crate::shard) fn apply_range(
+        &mut self,
+        term: Term,
+        index: LogIndex,
+        range: HashRange,
+    ) -> ApplyOutcome {
         self.advance_applied(index);
         if range.version <= self.range.version {
             return ApplyOutcome::Ignored;
@@ -28,15 +38,25 @@ impl ShardState {
         ApplyOutcome::Applied
     }
 
-    fn narrow_range(&mut self, term: Term, index: LogIndex, range: HashRange, split: Option<Split>) {
+    fn narrow_range(
+        &mut self,
+        term: Term,
+        index: LogIndex,
+        range: HashRange,
+        split: Option<Split>,
+    ) {
         let old_version = self.range.version;
         self.range = range;
         self.seal_memtable(term, index, old_version, split);
         // The last-value cache may contain series of the other half.
         self.last_cache = LastCache::default();
         self.pending_flush = None;
-        self.pending_cache_loads =
-            self.live.keys().filter(|table| !self.uncached_tables.contains_key(table)).map(|&table| (table, 0)).collect();
+        self.pending_cache_loads = self
+            .live
+            .keys()
+            .filter(|table| !self.uncached_tables.contains_key(table))
+            .map(|&table| (table, 0))
+            .collect();
     }
 
     /// Records the child's initial state once the manifest is flushed up to the split.
@@ -49,7 +69,11 @@ impl ShardState {
             as_of: Some(index),
             // The child's log continues from the split index, so tables that the parent dropped
             // later are dropped from the child's first entry on.
-            dropped_tables: manifest.dropped_tables.iter().map(|(&table, &at)| (table, at.min(index.0))).collect(),
+            dropped_tables: manifest
+                .dropped_tables
+                .iter()
+                .map(|(&table, &at)| (table, at.min(index.0)))
+                .collect(),
             range: split.upper(),
             dropped_files: BTreeSet::new(),
             dropped_hours: BTreeMap::new(),
@@ -58,16 +82,28 @@ impl ShardState {
             version: 0,
             ..manifest.clone()
         };
-        manifest.split = Some(Box::new(SplitChild { child: split.child, manifest: child_manifest }));
+        manifest.split = Some(Box::new(SplitChild {
+            child: split.child,
+            manifest: child_manifest,
+        }));
     }
 
     /// Completes the split: the child shard is durable on its own.
-    pub(in crate::shard) fn apply_split_done(&mut self, index: LogIndex, child: ShardId) -> ApplyOutcome {
+    pub(in crate::shard) fn apply_split_done(
+        &mut self,
+        index: LogIndex,
+        child: ShardId,
+    ) -> ApplyOutcome {
         self.advance_applied(index);
         if self.is_in_manifest(index) {
             return ApplyOutcome::Applied;
         }
-        if self.manifest.split.take_if(|split| split.child == child).is_none() {
+        if self
+            .manifest
+            .split
+            .take_if(|split| split.child == child)
+            .is_none()
+        {
             return ApplyOutcome::Ignored;
         }
         self.manifest.split_done = Some(index);
@@ -84,14 +120,33 @@ impl ShardState {
     pub(in crate::shard) fn split_in_progress(&self) -> Option<(LogIndex, HashRange)> {
         // While behind, the replica retains memtables that the manifest already considers flushed.
         let flushed = self.manifest.flushed.map(|(_, index)| index);
-        let unflushed_split = || self.sealed.iter().find_map(|s| Some((s.end.1, s.split?.upper())).filter(|(end, _)| Some(*end) > flushed));
-        let (index, upper) = self.manifest.split.as_ref().map(|split| (split.index(), split.range())).or_else(unflushed_split)?;
-        Some((index, HashRange { start: self.range.start, last: upper.last, version: Epoch(upper.version.0 - 1) }))
+        let unflushed_split = || {
+            self.sealed.iter().find_map(|s| {
+                Some((s.end.1, s.split?.upper())).filter(|(end, _)| Some(*end) > flushed)
+            })
+        };
+        let (index, upper) = self
+            .manifest
+            .split
+            .as_ref()
+            .map(|split| (split.index(), split.range()))
+            .or_else(unflushed_split)?;
+        Some((
+            index,
+            HashRange {
+                start: self.range.start,
+                last: upper.last,
+                version: Epoch(upper.version.0 - 1),
+            },
+        ))
     }
 
     /// Returns the child's initial state, once it is flushed and its files are present.
     pub(in crate::shard) fn pending_split(&self) -> Option<&SplitChild> {
-        self.manifest.split.as_deref().filter(|_| self.behind.is_none())
+        self.manifest
+            .split
+            .as_deref()
+            .filter(|_| self.behind.is_none())
     }
 
     pub(in crate::shard) fn range(&self) -> HashRange {

@@ -13,13 +13,18 @@ const TABLE: TableId = TableId(1);
 /// Returns a state with one file, and that file.
 fn state_with_one_file() -> (ShardState, FileMeta) {
     let file = file("a", 1, 0..=4);
-    let mut manifest = Manifest { flushed: Some((Term(1), LogIndex(4))), ..Manifest::default() };
+    let mut manifest = Manifest {
+        flushed: Some((Term(1), LogIndex(4))),
+        ..Manifest::default()
+    };
     manifest.files.insert(file.path.clone(), file.clone());
     (ShardState::restore(manifest, HashSet::new()).unwrap(), file)
 }
 
 fn save(state: &mut ShardState) {
-    let manifest = state.begin_save().expect("the manifest has unsaved changes");
+    let manifest = state
+        .begin_save()
+        .expect("the manifest has unsaved changes");
     state.end_save(&manifest, true);
 }
 
@@ -27,19 +32,33 @@ fn save(state: &mut ShardState) {
 fn large_manifest_defers_save_after_compaction_and_keeps_inputs() {
     for (others, is_deferred) in [(10, false), (4_000, true)] {
         let (mut state, input) = state_with_one_file();
-        state.manifest.files.extend((0..others).map(|day| file("other", 2 + day, 0..=4)).map(|file| (format!("{:?}", file.day), file)));
+        state.manifest.files.extend(
+            (0..others)
+                .map(|day| file("other", 2 + day, 0..=4))
+                .map(|file| (format!("{:?}", file.day), file)),
+        );
         let before = Instant::now();
         state.mark_dirty();
         save(&mut state);
-        let merged = FileMeta { level: 1, ..file("merged", 1, 0..=4) };
+        let merged = FileMeta {
+            level: 1,
+            ..file("merged", 1, 0..=4)
+        };
         state.stage_written(std::slice::from_ref(&merged));
-        let edit = ManifestEdit::Compact { inputs: vec![input.path], outputs: vec![merged], replica: ReplicaId(1) };
+        let edit = ManifestEdit::Compact {
+            inputs: vec![input.path],
+            outputs: vec![merged],
+            replica: ReplicaId(1),
+        };
         assert_eq!(state.edit(LogIndex(5), &edit), ApplyOutcome::Applied);
         assert_eq!(state.can_defer_save(before), is_deferred);
         assert!(state.collect_obsolete(before, DROP_GRACE_PERIOD).is_empty());
         assert!(!state.can_defer_save(Instant::now() + MAX_SAVE_DELAY));
         state.apply_drop_tables(LogIndex(6), &[TABLE]);
-        assert!(!state.can_defer_save(before), "other changes are not deferred");
+        assert!(
+            !state.can_defer_save(before),
+            "other changes are not deferred"
+        );
     }
 }
 
@@ -50,24 +69,42 @@ fn dropped_file_is_deleted_after_a_day_without_writes() {
     state.apply_drop_tables(LogIndex(5), &[TABLE]);
     let dropped = Instant::now();
     assert!(
-        state.collect_obsolete(dropped + DROP_GRACE_PERIOD, DROP_GRACE_PERIOD).is_empty(),
+        state
+            .collect_obsolete(dropped + DROP_GRACE_PERIOD, DROP_GRACE_PERIOD)
+            .is_empty(),
         "the saved manifest still references the file"
     );
     save(&mut state);
-    assert!(state.collect_obsolete(start + DROP_GRACE_PERIOD - Duration::from_nanos(1), DROP_GRACE_PERIOD).is_empty());
-    assert_eq!(state.collect_obsolete(dropped + DROP_GRACE_PERIOD, DROP_GRACE_PERIOD), [file.path]);
+    assert!(
+        state
+            .collect_obsolete(
+                start + DROP_GRACE_PERIOD - Duration::from_nanos(1),
+                DROP_GRACE_PERIOD
+            )
+            .is_empty()
+    );
+    assert_eq!(
+        state.collect_obsolete(dropped + DROP_GRACE_PERIOD, DROP_GRACE_PERIOD),
+        [file.path]
+    );
 }
 
 #[test]
 fn dropped_file_stays_while_a_pending_child_needs_it() {
     let (mut state, file) = state_with_one_file();
-    state.manifest.split = Some(Box::new(SplitChild { child: ShardId(9), manifest: state.manifest.clone() }));
+    state.manifest.split = Some(Box::new(SplitChild {
+        child: ShardId(9),
+        manifest: state.manifest.clone(),
+    }));
     state.apply_drop_tables(LogIndex(5), &[TABLE]);
     save(&mut state);
     let later = Instant::now() + DROP_GRACE_PERIOD;
     assert!(state.collect_obsolete(later, DROP_GRACE_PERIOD).is_empty());
     state.manifest.split = None;
-    assert_eq!(state.collect_obsolete(later, DROP_GRACE_PERIOD), [file.path]);
+    assert_eq!(
+        state.collect_obsolete(later, DROP_GRACE_PERIOD),
+        [file.path]
+    );
 }
 
 #[test]
@@ -78,20 +115,37 @@ fn restart_does_not_reset_the_drop_grace_period() {
     let start = Instant::now();
     assert!(state.collect_obsolete(start, DROP_GRACE_PERIOD).is_empty());
     assert!(state.begin_save().is_none(), "nothing has changed");
-    assert!(state.collect_obsolete(start + DROP_GRACE_PERIOD / 2, DROP_GRACE_PERIOD).is_empty());
-    let manifest = state.begin_save().expect("the retention hours have changed");
+    assert!(
+        state
+            .collect_obsolete(start + DROP_GRACE_PERIOD / 2, DROP_GRACE_PERIOD)
+            .is_empty()
+    );
+    let manifest = state
+        .begin_save()
+        .expect("the retention hours have changed");
     let mut state = ShardState::restore(manifest, HashSet::new()).unwrap();
-    assert_eq!(state.collect_obsolete(Instant::now() + DROP_GRACE_PERIOD / 2, DROP_GRACE_PERIOD), [file.path]);
+    assert_eq!(
+        state.collect_obsolete(Instant::now() + DROP_GRACE_PERIOD / 2, DROP_GRACE_PERIOD),
+        [file.path]
+    );
 }
 
 #[test]
 fn the_inputs_of_a_compaction_stay_until_the_manifest_without_them_is_on_disk() {
     let (mut state, input) = state_with_one_file();
-    let output = FileMeta { level: 1, ..file("b", 1, 0..=4) };
+    let output = FileMeta {
+        level: 1,
+        ..file("b", 1, 0..=4)
+    };
     state.stage_written(std::slice::from_ref(&output));
-    let edit = ManifestEdit::Compact { inputs: vec![input.path.clone()], outputs: vec![output], replica: ReplicaId(1) };
+    let edit = ManifestEdit::Compact {
+        inputs: vec![input.path.clone()],
+        outputs: vec![output],
+        replica: ReplicaId(1),
+    };
     assert_eq!(state.edit(LogIndex(5), &edit), ApplyOutcome::Applied);
-    let collect = |state: &mut ShardState| state.collect_obsolete(Instant::now(), DROP_GRACE_PERIOD);
+    let collect =
+        |state: &mut ShardState| state.collect_obsolete(Instant::now(), DROP_GRACE_PERIOD);
     assert!(collect(&mut state).is_empty());
     let manifest = state.begin_save().unwrap();
     assert!(collect(&mut state).is_empty(), "the save is in progress");
@@ -104,24 +158,42 @@ fn the_inputs_of_a_compaction_stay_until_the_manifest_without_them_is_on_disk() 
 #[test]
 fn table_with_repeated_stale_loads_is_excluded_from_cache() {
     let (mut state, _) = state_with_one_file();
-    let parquet = ParquetFiles::new(Arc::new(FaultInjectionFileSystem::new(1)), PathBuf::from("shard"), ReplicaId(1));
+    let parquet = ParquetFiles::new(
+        Arc::new(FaultInjectionFileSystem::new(1)),
+        PathBuf::from("shard"),
+        ReplicaId(1),
+    );
     let schema = TableSchema::new(TABLE, DatabaseId(1), "phone".into());
     let mut written = PointBatch::new(TABLE, 1);
     let series = written.push_series(SeriesKey::new([Some("d1")]).as_bytes());
     written.row_series.push(series);
     written.times.push(1);
     let write_and_flush = |state: &mut ShardState| {
-        let (start, end) = (state.manifest.flushed.map(|(_, index)| index), state.applied.unwrap().next());
+        let (start, end) = (
+            state.manifest.flushed.map(|(_, index)| index),
+            state.applied.unwrap().next(),
+        );
         state.active.insert(&[&written]);
         state.apply_seal(Term(1), end);
-        let flush = ManifestEdit::Flush { start, end, term: Term(1), files: Vec::new(), replica: ReplicaId(1) };
+        let flush = ManifestEdit::Flush {
+            start,
+            end,
+            term: Term(1),
+            files: Vec::new(),
+            replica: ReplicaId(1),
+        };
         assert_eq!(state.edit(end.next(), &flush), ApplyOutcome::Applied);
     };
     for stale_loads in 0..MAX_STALE_LOADS {
-        assert_eq!(state.take_pending_cache_loads(), [(TABLE, stale_loads)].into());
+        assert_eq!(
+            state.take_pending_cache_loads(),
+            [(TABLE, stale_loads)].into()
+        );
         let view = state.capture_files(parquet.clone());
         write_and_flush(&mut state);
-        let newest = TableLastCache::from_sorted_rows(&schema, Box::new(std::iter::empty()), 1 << 20).unwrap();
+        let newest =
+            TableLastCache::from_sorted_rows(&schema, Box::new(std::iter::empty()), 1 << 20)
+                .unwrap();
         state.finish_cache_load(TABLE, &view, newest.map(Arc::new), 1 << 20, stale_loads);
         // Another flush before the next load.
         write_and_flush(&mut state);
@@ -137,7 +209,9 @@ fn table_with_repeated_stale_loads_is_excluded_from_cache() {
 #[test]
 fn cutoff_that_drops_no_file_does_not_trigger_a_save() {
     let (mut state, file) = state_with_one_file();
-    let retain = |state: &mut ShardState, index, cutoff| state.apply_retention(LogIndex(index), file.database, Timestamp(cutoff));
+    let retain = |state: &mut ShardState, index, cutoff| {
+        state.apply_retention(LogIndex(index), file.database, Timestamp(cutoff))
+    };
     retain(&mut state, 5, file.max_time);
     assert!(state.begin_save().is_none());
     assert_eq!(state.cutoffs[&file.database.0], file.max_time);
@@ -148,8 +222,14 @@ fn cutoff_that_drops_no_file_does_not_trigger_a_save() {
 #[test]
 fn dropped_file_is_deleted_even_if_later_saves_fail() {
     let (mut state, first) = state_with_one_file();
-    let second = FileMeta { table: TableId(2), ..file("b", 1, 0..=4) };
-    state.manifest.files.insert(second.path.clone(), second.clone());
+    let second = FileMeta {
+        table: TableId(2),
+        ..file("b", 1, 0..=4)
+    };
+    state
+        .manifest
+        .files
+        .insert(second.path.clone(), second.clone());
     state.replace_live();
     state.apply_drop_tables(LogIndex(5), &[first.table]);
     save(&mut state);
@@ -160,11 +240,18 @@ fn dropped_file_is_deleted_even_if_later_saves_fail() {
     };
     fail_save(&mut state);
     let later = Instant::now() + DROP_GRACE_PERIOD;
-    assert_eq!(state.collect_obsolete(later, DROP_GRACE_PERIOD), [first.path], "the saved manifest still references the second file");
+    assert_eq!(
+        state.collect_obsolete(later, DROP_GRACE_PERIOD),
+        [first.path],
+        "the saved manifest still references the second file"
+    );
     fail_save(&mut state);
     assert!(state.collect_obsolete(later, DROP_GRACE_PERIOD).is_empty());
     save(&mut state);
-    assert_eq!(state.collect_obsolete(later, DROP_GRACE_PERIOD), [second.path]);
+    assert_eq!(
+        state.collect_obsolete(later, DROP_GRACE_PERIOD),
+        [second.path]
+    );
 }
 
 #[test]
@@ -178,10 +265,18 @@ fn entries_that_replace_lost_ones_take_effect() {
     state.end_save(&manifest, true);
     let mut state = ShardState::restore(manifest, HashSet::new()).unwrap();
     state.apply_seal(Term(2), LogIndex(11));
-    let flushed = FileMeta { to: LogIndex(11), ..self::file("b", 1, 5..=11) };
+    let flushed = FileMeta {
+        to: LogIndex(11),
+        ..self::file("b", 1, 5..=11)
+    };
     state.stage_written(std::slice::from_ref(&flushed));
-    let edit =
-        ManifestEdit::Flush { start: Some(LogIndex(4)), end: LogIndex(11), term: Term(2), files: vec![flushed], replica: ReplicaId(1) };
+    let edit = ManifestEdit::Flush {
+        start: Some(LogIndex(4)),
+        end: LogIndex(11),
+        term: Term(2),
+        files: vec![flushed],
+        replica: ReplicaId(1),
+    };
     assert_eq!(state.edit(LogIndex(12), &edit), ApplyOutcome::Applied);
     state.apply_drop_tables(LogIndex(13), &[TABLE]);
     assert!(state.live_files(file.table).next().is_none());
@@ -190,23 +285,44 @@ fn entries_that_replace_lost_ones_take_effect() {
 #[test]
 fn follower_deletes_orphans_once_no_edit_can_reference_them() {
     let (_, input) = state_with_one_file();
-    let orphan = FileMeta { level: 1, ..file("left", 1, 0..=4) };
+    let orphan = FileMeta {
+        level: 1,
+        ..file("left", 1, 0..=4)
+    };
     let (mut state, _) = state_with_one_file();
     state.orphans.insert(orphan.path.clone());
     state.set_recovered_log_end(LogIndex(6));
     let start = Instant::now();
     state.apply_control_entry(LogIndex(5), None);
-    assert!(state.collect_obsolete(start + ORPHAN_GRACE_PERIOD, DROP_GRACE_PERIOD).is_empty(), "the log may still reference the file");
+    assert!(
+        state
+            .collect_obsolete(start + ORPHAN_GRACE_PERIOD, DROP_GRACE_PERIOD)
+            .is_empty(),
+        "the log may still reference the file"
+    );
     state.apply_control_entry(LogIndex(6), None);
     assert!(
-        state.collect_obsolete(start + ORPHAN_GRACE_PERIOD, DROP_GRACE_PERIOD).is_empty(),
+        state
+            .collect_obsolete(start + ORPHAN_GRACE_PERIOD, DROP_GRACE_PERIOD)
+            .is_empty(),
         "a leader may be about to reference the file"
     );
-    assert_eq!(state.collect_obsolete(start + ORPHAN_GRACE_PERIOD * 2, DROP_GRACE_PERIOD), std::slice::from_ref(&orphan.path));
-    // If an edit references it after all, it is fetched like any other missing file.
-    let edit = ManifestEdit::Compact { inputs: vec![input.path], outputs: vec![orphan.clone()], replica: ReplicaId(1) };
     assert_eq!(
-        (state.edit(LogIndex(7), &edit), state.edits_behind(), state.missing_manifest_files()),
+        state.collect_obsolete(start + ORPHAN_GRACE_PERIOD * 2, DROP_GRACE_PERIOD),
+        std::slice::from_ref(&orphan.path)
+    );
+    // If an edit references it after all, it is fetched like any other missing file.
+    let edit = ManifestEdit::Compact {
+        inputs: vec![input.path],
+        outputs: vec![orphan.clone()],
+        replica: ReplicaId(1),
+    };
+    assert_eq!(
+        (
+            state.edit(LogIndex(7), &edit),
+            state.edits_behind(),
+            state.missing_manifest_files()
+        ),
         (ApplyOutcome::Applied, 1, vec![orphan])
     );
 }

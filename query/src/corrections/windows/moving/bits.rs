@@ -17,16 +17,31 @@ pub(super) struct Bits {
 
 impl PartialAggregate for Bits {
     fn for_each_row(values: &[ArrayRef], mut each: impl FnMut(Bits)) -> Result<()> {
-        let of = |bits: u64| each(Bits { all: bits, any: bits, odd: bits });
+        let of = |bits: u64| {
+            each(Bits {
+                all: bits,
+                any: bits,
+                odd: bits,
+            })
+        };
         match values[0].as_primitive_opt::<UInt64Type>() {
             Some(unsigned) => unsigned.iter().flatten().for_each(of),
-            None => cast(&values[0], &DataType::Int64)?.as_primitive::<Int64Type>().iter().flatten().map(i64::cast_unsigned).for_each(of),
+            None => cast(&values[0], &DataType::Int64)?
+                .as_primitive::<Int64Type>()
+                .iter()
+                .flatten()
+                .map(i64::cast_unsigned)
+                .for_each(of),
         }
         Ok(())
     }
 
     fn merge(self, other: Bits) -> Bits {
-        Bits { all: self.all & other.all, any: self.any | other.any, odd: self.odd ^ other.odd }
+        Bits {
+            all: self.all & other.all,
+            any: self.any | other.any,
+            odd: self.odd ^ other.odd,
+        }
     }
 }
 

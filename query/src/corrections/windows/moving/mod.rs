@@ -25,20 +25,28 @@ use datafusion::logical_expr::function::AccumulatorArgs;
 use crate::corrections::aggregates::moments;
 
 /// Returns a sliding accumulator for `function`, or `None` if it is not implemented here.
-pub(crate) fn sliding_accumulator(function: &str, args: &AccumulatorArgs<'_>) -> Option<Box<dyn Accumulator>> {
+pub(crate) fn sliding_accumulator(
+    function: &str,
+    args: &AccumulatorArgs<'_>,
+) -> Option<Box<dyn Accumulator>> {
     let data_type = args.return_field.data_type();
     match data_type {
         _ if args.is_distinct => None,
         DataType::Float64 => {
             let float = |value| Ok(ScalarValue::Float64(value));
-            let sums = sums::finalizer_by_name(function).map(|value| TwoStacksAccumulator::boxed(move |total| float(total.map(value))));
+            let sums = sums::finalizer_by_name(function)
+                .map(|value| TwoStacksAccumulator::boxed(move |total| float(total.map(value))));
             sums.or_else(|| {
-                moments::statistic_by_name(function).map(|value| TwoStacksAccumulator::boxed(move |total| float(total.and_then(value))))
+                moments::statistic_by_name(function).map(|value| {
+                    TwoStacksAccumulator::boxed(move |total| float(total.and_then(value)))
+                })
             })
         }
         _ if data_type.is_integer() || *data_type == DataType::Boolean => {
             let (value, data_type) = (bits::named(function)?, data_type.clone());
-            Some(TwoStacksAccumulator::boxed(move |total| bits::as_value(total.map(value), &data_type)))
+            Some(TwoStacksAccumulator::boxed(move |total| {
+                bits::as_value(total.map(value), &data_type)
+            }))
         }
         _ => None,
     }
@@ -69,15 +77,23 @@ struct TwoStacksAccumulator<S, V> {
     newer_total: Option<S>,
 }
 
-impl<S: PartialAggregate, V: Fn(Option<S>) -> Result<ScalarValue> + Send + Sync + 'static> TwoStacksAccumulator<S, V> {
+impl<S: PartialAggregate, V: Fn(Option<S>) -> Result<ScalarValue> + Send + Sync + 'static>
+    TwoStacksAccumulator<S, V>
+{
     fn boxed(finalize: V) -> Box<dyn Accumulator> {
-        Box::new(TwoStacksAccumulator { finalize, older: Vec::new(), newer: Vec::new(), newer_total: None })
+        Box::new(TwoStacksAccumulator {
+            finalize,
+            older: Vec::new(),
+            newer: Vec::new(),
+            newer_total: None,
+        })
     }
 
     fn drop_oldest(&mut self) {
         if self.older.is_empty() {
             for row in self.newer.drain(..).rev() {
-                self.older.push(merge_optional(self.older.last().copied(), row));
+                self.older
+                    .push(merge_optional(self.older.last().copied(), row));
             }
             self.newer_total = None;
         }
@@ -91,7 +107,9 @@ impl<S, V> Debug for TwoStacksAccumulator<S, V> {
     }
 }
 
-impl<S: PartialAggregate, V: Fn(Option<S>) -> Result<ScalarValue> + Send + Sync + 'static> Accumulator for TwoStacksAccumulator<S, V> {
+impl<S: PartialAggregate, V: Fn(Option<S>) -> Result<ScalarValue> + Send + Sync + 'static>
+    Accumulator for TwoStacksAccumulator<S, V>
+{
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
         S::for_each_row(values, |row| {
             self.newer.push(row);
@@ -110,7 +128,11 @@ impl<S: PartialAggregate, V: Fn(Option<S>) -> Result<ScalarValue> + Send + Sync 
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
         let older_total = self.older.last().copied();
-        (self.finalize)(self.newer_total.map(|newer| merge_optional(older_total, newer)).or(older_total))
+        (self.finalize)(
+            self.newer_total
+                .map(|newer| merge_optional(older_total, newer))
+                .or(older_total),
+        )
     }
 
     fn size(&self) -> usize {

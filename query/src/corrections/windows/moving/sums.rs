@@ -43,7 +43,11 @@ impl PartialAggregate for CompensatedSum {
             .as_primitive::<Float64Type>()
             .iter()
             .flatten()
-            .map(|value| CompensatedSum { high: value * SCALE, low: 0.0, count: 1.0 })
+            .map(|value| CompensatedSum {
+                high: value * SCALE,
+                low: 0.0,
+                count: 1.0,
+            })
             .for_each(callback);
         Ok(())
     }
@@ -53,7 +57,15 @@ impl PartialAggregate for CompensatedSum {
         let high = self.high + other.high;
         let other_rounded = high - self.high;
         let error = (self.high - (high - other_rounded)) + (other.high - other_rounded);
-        CompensatedSum { high, low: if high.is_finite() { self.low + other.low + error } else { 0.0 }, count: self.count + other.count }
+        CompensatedSum {
+            high,
+            low: if high.is_finite() {
+                self.low + other.low + error
+            } else {
+                0.0
+            },
+            count: self.count + other.count,
+        }
     }
 }
 
