@@ -34,7 +34,7 @@ mod machine;
 pub mod node;
 mod open_files;
 pub mod operate;
-pub mod print;
+pub mod output;
 pub mod shards;
 mod starting;
 pub mod system;

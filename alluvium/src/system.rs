@@ -7,7 +7,7 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::{io, ptr};
 
 use mimalloc::MiMalloc;
-use query::memory::heap::{self, AccountId};
+use query::runtime::memory::accounting::{self, AccountId};
 
 /// Global allocator: mimalloc with a [`Tag`] appended to each allocation, so that a deallocation is
 /// credited to the query that allocated it.
@@ -32,7 +32,7 @@ unsafe fn write_tag(block: *mut u8, size: usize) -> *mut u8 {
             block
                 .add(size)
                 .cast::<AccountId>()
-                .write_unaligned(heap::record_alloc(size))
+                .write_unaligned(accounting::record_alloc(size))
         };
     }
     block
@@ -84,7 +84,7 @@ unsafe impl GlobalAlloc for TrackingAllocator {
         // SAFETY: the caller passes a block from this allocator together with its layout.
         unsafe {
             let (tag, tagged_layout) = read_tag(block, layout);
-            heap::record_dealloc(tag, layout.size());
+            accounting::record_dealloc(tag, layout.size());
             MiMalloc.dealloc(block, tagged_layout);
         }
     }
@@ -99,7 +99,7 @@ unsafe impl GlobalAlloc for TrackingAllocator {
             let (tag, tagged_layout) = read_tag(block, layout);
             let block = MiMalloc.realloc(block, tagged_layout, new_layout.size());
             if !block.is_null() {
-                heap::record_dealloc(tag, layout.size());
+                accounting::record_dealloc(tag, layout.size());
             }
             write_tag(block, size)
         }
@@ -216,7 +216,7 @@ mod tests {
                     );
                     filled_with += 1;
                     block.write_bytes(filled_with, size);
-                    assert_eq!(read_tag(block, layout).0, heap::record_alloc(0));
+                    assert_eq!(read_tag(block, layout).0, accounting::record_alloc(0));
                 }
                 assert!(
                     TrackingAllocator

@@ -4,11 +4,11 @@
 //! The README's server URL is replaced with a test node on a free port, and the release binary with
 //! the binary under test.
 
-mod program;
+mod common;
 
 use std::process::Command;
 
-use program::{RunningNode, run};
+use common::{RunningNode, run};
 
 struct Example {
     command: String,

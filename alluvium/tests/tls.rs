@@ -1,10 +1,10 @@
 //! End-to-end TLS tests for client and peer connections, including certificate renewal at runtime.
 
-mod program;
+mod common;
 
 use std::path::{Path, PathBuf};
 
-use program::{RunningNode, alluvium, run};
+use common::{RunningNode, alluvium, run};
 
 /// Maximum number of attempts while waiting for a renewed certificate to be loaded. Each attempt
 /// spawns a process and performs a handshake.
@@ -54,7 +54,7 @@ fn rpc_address(node: &RunningNode) -> String {
         .to_owned()
 }
 
-fn run_query(url: &str, authority: &str) -> program::CommandOutput {
+fn run_query(url: &str, authority: &str) -> common::CommandOutput {
     run(&[
         "sql",
         "SELECT 1 AS one",

@@ -1,6 +1,6 @@
 //! End-to-end tests of trace export, using the real binary and a stub OTLP collector.
 
-mod program;
+mod common;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use alluvium::tls::{ReloadableTls, TlsFiles};
 use bytes::Bytes;
+use common::{RunningNode, alluvium};
 use futures::stream;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::{BodyExt, StreamBody};
@@ -20,7 +21,6 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
-use program::{RunningNode, alluvium};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;

@@ -7,9 +7,9 @@
 //! There are no pass/fail thresholds.
 
 mod compare;
-mod disk;
+mod disk_baseline;
 mod load;
-mod only_reads;
+mod null_server;
 mod server;
 
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use simulator::{DeviceKind, FleetOptions};
 
 use crate::load::{Bodies, Load};
-use crate::only_reads::NullServer;
+use crate::null_server::NullServer;
 use crate::server::Server;
 
 /// Benchmarks a server with pre-generated line protocol and prints the results as JSON.
@@ -104,8 +104,11 @@ fn main() -> Result<()> {
     );
     let dir = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
     let mut results = serde_json::Map::new();
-    results.insert("machine".into(), disk::machine_info());
-    results.insert("control_sync_4k".into(), disk::measure_sync_baseline(&dir)?);
+    results.insert("machine".into(), disk_baseline::machine_info());
+    results.insert(
+        "control_sync_4k".into(),
+        disk_baseline::measure_sync_baseline(&dir)?,
+    );
     for case in cases {
         eprintln!(
             "{}: {} rows, {} lines per request, {} connections",

@@ -20,8 +20,8 @@ use model::{
     ColumnType, Epoch, FieldColumn, LogIndex, PointBatch, ReplicaId, SeriesKey, ShardId,
     TableSchema, Term, Timestamp, Values,
 };
-use storage::disk::{FileSystem, LocalFileSystem};
-use storage::entry::{ApplyOutcome, Entry, MAX_ENTRY_BYTES, RetryWindow, ShardWrite};
+use storage::fs::{FileSystem, LocalFileSystem};
+use storage::log_entry::{ApplyOutcome, Entry, MAX_ENTRY_BYTES, RetryWindow, ShardWrite};
 use storage::wal::{NewRecord, Syncer, Wal, WalOptions};
 use storage::{Shard, ShardOptions};
 use tokio::sync::oneshot;

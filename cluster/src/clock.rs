@@ -17,7 +17,7 @@ use std::time::Instant;
 use model::Timestamp;
 use parking_lot::Mutex;
 
-use crate::node::Clock;
+use crate::cluster::Clock;
 
 /// Catch-up rate after downtime: one day per hour. Running for an hour with a clock that is far
 /// ahead expires one day of data.

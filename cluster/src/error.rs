@@ -4,7 +4,7 @@ use model::schema::SchemaError;
 use model::{ErrorKind, NodeId, ShardId};
 use thiserror::Error;
 
-use crate::tokens::{MAX_TOKEN_NAME_BYTES, MAX_TOKENS};
+use crate::auth::{MAX_TOKEN_NAME_BYTES, MAX_TOKENS};
 
 /// An error from the cluster layer. [`kind`](Error::kind) classifies it for the caller.
 #[derive(Debug, Error)]

@@ -23,53 +23,51 @@
 //! | `health`, `clock` | fatal-error state; the clock for retention |
 //! | `error`, `metrics` | the error type; Prometheus metrics |
 
+pub mod auth;
 mod clock;
-mod databases;
-mod directory;
+pub mod cluster;
+mod config;
+mod context;
+mod controller;
+mod data_dir;
+pub(crate) mod discovery;
 pub mod error;
-mod files;
-mod forward;
-mod group;
 mod health;
-mod log_store;
+mod maintenance;
 mod metadata;
 pub mod metrics;
-mod moves;
-pub mod node;
-pub mod nodes;
-mod options;
-pub mod peer;
-mod placement;
-mod read_point;
-mod recover;
+pub mod node_info;
+mod raft;
+mod recovery;
 mod replica;
-mod residents;
+mod replica_manager;
+mod routing;
+pub mod rpc;
+pub mod rpc_server;
+mod service;
 pub mod shard_map;
-mod split;
-mod start;
-mod state_machine;
-mod status;
-pub mod tokens;
+mod startup;
+mod state;
 pub mod trace;
-mod upkeep;
+pub(crate) mod verify;
 
-pub use databases::AddColumnsResult;
-pub use directory::check::{check_data_dir, find_shards_without_manifest, read_catalog};
+pub use auth::{Access, Forbidden, Permission, Token, TokenHash};
+pub use cluster::{ApplyResult, Clock, Cluster};
+pub use config::{
+    ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, PeerOptions,
+};
 pub use error::Error;
 pub use metadata::{RecoveredMetadata, recover_metadata_offline};
 pub use metrics::Metrics;
-pub use moves::{OperationKind, OperationState, ShardOperation};
-pub use node::{ApplyResult, Clock, Cluster};
-pub use nodes::{NodeInfo, NodeState, Roles};
-pub use options::{
-    ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, PeerOptions,
-};
-pub use read_point::LinearizableRead;
-pub use recover::{RecoveredLog, ShardRecoveryReport};
+pub use node_info::{NodeInfo, NodeState, Roles};
+pub use recovery::shard::{RecoveredLog, ShardRecoveryReport};
+pub use replica::read::LinearizableRead;
+pub use service::catalog::AddColumnsResult;
+pub use service::status::ShardStatus;
 pub use shard_map::ShardMap;
-pub use status::ShardStatus;
-pub use storage::entry::{ApplyOutcome, RetryWindow, ShardWrite};
-pub use tokens::{Access, Forbidden, Permission, Token, TokenHash};
+pub use state::operations::{OperationKind, OperationState, ShardOperation};
+pub use storage::log_entry::{ApplyOutcome, RetryWindow, ShardWrite};
+pub use verify::{check_data_dir, find_shards_without_manifest, read_catalog};
 
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;

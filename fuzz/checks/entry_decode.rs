@@ -1,7 +1,7 @@
 //! Decoding arbitrary bytes yields a log entry or an error. The encoding of an entry is canonical.
 
 use bytes::Bytes;
-use storage::entry::Entry;
+use storage::log_entry::Entry;
 
 pub(crate) fn check(data: &[u8]) {
     let Ok(entry) = Entry::decode(&Bytes::copy_from_slice(data)) else {

@@ -19,14 +19,12 @@ mod databases;
 pub mod error;
 pub mod http;
 mod influxql;
-pub mod instants;
 pub mod line_protocol;
 pub mod metrics;
-mod parsers;
-pub mod refused;
+pub mod rejected_lines;
 pub mod request;
 pub mod request_id;
-mod route;
+pub mod timestamps;
 mod warnings;
 pub mod write;
 
@@ -40,11 +38,11 @@ use model::Timestamp;
 use crate::admission::AdmissionController;
 pub use crate::error::Error;
 pub use crate::influxql::SqlRunner;
-use crate::instants::TimestampAllocator;
+use crate::line_protocol::pool::ParserPool;
 pub use crate::metrics::Metrics;
-use crate::parsers::ParserPool;
-use crate::refused::{RejectedLineLog, RejectedLineRecord};
+use crate::rejected_lines::{RejectedLineLog, RejectedLineRecord};
 pub use crate::request_id::{RequestId, RequestIdGenerator};
+use crate::timestamps::TimestampAllocator;
 use crate::write::{WriteCoalescer, WriteSummary};
 
 /// Configuration of the write path.

@@ -22,23 +22,26 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument;
 
-use crate::answer::{AbortOnDrop, RESULT_CHANNEL_CAPACITY, ResultStream, wait_for_cancellation};
-use crate::distribute::visits::RemoteContexts;
-use crate::distribute::whole::RouteCache;
-use crate::distribute::{self, PeerCapabilities, PeerService, Worker};
+use crate::Result;
+use crate::cancellation::QueryCancellation;
+use crate::distributed::remote_contexts::RemoteContexts;
+use crate::distributed::route_cache::RouteCache;
+use crate::distributed::{self, PeerCapabilities, PeerService, Worker};
 use crate::error::Error;
-use crate::memory::pool::QueryMemoryPool;
-use crate::memory::spill;
-use crate::metrics::Metrics;
-use crate::panics::{self, PanicGuard};
+use crate::execution::output::ResultHeader;
+use crate::execution::{ExecutionScope, QueryExecution, drive};
 use crate::plan_cache::PlanCache;
-use crate::run::begun::ResultHeader;
-use crate::run::{ExecutionScope, QueryExecution, drive};
-use crate::running::{AdmissionRequest, QueryRegistry};
+use crate::result_stream::{
+    AbortOnDrop, RESULT_CHANNEL_CAPACITY, ResultStream, wait_for_cancellation,
+};
+use crate::runtime::memory::pool::QueryMemoryPool;
+use crate::runtime::memory::spill;
+use crate::runtime::metrics::Metrics;
+use crate::runtime::panic_guard::{self, PanicGuard};
+use crate::runtime::registry::{AdmissionRequest, QueryRegistry};
 use crate::session::SessionCache;
-use crate::sources::SystemSources;
-use crate::stop::QueryCancellation;
-use crate::{Result, command};
+use crate::statement::parser;
+use crate::system_sources::SystemSources;
 
 /// Stack size of query threads. Planning recurses over the statement; anything that `limits`
 /// accepts fits comfortably.
@@ -236,18 +239,18 @@ impl Engine {
             .worker_threads(options.threads)
             .max_blocking_threads(BLOCKING_THREADS)
             .thread_stack_size(STACK_BYTES)
-            .thread_name(panics::QUERY_THREAD_NAME)
-            .on_thread_start(|| storage::urgency::ThreadPriority::Normal.apply())
+            .thread_name(panic_guard::QUERY_THREAD_NAME)
+            .on_thread_start(|| storage::thread_priority::ThreadPriority::Normal.apply())
             .enable_time()
             .build()
             .map_err(|e| startup_error("start the query threads", &e))?;
-        panics::install_hook();
+        panic_guard::install_hook();
         let metrics = Metrics::default();
         let last_id = cluster
             .peers()
             .map_or(0, |_| query_id_range(cluster.node_id()).start);
         let inner = Arc::new_cyclic(|engine| EngineState {
-            worker: distribute::new_worker(engine.clone(), env.clone()),
+            worker: distributed::new_worker(engine.clone(), env.clone()),
             sessions: SessionCache::new(env, &options),
             registry: QueryRegistry::new(
                 last_id,
@@ -337,7 +340,7 @@ impl Engine {
         let started = Instant::now();
         let timeout = match options.timeout {
             Some(requested) => requested.min(engine.options.max_timeout),
-            None if command::is_maintenance(sql) => engine.options.max_timeout,
+            None if parser::is_maintenance(sql) => engine.options.max_timeout,
             None => engine.options.default_timeout,
         };
         let request = AdmissionRequest {
@@ -346,7 +349,7 @@ impl Engine {
             access: &options.access,
             started: now,
             timeout,
-            is_query_management: command::is_query_management(sql),
+            is_query_management: parser::is_query_management(sql),
         };
         let mut permit = engine.registry.admit(request).inspect_err(|_| {
             self.inner.metrics.rejected.inc();
@@ -382,7 +385,7 @@ impl Engine {
                     None
                 }
                 Some(Ok(started_query)) => {
-                    let query_key = panics::next_query_key();
+                    let query_key = panic_guard::next_query_key();
                     let streaming = started_query
                         .send_results(
                             permit,
@@ -392,7 +395,7 @@ impl Engine {
                         .instrument(span);
                     Some(AbortOnDrop(
                         self.handle()
-                            .spawn(panics::with_query_key(query_key, streaming)),
+                            .spawn(panic_guard::with_query_key(query_key, streaming)),
                     ))
                 }
                 forward_failure => {

@@ -28,50 +28,44 @@
 //! | `expr_util`, `arrow_util` | helpers for expressions and Arrow arrays |
 //! | `error` | the error type and its hints |
 
-pub mod answer;
 pub mod engine;
 pub mod error;
 pub mod http;
-pub mod memory;
-pub mod metrics;
-pub mod sources;
+pub mod result_stream;
+pub mod system_sources;
 
+mod arrow_util;
+mod batch_limits;
+mod cancellation;
 mod catalog;
-mod command;
-mod corrections;
-mod distribute;
-mod expressions;
+mod context;
+mod distributed;
+mod execution;
+mod expr_util;
 mod formats;
 mod functions;
-mod latest;
 mod limits;
-mod newest;
-mod panics;
+mod optimizer;
 mod plan_cache;
-mod prune;
-mod run;
-mod running;
-mod scope;
+mod rpc;
+pub mod runtime;
+mod scan;
 mod session;
-mod shard_scan;
-mod stop;
-mod stretches;
-mod sweep;
-mod system_tables;
-mod table;
-mod wide_rows;
+mod sql;
+mod statement;
+mod workarounds;
 
-pub use answer::ResultStream;
-pub use distribute::PeerService;
+pub use context::Lag;
+pub use distributed::PeerService;
 pub use engine::{
     AccessMode, Consistency, DEFAULT_MAX_LAG, Engine, Optimizations, Parameter, PartialResults,
     QueryOptions, RunOptions,
 };
 pub use error::Error;
 pub use formats::Format;
-pub use metrics::Metrics;
-pub use scope::Lag;
-pub use sources::{NodeRow, RejectedLineRow, SettingRow, SystemSources};
+pub use result_stream::ResultStream;
+pub use runtime::metrics::Metrics;
+pub use system_sources::{NodeRow, RejectedLineRow, SettingRow, SystemSources};
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

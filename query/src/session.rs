@@ -23,24 +23,24 @@ use datafusion::physical_planner::{DefaultPhysicalPlanner, PhysicalPlanner};
 use model::Timestamp;
 use parking_lot::Mutex;
 
+use crate::cancellation::{make_cancellable, planner_rules, with_cancellable_window_aggregates};
 use crate::catalog::{CATALOG, CatalogList};
-use crate::corrections::aggregates::kept_texts::cast_view_arguments;
-use crate::corrections::conditions::may_fail::short_circuit_predicates;
-use crate::corrections::false_keys::RemoveInvalidKeys;
-use crate::corrections::table_functions::TableFunctionPlanner;
-use crate::corrections::times::dates::DateArithmeticPlanner;
-use crate::corrections::times::span_products::IntervalArithmeticPlanner;
+use crate::context::QueryContext;
 use crate::engine::{EngineState, Optimizations, QueryOptions};
+use crate::functions::call_budget::insert_budget_checks;
 use crate::functions::operators::{LimitOperators, limit_regex_operators};
-use crate::latest::LatestFunction;
-use crate::memory::spill;
-use crate::newest::LastValuePushdown;
-use crate::scope::QueryContext;
-use crate::stop::{make_cancellable, planning, with_cancellable_window_aggregates};
-use crate::stretches::RunAggregation;
-use crate::sweep::TimeOrderedLimit;
-use crate::wide_rows::calls::insert_budget_checks;
-use crate::{corrections, functions};
+use crate::optimizer::last_value::LastValuePushdown;
+use crate::optimizer::run_aggregate::RunAggregation;
+use crate::optimizer::time_ordered_limit::TimeOrderedLimit;
+use crate::runtime::memory::spill;
+use crate::scan::latest::LatestFunction;
+use crate::workarounds::aggregate::string_accumulators::cast_view_arguments;
+use crate::workarounds::functional_deps::RemoveInvalidKeys;
+use crate::workarounds::predicate::short_circuit::short_circuit_predicates;
+use crate::workarounds::table_functions::TableFunctionPlanner;
+use crate::workarounds::temporal::dates::DateArithmeticPlanner;
+use crate::workarounds::temporal::interval_arithmetic::IntervalArithmeticPlanner;
+use crate::{functions, workarounds};
 
 /// Maximum number of cached sessions. A node with more databases rebuilds them.
 const MAX_CACHED_SESSIONS: usize = 64;
@@ -195,9 +195,11 @@ impl SessionCache {
             ])
             .with_default_features()
             .with_query_planner(Arc::new(AlluviumQueryPlanner))
-            .with_analyzer_rules(planning::analyzer_rules(corrections::analyzer_rules()))
-            .with_optimizer_rules(planning::optimizer_rules(corrections::optimizer_rules()))
-            .with_physical_optimizer_rules(planning::physical_rules(physical_optimizer_rules(
+            .with_analyzer_rules(planner_rules::analyzer_rules(workarounds::analyzer_rules()))
+            .with_optimizer_rules(planner_rules::optimizer_rules(
+                workarounds::optimizer_rules(),
+            ))
+            .with_physical_optimizer_rules(planner_rules::physical_rules(physical_optimizer_rules(
                 optimizations,
             )))
             .build();
@@ -211,7 +213,7 @@ impl SessionCache {
 fn physical_optimizer_rules(
     optimizations: Optimizations,
 ) -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Sync>> {
-    let mut rules = corrections::physical_rules();
+    let mut rules = workarounds::physical_rules();
     if optimizations == Optimizations::On {
         let position = rules
             .iter()

@@ -11,7 +11,7 @@ use std::collections::{BinaryHeap, VecDeque};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::kinds::{Device, DeviceKind};
+use crate::devices::{Device, DeviceKind};
 use crate::line::{Value, write_fields, write_time};
 
 const MS: i64 = 1_000_000;

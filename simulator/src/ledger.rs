@@ -12,8 +12,8 @@
 //! - altered: present with a different field or tag value
 //! - doubled: additional rows with the same device and timestamp
 
+use crate::devices::DeviceKind;
 use crate::fleet::PointInfo;
-use crate::kinds::DeviceKind;
 
 /// Outcome of writing one line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -20,25 +20,25 @@
 
 mod address;
 pub mod connect;
+pub mod devices;
 pub mod error;
 pub mod fleet;
-pub mod kinds;
-pub mod latency;
+pub mod histogram;
 pub mod ledger;
 pub mod line;
-mod pace;
-mod read_back;
+mod rate;
 pub mod report;
-pub mod send;
+mod row_decoder;
+pub mod sender;
 pub mod verify;
 
+pub use devices::DeviceKind;
 pub use error::SendError;
 pub use fleet::{Fleet, FleetOptions};
-pub use kinds::DeviceKind;
-pub use latency::LatencyHistogram;
+pub use histogram::LatencyHistogram;
 pub use ledger::{Ledger, VerificationResult};
 pub use report::{Progress, Report, RunOutcome};
-pub use send::{SendOptions, run};
+pub use sender::{SendOptions, run};
 pub use verify::{count_rows, verify};
 
 /// Default start time of a simulation: 2026-01-01T00:00:00Z. It is fixed so that the output is

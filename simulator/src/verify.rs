@@ -14,12 +14,12 @@ use hyper::body::Incoming;
 use tokio::time::Instant;
 
 use crate::address::{build_uri, percent_encode};
+use crate::devices::DeviceKind;
 use crate::error::{FailureStage, RequestFailure, SendError};
-use crate::kinds::DeviceKind;
 use crate::ledger::{Ledger, VerificationResult, Verifier};
-use crate::read_back::check_line;
 use crate::report::Progress;
-use crate::send::{HttpClient, SendOptions, build_client};
+use crate::row_decoder::check_line;
+use crate::sender::{HttpClient, SendOptions, build_client};
 
 /// Delay before a failed query is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -296,7 +296,7 @@ mod tests {
     use super::*;
     use crate::fleet::PointInfo;
     use crate::line::cell_hash;
-    use crate::send::tests::options;
+    use crate::sender::tests::options;
 
     /// Starts a server that responds to every request with `response` and then stalls without
     /// closing the connection. Returns its URL.

@@ -8,7 +8,7 @@ use divan::counter::ItemsCount;
 use model::Timestamp;
 use storage::HashRange;
 use storage::compaction::{CompactionMode, compact, pick_compaction};
-use storage::parquet_file::EncodingProfile;
+use storage::sst::EncodingProfile;
 
 /// Number of input files.
 const INPUT_FILES: usize = 6;

@@ -7,7 +7,7 @@ mod fleet;
 
 use divan::Bencher;
 use divan::counter::ItemsCount;
-use storage::parquet_file::EncodingProfile;
+use storage::sst::EncodingProfile;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -16,7 +16,7 @@ use std::sync::mpsc;
 use divan::Bencher;
 use divan::counter::BytesCount;
 use model::{LogIndex, Term};
-use storage::disk::LocalFileSystem;
+use storage::fs::LocalFileSystem;
 use storage::wal::{NewRecord, Syncer, Wal, WalOptions};
 
 const SIZES: [usize; 4] = [256, 4 * 1024, 64 * 1024, 1024 * 1024];

@@ -17,8 +17,8 @@ use model::{ColumnId, Epoch, LogIndex, TableSchema, Timestamp};
 
 use crate::Result;
 use crate::manifest::FileMeta;
-use crate::parquet_file::{EncodingProfile, FileSpec, FileWriter, ParquetFiles, truncate_bounds};
 use crate::scan::BatchIter;
+use crate::sst::{EncodingProfile, FileSpec, FileWriter, ParquetFiles, truncate_bounds};
 
 /// Maximum bytes of row groups buffered by all concurrently open writers of one table.
 const MAX_BUFFERED_BYTES: usize = 256 << 20;

@@ -25,38 +25,37 @@
 //! | [`thread_priority`] | Scheduling priority of threads |
 //! | [`error`] | The error type |
 
-mod batch_bytes;
+mod batch_size;
+mod codec;
 pub mod compaction;
-mod cursor;
-pub mod disk;
-pub mod entry;
 pub mod error;
 pub mod flush;
-mod frame;
-mod key_columns;
-mod last_rows;
+pub mod fs;
+pub mod hash_range;
+pub mod idempotency;
+mod last_cache;
+pub mod log_entry;
 pub mod manifest;
 mod memtable;
 pub mod merge;
-pub mod parquet_file;
-pub mod range;
-pub mod retries;
 pub mod scan;
+mod series_keys;
 pub mod shard;
 pub mod snapshot;
-pub mod urgency;
+pub mod sst;
+pub mod thread_priority;
 pub mod wal;
 
-pub use batch_bytes::compact_batch;
-pub use entry::{ApplyOutcome, Entry, ShardWrite};
+pub use batch_size::compact_batch;
 pub use error::Error;
-pub use parquet_file::is_catching_decode_panics;
-pub use range::{HashRange, Split, SplitChild};
+pub use hash_range::{HashRange, Split, SplitChild};
+pub use log_entry::{ApplyOutcome, Entry, ShardWrite};
 pub use scan::{ReadView, ScanColumn, ScanRequest, TagFilter};
 pub use shard::{
     CatchUpResult, FileReceiver, FileSender, Scrubber, Shard, ShardOptions, ShardStats,
 };
 pub use snapshot::Snapshot;
+pub use sst::is_catching_decode_panics;
 
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;

@@ -20,9 +20,9 @@ use bytes::Bytes;
 use model::{DatabaseId, Epoch, LogIndex, ReplicaId, TableId, Term, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::disk::FileSystem;
-use crate::frame::{self, HEADER_BYTES};
-use crate::range::{FIRST_VERSION, HashRange, SplitChild};
+use crate::codec::frame::{self, HEADER_BYTES};
+use crate::fs::FileSystem;
+use crate::hash_range::{FIRST_VERSION, HashRange, SplitChild};
 use crate::{Error, Result};
 
 /// Name of the manifest file in the shard directory.
@@ -134,7 +134,7 @@ impl FileMeta {
     /// written to this path.
     pub(crate) fn has_valid_path(&self) -> bool {
         let mut components = self.path.split('/');
-        components.next() == Some(crate::parquet_file::names::PARQUET_DIR)
+        components.next() == Some(crate::sst::path::PARQUET_DIR)
             && self.path.ends_with(".parquet")
             && components.all(|component| {
                 !component.is_empty()
@@ -535,7 +535,7 @@ pub(crate) mod tests {
     use std::ops::RangeInclusive;
 
     use super::*;
-    use crate::disk::FaultInjectionFileSystem;
+    use crate::fs::FaultInjectionFileSystem;
 
     /// Returns metadata for a single-day file of table 1 with 100 rows.
     pub(crate) fn file(name: &str, day: i32, indexes: RangeInclusive<u64>) -> FileMeta {

@@ -17,9 +17,9 @@ use std::sync::Arc;
 
 use model::{LogIndex, Term};
 
-use crate::frame;
+use crate::codec::frame;
+use crate::idempotency::IdempotencyTable;
 use crate::manifest::{FileMeta, Manifest};
-use crate::retries::IdempotencyTable;
 use crate::{Error, Result};
 
 const FRAME_KIND: frame::FrameKind = frame::FrameKind {
@@ -103,9 +103,9 @@ mod tests {
     use model::{Epoch, ShardId, Timestamp};
 
     use super::*;
-    use crate::entry::{RetryWindow, ShardWrite};
+    use crate::hash_range::SplitChild;
+    use crate::log_entry::{RetryWindow, ShardWrite};
     use crate::manifest::tests::file;
-    use crate::range::SplitChild;
 
     fn snapshot() -> Snapshot {
         let mut idempotency = IdempotencyTable::default();

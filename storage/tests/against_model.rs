@@ -20,8 +20,8 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use storage::compaction::CompactionMode;
-use storage::disk::LocalFileSystem;
-use storage::entry::RetryWindow;
+use storage::fs::LocalFileSystem;
+use storage::log_entry::RetryWindow;
 use storage::manifest::ManifestEdit;
 use storage::{
     ApplyOutcome, Entry, HashRange, ReadView, ScanColumn, ScanRequest, Shard, ShardOptions,

@@ -9,12 +9,12 @@ use clap_complete::Shell;
          completions zsh > ~/.zfunc/_alluvium\n  alluvium completions fish > \
          ~/.config/fish/completions/alluvium.fish"
 )]
-pub(super) struct CompletionsArgs {
+pub(crate) struct CompletionsArgs {
     /// Shell to generate the script for
     shell: Shell,
 }
 
-pub(super) fn run(args: &CompletionsArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: &CompletionsArgs) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(
         args.shell,

@@ -15,7 +15,7 @@ use crate::exit::ExitError;
     after_help = "Examples:\n  alluvium config show\n  alluvium config default > alluvium.toml\n  \
          alluvium config check alluvium.toml"
 )]
-pub(super) struct ConfigArgs {
+pub(crate) struct ConfigArgs {
     #[command(subcommand)]
     command: ConfigCommand,
 }
@@ -68,7 +68,7 @@ struct CheckArgs {
     config: Option<PathBuf>,
 }
 
-pub(super) fn run(args: &ConfigArgs, argv: &[OsString]) -> anyhow::Result<()> {
+pub(crate) fn run(args: &ConfigArgs, argv: &[OsString]) -> anyhow::Result<()> {
     match &args.command {
         ConfigCommand::Show(args) => show(args, argv),
         ConfigCommand::Default => Ok(write!(std::io::stdout(), "{}", config::default_file())?),

@@ -12,20 +12,20 @@ use clap::Args;
 use http::Method;
 use simulator::{DeviceKind, FleetOptions, SendOptions};
 
-use super::rows::OutputFormat;
 use super::simulate::{format_summary, format_verification, run_simulation, tls_config_for};
 use super::sql::{DisplayOptions, execute_and_print};
 use crate::client::{Client, ServerArgs, parse_token, read_body};
 use crate::config;
 use crate::exit::ExitError;
 use crate::node::Node;
+use crate::output::format::OutputFormat;
 
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  alluvium demo\n  alluvium demo --once\n  alluvium demo --url \
          http://127.0.0.1:2558"
 )]
-pub(super) struct DemoArgs {
+pub(crate) struct DemoArgs {
     /// Exit after the example queries instead of keeping the node running
     #[arg(long)]
     once: bool,
@@ -69,7 +69,7 @@ const EXAMPLE_QUERIES: [(&str, &str); 3] = [
     ),
 ];
 
-pub(super) async fn run(args: DemoArgs) -> anyhow::Result<()> {
+pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
     // Install the handlers first, so that a signal cannot leave the temporary directory behind.
     let mut signals = super::ShutdownSignals::install()?;
     let mut err = std::io::stderr();

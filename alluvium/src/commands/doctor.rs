@@ -14,26 +14,26 @@ use std::sync::Arc;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use model::ReplicaId;
-use storage::disk::{DirLock, FileSystem, LocalFileSystem};
+use storage::fs::{DirLock, FileSystem, LocalFileSystem};
 use storage::manifest;
-use storage::parquet_file::ParquetFiles;
+use storage::sst::ParquetFiles;
 use storage::wal;
 
 use super::print_line;
 use crate::exit::ExitError;
-use crate::print::format_thousands;
+use crate::output::table::format_thousands;
 
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  alluvium doctor ./alluvium-data\n\nExit codes: 0 no corruption found, 1 \
          corruption found or directory in use."
 )]
-pub(super) struct DoctorArgs {
+pub(crate) struct DoctorArgs {
     /// Data directory of a stopped node
     dir: PathBuf,
 }
 
-pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
     let dir = &args.dir;
     anyhow::ensure!(
         ["shards", "meta", "identity"]
@@ -188,7 +188,7 @@ impl DataDirChecker {
 }
 
 /// Returns the WAL directories of the metadata group and of all shards.
-pub(super) fn list_wal_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn list_wal_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut logs = vec![dir.join("meta").join("wal")];
     if let Ok(shards) = std::fs::read_dir(dir.join("shards")) {
         let mut wal_dirs = shards

@@ -8,7 +8,6 @@ mod config;
 mod demo;
 mod doctor;
 mod inspect;
-mod rows;
 mod serve;
 mod simulate;
 mod sql;
@@ -24,12 +23,12 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use storage::disk::DirLock;
+use storage::fs::DirLock;
 
 use crate::client;
 use crate::exit::ExitError;
 use crate::node;
-use crate::print::escape_control_chars;
+use crate::output::table::escape_control_chars;
 
 const EXAMPLES: &str = "Examples:\n  alluvium                              start a node on http://127.0.0.1:2558, \
      with data in ./alluvium-data\n  alluvium demo                         run a 30-second \

@@ -21,7 +21,7 @@ use crate::traces::TraceExporter;
          127.0.0.1:0 --log debug\n  alluvium config show    print the effective settings and \
          their sources"
 )]
-pub(super) struct ServeArgs {
+pub(crate) struct ServeArgs {
     /// Configuration file [default: ./alluvium.toml or /etc/alluvium/alluvium.toml, if present]
     #[arg(long, env = "ALLUVIUM_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
@@ -31,9 +31,9 @@ pub(super) struct ServeArgs {
 }
 
 /// Environment variable through which `cluster dev` passes its PID to its nodes.
-pub(super) const PARENT_PID_ENV: &str = "ALLUVIUM_DEV_PARENT";
+pub(crate) const PARENT_PID_ENV: &str = "ALLUVIUM_DEV_PARENT";
 
-pub(super) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
+pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
     exit_with_parent()?;
     crate::system::disable_huge_pages();
     let loaded = config::load(
@@ -88,7 +88,7 @@ fn exit_with_parent() -> anyhow::Result<()> {
 
 /// Rejects a node that has only some roles, is not yet in a cluster and has no way to find one.
 /// Such a node would wait forever.
-pub(super) fn ensure_cluster_is_discoverable(settings: &Settings) -> Result<(), ExitError> {
+pub(crate) fn ensure_cluster_is_discoverable(settings: &Settings) -> Result<(), ExitError> {
     let is_cluster_member = ["meta", PEERS_FILE]
         .iter()
         .any(|name| settings.data_dir.join(name).exists());

@@ -23,7 +23,7 @@ use crate::client;
 use crate::config::HumanDuration;
 use crate::exit::ExitError;
 use crate::machine;
-use crate::print::format_thousands;
+use crate::output::table::format_thousands;
 use crate::tls;
 
 #[derive(Args, Debug)]
@@ -32,7 +32,7 @@ use crate::tls;
     alluvium simulate --duration 60s --rate 20000 --late 5 --duplicate 2\n  \
     alluvium simulate --points 1000 --seed 7 --out points.lp"
 )]
-pub(super) struct SimulateArgs {
+pub(crate) struct SimulateArgs {
     /// Number of devices, divided evenly among the device kinds
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..))]
     devices: u32,
@@ -169,7 +169,7 @@ fn parse_start_time(text: &str) -> Result<i64, String> {
     })
 }
 
-pub(super) async fn run(args: SimulateArgs) -> anyhow::Result<()> {
+pub(crate) async fn run(args: SimulateArgs) -> anyhow::Result<()> {
     let progress = Arc::new(Progress::default());
     let result = super::interruptible(simulate(args, progress.clone())).await;
     if matches!(&result, Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted)))
@@ -356,7 +356,7 @@ async fn count_existing_rows(send_options: &SendOptions, kinds: &[DeviceKind]) -
 }
 
 /// Returns the TLS client configuration if any URL uses HTTPS.
-pub(super) fn tls_config_for(
+pub(crate) fn tls_config_for(
     urls: &[String],
     ca_file: Option<&Path>,
 ) -> anyhow::Result<Option<Arc<rustls::ClientConfig>>> {
@@ -368,7 +368,7 @@ pub(super) fn tls_config_for(
 }
 
 /// Finished simulation run that can be verified.
-pub(super) struct SimulationRun {
+pub(crate) struct SimulationRun {
     send_options: SendOptions,
     kinds: Vec<DeviceKind>,
     ledger: Ledger,
@@ -376,7 +376,7 @@ pub(super) struct SimulationRun {
 }
 
 /// Runs the simulation with a progress bar. Fails if the run is aborted.
-pub(super) async fn run_simulation(
+pub(crate) async fn run_simulation(
     fleet: FleetOptions,
     send_options: SendOptions,
 ) -> anyhow::Result<(Report, SimulationRun)> {
@@ -427,7 +427,7 @@ async fn run_simulation_allow_abort(
 
 impl SimulationRun {
     /// Reads all data back, with a progress bar, and compares it with the ledger.
-    pub(super) async fn verify(&mut self) -> anyhow::Result<VerificationResult> {
+    pub(crate) async fn verify(&mut self) -> anyhow::Result<VerificationResult> {
         let bar = line_progress_bar(Some(self.ledger.len() as u64), "verifying");
         let updater = spawn_progress_updater(
             bar,
@@ -511,7 +511,7 @@ fn spawn_progress_updater(
     ProgressUpdater { bar, task }
 }
 
-pub(super) fn format_summary(report: &Report) -> String {
+pub(crate) fn format_summary(report: &Report) -> String {
     format!(
         "acknowledged {} · rejected {} · unknown {} · {} points/s · p50 {:.1} ms · p99 {:.1} ms",
         format_thousands(report.acknowledged),
@@ -523,7 +523,7 @@ pub(super) fn format_summary(report: &Report) -> String {
     )
 }
 
-pub(super) fn format_verification(verification: &VerificationResult) -> String {
+pub(crate) fn format_verification(verification: &VerificationResult) -> String {
     format!(
         "lost {} · invented {} · altered {} · doubled {}",
         format_thousands(verification.lost),

@@ -14,12 +14,12 @@ use http::Method;
 use model::Timestamp;
 use serde::Deserialize;
 
-use super::rows::Column::Text;
-use super::rows::{self, OutputFormat, OutputSchema};
 use crate::client::{Client, ServerArgs, parse_token, read_body};
 use crate::config;
 use crate::exit::ExitError;
-use crate::print::escape_control_chars;
+use crate::output::format::Column::Text;
+use crate::output::format::{self, OutputFormat, OutputSchema};
+use crate::output::table::escape_control_chars;
 use crate::tokens;
 
 const TOKEN_API_PATH: &str = "/api/v3/configure/token";
@@ -33,7 +33,7 @@ const DATABASE_API_PATH: &str = "/api/v3/configure/database";
          token revoke gateway\n  alluvium token reset --data-dir ./alluvium-data    replace a \
          lost admin token (stop the node first)"
 )]
-pub(super) struct TokenArgs {
+pub(crate) struct TokenArgs {
     #[command(subcommand)]
     command: TokenCommand,
 }
@@ -163,7 +163,7 @@ impl TokenResponse {
     }
 }
 
-pub(super) fn run(args: TokenArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: TokenArgs) -> anyhow::Result<()> {
     match args.command {
         TokenCommand::Reset(args) => reset(&args),
         TokenCommand::Create(args) => super::client_runtime()?.block_on(create(args)),
@@ -270,7 +270,7 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
         hide_first: &[],
         extra_columns: &[],
     };
-    rows::print(
+    format::print(
         &mut out,
         format,
         &columns,
@@ -297,7 +297,7 @@ async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {
 }
 
 fn parse_token_name(text: &str) -> Result<String, String> {
-    cluster::tokens::check_token_name(text)
+    cluster::auth::check_token_name(text)
         .map(|()| text.to_owned())
         .map_err(|error| error.to_string())
 }

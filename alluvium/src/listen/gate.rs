@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster::{Access, Cluster, Forbidden, Permission, Token, TokenHash, tokens};
+use cluster::{Access, Cluster, Forbidden, Permission, Token, TokenHash, auth};
 use http::{HeaderMap, Request, Version, header};
 use thiserror::Error;
 
@@ -147,7 +147,7 @@ impl Authenticator {
     }
 
     fn find_token(&self, hash: &TokenHash) -> Option<Arc<Token>> {
-        tokens::find(
+        auth::find(
             self.local_tokens
                 .iter()
                 .filter_map(LocalToken::if_uncommitted),

@@ -10,7 +10,7 @@ use std::io;
 use std::thread::{self, ThreadId};
 
 use parking_lot::Mutex;
-use storage::urgency::ThreadPriority;
+use storage::thread_priority::ThreadPriority;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::system::CpuSet;

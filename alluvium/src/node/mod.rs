@@ -25,7 +25,7 @@ use std::time::{Duration, Instant, SystemTime};
 use cluster::{Clock, Cluster, ClusterOptions};
 use ingest::{Ingest, RequestIdGenerator};
 use model::Timestamp;
-use storage::disk::{DirLock, FileSystem, LocalFileSystem};
+use storage::fs::{DirLock, FileSystem, LocalFileSystem};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 

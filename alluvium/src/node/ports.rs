@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cluster::PeerOptions;
-use cluster::peer::{PeerSecurity, PeerServer};
+use cluster::rpc::{PeerSecurity, PeerServer};
 use tokio::net::{TcpListener, TcpSocket};
 
 use super::{Error, exposure, now, retry_while_in_use};

@@ -15,7 +15,7 @@ use axum::extract::{Extension, Query, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use cluster::{Access, Clock, Cluster, Permission, Token, TokenHash, tokens};
+use cluster::{Access, Clock, Cluster, Permission, Token, TokenHash, auth};
 use http::StatusCode;
 use ingest::RequestId;
 use model::schema::validate_database_name;
@@ -58,7 +58,7 @@ impl TokenApi {
     }
 
     fn is_admin(&self, hash: &TokenHash) -> bool {
-        let local_token = tokens::find(
+        let local_token = auth::find(
             self.local_tokens
                 .iter()
                 .filter_map(LocalToken::if_uncommitted),

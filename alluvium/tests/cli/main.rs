@@ -1,17 +1,17 @@
 //! End-to-end tests of the command-line interface: command names, exit codes, use of stdout and
 //! stderr, and durability across `SIGKILL`.
 
-mod fleets;
+#[path = "../common/mod.rs"]
+mod common;
 mod memory;
 mod nodes;
-#[path = "../program/mod.rs"]
-mod program;
-mod rows;
+mod simulate;
 mod usage;
+mod write_and_sql;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use program::{RunningNode, alluvium, run, run_with_input};
+use common::{RunningNode, alluvium, run, run_with_input};

@@ -1,11 +1,11 @@
 //! Tests of the HTTP listener over real sockets: access checks, timeouts, connection limits,
 //! responses and shutdown.
 
-mod answers;
 mod bodies;
-mod patience;
-mod plain;
-mod stopping;
+mod fast_path;
+mod responses;
+mod shutdown;
+mod timeouts;
 
 use std::convert::Infallible;
 use std::io;

@@ -10,13 +10,10 @@
 //! local state reflects them. Non-members watch the group's state (`metadata::watch`,
 //! `metadata::delta`).
 
-pub(crate) mod command;
-pub(crate) mod follow;
-mod machine;
-pub(crate) mod news;
-mod recover;
-mod refresh;
-mod state;
+pub(crate) mod delta;
+mod read_barrier;
+mod state_machine;
+pub(crate) mod watch;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
@@ -38,17 +35,19 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use self::command::{Command, CommandResult, MAX_ENTRY_NAME_BYTES, estimated_size, split_columns};
-pub(crate) use self::machine::{MetadataSnapshot, MetadataStateMachine, PublishedState};
-pub use self::recover::{RecoveredMetadata, recover_metadata_offline};
-use self::refresh::ReadBarrier;
-pub(crate) use self::state::{ClusterState, PendingSplit, Placement, missing_columns};
-use crate::group::leadership::LeadershipChecker;
-use crate::group::{self, ApplyResponse, METADATA_GROUP_NAME, Proposal, TypeConfig};
-use crate::log_store::RaftLog;
-use crate::nodes::{NodeInfo, NodeState};
-use crate::peer::failure::is_peer_down;
-use crate::peer::{ConnectionClass, PeerClient};
+use self::read_barrier::ReadBarrier;
+pub(crate) use self::state_machine::{MetadataSnapshot, MetadataStateMachine, PublishedState};
+use crate::node_info::{NodeInfo, NodeState};
+use crate::raft::group::{self, ApplyResponse, METADATA_GROUP_NAME, Proposal, TypeConfig};
+use crate::raft::log_store::RaftLog;
+use crate::raft::read_index::LeadershipChecker;
+pub use crate::recovery::metadata::{RecoveredMetadata, recover_metadata_offline};
+use crate::rpc::transport_error::is_peer_down;
+use crate::rpc::{ConnectionClass, PeerClient};
+use crate::state::command::{
+    Command, CommandResult, MAX_ENTRY_NAME_BYTES, estimated_size, split_columns,
+};
+pub(crate) use crate::state::{ClusterState, PendingSplit, Placement, missing_columns};
 use crate::{Error, Result};
 
 /// Maximum number of commands waiting to be proposed.
@@ -87,8 +86,8 @@ pub(crate) struct ProposeResponse {
 
 /// This node's handle for reading and changing the cluster metadata.
 pub(crate) struct MetadataClient {
-    member: Option<MetadataReplica>,
-    peers: Option<Arc<PeerClient>>,
+    pub(crate) member: Option<MetadataReplica>,
+    pub(crate) peers: Option<Arc<PeerClient>>,
     /// The member that last responded as leader.
     leader: Mutex<Option<CachedLeader>>,
     /// Round-robin position for guessing the leader. Each search resumes where the previous one
@@ -466,7 +465,7 @@ impl MetadataClient {
             .collect())
     }
 
-    fn member(&self) -> Result<&MetadataReplica> {
+    pub(crate) fn member(&self) -> Result<&MetadataReplica> {
         self.member.as_ref().ok_or_else(|| Error::NoMetadataLeader {
             reason: "this node is not a member of the metadata group".to_owned(),
         })
@@ -494,7 +493,7 @@ impl MetadataClient {
     }
 
     /// Records that `node` has responded as leader.
-    fn set_cached_leader(&self, node: NodeId) {
+    pub(crate) fn set_cached_leader(&self, node: NodeId) {
         *self.leader.lock() = Some(CachedLeader {
             node,
             local_view: self.local_view(),
@@ -782,7 +781,7 @@ mod tests {
     fn leader_hint_survives_rpc_encoding() {
         let round_trip = |error: Error| {
             parse_leader_hint(
-                &crate::peer::refusal::decode(&crate::peer::refusal::encode(&error)).unwrap(),
+                &crate::rpc::error_codec::decode(&crate::rpc::error_codec::encode(&error)).unwrap(),
             )
         };
         assert_eq!(

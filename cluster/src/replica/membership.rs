@@ -7,7 +7,7 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::Replica;
 use crate::Error;
-use crate::group::{self, LEADER_LEASE};
+use crate::raft::group::{self, LEADER_LEASE};
 
 /// A leader that no quorum has acknowledged for this long is considered partitioned.
 pub(crate) const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);

@@ -6,12 +6,17 @@
 //! `chunked_write` splits writes that are too large for one, and `membership` reports the group's
 //! leader and members.
 
+mod backpressure;
+pub(crate) mod batching;
+pub(crate) mod chunked_write;
+pub(crate) mod file_transfer;
 mod membership;
-mod memory;
-pub(crate) mod pieces;
-mod queue;
-pub(crate) mod together;
+pub(crate) mod read;
+pub(crate) mod staleness;
+pub(crate) mod state_machine;
 mod write;
+pub(crate) mod write_buffer_manager;
+mod write_queue;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,19 +29,19 @@ use storage::{ReadView, Shard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, RwLock};
 
+use self::backpressure::AppendRejection;
 pub(crate) use self::membership::PARTITION_TIMEOUT;
-use self::memory::AppendRejection;
-use self::queue::WriteQueue;
-use crate::directory::room::DiskSpaceMonitor;
-use crate::files::IncomingTransfers;
-use crate::forward::ReplicaProgress;
-use crate::group::TypeConfig;
-use crate::group::leadership::LeadershipChecker;
+use self::write_queue::WriteQueue;
+use crate::cluster::Clock;
+use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::health::{GroupHealth, Health};
-use crate::log_store::RaftLog;
 use crate::metrics::Metrics;
-use crate::node::Clock;
-use crate::state_machine::{ApplyProgress, ShardStateMachine};
+use crate::raft::group::TypeConfig;
+use crate::raft::log_store::RaftLog;
+use crate::raft::read_index::LeadershipChecker;
+use crate::replica::file_transfer::IncomingTransfers;
+use crate::replica::state_machine::{ApplyProgress, ShardStateMachine};
+use crate::routing::ReplicaProgress;
 use crate::{Error, Result};
 
 /// Log space reserved for maintenance and openraft's internal entries, which writes may not use.

@@ -8,17 +8,19 @@ use std::sync::Arc;
 
 use model::NodeId;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
-use storage::entry::{ApplyOutcome, Entry, ShardWrite};
+use storage::log_entry::{ApplyOutcome, Entry, ShardWrite};
 use storage::wal::record::MAX_PAYLOAD_BYTES;
 use tokio::sync::oneshot;
 
 use super::Replica;
-use super::pieces::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES, encoded_size, split_into_chunks};
-use super::queue::{
+use super::chunked_write::{
+    MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES, encoded_size, split_into_chunks,
+};
+use super::write_queue::{
     CompletionGuard, PendingWrite, ResultReceiver, WritePayload, form_group_when_ready,
 };
-use crate::group::{ApplyResponse, Proposal, TypeConfig};
-use crate::node::ApplyResult;
+use crate::cluster::ApplyResult;
+use crate::raft::group::{ApplyResponse, Proposal, TypeConfig};
 use crate::{Error, Result};
 
 impl Replica {

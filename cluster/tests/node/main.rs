@@ -3,7 +3,7 @@
 
 mod faults;
 mod full_disk;
-mod groups;
+mod group_commit;
 mod memory;
 mod reads;
 mod restart;
@@ -19,8 +19,8 @@ use model::schema::NewColumn;
 use model::{
     ColumnType, Epoch, FieldColumn, PointBatch, SeriesKey, ShardId, TableSchema, Timestamp, Values,
 };
-use storage::disk::{FaultInjectionFileSystem, FileSystem};
-use storage::entry::{RetryWindow, ShardWrite};
+use storage::fs::{FaultInjectionFileSystem, FileSystem};
+use storage::log_entry::{RetryWindow, ShardWrite};
 use storage::{ScanColumn, ScanRequest};
 
 /// Fixed wall-clock time of these tests.

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Instant;
 
-use cluster::peer::ConnectionClass;
+use cluster::rpc::ConnectionClass;
 
 use super::*;
 

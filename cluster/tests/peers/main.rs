@@ -1,11 +1,11 @@
 //! Multi-node tests in one process, with real HTTP/2 over loopback and file systems that can
 //! simulate power loss.
 
-mod damage;
-mod files;
-mod founding;
+mod bootstrap;
+mod corruption;
+mod file_transfer;
 mod leaders;
-mod places;
+mod placement;
 mod recovery;
 mod slow_disk;
 mod splits;
@@ -18,7 +18,8 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use arrow::array::{AsArray, Float64Array, TimestampNanosecondArray};
-use cluster::peer::{PeerSecurity, PeerServer, full_body, serve};
+use cluster::rpc::{PeerSecurity, PeerServer, full_body};
+use cluster::rpc_server::listener;
 use cluster::shard_map::ShardRange;
 use cluster::{ApplyOutcome, Cluster, ClusterOptions, PeerOptions, Roles};
 use futures::{StreamExt, stream};
@@ -29,8 +30,8 @@ use model::{
     ColumnType, FieldColumn, PointBatch, SeriesKey, ShardId, TableSchema, Timestamp, Values,
 };
 use slow_disk::{Gate, ListingThreads, SlowDisk};
-use storage::disk::{FaultInjectionFileSystem, FileSystem};
-use storage::entry::{RetryWindow, ShardWrite};
+use storage::fs::{FaultInjectionFileSystem, FileSystem};
+use storage::log_entry::{RetryWindow, ShardWrite};
 use storage::{ReadView, ScanColumn, ScanRequest};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -308,7 +309,7 @@ impl TestCluster {
                 })
             }
         };
-        tokio::spawn(serve::serve(
+        tokio::spawn(listener::serve(
             listener,
             None,
             authenticator,

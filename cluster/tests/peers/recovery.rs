@@ -10,7 +10,7 @@ pub(super) async fn voter_count(
 ) -> Option<usize> {
     let peers = client.peers().expect("node has peers");
     let status = peers
-        .call(node, cluster::peer::ConnectionClass::Requests, path, "")
+        .call(node, cluster::rpc::ConnectionClass::Requests, path, "")
         .await
         .ok()?;
     let status: serde_json::Value = serde_json::from_slice(&status).ok()?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::ThreadId;
 
-use storage::disk::{Directory, FaultInjectionFileSystem, FileSystem, ReadAt, Segment, WriteFile};
+use storage::fs::{Directory, FaultInjectionFileSystem, FileSystem, ReadAt, Segment, WriteFile};
 
 /// The last thread that listed each directory.
 pub(super) type ListingThreads = Arc<Mutex<HashMap<PathBuf, ThreadId>>>;

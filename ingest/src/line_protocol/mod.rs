@@ -14,23 +14,24 @@
 //! The parser reads no clock, performs no I/O and commits no schema changes. Those are left to the
 //! caller.
 
+mod column_builder;
 #[cfg(test)]
-mod agreement;
-mod bundle;
-mod columns;
-mod general;
+mod conformance_tests;
+mod fast_path;
+#[cfg(test)]
+mod fast_path_tests;
+mod line_error;
+mod multi_body;
 mod numbers;
-#[cfg(test)]
-mod oracle;
+mod parser;
+pub(crate) mod pool;
 mod precision;
-mod refused;
-mod row;
-mod series;
-mod tables;
-mod template;
+mod row_builder;
+mod schema_changes;
+mod series_cache;
+mod table_cache;
 #[cfg(test)]
 mod tests;
-mod wanted;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -39,21 +40,21 @@ use cluster::ShardMap;
 use model::schema::NewColumn;
 use model::{DatabaseSchema, PointBatch, Timestamp};
 
-pub use self::bundle::{AcceptedBody, BodyInput, ParsedBodies};
+pub use self::line_error::{MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
+pub use self::multi_body::{AcceptedBody, BodyInput, ParsedBodies};
 pub use self::precision::Precision;
-pub use self::refused::{MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
 
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
-use crate::instants::TimestampAllocator;
+use crate::timestamps::TimestampAllocator;
 
-use self::columns::RawCell;
-use self::general::{ParsedLine, consumed_lines_note, is_blank, line_end};
-use self::refused::LineError;
-use self::series::SeriesCache;
-use self::tables::TableCache;
-use self::template::Lookahead;
-use self::wanted::SchemaChanges;
+use self::column_builder::RawCell;
+use self::fast_path::Lookahead;
+use self::line_error::LineError;
+use self::parser::{ParsedLine, consumed_lines_note, is_blank, line_end};
+use self::schema_changes::SchemaChanges;
+use self::series_cache::SeriesCache;
+use self::table_cache::TableCache;
 
 /// The UTF-8 byte order mark, which some editors prepend. It is not part of the first line.
 pub(crate) const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();

@@ -9,7 +9,8 @@
 //!
 //! The first attempt for a small body is shared with other bodies. See `coalesce`.
 
-mod bundle;
+mod coalesce;
+mod partition;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,14 +24,14 @@ use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
 use model::{DatabaseId, DatabaseSchema, ErrorKind, ShardId, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
-use self::bundle::CoalescedOutcome;
-pub(crate) use self::bundle::WriteCoalescer;
+use self::coalesce::CoalescedOutcome;
+pub(crate) use self::coalesce::WriteCoalescer;
 use crate::Ingest;
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
 use crate::line_protocol::{LineLimits, ParseOptions, ParsedBody, Precision, RejectedLine};
 use crate::request::WriteRequest;
-use crate::route::{RowFilter, ShardBatches, partition_by_shard};
+use crate::write::partition::{RowFilter, ShardBatches, partition_by_shard};
 
 /// The arrival time of a body.
 #[derive(Clone, Copy, Debug)]

@@ -4,7 +4,7 @@
 // Each test binary uses only some of the helpers.
 #![allow(dead_code)]
 
-pub(crate) mod two;
+pub(crate) mod two_nodes;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};

@@ -1,10 +1,10 @@
 //! Query errors and their positions in the SQL text.
 
-mod engine;
-mod habits;
-mod names;
-pub(crate) mod told;
-mod wording;
+mod from_datafusion;
+mod hints;
+mod influxql_hints;
+mod suggestions;
+pub(crate) mod wire;
 
 use std::time::Duration;
 
@@ -330,9 +330,9 @@ impl Error {
             return self;
         };
         let append_hint =
-            || habits::hint(&message, tokens).map(|hint| format!("{message} ({hint})"));
+            || influxql_hints::hint(&message, tokens).map(|hint| format!("{message} ({hint})"));
         Error::Sql {
-            message: names::table_not_found(&message, catalog)
+            message: suggestions::table_not_found(&message, catalog)
                 .or_else(append_hint)
                 .unwrap_or(message),
             position,

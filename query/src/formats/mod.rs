@@ -6,7 +6,7 @@
 
 mod accept;
 mod binary;
-mod drawn;
+mod pretty;
 mod text;
 
 use std::collections::HashSet;
@@ -123,7 +123,7 @@ impl Format {
             Format::Csv => Box::new(text::CsvEncoder::new(schema)),
             Format::Parquet => Box::new(binary::ParquetEncoder::new(schema)?),
             Format::Arrow => Box::new(binary::ArrowEncoder::new(schema)?),
-            Format::Table => Box::new(drawn::TableEncoder::new(schema)),
+            Format::Table => Box::new(pretty::TableEncoder::new(schema)),
         })
     }
 }

@@ -19,12 +19,14 @@
 //! | `cancellable_window` | Cancellation checks in window functions |
 //! | `identity` | Functions that hide or inspect a value without changing it |
 
+pub(crate) mod call_budget;
+pub(crate) mod cancellable_window;
 pub(crate) mod casts;
-mod matching;
+pub(crate) mod identity;
 pub(crate) mod operators;
 mod percentiles;
+mod regex;
 pub(crate) mod time_bucket;
-pub(crate) mod unchanged;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -45,7 +47,7 @@ use datafusion::logical_expr::{
 
 use self::operators::CONCAT_NAME;
 use crate::error::Error;
-use crate::{corrections, stop, wide_rows};
+use crate::{cancellation, workarounds};
 
 /// Maximum output size of one call on one batch.
 const MAX_OUTPUT_BYTES: u64 = 64 << 20;
@@ -85,8 +87,8 @@ pub(crate) fn register(session: &mut SessionState) {
     casts::register(session);
     operators::register(session);
     percentiles::register(session);
-    wide_rows::calls::register(session);
-    corrections::register(session);
+    call_budget::register(session);
+    workarounds::register(session);
     for name in REMOVED_FUNCTIONS {
         session
             .deregister_udf(name)
@@ -209,7 +211,7 @@ impl LimitedUdf {
     /// Invokes the function on each half of the rows, so that the query can be cancelled in
     /// between.
     fn invoke_in_halves(&self, args: &ScalarFunctionArgs) -> Result<ColumnarValue> {
-        let invoke = |rows| self.invoke_with_args(matching::slice_args(args, rows));
+        let invoke = |rows| self.invoke_with_args(regex::slice_args(args, rows));
         let (half, num_rows) = (args.number_rows / 2, args.number_rows);
         Ok(ColumnarValue::Array(concat(&[
             &invoke(0..half)?.into_array(half)?,
@@ -295,7 +297,7 @@ impl LimitedUdf {
                 }
             }
             (CostModel::RegexReplace, [text, _, replacement, rest @ ..]) => {
-                let is_global = matching::may_be_global(rest.first());
+                let is_global = regex::may_be_global(rest.first());
                 let (texts, replacements) =
                     (value_sizes(text, rows)?, value_sizes(replacement, rows)?);
                 // A backreference takes at least two characters and expands to at most the match.
@@ -536,7 +538,7 @@ impl ScalarUDFImpl for LimitedUdf {
 
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         // Many calls can add up within one batch or during constant folding.
-        stop::check_current()?;
+        cancellation::check_current()?;
         let (cost, limit) = self.estimate_cost(&args)?;
         if cost > limit && self.cost_model == CostModel::WorstCaseQuadratic && args.number_rows > 1
         {
@@ -568,7 +570,7 @@ impl ScalarUDFImpl for LimitedUdf {
         }
         match self.cost_model {
             CostModel::RegexReplace | CostModel::RegexSearch => {
-                matching::invoke_in_chunks(&self.inner, args)
+                regex::invoke_in_chunks(&self.inner, args)
             }
             _ => self.inner.invoke_with_args(args),
         }

@@ -27,7 +27,7 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::AnalyzerRule;
 
 use super::limit_call;
-use crate::expressions::{rewrite_all_exprs, rewrite_node_exprs};
+use crate::expr_util::{rewrite_all_exprs, rewrite_node_exprs};
 
 /// Expression planner and analyzer rule that applies the limits. Literals are limited during SQL
 /// planning, where their types may already grow; operators are limited after type coercion.

@@ -18,12 +18,12 @@ use hyper::body::Frame;
 use model::ShardId;
 use tokio::sync::mpsc;
 
-use crate::answer::{AbortOnDrop, QuerySummary, ResultStream, wait_for_cancellation};
+use crate::batch_limits;
+use crate::context::Lag;
 use crate::engine::Engine;
 use crate::error::Error;
 use crate::formats::Encoder;
-use crate::scope::Lag;
-use crate::wide_rows;
+use crate::result_stream::{AbortOnDrop, QuerySummary, ResultStream, wait_for_cancellation};
 
 /// Results up to this size are buffered, so that their statistics can go into headers. Larger
 /// results are streamed.
@@ -50,7 +50,7 @@ pub(super) async fn small_response(
 ) -> Result<Response, Error> {
     let mut bytes = Vec::new();
     while let Some(batch) = results.next().await {
-        for rows in wide_rows::split_batch(batch?) {
+        for rows in batch_limits::split_batch(batch?) {
             bytes.extend(encoder.encode_batch(&rows)?);
         }
     }
@@ -141,7 +141,7 @@ async fn encode_results(
                 Err(e) => break Chunk::Failed(e),
             },
         };
-        for rows in wide_rows::split_batch(batch) {
+        for rows in batch_limits::split_batch(batch) {
             match encoder.encode_batch(&rows) {
                 Ok(bytes) => buffer.extend(bytes),
                 Err(e) => break 'rows Chunk::Failed(e),

@@ -17,9 +17,9 @@
 //! `IN` lists and `VALUES` are flat and limited only by the statement length. Other lists take
 //! quadratic planning time, and each of their items is a column of a batch.
 
-pub(crate) mod copies;
-mod inlined;
-pub(crate) mod references;
+pub(crate) mod expr_expansion;
+pub(crate) mod name_expansion;
+mod pushdown_expansion;
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -36,7 +36,7 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
 
 use crate::Result;
 use crate::error::Error;
-use crate::run::dialect::AlluviumDialect;
+use crate::sql::dialect::AlluviumDialect;
 
 /// Maximum number of operators of one kind in one expression, including its parenthesized parts.
 const MAX_CHAIN_LEN: usize = 1_000;
@@ -515,7 +515,7 @@ pub(crate) fn check_plan(plan: &LogicalPlan) -> Result<()> {
     })?;
     match nodes > MAX_PLAN_NODES {
         true => Err(too_large("the plan has too many nodes", MAX_PLAN_NODES, "")),
-        false => inlined::check(plan),
+        false => pushdown_expansion::check(plan),
     }
 }
 
@@ -670,7 +670,7 @@ mod tests {
         ] {
             assert!(
                 matches!(
-                    crate::run::plan::parse(&session, &many),
+                    crate::execution::planner::parse(&session, &many),
                     Err(Error::TooLarge { .. })
                 ),
                 "{many}"
@@ -695,7 +695,7 @@ mod tests {
                 .join(" UNION ALL "),
         ] {
             assert!(!is_rejected(&few), "{few}");
-            let parsed = crate::run::plan::parse(&session, &few);
+            let parsed = crate::execution::planner::parse(&session, &few);
             assert!(!matches!(parsed, Err(Error::TooLarge { .. })), "{few}");
         }
     }

@@ -22,9 +22,9 @@
 //! | `cacheability` | checks whether a plan can be reused, and with which literals |
 //! | `bind` | substitutes new literals into a plan |
 
-mod form;
-mod put_in;
-mod repeatable;
+mod bind;
+mod cacheability;
+mod fingerprint;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -39,11 +39,13 @@ use datafusion::physical_plan::{ExecutionPlan, displayable};
 use model::Epoch;
 use parking_lot::Mutex;
 
-use crate::scope::QueryContext;
+use crate::context::QueryContext;
 
-pub(crate) use self::form::{Fingerprint, LiteralValue, LiteralValues, MAX_CACHED_SQL_BYTES};
-use self::put_in::{are_distinguishable, bind_literals};
-use self::repeatable::{are_compared_once, has_small_constants, is_deterministic, is_resettable};
+use self::bind::{are_distinguishable, bind_literals};
+use self::cacheability::{are_compared_once, has_small_constants, is_deterministic, is_resettable};
+pub(crate) use self::fingerprint::{
+    Fingerprint, LiteralValue, LiteralValues, MAX_CACHED_SQL_BYTES,
+};
 
 /// Maximum number of cached plans. A full cache is cleared, which costs one planning pass per
 /// fingerprint.

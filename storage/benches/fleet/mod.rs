@@ -13,10 +13,10 @@ use model::schema::NewColumn;
 use model::{ColumnType, DatabaseId, Epoch, LogIndex, ReplicaId, TableId, TableSchema};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use storage::disk::LocalFileSystem;
+use storage::fs::LocalFileSystem;
 use storage::manifest::FileMeta;
-use storage::parquet_file::{EncodingProfile, FileSpec, ParquetFiles};
 use storage::scan::arrow_schema;
+use storage::sst::{EncodingProfile, FileSpec, ParquetFiles};
 use tempfile::TempDir;
 
 pub(crate) const DEVICES: usize = 10_000;

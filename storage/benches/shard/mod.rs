@@ -14,8 +14,8 @@ use model::{
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
-use storage::disk::LocalFileSystem;
-use storage::entry::RetryWindow;
+use storage::fs::LocalFileSystem;
+use storage::log_entry::RetryWindow;
 use storage::{Entry, ScanColumn, ScanRequest, Shard, ShardOptions, ShardWrite};
 use tempfile::TempDir;
 

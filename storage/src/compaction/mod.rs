@@ -7,8 +7,8 @@
 //! than the retention cutoff are dropped. Outputs are verified and durable before they are
 //! returned, and a failed compaction leaves no files behind.
 
-pub mod plan;
-mod room;
+mod disk_budget;
+pub mod picker;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use arrow::array::AsArray;
 use arrow::datatypes::TimestampNanosecondType;
 use model::{TableSchema, Timestamp};
 
-pub use self::plan::{
+pub use self::disk_budget::CompactionBudget;
+pub use self::picker::{
     CompactionAction, CompactionConstraints, CompactionMode, CompactionPlan, pick_compaction,
 };
-pub use self::room::CompactionBudget;
 use crate::Result;
 use crate::flush::{DayPartitionedWriter, file_schema_for, filter_rows};
+use crate::hash_range::HashRange;
 use crate::manifest::{FileMeta, ManifestEdit};
 use crate::merge;
-use crate::parquet_file::{EncodingProfile, FileSpec, ParquetFiles};
-use crate::range::HashRange;
 use crate::scan::{BatchIter, ScanColumn, ScanRequest, filter_by_hash_range};
+use crate::sst::{EncodingProfile, FileSpec, ParquetFiles};
 
 /// Rows per merged batch: large enough to amortize per-column overhead, small enough to fit in the
 /// CPU cache.
@@ -109,7 +109,7 @@ fn write_outputs(
             merge_into(files, plan, new_file, &[*day], &[*day], bounds, outputs)
         }
         CompactionAction::RewriteLate(separate_days) => {
-            let (own_file_days, shared_file_days) = plan::partition_late_days(
+            let (own_file_days, shared_file_days) = picker::partition_late_days(
                 &count_rows_per_day(files, plan, table, bounds.0)?,
                 separate_days,
             );

@@ -17,7 +17,7 @@
 //! bounds that by sealing it.
 
 mod chunk;
-mod series;
+mod series_index;
 mod sorted;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ use hashbrown::HashMap;
 use model::{Bitmap, ColumnId, PointBatch, TableId, Timestamp};
 
 use self::chunk::{CHUNK_ROWS, COPY_ON_WRITE_ROWS, Chunk, MAX_CHUNKS};
-use self::series::{KeyBlock, SeriesIndex};
+use self::series_index::{KeyBlock, SeriesIndex};
 pub(crate) use self::sorted::SortedRows;
 
 /// Fixed overhead in bytes charged per table.
@@ -76,7 +76,7 @@ impl Memtable {
             (0..batch.series()).map(move |i| (batch.key(i), table))
         });
         self.existing_ids.clear();
-        series::lookup_many(lookups, &mut self.existing_ids);
+        series_index::lookup_many(lookups, &mut self.existing_ids);
         let (tables, mut existing_ids) =
             (Arc::make_mut(&mut self.tables), self.existing_ids.iter());
         for batch in batches {

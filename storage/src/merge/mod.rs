@@ -10,8 +10,8 @@
 //! Every source has the columns of a [`layout`]: `time`, all tags of the table in key order, then
 //! fields. The output has the projected subset.
 
-mod output;
-mod runs;
+mod batch_builder;
+mod series_runs;
 
 use std::sync::Arc;
 
@@ -20,11 +20,11 @@ use arrow::buffer::ScalarBuffer;
 use arrow::datatypes::{SchemaRef, TimestampNanosecondType};
 use model::{ColumnId, TableSchema};
 
-use self::output::MergeBatchBuilder;
-pub(crate) use self::runs::SeriesRuns;
-use crate::batch_bytes::BATCH_BYTES;
-use crate::key_columns::KeyColumns;
+use self::batch_builder::MergeBatchBuilder;
+pub(crate) use self::series_runs::SeriesRuns;
+use crate::batch_size::BATCH_BYTES;
 use crate::scan::{BatchIter, ScanColumn};
+use crate::series_keys::KeyColumns;
 use crate::{Result, scan};
 
 /// Returns the columns that merge sources must have: `time`, all tags in key order, then `fields`.

@@ -9,11 +9,11 @@
 //! Other sources are passed through in key order. For callers that do not need series order,
 //! [`ReadView::scan_by_time`] also avoids merging sources with disjoint time ranges.
 
-mod key_filter;
-mod parts;
-mod sweep;
-pub(crate) mod view;
-mod within;
+mod hash_range_filter;
+pub(crate) mod read_view;
+mod sources;
+mod tag_filter;
+mod time_ranges;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit};
 use arrow::record_batch::RecordBatch;
 use model::{ColumnId, ColumnKind, ColumnType, TableSchema};
 
-pub(crate) use self::key_filter::KeyFilter;
-pub(crate) use self::parts::chain_streams;
-pub use self::sweep::ScanDirection;
-pub use self::view::ReadView;
-pub(crate) use self::within::filter_by_hash_range;
+pub(crate) use self::hash_range_filter::filter_by_hash_range;
+pub use self::read_view::ReadView;
+pub(crate) use self::sources::chain_streams;
+pub(crate) use self::tag_filter::KeyFilter;
+pub use self::time_ranges::ScanDirection;
 use crate::Result;
 
 /// An output column of a scan.

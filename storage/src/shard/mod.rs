@@ -20,10 +20,10 @@
 //! manifest save at a time), `rename_lock` (renaming or deleting a file), `state` (never held
 //! during disk I/O). `row_counts` is combined only with `state`, and is acquired first.
 
-mod anew;
-mod files;
-mod newest;
-mod own_rows;
+mod file_transfer;
+mod last_cache_loader;
+mod rebuild;
+mod row_count;
 mod scrub;
 mod split;
 mod state;
@@ -40,18 +40,18 @@ use model::{
 };
 use parking_lot::Mutex;
 
-pub use self::files::{FileReceiver, FileSender};
-use self::own_rows::RowCountCache;
+pub use self::file_transfer::{FileReceiver, FileSender};
+use self::row_count::RowCountCache;
 pub use self::scrub::Scrubber;
 use self::state::ShardState;
 use crate::compaction::{self, CompactionBudget, CompactionConstraints, CompactionMode};
-use crate::disk::FileSystem;
-use crate::entry::{ApplyOutcome, Entry};
 use crate::flush::{self, FlushTable};
+use crate::fs::FileSystem;
+use crate::log_entry::{ApplyOutcome, Entry};
 use crate::manifest::{FileMeta, Manifest, ManifestEdit};
-use crate::parquet_file::{DROP_GRACE_PERIOD, LOW_SPACE_DROP_GRACE_PERIOD, ParquetFiles};
 use crate::scan::{ReadView, ScanRequest};
 use crate::snapshot::Snapshot;
+use crate::sst::{DROP_GRACE_PERIOD, LOW_SPACE_DROP_GRACE_PERIOD, ParquetFiles};
 use crate::{Error, Result};
 
 /// Rows per batch for flushes and compactions.
@@ -150,7 +150,7 @@ impl Shard {
         // A killed process may have renamed the manifest without syncing the directory. It must be
         // durable before the log is purged based on it.
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))?;
-        files::remove_partial_files(&**fs, dir)?;
+        file_transfer::remove_partial_files(&**fs, dir)?;
         let parquet = ParquetFiles::new(fs.clone(), dir.clone(), options.replica);
         parquet.remove_empty_dirs()?;
         let paths = parquet.list()?;

@@ -9,9 +9,9 @@ use std::path::Path;
 use model::ReplicaId;
 
 use super::Shard;
+use crate::hash_range::{HashRange, SplitChild};
 use crate::manifest::Manifest;
-use crate::parquet_file::ParquetFiles;
-use crate::range::{HashRange, SplitChild};
+use crate::sst::ParquetFiles;
 use crate::{Error, Result};
 
 impl Shard {

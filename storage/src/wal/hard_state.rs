@@ -19,7 +19,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::disk::{FileSystem, Segment};
+use crate::fs::{FileSystem, Segment};
 use crate::{Error, Result};
 
 /// The format version that this binary writes, and the newest it reads.
@@ -254,7 +254,7 @@ mod tests {
     use std::io::ErrorKind;
 
     use super::*;
-    use crate::disk::FaultInjectionFileSystem;
+    use crate::fs::FaultInjectionFileSystem;
 
     const DIR: &str = "log";
 

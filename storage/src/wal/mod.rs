@@ -28,19 +28,19 @@
 //! | `hard_state` | The two-slot hard state file |
 //! | `syncer` | The sync threads shared by all logs on a disk |
 
-mod follow;
 mod hard_state;
 mod index;
-mod log;
+mod inspect;
 mod metrics;
+mod prefix_crc;
 mod reader;
 pub mod record;
+mod record_scanner;
 mod recovery;
 mod segment;
-mod spares;
-mod sums;
-mod survey;
+mod segment_pool;
 mod syncer;
+mod writer;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -50,17 +50,17 @@ use bytes::Bytes;
 use model::{LogIndex, Term};
 
 use crate::Result;
-use crate::disk::{BLOCK_BYTES, FileSystem, MAX_WAITING_BYTES};
+use crate::fs::{BLOCK_BYTES, FileSystem, MAX_WAITING_BYTES};
 
-use log::WalInner;
 use recovery::RecoveredWal;
 use syncer::SyncRequest;
+use writer::WalInner;
 
 pub use hard_state::MAX_HARD_STATE_BYTES;
+pub use inspect::{SegmentReport, WalReport, inspect};
 pub use metrics::WalMetrics;
 pub use reader::WalReader;
 pub use segment::FORMAT;
-pub use survey::{SegmentReport, WalReport, inspect};
 pub use syncer::{SyncCallback, Syncer};
 
 /// A record to append.

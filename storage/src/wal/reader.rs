@@ -13,8 +13,8 @@ use model::LogIndex;
 
 use super::Record;
 use super::index::RecordRun;
-use super::log::WalInner;
 use super::record::{self, RecordError};
+use super::writer::WalInner;
 use crate::{Error, Result};
 
 /// A handle for reading records. Cheap to clone.

@@ -23,15 +23,15 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::follow::{RecordChain, RecordScanner, SegmentRecords, TailScan};
 use super::hard_state::HardStateFile;
 use super::index::{IndexedSegment, WalIndex};
-use super::log::{WalInner, WalTail, write_zeros};
 use super::record;
+use super::record_scanner::{RecordChain, RecordScanner, SegmentRecords, TailScan};
 use super::segment::{self, HEADER_BYTES, LogSegment, ReadFn, SegmentFile, SegmentHeader};
-use super::spares::{self, MAX_POOLED_SEGMENTS, SegmentPool};
+use super::segment_pool::{self, MAX_POOLED_SEGMENTS, SegmentPool};
+use super::writer::{WalInner, WalTail, write_zeros};
 use super::{RecoveryInfo, WalOptions};
-use crate::disk::FileSystem;
+use crate::fs::FileSystem;
 use crate::{Error, Result};
 
 /// An opened WAL and its recovered state.
@@ -170,7 +170,7 @@ impl WalDirListing {
         for path in fs.list(dir).map_err(|e| Error::io("list", dir, e))? {
             if let Some(number) = segment::parse_segment_number(&path) {
                 listing.segments.insert(number, path);
-            } else if let Some(number) = spares::parse_pool_file_number(&path) {
+            } else if let Some(number) = segment_pool::parse_pool_file_number(&path) {
                 listing.pool.last_file_number = listing.pool.last_file_number.max(number);
                 let len = fs
                     .open(&path)

@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use model::LogIndex;
 
 use super::record;
-use crate::disk::{ReadAt, Segment};
+use crate::fs::{ReadAt, Segment};
 use crate::{Error, Result};
 
 /// Size of the segment header in bytes, and thus the offset of the first record.

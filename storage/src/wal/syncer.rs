@@ -24,8 +24,8 @@ use model::LogIndex;
 use parking_lot::{Condvar, Mutex};
 
 use super::SyncReceipt;
-use super::log::WalInner;
 use super::metrics::WalMetrics;
+use super::writer::WalInner;
 use crate::Error;
 
 /// The callback invoked when a sync completes.

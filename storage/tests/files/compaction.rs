@@ -11,9 +11,9 @@ use proptest::prelude::*;
 use storage::HashRange;
 use storage::Result;
 use storage::compaction::{CompactionAction, CompactionMode, compact, pick_compaction};
-use storage::disk::FaultInjectionFileSystem;
+use storage::fs::FaultInjectionFileSystem;
 use storage::manifest::{FileMeta, Manifest, ManifestEdit};
-use storage::parquet_file::{EncodingProfile, ParquetFiles};
+use storage::sst::{EncodingProfile, ParquetFiles};
 
 use crate::support::*;
 

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use model::{LogIndex, ReplicaId, Term};
-use storage::disk::{FaultInjectionFileSystem, LocalFileSystem};
+use storage::fs::{FaultInjectionFileSystem, LocalFileSystem};
 use storage::manifest::{Manifest, ManifestEdit};
-use storage::parquet_file::{ParquetFiles, verify};
+use storage::sst::{ParquetFiles, verify};
 use storage::{Error, Result};
 
 use crate::support::*;

@@ -2,7 +2,7 @@
 //! I/O faults and compaction. Results are compared with a `BTreeMap` of rows.
 
 mod compaction;
-mod damage;
+mod corruption;
 mod faults;
 mod reading;
 mod support;

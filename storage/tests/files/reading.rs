@@ -15,10 +15,10 @@ use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::basic::{ConvertedType, Encoding};
 use parquet::file::metadata::SortingColumn;
 use proptest::prelude::*;
-use storage::disk::{FaultInjectionFileSystem, FileSystem, LocalFileSystem};
+use storage::fs::{FaultInjectionFileSystem, FileSystem, LocalFileSystem};
 use storage::manifest::FileMeta;
-use storage::parquet_file::{EncodingProfile, ParquetFiles, inspect};
 use storage::scan::{ScanColumn, ScanRequest, TagFilter, arrow_schema};
+use storage::sst::{EncodingProfile, ParquetFiles, inspect};
 use storage::{Error, Result, Shard, ShardOptions};
 
 use crate::support::*;
@@ -191,7 +191,7 @@ fn inspect_respects_the_time_unit_of_a_foreign_file() {
 }
 
 fn scan(
-    files: &storage::parquet_file::ParquetFiles,
+    files: &storage::sst::ParquetFiles,
     meta: &FileMeta,
     request: &ScanRequest,
 ) -> Vec<RecordBatch> {

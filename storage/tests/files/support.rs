@@ -18,11 +18,11 @@ use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use storage::Result;
-use storage::disk::{FaultInjectionFileSystem, FileSystem};
 use storage::flush::{FlushTable, flush};
+use storage::fs::{FaultInjectionFileSystem, FileSystem};
 use storage::manifest::FileMeta;
-use storage::parquet_file::{EncodingProfile, FileSpec, ParquetFiles};
 use storage::scan::{BatchIter, ScanRequest, arrow_schema};
+use storage::sst::{EncodingProfile, FileSpec, ParquetFiles};
 
 pub(crate) const DIR: &str = "shard";
 pub(crate) const DAY: i64 = Timestamp::DAY;

@@ -4,11 +4,11 @@
 //! The model is a vector of records. Every synced record must be recovered. A prefix of the
 //! unsynced records may be recovered. Nothing else may be.
 
-mod changes;
-mod damage;
+mod concurrency;
+mod corruption;
 mod faults;
+mod operations;
 mod random;
-mod threads;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use model::{LogIndex, Term};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use storage::Error;
-use storage::disk::{FaultInjectionFileSystem, FileSystem, LocalFileSystem};
+use storage::fs::{FaultInjectionFileSystem, FileSystem, LocalFileSystem};
 use storage::wal::{
     NewRecord, Record, RecoveryInfo, SyncReceipt, Syncer, Wal, WalOptions, inspect,
 };

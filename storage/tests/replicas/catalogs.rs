@@ -8,8 +8,8 @@ use model::{
     Catalog, ColumnType, DatabaseSchema, Epoch, FieldColumn, LogIndex, PointBatch, SeriesKey,
     TableId, TableSchema, Term, Timestamp, Values,
 };
-use storage::disk::FaultInjectionFileSystem;
-use storage::entry::{MAX_ENTRY_BYTES, RetryWindow};
+use storage::fs::FaultInjectionFileSystem;
+use storage::log_entry::{MAX_ENTRY_BYTES, RetryWindow};
 use storage::{Entry, ShardWrite};
 
 use crate::support::{

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use storage::compaction::CompactionMode;
-use storage::disk::FaultInjectionFileSystem;
+use storage::fs::FaultInjectionFileSystem;
 use storage::{Entry, Error, Shard};
 
 use crate::support::*;

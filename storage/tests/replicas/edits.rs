@@ -1,7 +1,7 @@
 //! The effects of log entries on the manifest, and when they become durable.
 
 use model::{LogIndex, TableId, Term};
-use storage::disk::FaultInjectionFileSystem;
+use storage::fs::FaultInjectionFileSystem;
 use storage::{ApplyOutcome, Entry, Error, ScanRequest, Shard, Snapshot};
 
 use crate::support::*;

@@ -1,15 +1,15 @@
 //! Tests with several replicas of one shard that apply the same log, with and without file
 //! transfers between them.
 
-mod adopt;
 mod catalogs;
+mod chunked_write;
 mod compaction;
-mod damage;
+mod corruption;
 mod edits;
-mod newest;
-mod pieces;
+mod last_cache;
 mod random;
 mod receive;
 mod scans;
+mod snapshots;
 mod split;
 mod support;

@@ -14,7 +14,7 @@ use model::{TableId, Timestamp};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use storage::compaction::CompactionMode;
-use storage::disk::FaultInjectionFileSystem;
+use storage::fs::FaultInjectionFileSystem;
 use storage::manifest::{FileMeta, ManifestEdit};
 use storage::shard::CatchUpResult;
 use storage::{ApplyOutcome, Entry, ReadView, Shard, Snapshot};

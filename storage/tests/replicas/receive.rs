@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use model::{ErrorKind as Kind, TableId};
-use storage::disk::FaultInjectionFileSystem;
+use storage::fs::FaultInjectionFileSystem;
 use storage::manifest::FileMeta;
 use storage::{Entry, Error, Shard};
 

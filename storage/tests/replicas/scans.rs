@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use model::TableId;
-use storage::disk::{FaultInjectionFileSystem, FileSystem};
+use storage::fs::{FaultInjectionFileSystem, FileSystem};
 use storage::scan::BatchIter as Batches;
 use storage::{Entry, ScanRequest, Shard, TagFilter};
 

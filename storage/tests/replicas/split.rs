@@ -8,8 +8,8 @@ use std::sync::Arc;
 use model::point::routing_hash_of_tag;
 use model::{Epoch, LogIndex, ReplicaId, ShardId, TableId, Term};
 use storage::compaction::CompactionMode;
-use storage::disk::{FaultInjectionFileSystem, FileSystem};
-use storage::entry::RetryWindow;
+use storage::fs::{FaultInjectionFileSystem, FileSystem};
+use storage::log_entry::RetryWindow;
 use storage::{
     ApplyOutcome, Entry, Error, HashRange, ScanRequest, Shard, ShardOptions, Snapshot, Split,
 };

@@ -14,8 +14,8 @@ use model::{
     Values,
 };
 use storage::compaction::CompactionMode;
-use storage::disk::FaultInjectionFileSystem;
-use storage::entry::{RetryWindow, WriteChunk};
+use storage::fs::FaultInjectionFileSystem;
+use storage::log_entry::{RetryWindow, WriteChunk};
 use storage::manifest::{FileMeta, ManifestEdit};
 use storage::shard::CatchUpResult;
 use storage::{

@@ -1,11 +1,8 @@
 //! `alluvium cluster dev|status|move|split|drain|hand-over|recover`: the local development cluster,
 //! and administration of a running cluster.
 
+mod admin;
 mod dev;
-mod live;
-mod members;
-mod operate;
-mod running;
 
 use clap::{Args, Subcommand};
 
@@ -16,7 +13,7 @@ use clap::{Args, Subcommand};
          from another terminal\n  alluvium cluster status\n  alluvium cluster move 3 storage-2\n  \
          alluvium cluster split 3 --wait\n  alluvium cluster drain storage-3 --wait"
 )]
-pub(super) struct ClusterArgs {
+pub(crate) struct ClusterArgs {
     #[command(subcommand)]
     command: ClusterCommand,
 }
@@ -26,20 +23,20 @@ enum ClusterCommand {
     /// Run a local development cluster, one process per node, until Ctrl-C
     Dev(dev::DevArgs),
     /// Show the status of all nodes and shards
-    Status(operate::StatusArgs),
+    Status(admin::StatusArgs),
     /// Move a shard replica to a node, or transfer leadership to an existing replica
-    Move(operate::MoveArgs),
+    Move(admin::MoveArgs),
     /// Split a shard into two shards that can be placed on different nodes
-    Split(operate::SplitArgs),
+    Split(admin::SplitArgs),
     /// Move all replicas off a node before decommissioning it
-    Drain(operate::DrainArgs),
+    Drain(admin::DrainArgs),
     /// Transfer leadership away from a node before restarting it
-    HandOver(operate::HandOverArgs),
+    HandOver(admin::HandOverArgs),
     /// Recover a shard or the metadata group after permanent loss of quorum (may lose data)
-    Recover(operate::RecoverArgs),
+    Recover(admin::RecoverArgs),
 }
 
-pub(super) fn run(args: ClusterArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: ClusterArgs) -> anyhow::Result<()> {
     // Use a single-threaded runtime: the parent-death signal fires when the thread that spawned a
     // child exits, so nodes must be spawned on the main thread.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -48,12 +45,12 @@ pub(super) fn run(args: ClusterArgs) -> anyhow::Result<()> {
     let result = runtime.block_on(async {
         match args.command {
             ClusterCommand::Dev(args) => dev::run(args).await,
-            ClusterCommand::Status(args) => super::interruptible(operate::status(args)).await,
-            ClusterCommand::Move(args) => super::interruptible(operate::move_shard(args)).await,
-            ClusterCommand::Split(args) => super::interruptible(operate::split(args)).await,
-            ClusterCommand::Drain(args) => super::interruptible(operate::drain(args)).await,
-            ClusterCommand::HandOver(args) => super::interruptible(operate::hand_over(args)).await,
-            ClusterCommand::Recover(args) => super::interruptible(operate::recover(args)).await,
+            ClusterCommand::Status(args) => super::interruptible(admin::status(args)).await,
+            ClusterCommand::Move(args) => super::interruptible(admin::move_shard(args)).await,
+            ClusterCommand::Split(args) => super::interruptible(admin::split(args)).await,
+            ClusterCommand::Drain(args) => super::interruptible(admin::drain(args)).await,
+            ClusterCommand::HandOver(args) => super::interruptible(admin::hand_over(args)).await,
+            ClusterCommand::Recover(args) => super::interruptible(admin::recover(args)).await,
         }
     });
     // Do not wait for a terminal write that may still be blocked.

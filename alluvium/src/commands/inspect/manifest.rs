@@ -6,14 +6,14 @@ use std::sync::Arc;
 use model::Catalog;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
-use storage::disk::{FileSystem, LocalFileSystem};
+use storage::fs::{FileSystem, LocalFileSystem};
 use storage::manifest::{self, FileMeta, Manifest, ManifestLocation};
 
 use super::{PathArgs, format_timestamp};
 use crate::commands::print_line;
-use crate::commands::rows::Column::{Number, Text};
-use crate::commands::rows::{self, OutputFormat, OutputSchema};
 use crate::exit::ExitError;
+use crate::output::format::Column::{Number, Text};
+use crate::output::format::{self, OutputFormat, OutputSchema};
 
 const COLUMNS: OutputSchema = OutputSchema {
     table_columns: &[
@@ -92,7 +92,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
         Vec::new()
     };
     // Defer the print error: reporting corruption takes precedence over a broken pipe.
-    let print_result = rows::print(
+    let print_result = format::print(
         &mut std::io::stdout().lock(),
         OutputFormat::or_default(args.format),
         &COLUMNS,

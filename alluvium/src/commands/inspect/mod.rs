@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
-use super::rows::OutputFormat;
+use crate::output::format::OutputFormat;
 
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  alluvium inspect manifest ./alluvium-data --format json\n  \
     alluvium inspect wal ./alluvium-data/shards/0/wal\n  alluvium inspect parquet FILE.parquet"
 )]
-pub(super) struct InspectArgs {
+pub(crate) struct InspectArgs {
     #[command(subcommand)]
     command: InspectCommand,
 }
@@ -51,7 +51,7 @@ struct PathArgs {
     format: Option<OutputFormat>,
 }
 
-pub(super) fn run(args: &InspectArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: &InspectArgs) -> anyhow::Result<()> {
     match &args.command {
         InspectCommand::Manifest(args) => manifest::run(args),
         InspectCommand::Wal(args) => wal::run(args),

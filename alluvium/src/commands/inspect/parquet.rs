@@ -6,13 +6,13 @@ use std::io::Write;
 
 use anyhow::Context;
 use serde_json::{Value, json};
-use storage::disk::LocalFileSystem;
-use storage::parquet_file::{self, ColumnReport};
+use storage::fs::LocalFileSystem;
+use storage::sst::{self, ColumnReport};
 
 use super::{PathArgs, format_timestamp};
-use crate::commands::rows::Column::{Number, Text};
-use crate::commands::rows::{self, OutputFormat, OutputSchema};
-use crate::print::format_thousands;
+use crate::output::format::Column::{Number, Text};
+use crate::output::format::{self, OutputFormat, OutputSchema};
+use crate::output::table::format_thousands;
 
 const COLUMNS: OutputSchema = OutputSchema {
     table_columns: &[
@@ -37,7 +37,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
         "{0} is a directory; run 'alluvium inspect manifest {0}' to list its files",
         args.path.display()
     );
-    let file = parquet_file::inspect(&LocalFileSystem, &path)?;
+    let file = sst::inspect(&LocalFileSystem, &path)?;
     let columns: Vec<Value> = file.columns.iter().map(column_row).collect();
     let mut out = std::io::stdout();
     match OutputFormat::or_default(args.format) {
@@ -53,7 +53,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
             writeln!(out, "{}", serde_json::to_string_pretty(&summary)?)?;
         }
         format => {
-            rows::print(&mut out, format, &COLUMNS, &columns)?;
+            format::print(&mut out, format, &COLUMNS, &columns)?;
             // Print the summary below a table. For machine-readable formats it goes to stderr.
             let mut out: Box<dyn Write> = if format == OutputFormat::Table {
                 Box::new(out)

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::{Value, json};
-use storage::disk::LocalFileSystem;
+use storage::fs::LocalFileSystem;
 use storage::wal::{self, WalReport};
 
 use crate::commands::doctor::list_wal_dirs;
 use crate::commands::print_line;
-use crate::commands::rows::Column::{Number, Text};
-use crate::commands::rows::{self, OutputFormat, OutputSchema};
 use crate::exit::ExitError;
+use crate::output::format::Column::{Number, Text};
+use crate::output::format::{self, OutputFormat, OutputSchema};
 
 const COLUMNS: OutputSchema = OutputSchema {
     table_columns: &[
@@ -85,7 +85,7 @@ pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
         args.path.display()
     );
     // Defer the print error: reporting corruption takes precedence over a broken pipe.
-    let print_result = rows::print(
+    let print_result = format::print(
         &mut std::io::stdout().lock(),
         OutputFormat::or_default(args.format),
         &COLUMNS,

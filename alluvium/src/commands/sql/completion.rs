@@ -12,7 +12,7 @@ use arrow::compute::cast;
 use arrow::datatypes::DataType;
 use reedline::{Completer, CompletionResult, Span, Suggestion};
 
-use super::ask::fetch_rows;
+use super::execute::fetch_rows;
 use crate::client::Client;
 
 const KEYWORDS: [&str; 58] = [

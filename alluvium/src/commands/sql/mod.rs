@@ -1,10 +1,10 @@
 //! `alluvium sql`: runs a single query, a script from stdin, or the interactive shell.
 
-mod ask;
 mod completion;
+mod execute;
 mod shell;
-mod statement;
-mod typed_ahead;
+mod splitter;
+mod type_ahead;
 
 use std::io::{IsTerminal, Read, Write};
 
@@ -12,11 +12,11 @@ use clap::Args;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-pub(super) use self::ask::{DisplayOptions, execute_and_print};
-use super::rows::OutputFormat;
+pub(super) use self::execute::{DisplayOptions, execute_and_print};
 use crate::client::{Client, ServerArgs};
 use crate::config::HumanDuration;
 use crate::exit::ExitError;
+use crate::output::format::OutputFormat;
 
 #[derive(Args, Debug)]
 #[command(
@@ -25,7 +25,7 @@ use crate::exit::ExitError;
          open the interactive shell; type \\? for help\n  alluvium sql < report.sql    run a \
          script"
 )]
-pub(super) struct SqlArgs {
+pub(crate) struct SqlArgs {
     /// SQL to run; if omitted, opens the interactive shell, or reads standard input if it is not a
     /// terminal
     query: Option<String>,
@@ -47,7 +47,7 @@ pub(super) struct SqlArgs {
     server: ServerArgs,
 }
 
-pub(super) fn run(args: SqlArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
     let is_terminal = std::io::stdout().is_terminal();
     let format = OutputFormat::or_default(args.format);
     let mut client = Client::new(&args.server)?;
@@ -69,7 +69,7 @@ pub(super) fn run(args: SqlArgs) -> anyhow::Result<()> {
         format,
         expanded: false,
     };
-    let statements = statement::split(script.strip_prefix('\u{feff}').unwrap_or(&script));
+    let statements = splitter::split(script.strip_prefix('\u{feff}').unwrap_or(&script));
     if statements.is_empty() {
         return Err(ExitError::Usage(
             "no query given; pass one as an argument, such as 'SELECT 1'".to_owned(),

@@ -21,10 +21,10 @@ use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::ask::{DisplayOptions, execute_and_print, fetch_rows};
 use super::completion::{CatalogNames, SqlCompleter, refresh_names};
-use super::typed_ahead::TypeAheadGuard;
-use super::{OutputFormat, statement};
+use super::execute::{DisplayOptions, execute_and_print, fetch_rows};
+use super::type_ahead::TypeAheadGuard;
+use super::{OutputFormat, splitter};
 use crate::client::Client;
 use crate::exit::ExitError;
 
@@ -147,7 +147,7 @@ fn restore_terminal_on_sigterm(runtime: &Runtime) -> std::io::Result<()> {
 impl Shell<'_> {
     /// Executes all commands and statements in `input`. Stops at the first error.
     fn execute_input(&mut self, input: &str) -> anyhow::Result<ShellAction> {
-        for part in statement::split_shell_input(input) {
+        for part in splitter::split_shell_input(input) {
             if let ShellAction::Quit = self.execute(part)? {
                 return Ok(ShellAction::Quit);
             }
@@ -166,7 +166,7 @@ impl Shell<'_> {
         }
         let runtime = self.runtime;
         runtime.block_on(cancellable(async {
-            for sql in statement::split(line) {
+            for sql in splitter::split(line) {
                 // Ctrl-C cancels the whole line, and may have arrived while the previous result was
                 // printed.
                 tokio::task::yield_now().await;
@@ -449,9 +449,9 @@ impl Validator for EndsWithSemicolon {
         let is_terminated = |last_part: &str| {
             last_part.starts_with('\\')
                 || matches!(last_part, "quit" | "exit" | "help")
-                || statement::is_complete(last_part)
+                || splitter::is_complete(last_part)
         };
-        let is_complete = statement::split_shell_input(line)
+        let is_complete = splitter::split_shell_input(line)
             .pop()
             .is_none_or(is_terminated);
         if is_complete {

@@ -8,7 +8,7 @@
 //! stored. Slow input, such as from `tail -f`, is sent within one second. Ctrl-C or SIGTERM exits
 //! immediately and reports the lines that were read but not sent.
 
-mod lines;
+mod batcher;
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -24,11 +24,11 @@ use http::{Method, StatusCode};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 
-use self::lines::{Batch, LineBatcher};
+use self::batcher::{Batch, LineBatcher};
 use crate::client::{self, Client, ErrorResponse, ServerArgs};
 use crate::config::HumanDuration;
 use crate::exit::ExitError;
-use crate::print::{escape_control_chars, format_thousands};
+use crate::output::table::{escape_control_chars, format_thousands};
 
 #[derive(Args, Debug)]
 #[command(
@@ -36,7 +36,7 @@ use crate::print::{escape_control_chars, format_thousands};
     zstdcat points.lp.zst | alluvium write --db home --precision s\n  \
     alluvium simulate --points 1000 --out - | alluvium write"
 )]
-pub(super) struct WriteArgs {
+pub(crate) struct WriteArgs {
     /// Line protocol files, optionally gzip-compressed; reads standard input if omitted or -
     files: Vec<PathBuf>,
 
@@ -98,7 +98,7 @@ impl WriteCounts {
     }
 }
 
-pub(super) async fn run(args: WriteArgs) -> anyhow::Result<()> {
+pub(crate) async fn run(args: WriteArgs) -> anyhow::Result<()> {
     let mut counts = WriteCounts::default();
     let started = Instant::now();
     let result = super::interruptible(send_all(&args, &mut counts)).await;

@@ -14,11 +14,11 @@ use model::point::KeyTags;
 use model::{ColumnKind, ColumnType, FieldColumn, Values};
 
 use super::SortedRows;
-use super::picked::RowSelection;
+use super::selection::RowSelection;
 use crate::Result;
-use crate::batch_bytes::rows_per_batch;
+use crate::batch_size::rows_per_batch;
 use crate::memtable::chunk::RowAddress;
-use crate::memtable::series;
+use crate::memtable::series_index;
 use crate::scan::{BatchIter, ScanColumn, ScanRequest, projected_schema};
 
 impl SortedRows {
@@ -161,7 +161,7 @@ impl SortedBatchIter {
             .collect();
         for &(series, _) in &self.sorted.runs[runs] {
             let (mut tags, mut next) = (
-                KeyTags::new(series::key(&self.sorted.table.keys, series)),
+                KeyTags::new(series_index::key(&self.sorted.table.keys, series)),
                 0,
             );
             for (column, &position) in columns.iter_mut().zip(&self.tags) {

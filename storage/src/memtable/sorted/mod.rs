@@ -7,14 +7,14 @@
 //! of each series is found without sorting, by searching the most recent chunks.
 
 mod batches;
-mod newest;
-mod picked;
+mod last_row;
+mod selection;
 
 use std::sync::Arc;
 
 use super::TableRows;
 use super::chunk::{Chunk, RowAddress};
-use super::series;
+use super::series_index;
 use crate::scan::{KeyFilter, ScanRequest};
 
 /// Up to this many series are found by comparing series ids row by row, which is much cheaper than
@@ -50,7 +50,7 @@ impl TableRows {
         let filter = KeyFilter::new(request);
         (!filter.is_empty()).then(|| {
             (0..self.series)
-                .map(|i| filter.matches(series::key(&self.keys, i as u32)))
+                .map(|i| filter.matches(series_index::key(&self.keys, i as u32)))
                 .collect()
         })
     }
@@ -65,7 +65,9 @@ impl TableRows {
             .filter(|(_, selected)| **selected)
             .map(|(series, _)| series)
             .collect();
-        few.sort_unstable_by(|a, b| series::key(&self.keys, *a).cmp(series::key(&self.keys, *b)));
+        few.sort_unstable_by(|a, b| {
+            series_index::key(&self.keys, *a).cmp(series_index::key(&self.keys, *b))
+        });
         Some(few)
     }
 
@@ -192,22 +194,23 @@ impl TableRows {
         let mut common_prefix: Option<&[u8]> = None;
         let mut entries: Vec<(u64, u32)> = with_rows.map(|s| (0, s)).collect();
         for &(_, s) in &entries {
-            let key = series::key(&self.keys, s);
+            let key = series_index::key(&self.keys, s);
             let so_far = common_prefix.unwrap_or(key);
             let same = so_far.iter().zip(key).take_while(|(a, b)| a == b).count();
             common_prefix = Some(&so_far[..same]);
         }
         let skip = common_prefix.map_or(0, <[u8]>::len);
         for (prefix, s) in &mut entries {
-            let rest = &series::key(&self.keys, *s)[skip..];
+            let rest = &series_index::key(&self.keys, *s)[skip..];
             let mut bytes = [0; 8];
             let n = rest.len().min(8);
             bytes[..n].copy_from_slice(&rest[..n]);
             *prefix = u64::from_be_bytes(bytes);
         }
         entries.sort_unstable_by(|a, b| {
-            a.0.cmp(&b.0)
-                .then_with(|| series::key(&self.keys, a.1).cmp(series::key(&self.keys, b.1)))
+            a.0.cmp(&b.0).then_with(|| {
+                series_index::key(&self.keys, a.1).cmp(series_index::key(&self.keys, b.1))
+            })
         });
         entries.into_iter().map(|(_, s)| s).collect()
     }
@@ -277,8 +280,8 @@ impl SortedRows {
     pub(crate) fn key_range(&self) -> Option<(&[u8], &[u8])> {
         let (first, last) = (self.runs.first()?, self.runs.last()?);
         Some((
-            series::key(&self.table.keys, first.0),
-            series::key(&self.table.keys, last.0),
+            series_index::key(&self.table.keys, first.0),
+            series_index::key(&self.table.keys, last.0),
         ))
     }
 

@@ -5,9 +5,9 @@
 //! is *behind* from that edit on. Reads keep using the old files and sealed memtables until every
 //! file in the manifest is present.
 
-mod edits;
-mod newest;
-mod pieces;
+mod chunked_write;
+mod last_cache;
+mod manifest_edits;
 mod split;
 #[cfg(test)]
 mod tests;
@@ -21,17 +21,17 @@ use model::{
     DatabaseId, DecodeError, Epoch, LogIndex, PointBatch, ShardId, TableId, Term, Timestamp,
 };
 
-use self::newest::PendingFlush;
+use self::last_cache::PendingFlush;
 use super::ShardStats;
-use crate::entry::{ApplyOutcome, RetryWindow, ShardWrite, WriteChunk};
-use crate::last_rows::{LastCache, TableLastCache};
+use crate::hash_range::{HashRange, Split, SplitChild};
+use crate::idempotency::{IdempotencySnapshot, IdempotencyTable};
+use crate::last_cache::{LastCache, TableLastCache};
+use crate::log_entry::{ApplyOutcome, RetryWindow, ShardWrite, WriteChunk};
 use crate::manifest::{FileMeta, Manifest, ManifestEdit};
 use crate::memtable::{Memtable, MemtableSnapshot};
-use crate::parquet_file::{FilePurger, ParquetFiles};
-use crate::range::{HashRange, Split, SplitChild};
-use crate::retries::{IdempotencySnapshot, IdempotencyTable};
 use crate::scan::ReadView;
-use crate::scan::view::{LiveFiles, MemtableView};
+use crate::scan::read_view::{LiveFiles, MemtableView};
+use crate::sst::{FilePurger, ParquetFiles};
 
 /// Time for which orphan files are retained after the log is replayed. A leader that was notified
 /// that this replica has a file references it within minutes, or checks again.

@@ -2,11 +2,11 @@ use std::path::PathBuf;
 
 use model::{ReplicaId, SeriesKey, TableSchema};
 
-use super::newest::MAX_STALE_LOADS;
+use super::last_cache::MAX_STALE_LOADS;
 use super::*;
-use crate::disk::FaultInjectionFileSystem;
+use crate::fs::FaultInjectionFileSystem;
 use crate::manifest::tests::file;
-use crate::parquet_file::DROP_GRACE_PERIOD;
+use crate::sst::DROP_GRACE_PERIOD;
 
 const TABLE: TableId = TableId(1);
 

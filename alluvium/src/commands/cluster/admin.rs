@@ -1,0 +1,812 @@
+//! `alluvium cluster status|move|split|drain|hand-over|recover`: administration of a running
+//! cluster through any of its nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use cluster::{RecoveredMetadata, ShardRecoveryReport};
+use http::Method;
+use indicatif::{ProgressBar, ProgressStyle};
+use model::Timestamp;
+use serde_json::{Value, json};
+use storage::fs::LocalFileSystem;
+
+use crate::client::{self, Client, ServerArgs, read_body};
+use crate::config::HumanDuration;
+use crate::exit::ExitError;
+use crate::operate::{ClusterStatus, NodeStatus, ShardStatus};
+use crate::output::format::Column::{Number, Text};
+use crate::output::format::{self, OutputFormat, OutputSchema};
+use crate::output::table::escape_control_chars;
+
+/// Extra time to wait for the response to a leadership transfer, beyond the requested timeout.
+const TRANSFER_TIMEOUT_GRACE: Duration = Duration::from_secs(5);
+/// Interval between status polls while waiting for a drain or split.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of consecutive polls that must show the node as active before a drain counts as
+/// cancelled. The polled node may learn of the drain with a delay.
+const POLLS_TO_CONFIRM_CANCEL: u32 = 10;
+
+/// Connection options for cluster administration.
+#[derive(Args, Debug)]
+struct AdminConnectionArgs {
+    /// URL of any node in the cluster
+    #[arg(
+        long,
+        env = "ALLUVIUM_URL",
+        value_name = "URL",
+        default_value = "http://127.0.0.1:2558"
+    )]
+    url: String,
+
+    /// Admin token, if the cluster requires one
+    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = client::parse_token)]
+    token: Option<String>,
+
+    /// CA certificates for verifying an HTTPS server, in PEM format [default: system trust store]
+    #[arg(long, env = "ALLUVIUM_CA_FILE", value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+}
+
+impl AdminConnectionArgs {
+    fn into_client(self) -> Result<Client, client::Error> {
+        Client::new(&ServerArgs {
+            url: self.url,
+            db: String::new(),
+            token: self.token,
+            ca_file: self.ca_file,
+        })
+    }
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  alluvium cluster status\n  alluvium cluster status --format json --url \
+         http://storage-1:2558"
+)]
+pub(super) struct StatusArgs {
+    /// Output format: table, json and jsonl list nodes and shards; csv, parquet and arrow list only
+    /// nodes [default: table on a terminal, otherwise csv]
+    #[arg(long, value_name = "FORMAT", hide_possible_values = true)]
+    format: Option<OutputFormat>,
+
+    #[command(flatten)]
+    server: AdminConnectionArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  alluvium cluster move 3 storage-4                     move the leader's \
+         replica to storage-4\n  alluvium cluster move 3 storage-4 --from storage-2    move the \
+         replica on storage-2 instead\n  alluvium cluster move 3 storage-2                     \
+         make an existing replica the leader"
+)]
+pub(super) struct MoveArgs {
+    /// Shard ID
+    shard: u32,
+
+    /// Destination node
+    node: String,
+
+    /// Source node [default: the shard's leader]
+    #[arg(long, value_name = "NODE")]
+    from: Option<String>,
+
+    #[command(flatten)]
+    server: AdminConnectionArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  alluvium cluster split 3 --wait                      split at the midpoint \
+         of the hash range\n  alluvium cluster split 3 --at 6148914691236517205    hashes from \
+         this value up go to the new shard"
+)]
+pub(super) struct SplitArgs {
+    /// Shard ID
+    shard: u32,
+
+    /// First routing hash of the new shard [default: midpoint of the shard's hash range]
+    #[arg(long, value_name = "HASH")]
+    at: Option<u64>,
+
+    /// Wait until the split has completed
+    #[arg(long)]
+    wait: bool,
+
+    #[command(flatten)]
+    server: AdminConnectionArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  alluvium cluster drain storage-3 --wait\n  alluvium cluster drain \
+         storage-3 --stop    cancel the drain"
+)]
+pub(super) struct DrainArgs {
+    /// Node to drain
+    node: String,
+
+    /// Wait until the node has no replicas left
+    #[arg(long)]
+    wait: bool,
+
+    /// Cancel the drain and return the node to service
+    #[arg(long, conflicts_with = "wait")]
+    stop: bool,
+
+    #[command(flatten)]
+    server: AdminConnectionArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(mut_arg("url", |url| url.help("URL of the node to transfer leadership away from")))]
+#[command(
+    after_help = "Examples:\n  alluvium cluster hand-over --timeout 60s    acts on the node at --url; use \
+         as a Kubernetes preStop hook"
+)]
+pub(super) struct HandOverArgs {
+    /// Maximum time to wait; shards that the node still leads after that elect a new leader once it
+    /// stops
+    #[arg(long, value_name = "DURATION", default_value = "30s")]
+    timeout: HumanDuration,
+
+    #[command(flatten)]
+    server: AdminConnectionArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  alluvium cluster recover --accept-loss 3\n  alluvium cluster recover \
+         --accept-loss metadata --url http://storage-3:2558\n  alluvium cluster recover \
+         --accept-loss metadata --data-dir ./alluvium-data\n\nIf the metadata group has lost its \
+         quorum (for example, two of three storage nodes are dead), recover it first, then the \
+         shards. Use --data-dir if the surviving node cannot start without the dead ones.\n\nThe \
+         surviving replica with the longest log becomes the only voter and is then re-replicated. \
+         If no replica survives, the shard restarts empty. The dead nodes are removed permanently \
+         and are rejected if they return. Never restart them with their old disks."
+)]
+pub(super) struct RecoverArgs {
+    /// Shard ID, or 'metadata' for the metadata group, which must have a quorum before shards can
+    /// be recovered
+    #[arg(value_name = "SHARD|metadata")]
+    lost: RecoveryTarget,
+
+    /// Confirm that the dead nodes will never return, and that data stored only on them is lost
+    #[arg(long, required = true)]
+    accept_loss: bool,
+
+    /// Recover the metadata offline in the data directory of a stopped node. The node restarts as
+    /// the only voter; all other metadata voters are removed without being contacted
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+
+    #[command(flatten)]
+    server: AdminConnectionArgs,
+}
+
+/// Raft group that has lost its quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RecoveryTarget {
+    Metadata,
+    Shard(u32),
+}
+
+impl FromStr for RecoveryTarget {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<RecoveryTarget, String> {
+        match text {
+            "metadata" => Ok(RecoveryTarget::Metadata),
+            shard => shard
+                .parse()
+                .map(RecoveryTarget::Shard)
+                .map_err(|_| "expected a shard ID or 'metadata'".to_owned()),
+        }
+    }
+}
+
+async fn fetch_status(client: &Client) -> anyhow::Result<ClusterStatus> {
+    let text = read_body(
+        client
+            .send(Method::GET, "/cluster/v1/status", &[], &[], "")
+            .await?,
+    )
+    .await?;
+    Ok(serde_json::from_slice(&text)?)
+}
+
+async fn post(client: &Client, path: &str, body: serde_json::Value) -> anyhow::Result<Bytes> {
+    let headers = [("content-type", "application/json")];
+    Ok(read_body(
+        client
+            .send(Method::POST, path, &[], &headers, body.to_string())
+            .await?,
+    )
+    .await?)
+}
+
+pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
+    let format = OutputFormat::or_default(args.format);
+    let status = fetch_status(&args.server.into_client()?).await?;
+    let (nodes, shards) = (node_rows(&status), shard_rows(&status));
+    let mut out = std::io::stdout();
+    if format == OutputFormat::Json {
+        let all = json!({"cluster": status.cluster, "nodes": nodes, "shards": shards, "metadata_voters": status.metadata_voters, "undecided": status.metadata_error});
+        writeln!(out, "{}", serde_json::to_string_pretty(&all)?)?;
+    } else {
+        format::print(&mut out, format, &NODE_COLUMNS, &nodes)?;
+        if matches!(format, OutputFormat::Table | OutputFormat::Jsonl) {
+            format::print(&mut out, format, &SHARD_COLUMNS, &shards)?;
+        } else {
+            // These formats hold a single table, so report unhealthy shards on stderr.
+            for shard in shards.iter().filter(|shard| shard["state"] != "fine") {
+                let state = shard["state"].as_str().unwrap_or_default();
+                writeln!(
+                    std::io::stderr(),
+                    "shard {}: {}",
+                    shard["shard"],
+                    escape_control_chars(state)
+                )?;
+            }
+        }
+    }
+    match describe_problems(&status) {
+        None => Ok(()),
+        Some(reason) => Err(ExitError::Failed(reason).into()),
+    }
+}
+
+/// Describes the cluster's problems and their remedies. Returns `None` if the cluster is healthy.
+fn describe_problems(status: &ClusterStatus) -> Option<String> {
+    let (unavailable, others): (Vec<_>, Vec<_>) = status
+        .shards
+        .iter()
+        .partition(|s| status.unavailable_reason(s).is_some());
+    let degraded = others.iter().filter(|s| s.stopped.is_some()).count();
+    let total = status.shards.len();
+    let is_only_stalled = |s: &&ShardStatus| {
+        status
+            .unavailable_reason(&ShardStatus {
+                stalled: BTreeMap::new(),
+                ..(*s).clone()
+            })
+            .is_none()
+    };
+    let and_reads = if unavailable.iter().all(is_only_stalled) {
+        ""
+    } else {
+        " and reads"
+    };
+    let unavailable = (!unavailable.is_empty()).then(|| {
+        format!(
+            "{} of {total} shards are unavailable for writes{and_reads}",
+            unavailable.len()
+        )
+    });
+    let degraded = (degraded > 0).then(|| {
+        format!(
+            "{degraded} of {total} shards have a stopped replica and may lose quorum if another \
+             node fails. Stop the affected node, remove shards/SHARD from its data directory and \
+             restart it; the replica is then rebuilt from the others"
+        )
+    });
+    let stalled: BTreeSet<&str> = status
+        .shards
+        .iter()
+        .flat_map(|s| s.stalled.keys())
+        .map(String::as_str)
+        .collect();
+    let stalled = (!stalled.is_empty()).then(|| {
+        format!(
+            "writes are stalled on {}: free up space there before stopping another node, or move \
+             shards away with 'alluvium cluster move'",
+            Vec::from_iter(stalled).join(" ")
+        )
+    });
+    let metadata_problem = status.metadata_error.as_ref().map(|reason| {
+        format!(
+            "metadata changes (tables, columns, databases, tokens, shard moves) are unavailable: \
+             {reason}. Start the unresponsive storage nodes; if they are permanently lost, run: \
+             alluvium cluster recover --accept-loss metadata"
+        )
+    });
+    let problems: Vec<String> = unavailable
+        .into_iter()
+        .chain(degraded)
+        .chain(stalled)
+        .chain(metadata_problem)
+        .collect();
+    (!problems.is_empty()).then(|| problems.join("\n"))
+}
+
+const NODE_COLUMNS: OutputSchema = OutputSchema {
+    table_columns: &[
+        Text("node"),
+        Text("roles"),
+        Text("state"),
+        Number("leads"),
+        Number("holds"),
+        Text("http"),
+        Text("rpc"),
+        Text("version"),
+    ],
+    hide_first: &["rpc", "version", "http"],
+    extra_columns: &[Text("id"), Number("incarnation")],
+};
+const SHARD_COLUMNS: OutputSchema = OutputSchema {
+    table_columns: &[
+        Number("shard"),
+        Text("leader"),
+        Text("replicas"),
+        Number("term"),
+        Number("applied"),
+        Number("rows_in_memory"),
+        Text("state"),
+    ],
+    hide_first: &["rows_in_memory", "term", "applied"],
+    extra_columns: &[Text("placed"), Number("wal_bytes")],
+};
+
+fn node_rows(status: &ClusterStatus) -> Vec<Value> {
+    let state_label = |node: &NodeStatus| match (node.state.as_str(), node.is_responsive) {
+        ("gone", _) => "gone".to_owned(),
+        ("active", true) => "ready".to_owned(),
+        (state, true) => state.to_owned(),
+        (_, false) => "does not answer".to_owned(),
+    };
+    let row = |n: &NodeStatus| {
+        let leads = status
+            .shards
+            .iter()
+            .filter(|s| s.leader.as_deref() == Some(&n.name))
+            .count();
+        let holds = status
+            .shards
+            .iter()
+            .filter(|s| s.replicas.contains(&n.name))
+            .count();
+        let stores_shards = n.is_storage() || leads + holds > 0;
+        json!({
+            "node": n.name, "roles": n.roles, "state": state_label(n), "leads": stores_shards.then_some(leads), "holds": stores_shards.then_some(holds),
+            "http": n.http, "rpc": n.rpc, "version": n.version, "id": n.id, "incarnation": n.incarnation,
+        })
+    };
+    // Hide dead nodes whose name was reused by a node that rejoined with an empty disk.
+    let is_replaced = |n: &&NodeStatus| {
+        n.state == "gone"
+            && status
+                .nodes
+                .iter()
+                .any(|other| other.name == n.name && other.state != "gone")
+    };
+    status
+        .nodes
+        .iter()
+        .filter(|n| !is_replaced(n))
+        .map(row)
+        .collect()
+}
+
+fn shard_rows(status: &ClusterStatus) -> Vec<Value> {
+    let row = |s: &ShardStatus| {
+        let mut placement = s.placement.clone();
+        placement.sort();
+        let mut replicas = s.replicas.clone();
+        replicas.sort();
+        let state = match (status.unavailable_reason(s), &s.stopped, &s.leader) {
+            (Some(problem), ..) => problem,
+            (None, Some(reason), _) => format!("replica stopped: {reason}"),
+            (None, None, _) if let Some(stalls) = s.describe_stalls() => {
+                format!("replica stalled: {stalls}")
+            }
+            (None, None, Some(leader)) if placement != replicas || !placement.contains(leader) => {
+                format!("moving to {}", s.placement.join(" "))
+            }
+            (None, None, _) => "fine".to_owned(),
+        };
+        json!({
+            "shard": s.shard, "leader": s.leader, "replicas": replicas.join(" "), "term": s.term, "applied": s.applied,
+            "rows_in_memory": s.rows_in_memory, "state": state, "placed": s.placement.join(" "), "wal_bytes": s.wal_bytes,
+        })
+    };
+    status.shards.iter().map(row).collect()
+}
+
+pub(super) async fn move_shard(args: MoveArgs) -> anyhow::Result<()> {
+    #[derive(serde::Deserialize)]
+    struct MoveResponse {
+        /// Older servers omit this field.
+        #[serde(default)]
+        leads_already: bool,
+    }
+    let MoveArgs {
+        shard,
+        node,
+        from,
+        server,
+    } = args;
+    let client = server.into_client()?;
+    let request = serde_json::json!({"shard": shard, "to": node, "from": from});
+    let MoveResponse { leads_already } =
+        serde_json::from_slice(&post(&client, "/cluster/v1/move", request).await?)?;
+    let message = match leads_already {
+        true => format!("{node} is already the leader of shard {shard}"),
+        false => {
+            format!("moving shard {shard} to {node}; run 'alluvium cluster status' to see progress")
+        }
+    };
+    Ok(writeln!(std::io::stderr(), "{message}")?)
+}
+
+pub(super) async fn split(args: SplitArgs) -> anyhow::Result<()> {
+    #[derive(serde::Deserialize)]
+    struct SplitResponse {
+        new_shard: u32,
+    }
+    let client = args.server.into_client()?;
+    let mut err = std::io::stderr();
+    let request = serde_json::json!({"shard": args.shard, "at": args.at.map(|at| at.to_string())});
+    let SplitResponse { new_shard } =
+        serde_json::from_slice(&post(&client, "/cluster/v1/split", request).await?)?;
+    if !args.wait {
+        return Ok(writeln!(
+            err,
+            "splitting shard {} (new shard: {new_shard}); run 'alluvium cluster status' to see \
+             progress",
+            args.shard
+        )?);
+    }
+    let bar = ProgressBar::new_spinner().with_message(format!(
+        "splitting shard {} (new shard: {new_shard})",
+        args.shard
+    ));
+    bar.enable_steady_tick(POLL_INTERVAL / 4);
+    while !fetch_status(&client)
+        .await?
+        .shards
+        .iter()
+        .any(|s| s.shard == new_shard && s.leader.is_some())
+    {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    bar.finish_and_clear();
+    Ok(writeln!(
+        err,
+        "shard {} was split (new shard: {new_shard})",
+        args.shard
+    )?)
+}
+
+pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
+    let client = args.server.into_client()?;
+    let mut err = std::io::stderr();
+    post(
+        &client,
+        "/cluster/v1/drain",
+        serde_json::json!({"node": args.node, "stop": args.stop}),
+    )
+    .await?;
+    if args.stop {
+        return Ok(writeln!(
+            err,
+            "drain cancelled; {} is active again",
+            args.node
+        )?);
+    }
+    if !args.wait {
+        return Ok(writeln!(
+            err,
+            "draining {}; run 'alluvium cluster status' to see progress",
+            args.node
+        )?);
+    }
+    let (mut bar, mut last_reported, mut active_polls) = (None::<ProgressBar>, None, 0);
+    loop {
+        let status = fetch_status(&client).await?;
+        let remaining = status.shards_on(&args.node).count() as u64;
+        let bar = bar.get_or_insert_with(|| {
+            let template = "{prefix} {wide_bar} {pos} of {len} shards moved · {elapsed}";
+            ProgressBar::new(remaining)
+                .with_prefix(args.node.clone())
+                .with_style(
+                    ProgressStyle::with_template(template).expect("the template is constant"),
+                )
+        });
+        bar.set_position(bar.length().unwrap_or(remaining).saturating_sub(remaining));
+        if status.is_removable(&args.node) {
+            bar.finish_and_clear();
+            return Ok(writeln!(
+                err,
+                "{} is drained and can be removed",
+                args.node
+            )?);
+        }
+        let is_active = status
+            .nodes
+            .iter()
+            .any(|node| node.name == args.node && node.state == "active");
+        active_polls = if is_active { active_polls + 1 } else { 0 };
+        if active_polls == POLLS_TO_CONFIRM_CANCEL {
+            bar.finish_and_clear();
+            return Err(ExitError::Failed(format!(
+                "drain of {} was cancelled; the node is active again and holds {remaining} shards",
+                args.node
+            ))
+            .into());
+        }
+        let blocker = status.metadata_error.or_else(|| {
+            (remaining == 0)
+                .then(|| format!("{} is still a member of the metadata group", args.node))
+        });
+        if let Some(reason) = blocker.as_ref().filter(|_| blocker != last_reported) {
+            bar.suspend(|| writeln!(err, "waiting: {reason}"))?;
+        }
+        last_reported = blocker;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub(super) async fn hand_over(args: HandOverArgs) -> anyhow::Result<()> {
+    let client = args.server.into_client()?;
+    let timeout_ms = u64::try_from(args.timeout.0.as_millis())?;
+    let request = post(
+        &client,
+        "/cluster/v1/hand_over",
+        serde_json::json!({"timeout_ms": timeout_ms}),
+    );
+    // A node that is starting accepts connections before it can respond.
+    match tokio::time::timeout(args.timeout.0 + TRANSFER_TIMEOUT_GRACE, request).await {
+        Ok(result) => result?,
+        Err(_) => anyhow::bail!(
+            "timed out waiting for {}; the node may be starting or stopping",
+            client.url()
+        ),
+    };
+    Ok(writeln!(
+        std::io::stderr(),
+        "leadership transferred; this node will not be assigned leadership for one minute"
+    )?)
+}
+
+pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
+    let message = match (args.lost, args.data_dir) {
+        (RecoveryTarget::Metadata, Some(dir)) => {
+            let _lock = crate::commands::lock_stopped_data_dir(&dir)?;
+            format_metadata_recovery(
+                &cluster::recover_metadata_offline(Arc::new(LocalFileSystem), &dir).await?,
+                None,
+            )
+        }
+        (RecoveryTarget::Shard(_), Some(_)) => {
+            let reason = "--data-dir applies only to metadata recovery; recover a shard through a running \
+                 node with --url";
+            return Err(ExitError::Usage(reason.to_owned()).into());
+        }
+        (lost, None) => {
+            let client = args.server.into_client()?;
+            let request = match lost {
+                RecoveryTarget::Metadata => {
+                    json!({"metadata": true, "accept_loss": args.accept_loss})
+                }
+                RecoveryTarget::Shard(shard) => {
+                    json!({"shard": shard, "accept_loss": args.accept_loss})
+                }
+            };
+            let response = post(&client, "/cluster/v1/recover", request).await?;
+            match lost {
+                RecoveryTarget::Metadata => format_metadata_recovery(
+                    &serde_json::from_slice(&response)?,
+                    Some(client.url()),
+                ),
+                RecoveryTarget::Shard(_) => {
+                    format_shard_recovery(&serde_json::from_slice(&response)?)
+                }
+            }
+        }
+    };
+    Ok(writeln!(std::io::stdout(), "{message}")?)
+}
+
+/// Formats the result of a metadata recovery, including the commands that recover the affected
+/// shards. `server_url` is the node that performed the recovery, or `None` for offline recovery.
+fn format_metadata_recovery(recovered: &RecoveredMetadata, server_url: Option<&str>) -> String {
+    let RecoveredMetadata {
+        lost,
+        node,
+        entry,
+        shards,
+    } = recovered;
+    let (next, url_flag) = match server_url {
+        _ if shards.is_empty() => (String::new(), String::new()),
+        Some(url) => (
+            "\nthese shards have also lost quorum and can be recovered now:".to_owned(),
+            format!(" --url {url}"),
+        ),
+        None => (
+            format!(
+                "\nthese shards have also lost quorum; start {node}, then recover them on its host:"
+            ),
+            String::new(),
+        ),
+    };
+    let commands: String = shards
+        .iter()
+        .map(|shard| format!("\n  alluvium cluster recover --accept-loss {shard}{url_flag}"))
+        .collect();
+    format!(
+        "metadata: removed {}\nlost: any changes committed after log entry {entry} (databases, \
+         tables, columns, created and revoked tokens, shard placement)\nrecovered from the \
+         replica on {node}{next}{commands}",
+        lost.join(", ")
+    )
+}
+
+/// Formats the result of a shard recovery, including the data that was lost.
+fn format_shard_recovery(recovered: &ShardRecoveryReport) -> String {
+    let ShardRecoveryReport {
+        shard,
+        hash_start,
+        hash_last,
+        lost,
+        node,
+        log_end: held,
+    } = recovered;
+    let range = format!("routing hashes {hash_start:016x} to {hash_last:016x}");
+    let lost = if lost.is_empty() {
+        "no nodes".to_owned()
+    } else {
+        lost.join(", ")
+    };
+    match held {
+        None => format!(
+            "shard {shard}: removed {lost}\nlost: all rows with {range}\nrestarted empty on {node}"
+        ),
+        Some(held) => {
+            let until = match held.arrived_ns {
+                Some(ns) => format!(
+                    "log entry {} (last write received at {})",
+                    held.index,
+                    Timestamp(ns).to_rfc3339()
+                ),
+                None => format!("log entry {}", held.index),
+            };
+            format!(
+                "shard {shard}: removed {lost}\nlost: writes after {until} for \
+                 {range}\nrecovered from the replica on {node}"
+            )
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::RecoveredLog;
+
+    use super::*;
+
+    #[test]
+    fn status_tables_keep_leader_and_replica_columns_at_width_80() {
+        let wide = |columns: &OutputSchema| {
+            columns.to_table(&[columns
+                .table_columns
+                .iter()
+                .map(|column| (column.name(), "x".repeat(12)))
+                .collect()])
+        };
+        let nodes = wide(&NODE_COLUMNS);
+        assert_eq!(
+            nodes.render_grid(&mut Vec::new(), Some(80)).unwrap(),
+            ["http", "rpc", "version"]
+        );
+        let shards = wide(&SHARD_COLUMNS);
+        assert_eq!(
+            shards.render_grid(&mut Vec::new(), Some(80)).unwrap(),
+            ["term", "rows_in_memory"]
+        );
+    }
+
+    #[test]
+    fn non_storage_node_shows_its_remaining_replicas() {
+        let node = |name: &str, roles: &str| {
+            json!({
+                "name": name, "id": name, "roles": roles, "http": "", "rpc": "", "state": "active", "answers": true, "incarnation": 1,
+                "version": "",
+            })
+        };
+        let status = json!({
+            "cluster": "",
+            "nodes": [node("keeps", "storage"), node("kept", "ingest"), node("never", "ingest")],
+            "shards": [{
+                "shard": 7, "leader": "keeps", "replicas": ["keeps", "kept"], "placed": ["keeps"], "term": 1, "applied": null,
+                "rows_in_memory": 0, "wal_bytes": 0, "stopped": null,
+            }],
+        });
+        let status: ClusterStatus = serde_json::from_value(status).unwrap();
+        let counts: Vec<Value> = node_rows(&status)
+            .iter()
+            .map(|n| json!([n["leads"], n["holds"]]))
+            .collect();
+        assert_eq!(counts, [json!([1, 1]), json!([0, 1]), json!([null, null])]);
+    }
+
+    #[test]
+    fn recovery_target_is_a_shard_id_or_metadata() {
+        assert_eq!("metadata".parse(), Ok(RecoveryTarget::Metadata));
+        assert_eq!("17".parse(), Ok(RecoveryTarget::Shard(17)));
+        assert!(
+            "all"
+                .parse::<RecoveryTarget>()
+                .unwrap_err()
+                .contains("'metadata'")
+        );
+    }
+
+    #[test]
+    fn metadata_recovery_report_lists_shard_recovery_commands() {
+        let mut recovered = RecoveredMetadata {
+            lost: vec!["s1".into(), "s2".into()],
+            node: "s3".into(),
+            entry: 41,
+            shards: vec![0, 2],
+        };
+        let message = format_metadata_recovery(&recovered, Some("http://s3:2558"));
+        assert!(
+            message.starts_with(
+                "the metadata: given up on s1, s2\nlost: what was decided after entry 41 of its log"
+            ),
+            "{message}"
+        );
+        let next = [0, 2]
+            .map(|shard| {
+                format!("\n  alluvium cluster recover --accept-loss {shard} --url http://s3:2558")
+            })
+            .concat();
+        assert!(message.ends_with(&next), "{message}");
+        let message = format_metadata_recovery(&recovered, None);
+        assert!(
+            message.contains(
+                "start s3, then recover them on its machine:\n  alluvium cluster recover \
+                 --accept-loss 0\n"
+            ),
+            "{message}"
+        );
+        recovered.shards.clear();
+        assert!(
+            format_metadata_recovery(&recovered, None).ends_with("it goes on with what s3 has")
+        );
+    }
+
+    #[test]
+    fn shard_recovery_report_states_exact_data_loss() {
+        let held = Some(RecoveredLog {
+            index: 42,
+            arrived_ns: Some(1_780_000_000_000_000_007),
+        });
+        let mut recovered = ShardRecoveryReport {
+            shard: 3,
+            hash_start: 0,
+            hash_last: u64::MAX / 2,
+            lost: vec!["s1".into(), "s2".into()],
+            node: "s3".into(),
+            log_end: held,
+        };
+        assert_eq!(
+            format_shard_recovery(&recovered),
+            "shard 3: given up on s1, s2\nlost: what came after entry 42 of its log, whose last \
+             write arrived at 2026-05-28T20:26:40.000000007Z, of routing hashes 0000000000000000 \
+             to 7fffffffffffffff\nit goes on with what s3 has"
+        );
+        recovered.log_end = None;
+        assert!(format_shard_recovery(&recovered).contains(
+            "lost: every row of routing hashes 0000000000000000 to 7fffffffffffffff\nit \
+                     begins empty on s3"
+        ));
+    }
+}

@@ -1,0 +1,4 @@
+//! Terminal output of the commands: result formats and tables.
+
+pub(crate) mod format;
+pub mod table;

@@ -1,0 +1,440 @@
+//! Access tokens and permissions.
+//!
+//! A token's secret is known only to its creator (`alluvium token create` generates 256 random
+//! bits). The metadata group stores only its SHA-256 hash. No salt is needed, because 2^256 secrets
+//! cannot be searched. Hashes are compared in constant time. Each endpoint determines the
+//! permission that a request needs, and checks it against the [`Access`] attached to the request.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use model::Timestamp;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq;
+
+use crate::cluster::Cluster;
+use crate::state::command::Command;
+use crate::{Error, Result};
+
+/// Maximum number of tokens per cluster. Authenticating a request may compare against all of them.
+pub const MAX_TOKENS: usize = 1_000;
+/// Maximum length of a token name in bytes.
+pub const MAX_TOKEN_NAME_BYTES: usize = 255;
+
+/// The SHA-256 hash of a token's secret.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenHash(#[serde(with = "hexadecimal")] [u8; 32]);
+
+impl TokenHash {
+    /// Hashes a secret.
+    pub fn from_secret(secret: &str) -> TokenHash {
+        TokenHash(Sha256::digest(secret.as_bytes()).into())
+    }
+
+    /// Returns whether both hashes are equal, in constant time.
+    pub fn matches(&self, other: &TokenHash) -> bool {
+        self.words()[..].ct_eq(&other.words()[..]).into()
+    }
+
+    /// Returns the hash as words, because a constant-time comparison costs the same for eight bytes
+    /// as for one.
+    fn words(&self) -> [u64; 4] {
+        std::array::from_fn(|word| u64::from_ne_bytes(self.0.as_chunks().0[word]))
+    }
+}
+
+impl fmt::Debug for TokenHash {
+    /// Prints only the first bytes, which are enough to distinguish hashes.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "TokenHash({:02x}{:02x}{:02x}{:02x}…)",
+            self.0[0], self.0[1], self.0[2], self.0[3]
+        )
+    }
+}
+
+/// A permission that a token can grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Permission {
+    /// Run queries.
+    Read,
+    /// Write points, create databases and flush.
+    Write,
+    /// Read, write, drop and set retention. When granted for all databases, also manage tokens and
+    /// the cluster.
+    Admin,
+}
+
+impl Permission {
+    /// All permissions, from least to most privileged.
+    pub const ALL: [Permission; 3] = [Permission::Read, Permission::Write, Permission::Admin];
+
+    /// Returns the permission's name.
+    pub fn name(self) -> &'static str {
+        match self {
+            Permission::Read => "read",
+            Permission::Write => "write",
+            Permission::Admin => "admin",
+        }
+    }
+}
+
+impl fmt::Display for Permission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl FromStr for Permission {
+    type Err = String;
+
+    fn from_str(text: &str) -> std::result::Result<Permission, String> {
+        Permission::ALL
+            .into_iter()
+            .find(|p| p.name() == text)
+            .ok_or_else(|| format!("unknown permission '{text}': use read, write or admin"))
+    }
+}
+
+/// An access token without its secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Token {
+    /// The token's name.
+    pub name: Arc<str>,
+    /// The hash of its secret.
+    pub hash: TokenHash,
+    /// The granted permissions; sorted and not empty.
+    pub permissions: Vec<Permission>,
+    /// The only database that the token applies to; `None` for all databases.
+    pub database: Option<Arc<str>>,
+    /// The creation time.
+    pub created: Timestamp,
+}
+
+impl Token {
+    /// Creates an admin token for all databases.
+    pub fn admin(name: &str, hash: TokenHash, created: Timestamp) -> Token {
+        Token {
+            name: name.into(),
+            hash,
+            permissions: vec![Permission::Admin],
+            database: None,
+            created,
+        }
+    }
+
+    /// Returns whether the token grants `permission` on `database`. `None` stands for all databases
+    /// and for cluster-wide operations.
+    pub fn allows(&self, permission: Permission, database: Option<&str>) -> bool {
+        let is_in_scope = self.database.is_none() || self.database.as_deref() == database;
+        is_in_scope
+            && (self.permissions.contains(&permission)
+                || self.permissions.contains(&Permission::Admin))
+    }
+
+    /// Returns whether the token is an admin of all databases, and may therefore create and revoke
+    /// tokens.
+    pub fn is_admin_of_all(&self) -> bool {
+        self.allows(Permission::Admin, None)
+    }
+}
+
+/// The permissions of a request's sender.
+#[derive(Clone, Debug, Default)]
+pub enum Access {
+    /// Unrestricted access: no tokens exist, or the request is internal.
+    #[default]
+    Everything,
+    /// The permissions of this token.
+    Token(Arc<Token>),
+}
+
+impl Access {
+    /// Returns whether `permission` is granted on `database`. `None` stands for all databases and
+    /// for cluster-wide operations.
+    pub fn allows(&self, permission: Permission, database: Option<&str>) -> bool {
+        match self {
+            Access::Everything => true,
+            Access::Token(token) => token.allows(permission, database),
+        }
+    }
+
+    /// Like [`allows`](Self::allows), but returns an error that can be sent to the client.
+    pub fn check(
+        &self,
+        permission: Permission,
+        database: Option<&str>,
+    ) -> std::result::Result<(), Forbidden> {
+        match self {
+            Access::Token(token) if !token.allows(permission, database) => Err(Forbidden {
+                token: token.name.clone(),
+                permission,
+                database: database.map(Into::into),
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the only accessible database, or `None` if all are accessible.
+    pub fn only_database(&self) -> Option<&Arc<str>> {
+        match self {
+            Access::Everything => None,
+            Access::Token(token) => token.database.as_ref(),
+        }
+    }
+
+    /// Returns the token's name, or the empty string if there is no token.
+    pub fn name(&self) -> &str {
+        match self {
+            Access::Everything => "",
+            Access::Token(token) => &token.name,
+        }
+    }
+
+    /// Returns the token's creation time, which distinguishes it from other tokens that had the
+    /// same name.
+    pub fn created(&self) -> Option<Timestamp> {
+        match self {
+            Access::Everything => None,
+            Access::Token(token) => Some(token.created),
+        }
+    }
+}
+
+/// The error for a valid token without the required permission.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("token '{token}' may not {} {}", verb(*permission), object(database.as_deref()))]
+pub struct Forbidden {
+    token: Arc<str>,
+    permission: Permission,
+    database: Option<Arc<str>>,
+}
+
+fn verb(permission: Permission) -> &'static str {
+    match permission {
+        Permission::Read => "read",
+        Permission::Write => "write to",
+        Permission::Admin => "administer",
+    }
+}
+
+fn object(database: Option<&str>) -> String {
+    database.map_or_else(
+        || "all databases".to_owned(),
+        |name| format!("database '{name}'"),
+    )
+}
+
+/// Returns the token with this hash. Always scans all tokens, so that the timing reveals nothing.
+pub fn find<'a>(
+    tokens: impl IntoIterator<Item = &'a Arc<Token>>,
+    hash: &TokenHash,
+) -> Option<&'a Arc<Token>> {
+    tokens.into_iter().fold(None, |found, token| {
+        if token.hash.matches(hash) {
+            Some(token)
+        } else {
+            found
+        }
+    })
+}
+
+/// Checks that a token name is not empty, not too long and printable.
+pub fn check_token_name(name: &str) -> Result<()> {
+    match name.is_empty() || name.len() > MAX_TOKEN_NAME_BYTES || name.chars().any(char::is_control)
+    {
+        true => Err(Error::InvalidTokenName),
+        false => Ok(()),
+    }
+}
+
+impl Cluster {
+    /// Creates an access token and waits until all reachable nodes know it. Succeeds if an
+    /// identical token exists.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidTokenName`], [`Error::TokenExists`] or [`Error::TooManyTokens`] if
+    /// the token cannot be added.
+    pub async fn create_token(&self, token: Token) -> Result<()> {
+        check_token_name(&token.name)?;
+        let name = token.name.to_string();
+        self.commit_token_command(&name, Command::CreateToken { token })
+            .await
+    }
+
+    /// Creates an access token, replacing any with the same name.
+    pub async fn reset_token(&self, token: Token) -> Result<()> {
+        let name = token.name.to_string();
+        self.commit_token_command(&name, Command::ResetToken { token })
+            .await
+    }
+
+    /// Revokes an access token. Once this returns, no reachable node accepts it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TokenNotFound`] if it does not exist, and [`Error::LastAdminToken`] if it
+    /// is the last admin token for all databases.
+    pub async fn revoke_token(&self, name: &str) -> Result<()> {
+        let is_known = || self.metadata.state().tokens.contains_key(name);
+        if !is_known() {
+            // Another node may just have created it, and the caller would take "not found" to mean
+            // that it is revoked.
+            self.refresh().await?;
+        }
+        if !is_known() {
+            return Err(Error::TokenNotFound {
+                name: name.to_owned(),
+            });
+        }
+        self.commit_token_command(name, Command::RevokeToken { name: name.into() })
+            .await
+    }
+
+    /// Commits a token command and waits for it to propagate, since the client may present the
+    /// token to any node next.
+    async fn commit_token_command(&self, name: &str, command: Command) -> Result<()> {
+        self.metadata
+            .propose(command)
+            .await?
+            .into_result(name, None)?;
+        self.metadata.wait_for_propagation().await;
+        Ok(())
+    }
+
+    /// Returns all access tokens, sorted by name.
+    pub fn tokens(&self) -> Vec<Arc<Token>> {
+        self.metadata.state().tokens.values().cloned().collect()
+    }
+
+    /// Returns whether any token exists, in which case requests must present one.
+    pub fn has_tokens(&self) -> bool {
+        !self.metadata.state().tokens.is_empty()
+    }
+
+    /// Returns the token whose secret has this hash, if any.
+    pub fn authorize(&self, hash: &TokenHash) -> Option<Arc<Token>> {
+        find(self.metadata.state().tokens.values(), hash).cloned()
+    }
+}
+
+/// Serializes a hash as 64 hexadecimal digits.
+mod hexadecimal {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(
+        bytes: &[u8; 32],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        serializer.serialize_str(&digits)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<[u8; 32], D::Error> {
+        let digits = String::deserialize(deserializer)?;
+        let invalid = || D::Error::custom("a token hash must be 64 hexadecimal digits");
+        if digits.len() != 64 || !digits.is_ascii() {
+            return Err(invalid());
+        }
+        let mut bytes = [0; 32];
+        for (byte, pair) in bytes.iter_mut().zip(digits.as_bytes().chunks(2)) {
+            let pair = std::str::from_utf8(pair).map_err(|_| invalid())?;
+            *byte = u8::from_str_radix(pair, 16).map_err(|_| invalid())?;
+        }
+        Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token(permissions: &[Permission], database: Option<&str>) -> Token {
+        Token {
+            name: "t".into(),
+            hash: TokenHash::from_secret("secret"),
+            permissions: permissions.to_vec(),
+            database: database.map(Into::into),
+            created: Timestamp(0),
+        }
+    }
+
+    #[test]
+    fn token_grants_only_its_permissions() {
+        use Permission::{Admin, Read, Write};
+        for (granted, token_database, permission, target, expected) in [
+            (Read, None, Read, Some("home"), true),
+            (Read, None, Write, Some("home"), false),
+            (Write, None, Read, Some("home"), false),
+            (Write, Some("home"), Write, Some("home"), true),
+            (Write, Some("home"), Write, Some("homes"), false),
+            (Write, Some("home"), Write, None, false),
+            (Admin, Some("home"), Read, Some("home"), true),
+            (Admin, Some("home"), Write, Some("home"), true),
+            (Admin, Some("home"), Admin, Some("home"), true),
+            (Admin, Some("home"), Admin, None, false),
+            (Admin, None, Admin, None, true),
+            (Admin, None, Read, Some("home"), true),
+        ] {
+            assert_eq!(
+                token(&[granted], token_database).allows(permission, target),
+                expected,
+                "{granted} on {token_database:?}: {permission} on {target:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_the_exact_secret_matches() {
+        let tokens = [Arc::new(token(&[Permission::Read], None))];
+        assert!(find(&tokens, &TokenHash::from_secret("secret")).is_some());
+        for wrong in ["", "secre", "secret ", "Secret", "secretsecret"] {
+            assert!(
+                find(&tokens, &TokenHash::from_secret(wrong)).is_none(),
+                "{wrong:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn token_round_trips_without_exposing_its_secret() {
+        let token = token(&[Permission::Read, Permission::Write], Some("home"));
+        let text = serde_json::to_string(&token).unwrap();
+        assert_eq!(serde_json::from_str::<Token>(&text).unwrap(), token);
+        assert!(
+            text.contains("\"permissions\":[\"read\",\"write\"]"),
+            "{text}"
+        );
+        assert!(!format!("{token:?}{text}").contains("secret"));
+        for bad in ["", "00", &"0".repeat(63), &"g".repeat(64), &"ä".repeat(32)] {
+            assert!(
+                serde_json::from_value::<TokenHash>(serde_json::json!(bad)).is_err(),
+                "{bad}"
+            );
+        }
+    }
+
+    #[test]
+    fn forbidden_error_names_token_action_and_database() {
+        let access = Access::Token(Arc::new(token(&[Permission::Read], Some("home"))));
+        let message =
+            |permission, database| access.check(permission, database).unwrap_err().to_string();
+        assert_eq!(
+            message(Permission::Write, Some("home")),
+            "token 't' may not write to database 'home'"
+        );
+        assert_eq!(
+            message(Permission::Admin, None),
+            "token 't' may not administer all databases"
+        );
+        assert!(Access::Everything.check(Permission::Admin, None).is_ok());
+    }
+}

@@ -1,0 +1,91 @@
+//! Configuration of a node's participation in the cluster.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use storage::fs::{FileSystem, LocalFileSystem};
+
+use crate::cluster::Clock;
+use crate::node_info::Roles;
+use crate::rpc::PeerServer;
+
+/// Options for starting a [`Cluster`](crate::Cluster) node.
+#[derive(Clone)]
+pub struct ClusterOptions {
+    /// This node's name, unique in the cluster (`--node-id`).
+    pub node: String,
+    /// The data directory (locked by the caller).
+    pub data_dir: PathBuf,
+    /// The file system.
+    pub fs: Arc<dyn FileSystem>,
+    /// Number of shards in a new cluster. Ignored for an existing data directory.
+    pub shards: u32,
+    /// The source of wall-clock time.
+    pub clock: Clock,
+    /// Seed for the ids that this node generates, such as cluster and replica ids.
+    pub seed: u64,
+    /// Memtable size in bytes at which a shard seals and flushes it.
+    pub flush_bytes: usize,
+    /// Memory budget in bytes for the memtables of all local replicas. If a replica's share is too
+    /// small for `flush_bytes`, it seals earlier.
+    pub memtable_bytes: u64,
+    /// Size of the last-value cache per shard, in bytes.
+    pub last_cache_bytes: usize,
+    /// Maximum bytes of pending writes per shard.
+    pub max_waiting_bytes: usize,
+    /// Peer discovery and RPC options; `None` for a standalone node.
+    pub peers: Option<PeerOptions>,
+}
+
+impl ClusterOptions {
+    /// Returns options for a standalone node with one shard on the local file system, whose
+    /// memtables are limited only by `flush_bytes`.
+    pub fn standalone(node: &str, data_dir: PathBuf, clock: Clock, seed: u64) -> ClusterOptions {
+        ClusterOptions {
+            node: node.to_owned(),
+            data_dir,
+            fs: Arc::new(LocalFileSystem),
+            shards: 1,
+            clock,
+            seed,
+            flush_bytes: 64 << 20,
+            memtable_bytes: u64::MAX,
+            last_cache_bytes: 1 << 20,
+            max_waiting_bytes: 64 << 20,
+            peers: None,
+        }
+    }
+}
+
+/// Options for peer discovery and RPC.
+#[derive(Clone, Debug)]
+pub struct PeerOptions {
+    /// The node's roles.
+    pub roles: Roles,
+    /// The advertised HTTP address, as `HOST:PORT`.
+    pub http: String,
+    /// The advertised peer RPC address, as `HOST:PORT`.
+    pub rpc: String,
+    /// Seed addresses for discovering the cluster.
+    pub join: Vec<String>,
+    /// Bootstrap a new cluster once this many storage nodes have discovered each other.
+    pub bootstrap_expect: Option<u32>,
+    /// The replication factor of a new cluster.
+    pub replicas: Option<u32>,
+    /// Time after which an unreachable node is considered dead; see [`DEFAULT_DEAD_NODE_TIMEOUT`].
+    pub dead_node_timeout: Duration,
+    /// Minimum bytes of a shard's log retained for lagging replicas; see
+    /// [`DEFAULT_RETAINED_LOG_BYTES`].
+    pub retained_log_bytes: u64,
+    /// The peer RPC server. The binary passes requests to it from the moment it is created.
+    pub server: Arc<PeerServer>,
+}
+
+/// Default time after which an unreachable node is considered dead. Its replicas are rebuilt
+/// elsewhere, and a node without replicas is deleted from the metadata.
+pub const DEFAULT_DEAD_NODE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Default size that a shard's log must reach before it is purged because of its length alone. This
+/// lets a lagging replica catch up from the log instead of fetching files. Only entire segments are
+/// purged, and never the latest.
+pub const DEFAULT_RETAINED_LOG_BYTES: u64 = 256 << 20;

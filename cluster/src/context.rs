@@ -1,0 +1,159 @@
+//! Resources shared by all Raft groups of a node, and helpers for their directories.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use model::{NodeId, ReplicaId, ShardId};
+use parking_lot::Mutex;
+use storage::compaction::CompactionBudget;
+use storage::fs::FileSystem;
+use storage::wal::{Syncer, WalOptions};
+use tokio::runtime::Handle;
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::Result;
+use crate::config::ClusterOptions;
+use crate::data_dir::disk_space::DiskSpaceMonitor;
+use crate::data_dir::identity::{IdGenerator, KnownReplicas};
+use crate::data_dir::state_file::parse_shard_dir;
+use crate::data_dir::tombstone;
+use crate::data_dir::watchdog::DiskWatchdog;
+use crate::health::Health;
+use crate::maintenance::JobLimiter;
+use crate::metrics::Metrics;
+use crate::node_info::NodeInfo;
+use crate::raft::group::{GroupId, GroupMember};
+use crate::replica::write_buffer_manager::WriteBufferManager;
+use crate::rpc::PeerClient;
+use crate::rpc_server::handlers::PeerHandlers;
+
+/// Resources shared by all Raft groups of this node.
+pub(crate) struct NodeContext {
+    pub(crate) options: ClusterOptions,
+    pub(crate) local_node: NodeInfo,
+    pub(crate) cluster_id: u128,
+    pub(crate) health: Arc<Health>,
+    /// `None` on a standalone node.
+    pub(crate) peer_handlers: Option<Arc<PeerHandlers>>,
+    pub(crate) disk_space: Arc<DiskSpaceMonitor>,
+    pub(crate) watchdog: Arc<DiskWatchdog>,
+    pub(crate) compaction_budget: CompactionBudget,
+    pub(crate) write_buffer_manager: Arc<WriteBufferManager>,
+    pub(crate) job_limiter: Arc<JobLimiter>,
+    pub(crate) syncer: Syncer,
+    pub(crate) metrics: Metrics,
+    pub(crate) id_generator: Mutex<IdGenerator>,
+    /// The replicas that were opened in this data directory.
+    pub(crate) known_replicas: KnownReplicas,
+    pub(crate) runtime: Handle,
+}
+
+impl NodeContext {
+    pub(crate) fn peers(&self) -> Option<&Arc<PeerClient>> {
+        self.peer_handlers
+            .as_ref()
+            .map(|peer_handlers| peer_handlers.peers())
+    }
+
+    pub(crate) fn wal_options(&self, dir: PathBuf, (first, max): (u64, u64)) -> WalOptions {
+        WalOptions {
+            fs: self.options.fs.clone(),
+            syncer: self.syncer.clone(),
+            dir,
+            first_segment_bytes: first,
+            max_segment_bytes: max,
+        }
+    }
+
+    pub(crate) fn initial_replica_id(&self, group: GroupId, node: NodeId) -> ReplicaId {
+        initial_replica_id(self.cluster_id, group, node)
+    }
+
+    pub(crate) fn initial_members(
+        &self,
+        group: GroupId,
+        nodes: impl Iterator<Item = NodeInfo>,
+    ) -> BTreeMap<u64, GroupMember> {
+        let member = |node: NodeInfo| {
+            let replica = self.initial_replica_id(group, node.id);
+            (
+                node.id.0,
+                GroupMember {
+                    name: node.name,
+                    replica,
+                    rpc: node.rpc,
+                },
+            )
+        };
+        nodes.map(member).collect()
+    }
+
+    pub(crate) fn shard_dir(&self, shard: ShardId) -> PathBuf {
+        self.options.data_dir.join("shards").join(shard.to_string())
+    }
+
+    /// Writes a tombstone for the directory of `shard`. The next startup removes the directory if
+    /// this process does not.
+    pub(crate) fn mark_tombstoned(&self, shard: ShardId) -> std::io::Result<()> {
+        tombstone::write_tombstone(&*self.options.fs, &self.shard_dir(shard))?;
+        self.known_replicas
+            .remove(shard)
+            .map_err(std::io::Error::other)
+    }
+
+    /// Removes a tombstoned directory.
+    pub(crate) fn remove_tombstoned(&self, dir: &Path) -> std::io::Result<()> {
+        if let Some(shard) = parse_shard_dir(dir) {
+            self.known_replicas
+                .remove(shard)
+                .map_err(std::io::Error::other)?;
+        }
+        tombstone::delete_replica_dir(&*self.options.fs, dir)
+    }
+
+    /// Returns the shards for which a replica was opened here and not removed since.
+    pub(crate) fn known_shards(&self) -> Vec<ShardId> {
+        self.known_replicas.shards()
+    }
+
+    /// Marks `shards` as known if the replica list is missing. A standalone node has had all shards
+    /// since its first database was created.
+    pub(crate) fn assume_shards_known(&self, shards: impl IntoIterator<Item = ShardId>) {
+        if !self.known_replicas.has_replicas() {
+            self.known_replicas.assume_present(shards);
+        }
+    }
+}
+
+/// Returns the replica id of `node` in the initial membership of `group`. It is deterministic, so
+/// all initial voters compute the same id.
+pub(crate) fn initial_replica_id(cluster_id: u128, group: GroupId, node: NodeId) -> ReplicaId {
+    ReplicaId(xxh3_128(
+        format!("{cluster_id:032x} {group} {node}").as_bytes(),
+    ))
+}
+
+/// Returns `true` if `dir` is empty or does not exist.
+pub(crate) fn is_dir_empty(disk: &dyn FileSystem, dir: &Path) -> Result<bool> {
+    Ok(disk
+        .list(dir)
+        .map_err(|e| storage::Error::io("list", dir, e))?
+        .is_empty())
+}
+
+/// Creates a directory under `data_dir` and syncs its ancestors. If a crash lost the directory, the
+/// replica would bootstrap its group again without the entries that it had acknowledged.
+pub(crate) fn create_dir_durably(disk: &dyn FileSystem, dir: &Path, data_dir: &Path) -> Result<()> {
+    disk.create_dir_all(dir)
+        .map_err(|e| storage::Error::io("create", dir, e))?;
+    for parent in dir
+        .ancestors()
+        .skip(1)
+        .take_while(|parent| parent.starts_with(data_dir))
+    {
+        disk.sync_dir(parent)
+            .map_err(|e| storage::Error::io("sync", parent, e))?;
+    }
+    Ok(())
+}

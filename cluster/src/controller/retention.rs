@@ -1,0 +1,239 @@
+//! Advances the retention cutoffs of databases, first in the metadata and then in each shard's log.
+//!
+//! The metadata group commits each cutoff, so that it survives restarts. It takes effect on stored
+//! rows through an entry in each shard's log (docs/rules.md#12). A cutoff never moves back, never
+//! advances faster than real time (`clock`), and never passes the time reached by the clocks of a
+//! quorum of storage nodes. A single wrong clock therefore drops no data.
+//!
+//! ```text
+//! POST /peer/v1/clock   -> the node's time in nanoseconds since the Unix epoch
+//! ```
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{join_all, try_join_all};
+use model::{DatabaseId, NodeId, Timestamp};
+use storage::log_entry::Entry;
+
+use crate::clock::SteadyClock;
+use crate::cluster::Cluster;
+use crate::node_info::NodeState;
+use crate::rpc::ConnectionClass;
+use crate::state::command::Command;
+use crate::{Error, Result};
+
+/// Number of cutoffs proposed to a shard concurrently, so that they share a sync.
+const PROPOSAL_BATCH_SIZE: usize = 32;
+/// Interval at which cutoffs advance in the background.
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Interval in nanoseconds at which the time is persisted. This happens even without any retention,
+/// because the clock may already be wrong when the first retention is set.
+const PERSIST_INTERVAL_NS: i64 = Timestamp::DAY / 144;
+
+/// Timeout for reading another node's clock.
+const CLOCK_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Advances retention cutoffs and propagates them to all shards.
+pub(crate) struct RetentionController {
+    cluster: Weak<Cluster>,
+    clock: SteadyClock,
+    /// The cutoffs that all shards have applied since startup. The lock also serializes updates.
+    propagated: tokio::sync::Mutex<HashMap<DatabaseId, Timestamp>>,
+}
+
+impl RetentionController {
+    pub(crate) fn new(cluster: Weak<Cluster>, clock: SteadyClock) -> Arc<RetentionController> {
+        Arc::new(RetentionController {
+            cluster,
+            clock,
+            propagated: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Advances the cutoffs to the current time and waits until every running shard has applied
+    /// them. An unavailable shard receives them in the next round or from its next leader; the
+    /// expired rows are hidden regardless.
+    ///
+    /// If `only` is set, only the cutoff of that database advances now.
+    pub(crate) async fn advance(&self, only: Option<&str>) -> Result<()> {
+        let mut propagated = self.propagated.lock().await;
+        let cluster = self.cluster.upgrade().ok_or(Error::ShuttingDown)?;
+        let state = cluster.metadata.state().clone();
+        let is_time_persisted = state.persisted_time.is_some_and(|persisted| {
+            self.local_time().0.saturating_sub(persisted.0) < PERSIST_INTERVAL_NS
+        });
+        if is_time_persisted
+            && state.cutoffs.is_empty()
+            && state
+                .catalog
+                .databases
+                .values()
+                .all(|database| database.retention_ns.is_none())
+        {
+            return Ok(());
+        }
+        let now = self.quorum_time(&cluster).await?;
+        if !is_time_persisted {
+            cluster
+                .metadata
+                .propose(Command::RecordTime { now })
+                .await?;
+        }
+        // Refresh after reading the time, so that a retention applies only if it was still in
+        // effect then. A node that was paused may know a retention that was lifted long ago, and
+        // may still consider itself the leader.
+        cluster.metadata.refresh().await?;
+        let state = cluster.metadata.state().clone();
+        let advancing = state
+            .catalog
+            .databases
+            .values()
+            .filter(|database| only.is_none_or(|name| *database.name == *name));
+        let advancing = advancing.filter_map(|database| {
+            let cutoff = Timestamp(now.0.saturating_sub(database.retention_ns?));
+            let advances = state
+                .cutoffs
+                .get(&database.id)
+                .is_none_or(|&before| before < cutoff);
+            advances.then_some(Command::AdvanceCutoff {
+                database: database.id,
+                cutoff,
+            })
+        });
+        // Concurrent proposals are batched into one or two entries.
+        try_join_all(advancing.map(|command| cluster.metadata.propose(command))).await?;
+        let cutoffs = cluster.metadata.state().cutoffs.clone();
+        propagated.retain(|database, _| cutoffs.contains_key(database));
+        let is_new = |(database, cutoff): &(DatabaseId, Timestamp)| {
+            propagated
+                .get(database)
+                .is_none_or(|before| before < cutoff)
+        };
+        let updates: Vec<(DatabaseId, Timestamp)> = cutoffs
+            .iter()
+            .map(|(&database, &cutoff)| (database, cutoff))
+            .filter(is_new)
+            .collect();
+        // A stopped shard receives the cutoffs when it restarts.
+        let proposals = cluster.running_shards().into_iter().map(|shard| {
+            let (cluster, updates) = (&cluster, &updates);
+            async move {
+                // Wait for a leaderless shard only once, not once per database, and without
+                // delaying other shards.
+                for batch in updates.chunks(PROPOSAL_BATCH_SIZE) {
+                    try_join_all(batch.iter().map(|&(database, cutoff)| {
+                        cluster.propose(shard, Entry::Retention { database, cutoff })
+                    }))
+                    .await?;
+                }
+                Ok(())
+            }
+        });
+        match join_all(proposals)
+            .await
+            .into_iter()
+            .collect::<Result<()>>()
+        {
+            Ok(()) => propagated.extend(updates),
+            Err(error) => {
+                tracing::warn!(%error, "failed to propagate retention cutoffs to shard; will retry later")
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns this node's time.
+    pub(crate) fn local_time(&self) -> Timestamp {
+        self.clock.now()
+    }
+
+    /// Returns the latest time that the clocks of a quorum of storage nodes have reached.
+    async fn quorum_time(&self, cluster: &Cluster) -> Result<Timestamp> {
+        let Some(peers) = &cluster.peers else {
+            return Ok(self.local_time());
+        };
+        let nodes = cluster
+            .nodes()
+            .into_iter()
+            .filter(|node| node.roles.storage && node.state != NodeState::Gone);
+        let storage: Vec<NodeId> = nodes.map(|node| node.id).collect();
+        let clocks = join_all(storage.iter().map(|&node| async move {
+            if node == peers.me() {
+                return Some(self.local_time());
+            }
+            let call = peers.call(
+                node,
+                ConnectionClass::Requests,
+                "/peer/v1/clock",
+                Bytes::new(),
+            );
+            let response = tokio::time::timeout(CLOCK_REQUEST_TIMEOUT, call)
+                .await
+                .ok()?
+                .ok()?;
+            std::str::from_utf8(&response)
+                .ok()?
+                .parse()
+                .ok()
+                .map(Timestamp)
+        }));
+        let clocks: Vec<Timestamp> = clocks.await.into_iter().flatten().collect();
+        let responses = clocks.len();
+        quorum_reached_time(clocks, storage.len()).ok_or_else(|| Error::Unreachable {
+            node: "the clocks of a quorum of storage nodes".to_owned(),
+            reason: format!("{responses} of {} responded", storage.len()),
+        })
+    }
+
+    /// Advances the cutoffs once a minute until the runtime shuts down.
+    pub(crate) async fn run(self: Arc<RetentionController>) {
+        let mut ticks = tokio::time::interval(ADVANCE_INTERVAL);
+        ticks.tick().await;
+        loop {
+            ticks.tick().await;
+            // Only the metadata leader needs to do this.
+            match self.cluster.upgrade() {
+                None => return,
+                Some(cluster) if !cluster.metadata.is_leader() => continue,
+                Some(_) => {}
+            }
+            if let Err(error) = self.advance(None).await {
+                tracing::warn!(%error, "failed to advance retention cutoffs; retrying in a minute");
+            }
+        }
+    }
+}
+
+/// Returns the latest time that a quorum of `total` clocks have reached, given the readings in
+/// `clocks`.
+fn quorum_reached_time(mut clocks: Vec<Timestamp>, total: usize) -> Option<Timestamp> {
+    clocks.sort_unstable_by(|a, b| b.cmp(a));
+    clocks.get(total / 2).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn single_wrong_clock_does_not_advance_the_time() {
+        let quorum_of = |clocks: &[i64], quorum_of| {
+            quorum_reached_time(clocks.iter().copied().map(Timestamp).collect(), quorum_of)
+                .map(|t| t.0)
+        };
+        assert_eq!(quorum_of(&[10], 1), Some(10));
+        assert_eq!(quorum_of(&[10, 11, 9_999], 3), Some(11));
+        assert_eq!(quorum_of(&[10, 9_999], 3), Some(10));
+        assert_eq!(quorum_of(&[-5, 10, 11], 3), Some(10));
+        assert_eq!(
+            quorum_of(&[9_999], 3),
+            None,
+            "one of three clocks is not a quorum"
+        );
+        assert_eq!(quorum_of(&[10, 11], 4), None);
+    }
+}

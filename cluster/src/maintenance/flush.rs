@@ -1,0 +1,641 @@
+//! A shard's flush thread: writes memtables to files and purges the log that those files cover.
+//!
+//! It also performs the other work that must not wait behind a compaction: fetching missing files,
+//! repairing corrupt ones, and proposing committed metadata changes to the shard. On a follower,
+//! little else remains to do.
+
+use std::time::Duration;
+
+use crossbeam::channel::{Receiver, Sender};
+use model::{Catalog, Epoch, LogIndex, NodeId, TableId};
+use openraft::async_runtime::WatchReceiver;
+use storage::CatchUpResult;
+use storage::log_entry::{ApplyOutcome, Entry};
+use tokio::time::Instant;
+
+use super::repair::FileRepairer;
+use super::{
+    Backoff, MAX_RETRY_DELAY, MIN_RETRY_DELAY, MaintenanceContext, MaintenanceJob,
+    MaintenanceRequest, POLL_INTERVAL, PendingEdit, ResultSender, edit_size, notify_waiters,
+};
+use crate::metadata::ClusterState;
+use crate::raft::group;
+use crate::replica::file_transfer::{self, MissingData};
+use crate::{Error, Result};
+
+/// Maximum time for which points stay unflushed.
+const MAX_UNFLUSHED_AGE: Duration = Duration::from_secs(600);
+/// If a seal triggered by log size does not shrink the log, the next one waits until the log has
+/// grown by the threshold divided by this value.
+const RESEAL_GROWTH_DIVISOR: u64 = 4;
+/// Time to wait for openraft to register a flush as a snapshot before the log is purged.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The state of the flush thread between rounds.
+pub(crate) struct FlushWorker {
+    context: MaintenanceContext,
+    repairer: FileRepairer,
+    /// The leader that was last logged.
+    logged_leader: Option<NodeId>,
+    fetch_backoff: Option<FetchBackoff>,
+    /// The pending edit that replaces files which no replica has.
+    pending_rebuild: PendingEdit,
+    /// The pending edit of a memtable flush.
+    pending_edit: PendingEdit,
+    /// The shard map epoch and catalog version last propagated to the shard.
+    propagated_versions: Option<(Option<Epoch>, u64)>,
+    /// The time since which rows may have been unflushed.
+    unflushed_since: Option<Instant>,
+    /// The log size at the last seal triggered by size, or the smallest size since.
+    log_bytes_at_seal: u64,
+    /// The backoff state, if the last flush failed.
+    backoff: Option<Backoff>,
+}
+
+/// The backoff state for fetching missing files.
+struct FetchBackoff {
+    delay: Duration,
+    next_attempt: Instant,
+}
+
+impl FlushWorker {
+    pub(crate) fn new(context: MaintenanceContext) -> FlushWorker {
+        FlushWorker {
+            repairer: FileRepairer::new(
+                context.replica.clone(),
+                context.peers.clone(),
+                context.runtime.clone(),
+            ),
+            context,
+            logged_leader: None,
+            fetch_backoff: None,
+            pending_rebuild: None,
+            pending_edit: None,
+            propagated_versions: None,
+            unflushed_since: None,
+            log_bytes_at_seal: 0,
+            backoff: None,
+        }
+    }
+
+    /// Runs the flush loop until it is stopped.
+    pub(crate) fn run(
+        mut self,
+        requests: &Receiver<MaintenanceRequest>,
+        compaction_tx: &Sender<MaintenanceRequest>,
+    ) {
+        while let Some(waiters) = self.context.wait_for_requests(requests, self.next_delay()) {
+            self.free_disk_space();
+            self.repairer.poll();
+            self.log_leader_change();
+            self.fetch_missing_files(!waiters.is_empty());
+            if !self.context.replica.raft().is_leader() {
+                self.run_follower_round();
+            }
+            if !self.context.replica.raft().is_leader() {
+                notify_waiters(waiters, &Err(self.context.replica.not_leader_error()));
+                continue;
+            }
+            if self.propagated_versions.is_none() {
+                // The replica has just become leader. Wake the compaction thread to load the
+                // last-value cache, without which `latest` scans everything.
+                let _ = compaction_tx.try_send(MaintenanceRequest::Poll);
+            }
+            self.propagate_metadata();
+            let seal = self.should_seal(&waiters);
+            let result = self.context.flush(seal, &mut self.pending_edit);
+            self.backoff = match &result {
+                Ok(flushed) => {
+                    if *flushed {
+                        self.unflushed_since = None;
+                        let _ = compaction_tx.try_send(MaintenanceRequest::Poll);
+                    }
+                    None
+                }
+                Err(error) => Some(self.context.record_failure(
+                    MaintenanceJob::Flush,
+                    error,
+                    self.backoff,
+                )),
+            };
+            notify_waiters(waiters, &result.map(|_| ()));
+        }
+    }
+
+    /// Returns the maximum time to wait for a request before the next round.
+    fn next_delay(&self) -> Duration {
+        let fetch_backoff = self.fetch_backoff.as_ref().map(|fetch_backoff| {
+            fetch_backoff
+                .next_attempt
+                .saturating_duration_since(Instant::now())
+        });
+        self.backoff
+            .map(|backoff| backoff.delay)
+            .into_iter()
+            .chain(fetch_backoff)
+            .min()
+            .unwrap_or(POLL_INTERVAL)
+    }
+
+    /// Releases the log's segment pool if the disk is full or nearly so, or if a flush has run out
+    /// of space.
+    fn free_disk_space(&self) {
+        let replica = &self.context.replica;
+        if !replica.disk_space().has_ample_space() || replica.ensure_flushes_have_space().is_err() {
+            replica.log().release_segment_pool();
+        }
+    }
+
+    /// Logs changes of the shard's leader. A shard is leaderless briefly during an election, or
+    /// until a quorum is available again.
+    fn log_leader_change(&mut self) {
+        if self.context.peers.is_none() {
+            return;
+        }
+        let group = self.context.replica.name();
+        let leader = self
+            .context
+            .replica
+            .leader()
+            .filter(|_| !self.context.replica.is_partitioned());
+        if self.logged_leader == leader {
+            return;
+        }
+        self.logged_leader = leader;
+        let state = self.context.metadata.state();
+        match leader {
+            Some(node) => {
+                tracing::info!(
+                    group,
+                    node = state.nodes.get(&node).map(|node| &*node.name),
+                    "group has a leader"
+                )
+            }
+            None => tracing::warn!(
+                group,
+                "group has no leader and is unavailable for reads and writes until a quorum of \
+                 its replicas is reachable"
+            ),
+        }
+    }
+
+    /// Fetches any files that this replica missed when their edits were applied: immediately if a
+    /// caller is waiting, otherwise with exponential backoff, because each attempt requests full
+    /// snapshots from peers.
+    fn fetch_missing_files(&mut self, immediately: bool) {
+        let store = self.context.replica.store();
+        let is_behind = || store.stats().edits_behind > 0;
+        if is_behind()
+            && self.fetch_backoff.as_ref().is_some_and(|fetch_backoff| {
+                !immediately && Instant::now() < fetch_backoff.next_attempt
+            })
+        {
+            return;
+        }
+        let caught_up = if is_behind() {
+            self.context.catch_up(&mut self.pending_rebuild)
+        } else {
+            Ok(MissingData::Nothing)
+        };
+        // A replica that has its leader's files must accept entries regardless of memory use,
+        // because those entries put the files into effect.
+        self.context.replica.set_missing_files(caught_up.is_err());
+        let group = self.context.replica.name();
+        match caught_up {
+            Ok(MissingData::Nothing | MissingData::Entries) => {}
+            Ok(MissingData::Files) => tracing::warn!(
+                group,
+                "replica is missing files that no peer has; will retry"
+            ),
+            Err(error) => {
+                tracing::warn!(group, %error, "failed to fetch missing files; will retry")
+            }
+        }
+        self.fetch_backoff = is_behind().then(|| {
+            let delay = self
+                .fetch_backoff
+                .as_ref()
+                .map_or(MIN_RETRY_DELAY, |fetch_backoff| {
+                    (fetch_backoff.delay * 2).min(MAX_RETRY_DELAY)
+                });
+            FetchBackoff {
+                delay,
+                next_attempt: Instant::now() + delay,
+            }
+        });
+    }
+
+    /// Clears leader-only state and releases the files and log that a follower no longer needs.
+    fn run_follower_round(&mut self) {
+        self.backoff = None;
+        self.unflushed_since = None;
+        self.propagated_versions = None;
+        self.pending_edit = None;
+        if let Err(error) = self.context.maintain_follower(self.fetch_backoff.is_some()) {
+            tracing::warn!(group = self.context.replica.name(), %error, "failed to release obsolete files or log");
+        }
+    }
+
+    /// Proposes the metadata changes committed since the last call.
+    fn propagate_metadata(&mut self) {
+        let state = self.context.metadata.state().clone();
+        let versions = Some((
+            state.shards.as_ref().map(|map| map.epoch),
+            state.catalog.version,
+        ));
+        if self.propagated_versions == versions {
+            return;
+        }
+        match self.context.propose_missed_changes(&state) {
+            Ok(()) => self.propagated_versions = versions,
+            Err(error) => {
+                tracing::warn!(group = self.context.replica.name(), %error, "failed to drop expired rows or rows of dropped tables; will retry")
+            }
+        }
+    }
+
+    /// Returns whether to seal in this round, and updates the state on which that decision is
+    /// based.
+    fn should_seal(&mut self, waiters: &[(Option<TableId>, ResultSender)]) -> bool {
+        let (store, log_bytes) = (
+            self.context.replica.store(),
+            self.context.replica.log().bytes(),
+        );
+        let has_unflushed = store.has_unflushed(None);
+        if !has_unflushed {
+            self.unflushed_since = None;
+        }
+        let since = *self.unflushed_since.get_or_insert_with(Instant::now);
+        self.log_bytes_at_seal = log_bytes.min(self.log_bytes_at_seal);
+        let inputs = SealInputs {
+            is_requested: waiters.iter().any(|(table, _)| store.has_unflushed(*table))
+                || self.context.replica.should_seal(),
+            unflushed_for: has_unflushed.then(|| since.elapsed()),
+            log_bytes,
+            log_bytes_at_seal: self.log_bytes_at_seal,
+            seal_log_bytes: self.context.seal_log_bytes,
+            is_blocked: self.backoff.is_some() || self.fetch_backoff.is_some(),
+        };
+        let is_due = is_seal_due(&inputs);
+        if is_due && inputs.is_log_long() {
+            self.log_bytes_at_seal = log_bytes;
+        }
+        is_due
+    }
+}
+
+/// The inputs to the decision whether to seal.
+#[derive(Clone, Copy, Debug)]
+struct SealInputs {
+    /// Whether a caller is waiting for a flush, or the memtable is full.
+    is_requested: bool,
+    /// The time for which rows have been unflushed; `None` if there are none.
+    unflushed_for: Option<Duration>,
+    log_bytes: u64,
+    /// See [`FlushWorker`].
+    log_bytes_at_seal: u64,
+    /// The log size that triggers a seal.
+    seal_log_bytes: u64,
+    /// Whether the last flush failed, or flushing is blocked by missing files.
+    is_blocked: bool,
+}
+
+impl SealInputs {
+    /// Returns whether the log size calls for a seal. Every seal wakes the thread, so one that does
+    /// not shrink the log must not trigger the next.
+    fn is_log_long(&self) -> bool {
+        self.log_bytes
+            >= self
+                .seal_log_bytes
+                .max(self.log_bytes_at_seal + self.seal_log_bytes / RESEAL_GROWTH_DIVISOR)
+    }
+}
+
+/// Returns whether to seal now.
+fn is_seal_due(inputs: &SealInputs) -> bool {
+    let is_overdue = inputs
+        .unflushed_for
+        .is_some_and(|unflushed_for| unflushed_for >= MAX_UNFLUSHED_AGE)
+        || inputs.is_log_long();
+    // While flushes fail, the overdue rows are already sealed, and another seal would only lengthen
+    // the log.
+    inputs.is_requested || (is_overdue && !inputs.is_blocked)
+}
+
+impl MaintenanceContext {
+    /// Fetches the files that this replica is missing.
+    ///
+    /// They may be present but not yet in effect; the attempt is then repeated after more of the
+    /// log is applied. [`MissingData::Files`] means that the replica has all of its leader's files
+    /// and is still missing some.
+    fn catch_up(&self, pending_rebuild: &mut PendingEdit) -> Result<MissingData> {
+        let no_quorum = |reason| Error::NoQuorum {
+            shard: self.replica.shard(),
+            condition: "has the files that this replica is missing".to_owned(),
+            reason,
+        };
+        // The files may be on the local disk, which was unreadable when the edit was applied.
+        let store = self.replica.store();
+        if store.catch_up_from_snapshot(store.snapshot()?)? == CatchUpResult::Complete {
+            return Ok(MissingData::Nothing);
+        }
+        // No other replica that had the files remains. The rest of the log is applied first, since
+        // it may provide them.
+        if group::leader_term(self.replica.raft()).is_some() && self.replica.log().is_sole_voter() {
+            return self
+                .rebuild_files(pending_rebuild)
+                .map(|()| MissingData::Nothing);
+        }
+        let Some(peers) = &self.peers else {
+            return Err(no_quorum("they cannot be read locally".to_owned()));
+        };
+        let leader = self.replica.leader().filter(|node| *node != peers.me());
+        // Try the leader first and then the other voters. A leader with missing files has only
+        // those.
+        let members = self
+            .replica
+            .raft()
+            .voter_ids()
+            .map(NodeId)
+            .filter(|node| *node != peers.me() && Some(*node) != leader);
+        let (mut last_error, mut has_leader_files) = (None, false);
+        for node in leader.into_iter().chain(members) {
+            match self.wait_for(file_transfer::fetch_missing_files(
+                &self.replica,
+                peers,
+                node,
+            )) {
+                Ok(MissingData::Files) => has_leader_files |= Some(node) == leader,
+                Ok(missing) => return Ok(missing),
+                Err(error) => last_error = Some(error),
+            }
+        }
+        if has_leader_files {
+            return Ok(MissingData::Files);
+        }
+        Err(no_quorum(last_error.map_or_else(
+            || "no replica has all of them".to_owned(),
+            |error| error.to_string(),
+        )))
+    }
+
+    /// Rebuilds files that no replica has from the rows available locally.
+    fn rebuild_files(&self, pending_edit: &mut PendingEdit) -> Result<()> {
+        let store = self.replica.store();
+        let build_edit = || store.rebuild_lost_files(&self.catalog());
+        loop {
+            let mut edit = self.reuse_or_build_edit(pending_edit, build_edit);
+            if matches!(&edit, Err(storage::Error::StaleSchema { .. })) {
+                self.wait_for(self.metadata.refresh())?;
+                edit = build_edit();
+            }
+            let Some(edit) = edit? else { break };
+            // Entries committed meanwhile may have removed some of the files, so the next iteration
+            // checks again.
+            self.propose_edit(edit, pending_edit)?;
+        }
+        store.catch_up_from_snapshot(store.snapshot()?)?;
+        Ok(())
+    }
+
+    /// Performs a follower's maintenance: saves the manifest, deletes unreferenced files, whose
+    /// space may be needed for new ones, and purges the log.
+    fn maintain_follower(&self, is_missing_files: bool) -> Result<()> {
+        self.replica.ensure_running()?;
+        self.replica.store().checkpoint()?;
+        if !is_missing_files {
+            self.purge_log();
+        }
+        Ok(())
+    }
+
+    /// Seals if `seal` is set, flushes all sealed memtables, and purges the log that the files
+    /// cover. Returns whether any memtable was flushed.
+    fn flush(&self, seal: bool, pending_edit: &mut PendingEdit) -> Result<bool> {
+        self.replica.ensure_running()?;
+        let flushed = self.write_files(seal, pending_edit);
+        // Purge even after a failure: the log of one memtable may occupy the space needed for the
+        // files of the next.
+        if self.replica.stop_reason().is_none() && self.replica.store().stats().edits_behind == 0 {
+            self.purge_log();
+        }
+        flushed
+    }
+
+    /// Writes and commits the files for [`flush`](MaintenanceContext::flush).
+    fn write_files(&self, seal: bool, pending_edit: &mut PendingEdit) -> Result<bool> {
+        if seal {
+            self.propose(Entry::Seal)?;
+        }
+        let mut flushed = false;
+        loop {
+            let started = Instant::now();
+            let is_retry = pending_edit.is_some();
+            let mut build_edit = || {
+                self.acquire_permit(MaintenanceJob::Flush).map(|_permit| {
+                    self.reuse_or_build_edit(pending_edit, || {
+                        self.replica.store().flush(&self.catalog())
+                    })
+                })
+            };
+            let mut edit = build_edit()?;
+            if matches!(&edit, Err(storage::Error::StaleSchema { .. })) {
+                // The rows use a table or column that another node has just committed.
+                self.wait_for(self.metadata.refresh())?;
+                edit = build_edit()?;
+            }
+            self.replica
+                .record_flush(!matches!(&edit, Err(storage::Error::DiskFull { .. })));
+            let Some(edit) = edit? else { break };
+            let (rows, bytes) = edit_size(&edit);
+            if self.propose_edit(edit, pending_edit)? == ApplyOutcome::Ignored {
+                if is_retry {
+                    continue;
+                }
+                tracing::warn!(
+                    group = self.replica.name(),
+                    "discarding flush: the memtable was already flushed"
+                );
+                break;
+            }
+            let metrics = self.replica.metrics();
+            metrics
+                .flush_seconds
+                .observe(started.elapsed().as_secs_f64());
+            metrics.flush_rows.inc_by(rows);
+            metrics.flush_bytes.inc_by(bytes);
+            flushed = true;
+        }
+        Ok(flushed)
+    }
+
+    /// Registers the flushed index with openraft as a snapshot, then purges the log up to it.
+    fn purge_log(&self) {
+        let (Some((_, flushed)), _) = self.replica.store().flushed() else {
+            return;
+        };
+        let Some(LogIndex(first_retained)) = self.replica.store().first_retained_index() else {
+            return;
+        };
+        let Some(upto) = first_retained
+            .checked_sub(1)
+            .map(|upto| upto.min(flushed.0))
+            .map(|upto| self.limit_purge_for_followers(upto))
+        else {
+            return;
+        };
+        let raft = self.replica.raft();
+        if raft
+            .metrics()
+            .borrow_watched()
+            .purged
+            .as_ref()
+            .is_some_and(|purged| purged.index >= upto)
+        {
+            return;
+        }
+        let result = self.runtime.block_on(async {
+            raft.trigger().snapshot().await.map_err(|e| e.to_string())?;
+            let covers = |m: &openraft::RaftMetrics<crate::raft::group::TypeConfig>| {
+                m.snapshot.as_ref().is_some_and(|s| s.index >= upto)
+            };
+            raft.wait(Some(SNAPSHOT_TIMEOUT))
+                .metrics(covers, "the snapshot covers the flushed index")
+                .await
+                .map_err(|e| e.to_string())?;
+            group::purge(raft, self.replica.log(), upto).await
+        });
+        if let Err(reason) = result {
+            // The flush itself succeeded; the log is merely retained for longer.
+            tracing::warn!(group = self.replica.name(), reason, "failed to purge log");
+        }
+    }
+
+    /// Limits the purge index, so that a slightly lagging follower does not need a snapshot. Once
+    /// the log is too large, followers are not waited for.
+    fn limit_purge_for_followers(&self, upto: u64) -> u64 {
+        if self.replica.log().bytes() >= self.seal_log_bytes {
+            return upto;
+        }
+        let metrics = self.replica.raft().metrics().borrow_watched().clone();
+        let slowest = metrics
+            .replication
+            .iter()
+            .flatten()
+            .map(|(_, matched)| matched.as_ref().map_or(0, |id| id.index))
+            .min();
+        slowest.map_or(upto, |slowest| upto.min(slowest))
+    }
+
+    /// Proposes table drops and retention cutoffs that this shard may have missed, because the
+    /// original proposer stopped early or sent them to the shard's parent.
+    fn propose_missed_changes(&self, state: &ClusterState) -> Result<()> {
+        self.propose_missed_drops(&state.catalog)?;
+        let local = self.replica.store().cutoffs();
+        for (&database, &cutoff) in state
+            .cutoffs
+            .iter()
+            .filter(|(database, cutoff)| local.get(database).is_none_or(|local| local < cutoff))
+        {
+            self.propose(Entry::Retention { database, cutoff })?;
+        }
+        Ok(())
+    }
+
+    /// Proposes drops for tables that have files here but were dropped from the catalog.
+    fn propose_missed_drops(&self, catalog: &Catalog) -> Result<()> {
+        let mut dropped: Vec<TableId> = self
+            .replica
+            .store()
+            .files()
+            .iter()
+            .map(|f| f.table)
+            .collect();
+        dropped.sort_unstable();
+        dropped.dedup();
+        dropped.retain(|&table| catalog.is_dropped(table));
+        for entry in Entry::drop_tables(&dropped) {
+            self.propose(entry)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seal_is_due_for_old_rows_or_a_long_log_but_not_repeatedly() {
+        let quiet = SealInputs {
+            is_requested: false,
+            unflushed_for: None,
+            log_bytes: 99,
+            log_bytes_at_seal: 0,
+            seal_log_bytes: 100,
+            is_blocked: false,
+        };
+        let (old, long) = (
+            SealInputs {
+                unflushed_for: Some(MAX_UNFLUSHED_AGE),
+                ..quiet
+            },
+            SealInputs {
+                log_bytes: 100,
+                ..quiet
+            },
+        );
+        for (inputs, is_due) in [
+            (quiet, false),
+            (
+                SealInputs {
+                    unflushed_for: Some(MAX_UNFLUSHED_AGE / 2),
+                    ..quiet
+                },
+                false,
+            ),
+            (old, true),
+            (long, true),
+            // The log was sealed at this size and has not shrunk.
+            (
+                SealInputs {
+                    log_bytes_at_seal: 100,
+                    ..long
+                },
+                false,
+            ),
+            (
+                SealInputs {
+                    log_bytes_at_seal: 100,
+                    log_bytes: 125,
+                    ..quiet
+                },
+                true,
+            ),
+            (
+                SealInputs {
+                    is_blocked: true,
+                    ..old
+                },
+                false,
+            ),
+            (
+                SealInputs {
+                    is_blocked: true,
+                    ..long
+                },
+                false,
+            ),
+            (
+                SealInputs {
+                    is_blocked: true,
+                    is_requested: true,
+                    ..quiet
+                },
+                true,
+            ),
+        ] {
+            assert_eq!(is_seal_due(&inputs), is_due, "{inputs:?}");
+        }
+    }
+}

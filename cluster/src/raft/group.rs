@@ -1,0 +1,813 @@
+//! Building blocks common to all Raft groups: the openraft type configuration, group startup, and
+//! helpers for inspecting and controlling a group.
+//!
+//! A single-voter group uses the same openraft core, log, state machine and network as a group of
+//! three; it simply has no peers to call. The disk and wire formats are our own, because openraft's
+//! change between its alpha releases, so its `serde` feature is disabled.
+//!
+//! See `raft::network` for the transport, `raft::read_index` for leadership confirmation, and
+//! `controller::failure_detector` for dead-leader detection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::HeaderValue;
+use model::{LogIndex, NodeId, ReplicaId, ShardId, Term};
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::responder::Responder;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::storage::{RaftLogStorage, RaftStateMachine};
+use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
+use openraft::{
+    Config, EntryPayload, OptionalSend, Raft, RaftMetrics, RaftTypeConfig, SnapshotPolicy,
+};
+use storage::log_entry::{ApplyOutcome, Entry};
+
+use super::network::{GroupNetwork, LocalMemberState};
+use crate::raft::log_store::{LogStore, RaftLog};
+use crate::state::command::{Command, CommandResult};
+use crate::{Error, Result};
+
+/// The openraft type configuration of all groups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TypeConfig {}
+
+impl RaftTypeConfig for TypeConfig {
+    type D = Proposal;
+    type R = ApplyResponse;
+    type NodeId = u64;
+    type Node = GroupMember;
+    type Term = u64;
+    // At most one leader per term, so a log record needs only the term and not the leader's node
+    // id.
+    type LeaderId = LeaderId<u64, u64>;
+    type Vote = openraft::Vote<Self::LeaderId>;
+    type Payload = EntryPayload<Proposal, u64, GroupMember>;
+    type Entry = openraft::Entry<CommittedLeaderId<u64>, Self::Payload>;
+    // The type has moved to a separate crate, which openraft depends on but does not re-export.
+    #[allow(deprecated)]
+    type AsyncRuntime = openraft::TokioRuntime;
+    type Responder<T>
+        = ResponseCallback<T>
+    where
+        T: OptionalSend + 'static;
+    type Batch<T>
+        = openraft::impls::InlineBatch<T>
+    where
+        T: OptionalSend + 'static;
+    type ErrorSource = openraft::impls::BoxedErrorSource;
+}
+
+pub(crate) type LogId = openraft::LogId<CommittedLeaderId<u64>>;
+pub(crate) type Vote = openraft::Vote<LeaderId<u64, u64>>;
+pub(crate) type RaftEntry =
+    openraft::Entry<CommittedLeaderId<u64>, EntryPayload<Proposal, u64, GroupMember>>;
+pub(crate) type Membership = openraft::Membership<u64, GroupMember>;
+pub(crate) type StoredMembership =
+    openraft::StoredMembership<CommittedLeaderId<u64>, u64, GroupMember>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId<u64>, u64, GroupMember>;
+pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId<u64>, u64, GroupMember, Bytes>;
+
+pub(crate) fn log_id(term: Term, index: LogIndex) -> LogId {
+    LogId::new(CommittedLeaderId::new(term.0), index.0)
+}
+
+/// A member of a group. A replica on an empty disk is a different member, even if its node has the
+/// same name (docs/rules.md#13).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct GroupMember {
+    /// The node's name.
+    pub(crate) name: String,
+    /// The replica id.
+    pub(crate) replica: ReplicaId,
+    /// The node's peer RPC address when it joined; empty for a standalone node.
+    pub(crate) rpc: String,
+}
+
+/// A proposed log entry in both encoded and decoded form, so that a leader never has to decode it.
+/// Clones share the data.
+#[derive(Clone)]
+pub(crate) struct Proposal(Arc<ProposalInner>);
+
+struct ProposalInner {
+    bytes: Bytes,
+    content: ProposalContent,
+    /// The trace context. It is replicated with the entry but not stored in the log.
+    trace: Option<HeaderValue>,
+}
+
+/// The decoded content of a proposal.
+pub(crate) enum ProposalContent {
+    /// An entry for a shard.
+    Shard(Entry),
+    /// Commands for the metadata group, in order.
+    Metadata(Vec<Command>),
+}
+
+impl Proposal {
+    /// Creates a shard proposal. `bytes` must be the output of [`Entry::encode`] for `entry`.
+    pub(crate) fn shard(bytes: Bytes, entry: Entry) -> Proposal {
+        Proposal(Arc::new(ProposalInner {
+            bytes,
+            content: ProposalContent::Shard(entry),
+            trace: None,
+        }))
+    }
+
+    /// Creates a proposal for the metadata group.
+    pub(crate) fn metadata(commands: Vec<Command>) -> Proposal {
+        Proposal(Arc::new(ProposalInner {
+            bytes: Command::encode(&commands),
+            content: ProposalContent::Metadata(commands),
+            trace: None,
+        }))
+    }
+
+    /// Decodes a proposal that was read from the log.
+    pub(crate) fn decode(kind: GroupKind, bytes: Bytes, index: u64) -> io::Result<Proposal> {
+        let content = match kind {
+            GroupKind::Shard => Entry::decode(&bytes).map(ProposalContent::Shard),
+            GroupKind::Metadata => Command::decode(&bytes).map(ProposalContent::Metadata),
+        };
+        let content = content.map_err(|source| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                storage::Error::InvalidEntry { index, source },
+            )
+        })?;
+        Ok(Proposal(Arc::new(ProposalInner {
+            bytes,
+            content,
+            trace: None,
+        })))
+    }
+
+    pub(crate) fn bytes(&self) -> &Bytes {
+        &self.0.bytes
+    }
+
+    pub(crate) fn content(&self) -> &ProposalContent {
+        &self.0.content
+    }
+
+    /// Attaches a trace context. Has no effect once the proposal has been cloned.
+    pub(crate) fn with_trace(mut self, trace: Option<HeaderValue>) -> Proposal {
+        if let Some(inner) = Arc::get_mut(&mut self.0) {
+            inner.trace = trace;
+        }
+        self
+    }
+
+    /// Returns the trace context, if any.
+    pub(crate) fn trace(&self) -> Option<&HeaderValue> {
+        self.0.trace.as_ref()
+    }
+}
+
+impl fmt::Debug for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self}")
+    }
+}
+
+// openraft prints entries when tracing, so print a summary instead of a megabyte of points.
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let label = match self.content() {
+            ProposalContent::Shard(Entry::Write(_)) => "write",
+            ProposalContent::Shard(Entry::Chunk(_)) => "write chunk",
+            ProposalContent::Shard(Entry::Seal) => "seal",
+            ProposalContent::Shard(Entry::Manifest(_)) => "manifest edit",
+            ProposalContent::Shard(_) => "shard entry",
+            ProposalContent::Metadata(_) => "metadata commands",
+        };
+        write!(f, "{label} of {} bytes", self.bytes().len())
+    }
+}
+
+/// The result of applying an entry.
+#[derive(Debug)]
+pub(crate) enum ApplyResponse {
+    /// An internal openraft entry, which has no result.
+    Empty,
+    /// One outcome per shard write, or a single outcome for any other shard entry.
+    Shard(Vec<ApplyOutcome>),
+    /// One result per command.
+    Metadata(Vec<CommandResult>),
+}
+
+/// The kind of group that a log belongs to, which determines how its records are decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GroupKind {
+    Shard,
+    Metadata,
+}
+
+/// A callback that receives a proposal's result on the task that applied it, so that no separate
+/// task has to wait for it.
+pub(crate) struct ResponseCallback<T>(Box<dyn FnOnce(T) + Send>);
+
+impl<T> ResponseCallback<T> {
+    pub(crate) fn new(callback: impl FnOnce(T) + Send + 'static) -> ResponseCallback<T> {
+        ResponseCallback(Box::new(callback))
+    }
+}
+
+impl<C: RaftTypeConfig, T: OptionalSend + 'static> Responder<C, T> for ResponseCallback<T> {
+    fn on_complete(self, result: T) {
+        (self.0)(result)
+    }
+}
+
+/// The name of the metadata group in messages.
+pub(crate) const METADATA_GROUP_NAME: &str = "the metadata group";
+
+/// Identifies a Raft group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum GroupId {
+    /// The metadata group.
+    Metadata,
+    /// The group of a shard.
+    Shard(ShardId),
+}
+
+impl fmt::Display for GroupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            GroupId::Metadata => f.write_str("metadata"),
+            GroupId::Shard(shard) => shard.fmt(f),
+        }
+    }
+}
+
+impl FromStr for GroupId {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> std::result::Result<GroupId, Self::Err> {
+        match text {
+            "metadata" => Ok(GroupId::Metadata),
+            shard => shard.parse().map(|id| GroupId::Shard(ShardId(id))),
+        }
+    }
+}
+
+impl GroupId {
+    /// Returns the group's name for use in messages.
+    pub(crate) fn name(self) -> String {
+        match self {
+            GroupId::Metadata => METADATA_GROUP_NAME.to_owned(),
+            GroupId::Shard(shard) => format!("shard {shard}"),
+        }
+    }
+
+    /// Returns the group's kind.
+    pub(crate) fn kind(self) -> GroupKind {
+        match self {
+            GroupId::Metadata => GroupKind::Metadata,
+            GroupId::Shard(_) => GroupKind::Shard,
+        }
+    }
+}
+
+/// Determines how a member with an empty log enters its group.
+pub(crate) enum BootstrapMode {
+    /// Bootstrap the group with these initial voters, which include this member.
+    Initialize(BTreeMap<u64, GroupMember>),
+    /// Wait to be added by a leader.
+    Join,
+}
+
+/// Heartbeat interval. Followers wait several times as long before they start an election.
+const HEARTBEAT_MS: u64 = 100;
+const ELECTION_MIN_MS: u64 = 350;
+const ELECTION_MAX_MS: u64 = 700;
+/// The leader lease: a member rejects candidates for this long after a message from its leader.
+/// openraft uses the maximum election timeout.
+pub(crate) const LEADER_LEASE: Duration = Duration::from_millis(ELECTION_MAX_MS);
+/// Maximum time to wait for a leadership transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before an unreachable member is retried.
+const BACKOFF: &str = "200ms";
+
+/// Starts the local member of a group. Bootstraps the group if the log is empty and `bootstrap`
+/// specifies initial voters; otherwise resumes from the log. On return, a sole voter is the leader
+/// and has applied its entire log.
+///
+/// Must be called on the Raft runtime, because openraft spawns its tasks on the current runtime.
+pub(crate) async fn start<SM>(
+    name: &str,
+    node: u64,
+    bootstrap: BootstrapMode,
+    mut log: LogStore,
+    mut state_machine: SM,
+    network: GroupNetwork,
+) -> Result<Raft<TypeConfig, SM>>
+where
+    SM: RaftStateMachine<TypeConfig, SnapshotData = Bytes>,
+{
+    let stopped_error = |reason: String| Error::Stopped {
+        group: name.to_owned(),
+        reason,
+    };
+    let config = Config {
+        cluster_name: name.to_owned(),
+        heartbeat_interval: HEARTBEAT_MS,
+        election_timeout_min: ELECTION_MIN_MS,
+        election_timeout_max: ELECTION_MAX_MS,
+        backoff: BACKOFF.to_owned(),
+        max_payload_entries: 64,
+        max_append_entries: Some(64),
+        snapshot_policy: SnapshotPolicy::Never,
+        // Only `purge` removes log entries, and only up to the persisted state. A snapshot may
+        // reflect in-memory state that a crash would lose.
+        max_in_snapshot_log_to_keep: u64::MAX,
+        enable_pre_vote: Some(true),
+        // Elections stay disabled until the membership contains this replica; see
+        // `enable_elections_once_member`.
+        enable_elect: false,
+        // A leader that was killed does not know the commit index. If it resumed its term, it could
+        // serve reads that miss acknowledged writes. It must be re-elected instead, and the first
+        // entry of the new term establishes the commit index.
+        enable_leader_restore: Some(false),
+        // A member that lost its directory may return with an empty log and is sent everything
+        // again. See `network::required_replica` for when its responses count.
+        allow_log_reversion: Some(true),
+        ..Config::default()
+    };
+    let (raft_log, local_member) = (log.log(), network.local.clone());
+    let config = Arc::new(config.validate().expect("the Raft configuration is valid"));
+    let (applied, _) = state_machine
+        .applied_state()
+        .await
+        .map_err(|e| stopped_error(e.to_string()))?;
+    // The process was killed between installing a snapshot and purging the log before it. openraft
+    // repairs this itself, except when the log ends with entries of a higher term that no other
+    // member retained.
+    if let Some(applied) = applied
+        && raft_log
+            .last()
+            .is_some_and(|last| last.index < applied.index)
+    {
+        log.purge(applied)
+            .await
+            .map_err(|e| stopped_error(e.to_string()))?;
+    }
+    let raft = Raft::new(node, config, network, log, state_machine)
+        .await
+        .map_err(|e| stopped_error(e.to_string()))?;
+    assert!(
+        local_member
+            .set(LocalMemberState {
+                metrics: raft.metrics(),
+                purge_target: raft_log.purge_target().subscribe()
+            })
+            .is_ok(),
+        "a network belongs to a single member"
+    );
+    let initialized = raft
+        .is_initialized()
+        .await
+        .map_err(|e| stopped_error(e.to_string()))?;
+    // openraft's metrics lag slightly, so determine here whether this node is the sole voter.
+    raft_log.record_membership(&membership(&raft));
+    let is_in_membership = raft_log.is_in_membership(&membership(&raft));
+    let mut is_sole_voter = initialized && is_in_membership && raft.voter_ids().eq([node]);
+    match bootstrap {
+        BootstrapMode::Initialize(members) if !initialized => {
+            is_sole_voter = members.len() == 1;
+            raft.runtime_config().elect(true);
+            raft.initialize(members)
+                .await
+                .map_err(|e| stopped_error(e.to_string()))?;
+        }
+        _ if is_sole_voter && !raft.is_leader() => {
+            // The process was killed between its vote and its first entry. There are no other
+            // voters, so do not wait for the election timeout.
+            raft.trigger()
+                .elect(false)
+                .await
+                .map_err(|e| stopped_error(e.to_string()))?;
+        }
+        _ => {}
+    }
+    if is_sole_voter {
+        raft.wait(None)
+            .metrics(
+                |m| m.current_leader == Some(node),
+                "the sole voter becomes leader",
+            )
+            .await
+            .map_err(|e| stopped_error(e.to_string()))?;
+        raft.wait_for_recovery(None)
+            .await
+            .map_err(|e| stopped_error(e.to_string()))?;
+    }
+    match is_in_membership {
+        true => raft.runtime_config().elect(true),
+        false => drop(tokio::spawn(enable_elections_once_member(
+            raft.clone(),
+            raft_log,
+        ))),
+    }
+    Ok(raft)
+}
+
+/// Enables elections once the membership in the log contains this replica.
+///
+/// A replica with an empty directory receives the log from the start, which may contain a
+/// membership with an earlier replica of this node, possibly as the sole voter. Electing itself
+/// under that membership would create a separate group that acknowledges writes no other replica
+/// has.
+async fn enable_elections_once_member<SM: RaftStateMachine<TypeConfig>>(
+    raft: Raft<TypeConfig, SM>,
+    log: Arc<RaftLog>,
+) {
+    let mut metrics = raft.metrics();
+    loop {
+        {
+            let current = metrics.borrow_watched();
+            if log.is_in_membership(current.membership_config.membership()) {
+                return raft.runtime_config().elect(true);
+            }
+            if current.running_state.is_err() {
+                return;
+            }
+        }
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Bootstraps a group if its first initial voter has not done so within `timeout`.
+///
+/// That node may have died before bootstrapping, or after winning the election but before
+/// replicating any entry. Every initial voter starts with an identical first entry.
+pub(crate) async fn bootstrap_after_timeout<SM>(
+    raft: Raft<TypeConfig, SM>,
+    log: Arc<RaftLog>,
+    initial_voters: BTreeMap<u64, GroupMember>,
+    timeout: Duration,
+) where
+    SM: RaftStateMachine<TypeConfig, SnapshotData = Bytes>,
+{
+    loop {
+        tokio::time::sleep(timeout).await;
+        if log.last().is_some() {
+            return;
+        }
+        // A leader that is sending a large snapshot still sends heartbeats.
+        let Ok(last_contact) = raft
+            .with_raft_state(|state| state.vote_last_modified())
+            .await
+        else {
+            return;
+        };
+        if last_contact.is_none_or(|at| openraft::Instant::elapsed(&at) >= timeout) {
+            break;
+        }
+    }
+    let vote = Vote::new_committed(
+        raft.metrics().borrow_watched().current_term + 1,
+        PLACEHOLDER_NODE_ID,
+    );
+    let membership = Membership::new(
+        vec![initial_voters.keys().copied().collect()],
+        initial_voters,
+    )
+    .expect("every voter is a member");
+    if let Err(reason) =
+        inject_membership(&raft, vote, None, log_id(Term(0), LogIndex(0)), membership).await
+    {
+        return tracing::debug!(reason, "group was bootstrapped concurrently");
+    }
+    // The first initial voter may be leading that same term. Neither would step down, and its
+    // followers would reject pre-votes, so force an election.
+    let _result = raft.trigger().elect(false).await;
+}
+
+/// A placeholder leader id for terms that a node injects into its own member. No real node has this
+/// id.
+pub(crate) const PLACEHOLDER_NODE_ID: u64 = u64::MAX;
+
+/// Appends a membership entry after `last`, as if it came from the leader of `vote`'s term. No
+/// further messages come from that leader, so the member then takes part in an election.
+pub(crate) async fn inject_membership<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    vote: Vote,
+    last: Option<LogId>,
+    id: LogId,
+    membership: Membership,
+) -> std::result::Result<(), String> {
+    let entries = vec![RaftEntry {
+        log_id: id,
+        payload: EntryPayload::Membership(membership),
+    }];
+    let request = AppendEntriesRequest {
+        vote,
+        prev_log_id: last,
+        leader_commit: None,
+        entries,
+    };
+    match raft
+        .append_entries(request)
+        .await
+        .map_err(|e| e.to_string())?
+    {
+        AppendEntriesResponse::Success => Ok(()),
+        other => Err(format!("the group is still active: {other}")),
+    }
+}
+
+/// Purges the log up to and including `upto`.
+///
+/// openraft delays a purge while it replicates the affected entries, indefinitely if the follower's
+/// disk hangs. That replication stream is therefore closed, and the follower receives a snapshot
+/// instead.
+pub(crate) async fn purge<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    log: &RaftLog,
+    upto: u64,
+) -> std::result::Result<(), String> {
+    raft.trigger()
+        .purge_log(upto)
+        .await
+        .map_err(|e| e.to_string())?;
+    log.purge_target().send_replace(upto);
+    Ok(())
+}
+
+/// Transfers leadership to the voter with the longest log, preferring those in `preferred`. Returns
+/// when the transfer completes or times out. Does nothing if this member is not the leader.
+pub(crate) async fn transfer_leadership<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    preferred: &BTreeSet<u64>,
+) {
+    if !raft.is_leader() {
+        return;
+    }
+    let metrics = raft.metrics().borrow_watched().clone();
+    let me = *raft.node_id();
+    let others = metrics
+        .replication
+        .into_iter()
+        .flatten()
+        .filter(|(id, _)| *id != me && raft.voter_ids().any(|voter| voter == *id));
+    let best = others
+        .max_by_key(|(id, matched)| (preferred.contains(id), matched.as_ref().map(|id| id.index)));
+    let Some((to, _)) = best else { return };
+    if raft.trigger().transfer_leader(to).await.is_ok() {
+        let has_new_leader =
+            |m: &RaftMetrics<TypeConfig>| m.current_leader.is_some_and(|leader| leader != me);
+        let _ = raft
+            .wait(Some(TRANSFER_TIMEOUT))
+            .metrics(has_new_leader, "another member becomes leader")
+            .await;
+    }
+}
+
+/// Returns the current term if this member considers itself the leader and has applied an entry of
+/// that term, which implies that it has applied everything committed earlier.
+pub(crate) fn leader_term<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+) -> Option<u64> {
+    let metrics = raft.metrics();
+    let current = metrics.borrow_watched();
+    let is_up_to_date = current
+        .last_applied
+        .is_some_and(|id| id.leader_id.term == current.current_term);
+    (current.state.is_leader() && is_up_to_date).then_some(current.current_term)
+}
+
+/// Returns the time since a quorum last acknowledged this member, provided that [`leader_term`]
+/// returns a term. A partitioned leader still considers itself the leader.
+pub(crate) fn quorum_ack_age<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    log: &RaftLog,
+) -> Option<Duration> {
+    match (leader_term(raft), log.is_sole_voter()) {
+        (None, _) => None,
+        (Some(_), true) => Some(Duration::ZERO),
+        (Some(_), false) => {
+            let acknowledged = raft.metrics().borrow_watched().last_quorum_acked;
+            acknowledged.map(|at| openraft::Instant::elapsed(&at.into_inner()))
+        }
+    }
+}
+
+/// Returns the latest membership in the group's log, whether or not it is committed.
+pub(crate) fn membership<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+) -> Membership {
+    raft.metrics()
+        .borrow_watched()
+        .membership_config
+        .membership()
+        .clone()
+}
+
+/// Returns the voter sets of a membership. During a change there are two, and a quorum of each is
+/// required.
+pub(crate) fn voter_sets(membership: &Membership) -> Vec<BTreeSet<NodeId>> {
+    membership
+        .get_joint_config()
+        .iter()
+        .map(|voters| voters.iter().copied().map(NodeId).collect())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use openraft::raft::VoteRequest;
+    use openraft::storage::IOFlushed;
+    use storage::fs::{FaultInjectionFileSystem, FileSystem};
+    use storage::wal::{Syncer, WalOptions};
+
+    use super::*;
+    use crate::health::Health;
+    use crate::metadata::{ClusterState, MetadataStateMachine};
+    use crate::raft::log_store::HealthHandles;
+
+    const REPLICA: ReplicaId = ReplicaId(7);
+
+    /// Creates the empty log and state machine of a new member.
+    fn new_member() -> (LogStore, MetadataStateMachine) {
+        let fs: Arc<dyn FileSystem> = Arc::new(FaultInjectionFileSystem::new(1));
+        let dir = PathBuf::from("/data/meta");
+        let wal = WalOptions {
+            fs: fs.clone(),
+            syncer: Syncer::start(),
+            dir: dir.join("wal"),
+            first_segment_bytes: 1 << 20,
+            max_segment_bytes: 1 << 20,
+        };
+        let health = HealthHandles {
+            group: Arc::default(),
+            node: Arc::new(Health::new()),
+        };
+        let store = LogStore::open(
+            GroupKind::Metadata,
+            METADATA_GROUP_NAME,
+            wal,
+            (1, REPLICA),
+            health,
+        )
+        .unwrap();
+        (
+            store,
+            MetadataStateMachine::open(fs, dir.join("snapshot"))
+                .unwrap()
+                .0,
+        )
+    }
+
+    async fn start_without_peers(
+        store: LogStore,
+        state_machine: MetadataStateMachine,
+    ) -> Raft<TypeConfig, MetadataStateMachine> {
+        let network = GroupNetwork {
+            group: GroupId::Metadata,
+            peers: None,
+            local: Arc::default(),
+        };
+        start(
+            METADATA_GROUP_NAME,
+            1,
+            BootstrapMode::Join,
+            store,
+            state_machine,
+            network,
+        )
+        .await
+        .unwrap()
+    }
+
+    fn members(nodes: impl IntoIterator<Item = u64>) -> BTreeMap<u64, GroupMember> {
+        nodes
+            .into_iter()
+            .map(|id| {
+                (
+                    id,
+                    GroupMember {
+                        name: format!("n{id}"),
+                        replica: REPLICA,
+                        rpc: String::new(),
+                    },
+                )
+            })
+            .collect()
+    }
+
+    /// The first initial voter received this member's vote and died before it replicated any entry.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn member_bootstraps_the_group_even_after_voting() {
+        let (store, state_machine) = new_member();
+        let log = store.log();
+        let raft = start_without_peers(store, state_machine).await;
+        let first = VoteRequest::new(Vote::new(5, 2), Some(log_id(Term(0), LogIndex(0))));
+        assert!(raft.vote(first).await.unwrap().vote_granted);
+
+        bootstrap_after_timeout(raft.clone(), log, members([1]), Duration::from_millis(1)).await;
+        raft.wait(Some(Duration::from_secs(60)))
+            .metrics(
+                |current| current.current_leader == Some(1),
+                "the member becomes leader",
+            )
+            .await
+            .unwrap();
+    }
+
+    /// Returns whether the member follows the leader of term 1 or forces it to step down. Otherwise
+    /// neither would ever yield.
+    async fn resolves_conflict_with_first_leader(
+        raft: &Raft<TypeConfig, MetadataStateMachine>,
+    ) -> bool {
+        let vote = Vote::new_committed(1, 2);
+        let heartbeat = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            leader_commit: None,
+            entries: Vec::new(),
+        };
+        match raft.append_entries(heartbeat).await.unwrap() {
+            AppendEntriesResponse::HigherVote(higher) => higher > vote,
+            response => response.is_success(),
+        }
+    }
+
+    /// The first initial voter was merely slow, and is elected by the third.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn concurrent_bootstraps_converge() {
+        let (store, state_machine) = new_member();
+        let log = store.log();
+        let raft = start_without_peers(store, state_machine).await;
+        bootstrap_after_timeout(
+            raft.clone(),
+            log,
+            members([1, 2, 3]),
+            Duration::from_millis(1),
+        )
+        .await;
+        assert!(resolves_conflict_with_first_leader(&raft).await);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn concurrent_bootstraps_converge_after_a_crash() {
+        let (mut store, state_machine) = new_member();
+        store
+            .save_vote(&Vote::new_committed(1, PLACEHOLDER_NODE_ID))
+            .await
+            .unwrap();
+        assert!(
+            resolves_conflict_with_first_leader(&start_without_peers(store, state_machine).await)
+                .await
+        );
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn crash_after_snapshot_install_resumes_from_the_snapshot_regardless_of_log_tail() {
+        let (mut store, mut state_machine) = new_member();
+        store.purge(log_id(Term(5), LogIndex(300))).await.unwrap();
+        store.save_vote(&Vote::new(7, 1)).await.unwrap();
+        let orphan_entry = RaftEntry {
+            log_id: log_id(Term(7), LogIndex(301)),
+            payload: EntryPayload::Blank,
+        };
+        store
+            .append([orphan_entry], IOFlushed::noop())
+            .await
+            .unwrap();
+        let membership = Membership::new(vec![BTreeSet::from([1, 2])], members([1, 2])).unwrap();
+        let last = log_id(Term(5), LogIndex(600));
+        let meta = SnapshotMeta {
+            last_log_id: Some(last),
+            last_membership: StoredMembership::new(Some(last), membership.clone()),
+        };
+        let snapshot = MetadataStateMachine::encode(ClusterState::default(), &meta);
+        state_machine
+            .install_snapshot(&meta, snapshot.into())
+            .await
+            .unwrap();
+
+        let log = store.log();
+        let raft = start_without_peers(store, state_machine).await;
+        let next = log_id(Term(8), LogIndex(601));
+        inject_membership(
+            &raft,
+            Vote::new_committed(8, 2),
+            Some(last),
+            next,
+            membership,
+        )
+        .await
+        .unwrap();
+        assert_eq!(log.last(), Some(next));
+    }
+}

@@ -1,0 +1,8 @@
+//! The integration with openraft: groups, the log store, the network and read indexes.
+
+pub(crate) mod codec;
+pub(crate) mod group;
+pub(crate) mod log_codec;
+pub(crate) mod log_store;
+pub(crate) mod network;
+pub(crate) mod read_index;

@@ -1,0 +1,393 @@
+//! File transfer between the replicas of a shard (rules 4, 5 and 7 of docs/rules.md).
+//!
+//! Before a manifest edit is proposed, the other replicas fetch, verify and sync the files that it
+//! references. The edit is proposed once a quorum has them. A replica that is missing files when
+//! the edit is applied retains its memtable or the old files, and fetches the missing ones later. A
+//! snapshot's files are fetched before the snapshot is installed.
+//!
+//! ```text
+//! POST /peer/v1/shards/N/fetch      JSON array of FileMeta -> empty   fetch them from the sender
+//! POST /peer/v1/shards/N/file       path -> the file's bytes
+//! POST /peer/v1/shards/N/snapshot   -> the snapshot's bytes
+//! ```
+
+use std::collections::HashSet;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::{self, FuturesUnordered};
+use http::Request;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Frame;
+use model::{NodeId, ShardId};
+use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
+use storage::manifest::FileMeta;
+use storage::{CatchUpResult, Snapshot};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::cluster::Cluster;
+use crate::controller::membership::is_caught_up;
+use crate::data_dir::blocking::run_blocking;
+use crate::replica::Replica;
+use crate::rpc::{ConnectionClass, PeerBody, PeerClient, full_body};
+use crate::{Error, Result};
+
+/// Time to wait for the remaining replicas once a quorum has the files. A replica that misses them
+/// has to catch up later.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time to wait for a quorum. The caller then retries, while transfers of large files continue.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(120);
+/// A transfer is aborted if the sender is idle for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of bytes read and sent at a time.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Replicates `files` and returns once a quorum of `voters`, including this node, has them.
+/// Learners that are about to be promoted also receive the files.
+pub(crate) async fn replicate_files(
+    replica: &Replica,
+    peers: Option<&Arc<PeerClient>>,
+    voters: &[NodeId],
+    files: &[FileMeta],
+) -> Result<()> {
+    let metrics = replica.raft().metrics().borrow_watched().clone();
+    let is_promotion_pending =
+        |node: &NodeId| !voters.contains(node) && is_caught_up(&metrics, node.0);
+    let members: Vec<NodeId> = voters
+        .iter()
+        .copied()
+        .chain(replica.members().into_iter().filter(is_promotion_pending))
+        .collect();
+    let Some(peers) = peers.filter(|_| members.len() > 1 && !files.is_empty()) else {
+        return Ok(());
+    };
+    let body = Bytes::from(serde_json::to_vec(files).expect("serializing to memory cannot fail"));
+    let path = format!("/peer/v1/shards/{}/fetch", replica.shard());
+    let others = members.iter().filter(|node| **node != peers.me());
+    let mut fetching: FuturesUnordered<_> = others
+        .map(|&node| {
+            let (body, path) = (body.clone(), &path);
+            async move {
+                (
+                    node,
+                    peers.call(node, ConnectionClass::Files, path, body).await,
+                )
+            }
+        })
+        .collect();
+    let quorum = voters.len() / 2 + 1;
+    let mut acks = 1;
+    let mut deadline = Instant::now()
+        + if acks == quorum {
+            STRAGGLER_TIMEOUT
+        } else {
+            QUORUM_TIMEOUT
+        };
+    let mut last_failure = "some replicas are still fetching them".to_owned();
+    loop {
+        match tokio::time::timeout_at(deadline, fetching.next()).await {
+            Ok(Some((node, Ok(_)))) => {
+                acks += usize::from(voters.contains(&node));
+                if acks == quorum {
+                    deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
+                }
+            }
+            Ok(Some((node, Err(error)))) => last_failure = format!("node {node}: {error}"),
+            Ok(None) | Err(_) => break,
+        }
+    }
+    match acks >= quorum {
+        true => Ok(()),
+        false => Err(Error::NoQuorum {
+            shard: replica.shard(),
+            condition: "has fetched the new files".to_owned(),
+            reason: last_failure,
+        }),
+    }
+}
+
+/// The data that a replica is still missing after an attempt to catch up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MissingData {
+    Nothing,
+    /// The files are present, but they cover log entries that the replica has not applied yet.
+    Entries,
+    Files,
+}
+
+/// Fetches the files that a replica missed when an edit was applied, and returns what is still
+/// missing. Fails if the current files of `from` cannot be fetched.
+pub(crate) async fn fetch_missing_files(
+    replica: &Replica,
+    peers: &Arc<PeerClient>,
+    from: NodeId,
+) -> Result<MissingData> {
+    let path = format!("/peer/v1/shards/{}/snapshot", replica.shard());
+    let timed_out = |_| Error::PeerFailed {
+        node: from.to_string(),
+        reason: "timed out fetching its file list".to_owned(),
+    };
+    let snapshot = Snapshot::decode(
+        &tokio::time::timeout(
+            IDLE_TIMEOUT,
+            peers.call(from, ConnectionClass::Files, &path, Bytes::new()),
+        )
+        .await
+        .map_err(timed_out)??,
+    )?;
+    fetch(replica, peers, from, snapshot.files()).await?;
+    if snapshot.flushed().map(|(_, index)| index) > replica.store().stats().applied {
+        return Ok(MissingData::Entries);
+    }
+    let mut requested: Vec<FileMeta> = Vec::new();
+    loop {
+        let (store, to_install) = (replica.store().clone(), snapshot.clone());
+        match run_blocking(move || Ok(store.catch_up_from_snapshot(to_install)?)).await? {
+            CatchUpResult::Complete => return Ok(MissingData::Nothing),
+            // Later edits may have added files. If files are still missing after one request, the
+            // peer does not have them either.
+            CatchUpResult::MissingFiles(files) if files == requested => {
+                return Ok(MissingData::Files);
+            }
+            CatchUpResult::MissingFiles(files) => {
+                // The peer may have compacted them in an entry that this replica has not applied
+                // yet.
+                if let Err(error) = fetch(replica, peers, from, &files).await {
+                    tracing::debug!(shard = %replica.shard(), node = %from, %error, "missing file is not available from peer");
+                    return Ok(MissingData::Files);
+                }
+                requested = files;
+            }
+        }
+    }
+}
+
+/// The files that a replica is currently receiving, by path.
+///
+/// A second request for the same file waits for the first. A large transfer can outlast the first
+/// requester's timeout and would otherwise run several times concurrently.
+#[derive(Default)]
+pub(crate) struct IncomingTransfers {
+    paths: Mutex<HashSet<String>>,
+    transfer_ended: Notify,
+    /// Bytes received by running and completed transfers. Aborted transfers are not counted.
+    received_bytes: AtomicU64,
+}
+
+impl IncomingTransfers {
+    /// Waits until no other task is receiving `path`, then holds it exclusively until the returned
+    /// guard is dropped.
+    async fn acquire(self: &Arc<IncomingTransfers>, path: &str) -> TransferGuard {
+        loop {
+            let transfer_ended = self.transfer_ended.notified();
+            if self.paths.lock().insert(path.to_owned()) {
+                return TransferGuard {
+                    transfers: self.clone(),
+                    path: path.to_owned(),
+                    bytes: 0,
+                };
+            }
+            transfer_ended.await;
+        }
+    }
+
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.received_bytes.load(Ordering::Relaxed)
+    }
+}
+
+/// The exclusive right to receive one file.
+struct TransferGuard {
+    transfers: Arc<IncomingTransfers>,
+    path: String,
+    /// Bytes received so far; reset when the transfer completes.
+    bytes: u64,
+}
+
+impl TransferGuard {
+    fn record_bytes(&mut self, bytes: usize) {
+        self.bytes += bytes as u64;
+        self.transfers
+            .received_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Marks the transfer as complete, so that its bytes stay counted.
+    fn complete(mut self) {
+        self.bytes = 0;
+    }
+}
+
+impl Drop for TransferGuard {
+    fn drop(&mut self) {
+        self.transfers
+            .received_bytes
+            .fetch_sub(self.bytes, Ordering::Relaxed);
+        self.transfers.paths.lock().remove(&self.path);
+        self.transfers.transfer_ended.notify_waiters();
+    }
+}
+
+/// Fetches those of `files` that are missing locally.
+async fn fetch(
+    replica: &Replica,
+    peers: &Arc<PeerClient>,
+    from: NodeId,
+    files: &[FileMeta],
+) -> Result<()> {
+    let missing = |files: Vec<FileMeta>| {
+        let store = replica.store().clone();
+        run_blocking(move || Ok(store.missing_files(&files)))
+    };
+    for file in missing(files.to_vec()).await? {
+        let transfer = replica.incoming_transfers().acquire(&file.path).await;
+        // Another task may have fetched the file while this one waited.
+        if !missing(vec![file.clone()]).await?.is_empty() {
+            receive(replica, peers, from, file, transfer).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Fetches a new copy of a file that is corrupt locally.
+pub(crate) async fn refetch_file(
+    replica: &Replica,
+    peers: &Arc<PeerClient>,
+    from: NodeId,
+    file: FileMeta,
+) -> Result<()> {
+    let transfer = replica.incoming_transfers().acquire(&file.path).await;
+    receive(replica, peers, from, file, transfer).await
+}
+
+async fn receive(
+    replica: &Replica,
+    peers: &Arc<PeerClient>,
+    from: NodeId,
+    file: FileMeta,
+    mut transfer: TransferGuard,
+) -> Result<()> {
+    let timed_out = move |_| Error::PeerFailed {
+        node: from.to_string(),
+        reason: "file transfer stalled".to_owned(),
+    };
+    let path = format!("/peer/v1/shards/{}/file", replica.shard());
+    let request = Request::post(path)
+        .body(full_body(file.path.clone()))
+        .expect("internal paths are valid URIs");
+    let response = tokio::time::timeout(
+        IDLE_TIMEOUT,
+        peers.send(from, ConnectionClass::Files, request),
+    )
+    .await
+    .map_err(timed_out)??;
+    if !response.status().is_success() {
+        crate::rpc::client::read_response(&from.to_string(), response).await?;
+        return Err(Error::PeerFailed {
+            node: from.to_string(),
+            reason: format!("failed to fetch file {}", file.path),
+        });
+    }
+    let (store, handle, mut body) = (
+        replica.store().clone(),
+        tokio::runtime::Handle::current(),
+        response.into_body(),
+    );
+    // Both writing and waiting for data block, so they run on a blocking thread. The transfer
+    // continues if the requester is cancelled, which shortens the wait for the next request.
+    run_blocking(move || {
+        let mut receiver = store.receive_file(&file)?;
+        let mut next = || {
+            handle
+                .block_on(async { tokio::time::timeout(IDLE_TIMEOUT, body.frame()).await })
+                .map_err(timed_out)
+        };
+        while let Some(frame) = next()? {
+            let frame = frame.map_err(|e| Error::PeerFailed {
+                node: from.to_string(),
+                reason: e.to_string(),
+            })?;
+            if let Ok(data) = frame.into_data() {
+                receiver.write(&data)?;
+                transfer.record_bytes(data.len());
+            }
+        }
+        receiver.finish()?;
+        transfer.complete();
+        Ok(())
+    })
+    .await
+}
+
+impl Cluster {
+    /// Fetches the files of an edit that the sender is about to propose.
+    pub(crate) async fn handle_fetch_files(
+        &self,
+        shard: ShardId,
+        from: NodeId,
+        body: &[u8],
+    ) -> Result<Bytes> {
+        let files: Vec<FileMeta> = serde_json::from_slice(body).map_err(|e| Error::PeerFailed {
+            node: from.to_string(),
+            reason: format!("invalid file list: {e}"),
+        })?;
+        let (slot, peers) = (
+            self.replica_manager.require(shard)?,
+            self.peers.as_ref().ok_or(Error::ShuttingDown)?,
+        );
+        fetch(slot.replica()?, peers, from, &files).await?;
+        Ok(Bytes::new())
+    }
+
+    /// Fetches the files of a snapshot that Raft is about to install.
+    pub(crate) async fn fetch_snapshot_files(
+        &self,
+        shard: ShardId,
+        from: NodeId,
+        snapshot: Bytes,
+    ) -> Result<()> {
+        let (slot, peers) = (
+            self.replica_manager.require(shard)?,
+            self.peers.as_ref().ok_or(Error::ShuttingDown)?,
+        );
+        let (replica, bytes) = (slot.replica()?, snapshot.len() as u64);
+        let snapshot = Snapshot::decode(&snapshot)?;
+        fetch(replica, peers, from, snapshot.files()).await?;
+        // Running out of space for the manifest would stop this replica. Failing here makes the
+        // leader retry instead.
+        replica.disk_space().ensure_space_for(2 * bytes)
+    }
+
+    /// Returns the encoded state of the shard at its flushed index.
+    pub(crate) async fn handle_get_snapshot(&self, shard: ShardId) -> Result<Bytes> {
+        let store = self
+            .replica_manager
+            .require(shard)?
+            .replica()?
+            .store()
+            .clone();
+        run_blocking(move || Ok(store.snapshot()?.encode().into())).await
+    }
+
+    /// Returns a body that streams the contents of a file.
+    pub(crate) fn handle_get_file(&self, shard: ShardId, path: &str) -> Result<PeerBody> {
+        let slot = self.replica_manager.require(shard)?;
+        let file = Arc::new(slot.replica()?.store().open_for_sending(path)?);
+        let chunks = stream::try_unfold((file, 0_u64), |(file, offset)| async move {
+            let reader = file.clone();
+            let read = tokio::task::spawn_blocking(move || reader.read(offset, CHUNK_BYTES))
+                .await
+                .map_err(io::Error::other)?;
+            let chunk = read.map_err(io::Error::other)?;
+            let next = offset + chunk.len() as u64;
+            Ok::<_, io::Error>((!chunk.is_empty()).then(|| (Frame::data(chunk), (file, next))))
+        });
+        Ok(StreamBody::new(chunks).boxed_unsync())
+    }
+}

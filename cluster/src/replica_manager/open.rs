@@ -1,0 +1,267 @@
+//! Opening the local replica of a shard: loading or creating its directory and starting its Raft
+//! member.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::{LogIndex, ReplicaId, ShardId};
+use storage::{Shard, ShardOptions};
+
+use super::RunningReplica;
+use crate::Result;
+use crate::data_dir::blocking::run_blocking;
+use crate::data_dir::identity::load_or_create_replica_id;
+use crate::data_dir::tombstone;
+use crate::health::GroupHealth;
+use crate::maintenance::ShardMaintenance;
+use crate::metadata::{MetadataClient, Placement};
+use crate::raft::group::{self, BootstrapMode, GroupId, GroupKind};
+use crate::raft::log_store::{HealthHandles, LogStore};
+use crate::raft::network::GroupNetwork;
+use crate::raft::read_index::LeadershipChecker;
+use crate::replica::state_machine::{ApplyProgress, ShardStateMachine};
+use crate::replica::{Replica, ReplicaParts};
+use crate::rpc_server::handlers::GroupHandle;
+use crate::startup::{NodeContext, create_dir_durably, is_dir_empty};
+
+/// Sizes of the first and the largest segment of a shard's log.
+const SHARD_SEGMENT_BYTES: (u64, u64) = (4 << 20, 64 << 20);
+/// A segment is at most this fraction of `flush_bytes`, because the active segment cannot be purged
+/// after a flush.
+const SEGMENTS_PER_FLUSH: u64 = 2;
+/// Upper bound on the size of a group's bootstrap entries.
+const BOOTSTRAP_BYTES: usize = 64 << 10;
+/// Time for which the other initial voters wait for the first one to bootstrap the group before
+/// they do so themselves.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl NodeContext {
+    /// Returns whether this node has a replica of the shard on disk that is not tombstoned.
+    pub(crate) fn has_replica_of(&self, shard: ShardId) -> bool {
+        let (fs, dir) = (&self.options.fs, self.shard_dir(shard));
+        fs.list(&dir)
+            .is_ok_and(|names| names.contains(&dir.join("replica")))
+            && tombstone::is_tombstoned(&**fs, &dir).is_ok_and(|is_tombstoned| !is_tombstoned)
+    }
+
+    /// Returns whether a replica of the shard was opened here before and its directory has since
+    /// disappeared without the replica being removed.
+    pub(crate) fn is_dir_missing(&self, shard: ShardId) -> Result<bool> {
+        let dir = self.shard_dir(shard);
+        let list_error = |e| storage::Error::io("list", dir.clone(), e);
+        let names = self.options.fs.list(&dir).map_err(list_error)?;
+        if tombstone::is_tombstoned(&*self.options.fs, &dir).map_err(list_error)? {
+            // The replica was being removed.
+            self.known_replicas.remove(shard)?;
+        }
+        Ok(self.known_replicas.get(shard).is_some() && !names.contains(&dir.join("replica")))
+    }
+
+    pub(crate) async fn open_shard(
+        self: Arc<NodeContext>,
+        shard: ShardId,
+        placement: Placement,
+        metadata: Arc<MetadataClient>,
+    ) -> Result<RunningReplica> {
+        let group = GroupId::Shard(shard);
+        let name = group.name();
+        let node = self.local_node.id;
+        let is_initial_voter = placement.initial_voters.contains(&node);
+        let is_dir_missing = self.is_dir_missing(shard)?;
+        if is_dir_missing && self.options.peers.is_none() {
+            let message =
+                "shard directory is missing: restore it, since there is no other copy of its rows"
+                    .to_owned();
+            return Err(storage::Error::Corrupt {
+                path: self.shard_dir(shard),
+                offset: 0,
+                reason: message,
+            }
+            .into());
+        }
+        if is_dir_missing {
+            tracing::error!(%shard, dir = %self.shard_dir(shard).display(), "replica directory is missing; creating a new, empty replica");
+        }
+        let is_bootstrapped = is_dir_missing
+            || placement.has_moved
+            || placement.split_from.is_some()
+            // Metadata that predates `has_moved` reveals a move only through the placement.
+            || !placement.replicas.iter().all(|replica| placement.initial_voters.contains(replica));
+        let new_id = match is_initial_voter && !is_dir_missing {
+            true => self.initial_replica_id(group, node),
+            false => ReplicaId(self.id_generator.lock().next_id()),
+        };
+        let health = Arc::new(GroupHealth::default());
+        let (context, group_health) = (self.clone(), health.clone());
+        let (log, store, replica) =
+            run_blocking(move || context.open_dir(shard, new_id, group_health)).await?;
+        let progress = Arc::new(ApplyProgress::new(
+            self.write_buffer_manager.allocate_share(),
+            self.metrics.applied_rows.clone(),
+        ));
+        let state_machine = ShardStateMachine::open(
+            name.clone(),
+            store.clone(),
+            progress.clone(),
+            health.clone(),
+        )?;
+        let raft_log = log.log();
+        let state = metadata.state().clone();
+        let voter_nodes = placement
+            .initial_voters
+            .iter()
+            .filter_map(|id| state.nodes.get(id).cloned());
+        let initial_voters = self.initial_members(group, voter_nodes);
+        // A replica that replaces a lost one never bootstraps the group, even after a restart.
+        let is_initial_voter = is_initial_voter && replica == self.initial_replica_id(group, node);
+        let is_bootstrapped = is_bootstrapped || !is_initial_voter;
+        let bootstrap = match placement.initial_voters.first() == Some(&node) && !is_bootstrapped {
+            true => BootstrapMode::Initialize(initial_voters.clone()),
+            false => BootstrapMode::Join,
+        };
+        if matches!(bootstrap, BootstrapMode::Initialize(_)) && raft_log.last().is_none() {
+            // On a full disk, fail here and retry later. Inside openraft the error would be fatal
+            // for the group.
+            raft_log.reserve(BOOTSTRAP_BYTES)?;
+        }
+        let network = GroupNetwork {
+            group,
+            peers: self.peers().cloned(),
+            local: Arc::default(),
+        };
+        let raft = group::start(&name, node.0, bootstrap, log, state_machine, network).await?;
+        if raft_log.is_sole_voter()
+            && store.stats().applied >= raft_log.last().map(|last| LogIndex(last.index))
+        {
+            // Files left by an interrupted compaction may occupy space that writes need.
+            store.mark_replayed();
+        }
+        if let Some(handlers) = &self.peer_handlers {
+            handlers.register_group(group, GroupHandle::Shard(raft.clone()), raft_log.clone());
+        }
+        if is_initial_voter && !is_bootstrapped {
+            self.runtime.spawn(group::bootstrap_after_timeout(
+                raft.clone(),
+                raft_log.clone(),
+                initial_voters,
+                BOOTSTRAP_TIMEOUT,
+            ));
+        }
+        let replica = Replica::new(ReplicaParts {
+            shard,
+            name,
+            store,
+            raft,
+            log: raft_log,
+            leadership: LeadershipChecker::new(group, self.peers().cloned()),
+            progress: progress.clone(),
+            health,
+            node_health: self.health.clone(),
+            disk_space: self.disk_space.clone(),
+            runtime: self.runtime.clone(),
+            metrics: self.metrics.clone(),
+            clock: self.options.clock.clone(),
+            max_waiting_bytes: self.options.max_waiting_bytes,
+        });
+        let maintenance = ShardMaintenance::start(
+            replica.clone(),
+            metadata,
+            self.runtime.clone(),
+            self.peers().cloned(),
+            self.job_limiter.clone(),
+            &self.options,
+        );
+        progress
+            .maintenance
+            .set(maintenance.flush_sender())
+            .expect("the maintenance sender is set only once");
+        Ok(RunningReplica {
+            replica,
+            maintenance,
+        })
+    }
+
+    /// Opens the shard's directory, or creates it for the replica `new_id`. Fails if acknowledged
+    /// data is missing from it.
+    fn open_dir(
+        &self,
+        shard: ShardId,
+        new_id: ReplicaId,
+        health: Arc<GroupHealth>,
+    ) -> Result<(LogStore, Arc<Shard>, ReplicaId)> {
+        let group = GroupId::Shard(shard);
+        let (options, dir) = (&self.options, self.shard_dir(shard));
+        if tombstone::is_tombstoned(&*options.fs, &dir)
+            .map_err(|e| storage::Error::io("list", dir.clone(), e))?
+        {
+            tombstone::delete_replica_dir(&*options.fs, &dir)
+                .map_err(|e| storage::Error::io("remove", dir.clone(), e))?;
+        }
+        create_dir_durably(&*options.fs, &dir, &options.data_dir)?;
+        let replica = load_or_create_replica_id(&*options.fs, &dir, shard, new_id)?;
+        if self.known_replicas.contains(shard, replica)
+            && is_dir_empty(&*options.fs, &dir.join("wal"))?
+        {
+            let message = format!(
+                "shard log is missing, and acknowledged rows with it: restore it, or, if other \
+                 nodes have replicas, delete {} to rebuild this replica from them",
+                dir.display()
+            );
+            return Err(storage::Error::Corrupt {
+                path: dir.join("wal"),
+                offset: 0,
+                reason: message,
+            }
+            .into());
+        }
+        let (first, max) = SHARD_SEGMENT_BYTES;
+        let segment_bytes = (options.flush_bytes as u64 / SEGMENTS_PER_FLUSH).clamp(first, max);
+        let wal = self.wal_options(
+            dir.join("wal"),
+            (
+                first,
+                segment_bytes.next_multiple_of(storage::fs::BLOCK_BYTES as u64),
+            ),
+        );
+        let store = Shard::open(ShardOptions {
+            fs: options.fs.clone(),
+            dir: dir.join("data"),
+            shard,
+            replica,
+            last_cache_bytes: options.last_cache_bytes,
+            compaction_budget: self.compaction_budget.clone(),
+        })?;
+        let health_handles = HealthHandles {
+            group: health,
+            node: self.health.clone(),
+        };
+        let log = LogStore::open(
+            GroupKind::Shard,
+            &group.name(),
+            wal,
+            (self.local_node.id.0, replica),
+            health_handles,
+        )?;
+        if let Some(last) = log.log().last() {
+            store.set_recovered_log_end(LogIndex(last.index));
+        }
+        let flushed = store.flushed().0.map(|(_, index)| index.0);
+        if let Some(purged) = log.log().purged_index()
+            && flushed.is_none_or(|flushed| flushed < purged)
+        {
+            let message = format!(
+                "gap between manifest and log: the files cover entries up to {}, but the log \
+                 starts after entry {purged}; the rows in between are missing from this node",
+                flushed.map_or_else(|| "none".to_owned(), |flushed| flushed.to_string())
+            );
+            return Err(storage::Error::Corrupt {
+                path: dir.join("data"),
+                offset: 0,
+                reason: message,
+            }
+            .into());
+        }
+        self.known_replicas.insert(shard, replica)?;
+        Ok((log, Arc::new(store), replica))
+    }
+}

@@ -1,0 +1,541 @@
+//! Routing of writes and other requests to a shard's leader, with retries when the leader changes.
+//!
+//! A write whose leader fails may or may not have been stored. It is resent with the same producer
+//! id and sequence, so the shard's idempotency table returns the original outcome and nothing is
+//! stored twice (docs/rules.md#6). If the deadline passes first, the error reports that the outcome
+//! is unknown.
+//!
+//! Writes to a remote leader are batched (`routing::write_batcher`). Requests that find no leader
+//! wait in `routing::retry_queue`.
+
+mod retry_queue;
+mod write_batcher;
+
+use std::collections::{BTreeSet, HashMap};
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use model::{Epoch, LogIndex, NodeId, ReplicaId, ShardId, Term};
+use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
+use storage::ShardWrite;
+use storage::log_entry::{Entry, encode_write};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use self::retry_queue::{RETRY_INTERVAL, RetryQueues};
+use self::write_batcher::WriteBatcher;
+use crate::cluster::{ApplyResult, Cluster};
+use crate::data_dir::blocking::run_blocking;
+use crate::raft::group::{self, GroupId};
+use crate::replica::Replica;
+use crate::replica::chunked_write::{WRITE_OVERHEAD_BYTES, encoded_size};
+use crate::rpc::ConnectionClass;
+use crate::{Error, Result};
+
+/// Maximum time for a request to find a leader that accepts it; long enough for a few elections.
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a leader lookup on one node.
+const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+/// After one node has named a leader, the time to wait for other nodes to name a newer one.
+const NEWER_LEADER_GRACE: Duration = Duration::from_millis(50);
+
+/// The status of a Raft group as seen by one node's replica.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ReplicaStatus {
+    pub(crate) leader: Option<NodeId>,
+    pub(crate) term: Term,
+    /// The id of this node's replica, if it has one.
+    pub(crate) replica: Option<ReplicaId>,
+    /// The voters; empty during a membership change.
+    pub(crate) voters: Vec<NodeId>,
+    /// The voter sets of the latest membership in the log. During a change there are two, and a
+    /// quorum of each is required.
+    pub(crate) voter_sets: Vec<BTreeSet<NodeId>>,
+    /// All nodes in that membership, including learners.
+    #[serde(default)]
+    pub(crate) members: Vec<NodeId>,
+    /// Whether that membership contains this node's replica id.
+    #[serde(default = "default_in_membership")]
+    pub(crate) is_in_membership: bool,
+    /// Term and index of the last entry in this node's log, if any.
+    #[serde(default)]
+    pub(crate) last_log_id: Option<(u64, u64)>,
+    /// Catch-up progress of this node's replica. Older versions omit it.
+    #[serde(default)]
+    pub(crate) progress: Option<ReplicaProgress>,
+    /// The reason why this node's replica has stopped, if it has.
+    #[serde(default)]
+    pub(crate) stop_reason: Option<String>,
+    /// The version of the replica's hash range, and whether the replica still holds the half that
+    /// was split off. Older versions omit it.
+    #[serde(default)]
+    pub(crate) range: Option<(Epoch, bool)>,
+    /// Whether this node had a replica whose directory is now missing.
+    #[serde(default)]
+    pub(crate) is_dir_missing: bool,
+}
+
+/// Catch-up progress of a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReplicaProgress {
+    /// The last applied index, provided that all files referenced up to that index are present.
+    pub(crate) complete_index: Option<LogIndex>,
+    /// Bytes of files received since the replica was opened.
+    pub(crate) received_bytes: u64,
+}
+
+impl ReplicaProgress {
+    /// Returns the field-wise maximum.
+    pub(crate) fn field_max(self, other: ReplicaProgress) -> ReplicaProgress {
+        ReplicaProgress {
+            complete_index: self.complete_index.max(other.complete_index),
+            received_bytes: self.received_bytes.max(other.received_bytes),
+        }
+    }
+}
+
+/// The default for responses from older versions, which omit the field.
+fn default_in_membership() -> bool {
+    true
+}
+
+/// The leader cache and the queues of requests that are waiting to be forwarded.
+#[derive(Default)]
+pub(crate) struct RoutingState {
+    leaders: RwLock<HashMap<ShardId, NodeId>>,
+    pub(crate) batchers: Mutex<HashMap<(ShardId, NodeId), Arc<WriteBatcher>>>,
+    retry_queues: RetryQueues,
+}
+
+impl Cluster {
+    /// Returns the shard's leader, if this node knows it.
+    pub fn leader(&self, shard: ShardId) -> Option<NodeId> {
+        match self.running_replica(shard) {
+            Some(replica) => replica.leader(),
+            // If the local replica is not running, a cached entry that names this node is stale.
+            None => self
+                .routing
+                .leaders
+                .read()
+                .get(&shard)
+                .copied()
+                .filter(|leader| *leader != self.node_id()),
+        }
+    }
+
+    /// Returns the local replica of a shard if its view of the group is reliable. A stopped replica
+    /// still reports its last leader.
+    pub(crate) fn running_replica(&self, shard: ShardId) -> Option<Arc<Replica>> {
+        let slot = self.replica_manager.get(shard)?;
+        let replica = slot.replica().ok()?;
+        (self.peers.is_none() || replica.stop_reason().is_none()).then(|| replica.clone())
+    }
+
+    /// Returns the shard's leader, querying the nodes that hold replicas if it is not known
+    /// locally.
+    pub async fn find_leader(&self, shard: ShardId) -> Option<NodeId> {
+        match self.leader(shard) {
+            Some(leader) => Some(leader),
+            None => self.discover_leader(shard).await,
+        }
+    }
+
+    /// Queries the other nodes that hold replicas of the shard, and returns the leader with the
+    /// highest term.
+    pub(crate) async fn discover_leader(&self, shard: ShardId) -> Option<NodeId> {
+        let peers = self.peers.as_ref()?;
+        // A moving shard is led from its old placement until the new replica has caught up.
+        let mut holders: BTreeSet<NodeId> = self.replicas(shard).into_iter().collect();
+        holders.extend(self.metadata.state().operations.possible_holders(shard));
+        let others = holders.into_iter().filter(|node| *node != peers.me());
+        let mut lookups: FuturesUnordered<_> = others
+            .map(|node| self.probe_replica_status_with_timeout(shard, node, LEADER_LOOKUP_TIMEOUT))
+            .collect();
+        let (mut latest, mut deadline) = (
+            None::<ReplicaStatus>,
+            Instant::now() + LEADER_LOOKUP_TIMEOUT,
+        );
+        // Once a leader has been named, do not wait long for unresponsive nodes.
+        while let Ok(Some(response)) = tokio::time::timeout_at(deadline, lookups.next()).await {
+            let Some(status) = response.filter(|status| status.leader.is_some()) else {
+                continue;
+            };
+            if latest
+                .as_ref()
+                .is_none_or(|latest| latest.term < status.term)
+            {
+                latest = Some(status);
+            }
+            deadline = deadline.min(Instant::now() + NEWER_LEADER_GRACE);
+        }
+        let leader = latest?.leader;
+        self.set_cached_leader(shard, leader);
+        leader
+    }
+
+    /// Returns whether requests on this node have been waiting for the shard's leader for longer
+    /// than an election takes.
+    pub fn is_stalled(&self, shard: ShardId) -> bool {
+        self.routing.retry_queues.is_stalled(shard, Instant::now())
+    }
+
+    /// Sets the cached leader of a shard, or clears it if `leader` is `None`.
+    pub fn set_cached_leader(&self, shard: ShardId, leader: Option<NodeId>) {
+        match leader {
+            Some(node) => self.routing.leaders.write().insert(shard, node),
+            None => self.routing.leaders.write().remove(&shard),
+        };
+    }
+
+    /// Returns the status of this node's replica of a shard.
+    ///
+    /// Fails if the replica exists but is not open yet. Reporting no replica would allow recovery
+    /// to re-create the shard without it.
+    pub(crate) async fn local_replica_status(&self, shard: ShardId) -> Result<ReplicaStatus> {
+        if let Some(replica) = self.running_replica(shard) {
+            return Ok(ReplicaStatus {
+                leader: replica.leader(),
+                term: replica.term(),
+                replica: Some(replica.store().replica()),
+                voters: replica.committed_voters(),
+                voter_sets: group::voter_sets(&group::membership(replica.raft())),
+                members: replica.members(),
+                is_in_membership: replica.is_in_membership(),
+                last_log_id: replica
+                    .log()
+                    .last()
+                    .map(|last| (last.leader_id.term, last.index)),
+                progress: Some(replica.catch_up_progress()),
+                stop_reason: None,
+                // Read in this order, so that a split applied between the two calls shows in the
+                // second.
+                range: Some((
+                    replica.store().range().version,
+                    replica.store().is_splitting(),
+                )),
+                is_dir_missing: false,
+            });
+        }
+        let stop_reason = self
+            .replica_manager
+            .get(shard)
+            .and_then(|slot| slot.stop_reason());
+        let context = self.context.clone();
+        if stop_reason.is_none() && run_blocking(move || Ok(context.has_replica_of(shard))).await? {
+            return Err(Error::Unavailable(format!(
+                "the replica of shard {shard} is not open yet"
+            )));
+        }
+        Ok(ReplicaStatus {
+            stop_reason,
+            is_dir_missing: self.context.known_replicas.get(shard).is_some(),
+            ..ReplicaStatus::default()
+        })
+    }
+
+    /// Writes `shard_write` through the shard's leader. Returns once it is durable on a quorum,
+    /// committed and applied.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::OutcomeUnknown`] means that the write may have been stored. A retry with the same
+    /// producer id and sequence is deduplicated.
+    pub async fn write(
+        self: &Arc<Self>,
+        shard: ShardId,
+        shard_write: ShardWrite,
+    ) -> Result<ApplyResult> {
+        if self.peers.is_none() {
+            return self
+                .replica_manager
+                .require(shard)?
+                .replica()?
+                .write(shard_write)
+                .await;
+        }
+        // Box this path to keep the write future small on a standalone node, which never takes it.
+        Box::pin(self.write_at_leader(shard, shard_write)).await
+    }
+
+    /// Performs the shard writes of one request, each like [`write`](Cluster::write), and returns
+    /// their results in order.
+    ///
+    /// On a standalone node the caller is woken only once, by the last result.
+    pub async fn write_all(
+        self: &Arc<Self>,
+        shard_writes: Vec<(ShardId, ShardWrite)>,
+    ) -> Vec<Result<ApplyResult>> {
+        if self.peers.is_some() {
+            return join_all(
+                shard_writes
+                    .into_iter()
+                    .map(|(shard, shard_write)| self.write(shard, shard_write)),
+            )
+            .await;
+        }
+        let (completion_guard, all_completed) = oneshot::channel();
+        let completion_guard = Arc::new(completion_guard);
+        let submit = |(shard, shard_write)| {
+            let completion_guard = completion_guard.clone();
+            async move {
+                let replica = self.replica_manager.require(shard)?.replica()?.clone();
+                let receiver = replica.submit(shard_write, Some(completion_guard)).await?;
+                Ok::<_, Error>((replica, receiver))
+            }
+        };
+        let submitted = join_all(shard_writes.into_iter().map(submit)).await;
+        drop(completion_guard);
+        let _ = all_completed.await;
+        let results = submitted.into_iter().map(|submitted| {
+            let (replica, mut receiver) = submitted?;
+            replica.resolve_result(receiver.try_recv())
+        });
+        results.collect()
+    }
+
+    async fn write_at_leader(
+        self: &Arc<Self>,
+        shard: ShardId,
+        shard_write: ShardWrite,
+    ) -> Result<ApplyResult> {
+        let mut entry: Option<Bytes> = None;
+        // A partitioned leader may never complete the write.
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let outcome = self
+            .with_leader(shard, |location| {
+                let entry = match &location {
+                    LeaderLocation::Local(_) => None,
+                    LeaderLocation::Remote(_) => Some(
+                        entry
+                            .get_or_insert_with(|| encode_shard_write(&shard_write))
+                            .clone(),
+                    ),
+                };
+                let shard_write =
+                    matches!(location, LeaderLocation::Local(_)).then(|| shard_write.clone());
+                async move {
+                    let attempt = async {
+                        match (location, entry, shard_write) {
+                            (LeaderLocation::Local(replica), _, Some(shard_write)) => {
+                                self.apply_missed_drops(
+                                    &replica,
+                                    std::slice::from_ref(&shard_write),
+                                )
+                                .await?;
+                                Ok(replica.write(shard_write).await?.outcome)
+                            }
+                            (LeaderLocation::Remote(node), Some(entry), _) => {
+                                self.forward_write(shard, node, entry).await
+                            }
+                            _ => unreachable!("either the entry or the write is set"),
+                        }
+                    };
+                    let timed_out = || {
+                        Err(Error::OutcomeUnknown {
+                            shard,
+                            reason: "timed out waiting for the leader".to_owned(),
+                        })
+                    };
+                    tokio::time::timeout_at(deadline, attempt)
+                        .await
+                        .unwrap_or_else(|_| timed_out())
+                }
+            })
+            .await;
+        match outcome {
+            Ok(outcome) => Ok(ApplyResult { outcome }),
+            // An attempt may have stored the write, so the error must not claim otherwise.
+            Err(error @ (Error::NotLeader { .. } | Error::PeerFailed { .. })) => {
+                Err(Error::OutcomeUnknown {
+                    shard,
+                    reason: error.to_string(),
+                })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Runs `request` against the shard's leader, following leader changes, until it returns a
+    /// result that is unrelated to leadership.
+    pub(crate) async fn with_leader<T, F, Fut>(&self, shard: ShardId, mut request: F) -> Result<T>
+    where
+        F: FnMut(LeaderLocation) -> Fut,
+        Fut: Future<Output = Result<T>>,
+    {
+        let me = self.node_id();
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let (mut maybe_stored, mut queue) = (None, None);
+        // A stopped replica is replaced as leader by another one, if the shard has any.
+        let has_others = self.peers.is_some() && self.replicas(shard).len() > 1;
+        let is_retryable = |error: &Error| {
+            let is_shard_stopped = matches!(error, Error::Stopped { group, .. } if *group == GroupId::Shard(shard).name());
+            (is_leadership_error(error) && self.peers.is_some()) || (has_others && is_shard_stopped)
+        };
+        let result = loop {
+            let error = match self.find_leader(shard).await {
+                Some(node) if node == me => match self
+                    .replica_manager
+                    .require(shard)
+                    .and_then(|slot| slot.replica().cloned())
+                {
+                    Ok(replica) => match request(LeaderLocation::Local(replica)).await {
+                        Err(error)
+                            if is_retryable(&error) && !matches!(error, Error::ShuttingDown) =>
+                        {
+                            if matches!(error, Error::Stopped { .. }) {
+                                self.set_cached_leader(shard, None);
+                            }
+                            error
+                        }
+                        result => break result,
+                    },
+                    Err(_) if has_others => Error::NoLeader { shard },
+                    Err(error) => error,
+                },
+                Some(node) => match request(LeaderLocation::Remote(node)).await {
+                    Err(error) if is_retryable(&error) => {
+                        let next = match &error {
+                            Error::NotLeader { leader, .. } => {
+                                leader.filter(|leader| *leader != node)
+                            }
+                            _ => None,
+                        };
+                        self.set_cached_leader(shard, next);
+                        error
+                    }
+                    result => break result,
+                },
+                // A standalone node knows the cause: its replica failed to open or has stopped.
+                None if self.peers.is_none() => {
+                    if let Some(slot) = self.replica_manager.get(shard) {
+                        slot.replica()?.ensure_running()?;
+                    }
+                    Error::NoLeader { shard }
+                }
+                None => Error::NoLeader { shard },
+            };
+            if matches!(
+                error,
+                Error::NotLeader { .. } | Error::PeerFailed { .. } | Error::OutcomeUnknown { .. }
+            ) {
+                maybe_stored = Some(error.duplicate());
+            }
+            let next_attempt = queue
+                .get_or_insert_with(|| self.routing.retry_queues.join(shard))
+                .wait_for_retry(&self.metrics.leaderless_requests);
+            // Check the deadline explicitly: after a slow attempt the next one is due at once, and
+            // a ready future wins over a timeout.
+            if Instant::now() + RETRY_INTERVAL >= deadline
+                || tokio::time::timeout_at(deadline - RETRY_INTERVAL, next_attempt)
+                    .await
+                    .is_err()
+            {
+                return Err(maybe_stored.unwrap_or(error));
+            }
+        };
+        if let Some(queue) = queue {
+            queue.notify_leader_found();
+        }
+        // An earlier attempt may have taken effect even though this one failed.
+        result.map_err(|error| maybe_stored.unwrap_or(error))
+    }
+
+    /// Proposes a maintenance entry through the shard's leader and waits until it is applied.
+    pub(crate) async fn propose(&self, shard: ShardId, entry: Entry) -> Result<()> {
+        let mut bytes = Vec::new();
+        entry.encode(&mut bytes);
+        let bytes = Bytes::from(bytes);
+        self.with_leader(shard, |location| {
+            let bytes = bytes.clone();
+            async move {
+                let attempt = async {
+                    match location {
+                        LeaderLocation::Local(replica) => {
+                            let entry = Entry::decode(&bytes).expect("just encoded");
+                            replica.propose(entry).await.map(|_| ())
+                        }
+                        LeaderLocation::Remote(node) => {
+                            self.call_shard(node, shard, "propose", bytes).await
+                        }
+                    }
+                };
+                let timed_out = || {
+                    Err(Error::OutcomeUnknown {
+                        shard,
+                        reason: "timed out waiting for the leader".to_owned(),
+                    })
+                };
+                tokio::time::timeout(LEADER_TIMEOUT, attempt)
+                    .await
+                    .unwrap_or_else(|_| timed_out())
+            }
+        })
+        .await
+    }
+
+    /// Proposes an entry that another node has forwarded.
+    pub(crate) async fn handle_propose(&self, shard: ShardId, body: Bytes) -> Result<Bytes> {
+        let entry = Entry::decode(&body).map_err(|e| Error::PeerFailed {
+            node: "a peer".to_owned(),
+            reason: e.to_string(),
+        })?;
+        let slot = self.replica_manager.require(shard)?;
+        slot.replica()?.propose(entry).await.map(|_| Bytes::new())
+    }
+
+    /// Calls a shard RPC whose response has no body.
+    pub(crate) async fn call_shard(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+        method: &str,
+        body: Bytes,
+    ) -> Result<()> {
+        let peers = self.peers.as_ref().ok_or(Error::NotLeader {
+            shard,
+            leader: None,
+        })?;
+        peers
+            .call(
+                node,
+                ConnectionClass::Requests,
+                &format!("/peer/v1/shards/{shard}/{method}"),
+                body,
+            )
+            .await
+            .map(|_| ())
+    }
+}
+
+/// The location of a shard's leader.
+pub(crate) enum LeaderLocation {
+    /// The local replica.
+    Local(Arc<Replica>),
+    /// The replica on another node.
+    Remote(NodeId),
+}
+
+/// Returns whether a retry with the then-current leader might succeed.
+fn is_leadership_error(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::NotLeader { .. }
+            | Error::NoLeader { .. }
+            | Error::Unreachable { .. }
+            | Error::PeerFailed { .. }
+            | Error::OutcomeUnknown { .. }
+            | Error::ShuttingDown
+    )
+}
+
+fn encode_shard_write(shard_write: &ShardWrite) -> Bytes {
+    let mut bytes = Vec::with_capacity(encoded_size(shard_write) + WRITE_OVERHEAD_BYTES);
+    encode_write(std::slice::from_ref(shard_write), &mut bytes);
+    bytes.into()
+}

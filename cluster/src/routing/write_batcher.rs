@@ -1,0 +1,293 @@
+//! Batching of writes that are forwarded to a remote leader.
+//!
+//! Shard writes for the same leader are sent together: the next message accumulates while the
+//! previous ones are in flight. A partitioned leader accepts writes but never completes them. Once
+//! another node leads, queued writes are redirected to it, and writes that were already sent have
+//! an unknown outcome.
+//!
+//! ```text
+//! POST /peer/v1/shards/N/write    | length u32 | entry with one shard write | …
+//!                                 -> JSON array of ForwardedWriteResult, one per write
+//! ```
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use http::HeaderValue;
+use model::{Epoch, NodeId, ShardId};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use storage::log_entry::{ApplyOutcome, Entry};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::LEADER_TIMEOUT;
+use crate::cluster::Cluster;
+use crate::replica::batching::{BatchItem, take_batch};
+use crate::rpc::ConnectionClass;
+use crate::rpc::error_codec::RpcError;
+use crate::{Error, Result, trace};
+
+/// Interval at which the other nodes are polled for a new leader while a message is outstanding.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of write messages in flight to one leader.
+const MAX_MESSAGES_IN_FLIGHT: usize = 4;
+/// Maximum bytes of writes per message. A single larger write is sent by itself.
+const MAX_MESSAGE_BYTES: usize = 4 << 20;
+
+/// The result of one forwarded shard write.
+#[derive(Serialize, Deserialize)]
+enum ForwardedWriteResult {
+    Stored { rows: u32 },
+    WrongRange { current: Epoch },
+    Dropped,
+    Rejected(RpcError),
+}
+
+/// The queue of writes for one shard and leader.
+#[derive(Default)]
+pub(crate) struct WriteBatcher {
+    queue: Mutex<ForwardQueue>,
+}
+
+#[derive(Default)]
+struct ForwardQueue {
+    pending: VecDeque<PendingForward>,
+    bytes: usize,
+    in_flight: usize,
+}
+
+struct PendingForward {
+    entry: Bytes,
+    trace: Option<HeaderValue>,
+    result_tx: oneshot::Sender<Result<ApplyOutcome>>,
+}
+
+impl Cluster {
+    /// Forwards an encoded shard write to the leader `node`, batched with other queued writes.
+    pub(crate) async fn forward_write(
+        self: &Arc<Self>,
+        shard: ShardId,
+        node: NodeId,
+        entry: Bytes,
+    ) -> Result<ApplyOutcome> {
+        let batcher = self
+            .routing
+            .batchers
+            .lock()
+            .entry((shard, node))
+            .or_default()
+            .clone();
+        let (result_tx, outcome) = oneshot::channel();
+        let message = {
+            let mut queue = batcher.queue.lock();
+            if queue.bytes > 0 && queue.bytes + entry.len() > self.max_waiting_bytes {
+                self.metrics.writes_rejected.inc();
+                let resource = format!("the write queue of shard {shard}");
+                return Err(Error::Overloaded {
+                    resource,
+                    limit: self.max_waiting_bytes as u64,
+                });
+            }
+            queue.bytes += entry.len();
+            queue.pending.push_back(PendingForward {
+                entry,
+                trace: trace::current(),
+                result_tx,
+            });
+            queue.next_message()
+        };
+        if let Some(message) = message {
+            self.spawn(
+                self.clone()
+                    .send_write_batches(shard, node, batcher, message),
+            );
+        }
+        outcome.await.unwrap_or(Err(Error::ShuttingDown))
+    }
+
+    /// Sends a message, delivers each write's result, and repeats with the writes queued meanwhile.
+    async fn send_write_batches(
+        self: Arc<Self>,
+        shard: ShardId,
+        node: NodeId,
+        batcher: Arc<WriteBatcher>,
+        first: Vec<PendingForward>,
+    ) {
+        let mut next = Some(first);
+        let path = format!("/peer/v1/shards/{shard}/write");
+        while let Some(message) = next {
+            let bytes: usize = message.iter().map(|pending| pending.entry.len()).sum();
+            let mut body = BytesMut::with_capacity(bytes + 4 * message.len());
+            for pending in &message {
+                body.put_u32_le(pending.entry.len() as u32);
+                body.extend_from_slice(&pending.entry);
+            }
+            let peers = self
+                .peers
+                .as_ref()
+                .expect("a standalone node never forwards writes");
+            let traceparent = message.iter().find_map(|pending| pending.trace.clone());
+            let mut new_leader = None;
+            let response = tokio::select! {
+                biased;
+                response = trace::with_trace(traceparent, peers.call(node, ConnectionClass::Requests, &path, body.freeze())) => response,
+                leader = self.wait_for_new_leader(shard, node) => {
+                    new_leader = leader;
+                    Err(Error::PeerFailed { node: node.to_string(), reason: "it accepted the writes but did not complete them".to_owned() })
+                }
+            };
+            let results = response.and_then(|body| {
+                let results: Vec<ForwardedWriteResult> =
+                    serde_json::from_slice(&body).map_err(|e| Error::PeerFailed {
+                        node: node.to_string(),
+                        reason: format!("invalid response: {e}"),
+                    })?;
+                match results.len() == message.len() {
+                    true => Ok(results),
+                    false => Err(Error::PeerFailed {
+                        node: node.to_string(),
+                        reason: "response has the wrong number of results".to_owned(),
+                    }),
+                }
+            });
+            match results {
+                Ok(results) => {
+                    for (pending, result) in message.into_iter().zip(results) {
+                        let _ = pending.result_tx.send(match result {
+                            ForwardedWriteResult::Stored { rows } => {
+                                Ok(ApplyOutcome::Stored { rows })
+                            }
+                            ForwardedWriteResult::WrongRange { current } => {
+                                Ok(ApplyOutcome::WrongRange { current })
+                            }
+                            ForwardedWriteResult::Dropped => Ok(ApplyOutcome::TableDropped),
+                            ForwardedWriteResult::Rejected(error) => Err(error.into()),
+                        });
+                    }
+                }
+                Err(error) => {
+                    for pending in message {
+                        let _ = pending.result_tx.send(Err(error.duplicate()));
+                    }
+                }
+            }
+            let mut queue = batcher.queue.lock();
+            queue.bytes -= bytes;
+            queue.in_flight -= 1;
+            if let Some(leader) = new_leader {
+                queue.redirect_pending(shard, leader);
+            }
+            next = queue.next_message();
+        }
+    }
+
+    /// Polls until a node other than the unresponsive `node` leads the shard. Returns `None` on
+    /// timeout.
+    async fn wait_for_new_leader(&self, shard: ShardId, node: NodeId) -> Option<NodeId> {
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        while Instant::now() + LEADER_POLL_INTERVAL < deadline {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            if let Some(leader) = self
+                .discover_leader(shard)
+                .await
+                .filter(|leader| *leader != node)
+            {
+                return Some(leader);
+            }
+        }
+        None
+    }
+
+    /// Executes shard writes that another node has forwarded.
+    pub(crate) async fn handle_write(&self, shard: ShardId, mut body: Bytes) -> Result<Bytes> {
+        let slot = self.replica_manager.require(shard)?;
+        let replica = slot.replica()?;
+        let invalid = |detail: &str| Error::PeerFailed {
+            node: "a peer".to_owned(),
+            reason: format!("invalid forwarded write: {detail}"),
+        };
+        let catalog = self.catalog();
+        let mut writes = Vec::new();
+        while body.has_remaining() {
+            if body.remaining() < 4 {
+                return Err(invalid("truncated message"));
+            }
+            let length = body.get_u32_le() as usize;
+            if body.remaining() < length {
+                return Err(invalid("truncated message"));
+            }
+            match Entry::decode(&body.split_to(length)).map_err(|e| invalid(&e.to_string()))? {
+                Entry::Write(decoded) if decoded.len() == 1 => {
+                    // Rows that do not match their table's schema would stop the shard on every
+                    // replica, and again on every restart.
+                    for batch in decoded.iter().flat_map(|write| &write.batches) {
+                        let schema = catalog.table(batch.table);
+                        schema
+                            .map_or(Ok(()), |(_, table)| batch.validate(table))
+                            .map_err(|e| invalid(&e.to_string()))?;
+                    }
+                    writes.extend(decoded);
+                }
+                _ => return Err(invalid("entry is not a single shard write")),
+            }
+        }
+        self.apply_missed_drops(replica, &writes).await?;
+        let results =
+            futures::future::join_all(writes.into_iter().map(|write| replica.write(write))).await;
+        let results: Vec<ForwardedWriteResult> = results
+            .into_iter()
+            .map(|result| match result.map(|applied| applied.outcome) {
+                Ok(ApplyOutcome::Stored { rows }) => ForwardedWriteResult::Stored { rows },
+                Ok(ApplyOutcome::WrongRange { current }) => {
+                    ForwardedWriteResult::WrongRange { current }
+                }
+                Ok(ApplyOutcome::TableDropped) => ForwardedWriteResult::Dropped,
+                Ok(other) => unreachable!("unexpected outcome for a write: {other:?}"),
+                Err(error) => ForwardedWriteResult::Rejected(RpcError::from(&error)),
+            })
+            .collect();
+        Ok(serde_json::to_vec(&results)
+            .expect("serializing to memory cannot fail")
+            .into())
+    }
+}
+
+impl BatchItem for PendingForward {
+    fn bytes(&self) -> usize {
+        self.entry.len()
+    }
+
+    fn has_waiter(&self) -> bool {
+        !self.result_tx.is_closed()
+    }
+}
+
+impl ForwardQueue {
+    /// Takes the next message off the queue, unless too many are in flight.
+    fn next_message(&mut self) -> Option<Vec<PendingForward>> {
+        if self.in_flight >= MAX_MESSAGES_IN_FLIGHT {
+            return None;
+        }
+        let (message, abandoned) = take_batch(&mut self.pending, MAX_MESSAGE_BYTES);
+        self.bytes -= abandoned;
+        if message.is_empty() {
+            return None;
+        }
+        self.in_flight += 1;
+        Some(message)
+    }
+
+    /// Fails all queued writes with a redirect to `leader`. None of them has been sent.
+    fn redirect_pending(&mut self, shard: ShardId, leader: NodeId) {
+        for pending in self.pending.drain(..) {
+            self.bytes -= pending.entry.len();
+            let _ = pending.result_tx.send(Err(Error::NotLeader {
+                shard,
+                leader: Some(leader),
+            }));
+        }
+    }
+}

@@ -1,0 +1,596 @@
+//! The peer RPC client: one HTTP/2 connection per node and connection class, opened on demand and
+//! reopened after a failure.
+//!
+//! Connection classes isolate latency-sensitive traffic from bulk transfers. Votes and heartbeats,
+//! log replication, files, client-driven requests, statements and query plans each use a separate
+//! connection to every node. A connection whose peer is unresponsive for about a second is closed,
+//! and its pending requests fail. The client never resends a request; retries are up to the caller.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response, StatusCode, Uri, header};
+use hyper::body::Incoming;
+use hyper::client::conn::http2::{self, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use model::NodeId;
+use parking_lot::{Mutex, RwLock};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+
+use crate::rpc::{
+    CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER,
+    full_body, read_to_end,
+};
+use crate::{Error, Result, trace};
+
+/// Timeout for opening a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
+/// Idle time before a keep-alive ping is sent, and the timeout for its reply.
+pub(crate) const PING_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_millis(1_000);
+/// HTTP/2 flow-control windows, per stream and per connection.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 8 << 20;
+pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
+/// Flow-control windows for connections that carry query results. Clients may leave results unread
+/// indefinitely, and each stalled response occupies part of the connection window. This one fits a
+/// thousand of them without blocking the next.
+const ROWS_STREAM_WINDOW_BYTES: u32 = 1 << 20;
+const ROWS_CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+/// Maximum HTTP/2 frame size.
+pub(crate) const FRAME_BYTES: u32 = 256 << 10;
+/// Maximum size of a response that is read into memory.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
+/// Prefix of an error reason which indicates that the peer responded with an error status.
+pub(crate) const ERROR_STATUS_PREFIX: &str = "peer responded with";
+
+/// The kind of traffic that a connection carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ConnectionClass {
+    /// Votes and heartbeats, which are small and latency-sensitive.
+    Votes,
+    /// Log replication.
+    Log,
+    /// Files and snapshots.
+    Files,
+    /// Requests made on behalf of a client.
+    Requests,
+    /// Entire statements, forwarded by the task that serves the client.
+    Statements,
+    /// Query plans, statements that were planned on this node, and their results.
+    Plans,
+}
+
+impl ConnectionClass {
+    /// Returns the receive windows per stream and per connection.
+    fn windows(self) -> (u32, u32) {
+        match self {
+            ConnectionClass::Statements | ConnectionClass::Plans => {
+                (ROWS_STREAM_WINDOW_BYTES, ROWS_CONNECTION_WINDOW_BYTES)
+            }
+            ConnectionClass::Votes
+            | ConnectionClass::Log
+            | ConnectionClass::Files
+            | ConnectionClass::Requests => (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES),
+        }
+    }
+
+    /// Returns the keep-alive ping interval and timeout.
+    fn keep_alive(self) -> (Duration, Duration) {
+        let (interval_ms, timeout_ms) = match self {
+            // Detect a hung leader before its lease expires (`controller::failure_detector`).
+            ConnectionClass::Votes => (150, 350),
+            // Clients are waiting, and a new leader has been elected by the time the connection
+            // breaks.
+            ConnectionClass::Requests | ConnectionClass::Statements => (250, 500),
+            ConnectionClass::Log | ConnectionClass::Files | ConnectionClass::Plans => {
+                return (PING_INTERVAL, PING_TIMEOUT);
+            }
+        };
+        (
+            Duration::from_millis(interval_ms),
+            Duration::from_millis(timeout_ms),
+        )
+    }
+}
+
+/// The client for RPCs to other nodes, shared by all components of a node.
+pub struct PeerClient {
+    me: NodeId,
+    runtimes: Runtimes,
+    security: PeerSecurity,
+    cluster: ArcSwapOption<HeaderValue>,
+    addresses: RwLock<HashMap<NodeId, String>>,
+    slots: Mutex<HashMap<(Endpoint, ConnectionClass), Arc<ConnectionSlot>>>,
+}
+
+/// The runtimes that drive connections, which must outlive the request that opened them.
+#[derive(Clone, Debug)]
+pub(crate) struct Runtimes {
+    /// The Raft runtime.
+    pub raft: Handle,
+    /// The runtime for client requests. Using it means that a forwarded statement and its response
+    /// wake no other local thread.
+    pub clients: Handle,
+}
+
+impl Runtimes {
+    /// Uses the current runtime for all connections.
+    #[cfg(test)]
+    pub(crate) fn current() -> Runtimes {
+        Runtimes {
+            raft: Handle::current(),
+            clients: Handle::current(),
+        }
+    }
+
+    fn for_class(&self, class: ConnectionClass) -> &Handle {
+        match class {
+            ConnectionClass::Statements => &self.clients,
+            ConnectionClass::Votes
+            | ConnectionClass::Log
+            | ConnectionClass::Files
+            | ConnectionClass::Requests
+            | ConnectionClass::Plans => &self.raft,
+        }
+    }
+}
+
+/// The destination of a connection.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Endpoint {
+    /// `HOST:PORT`, used for TLS and as the request authority regardless of `address`.
+    name: String,
+    /// A specific address of `name`; `None` for any.
+    address: Option<SocketAddr>,
+}
+
+impl Endpoint {
+    fn from_name(name: &str) -> Endpoint {
+        Endpoint {
+            name: name.to_owned(),
+            address: None,
+        }
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.address {
+            Some(address) => write!(f, "{} ({address})", self.name),
+            None => f.write_str(&self.name),
+        }
+    }
+}
+
+#[derive(Default)]
+struct ConnectionSlot {
+    /// Number of connections opened so far.
+    opened: AtomicU64,
+    /// Number of failed connection attempts so far.
+    failed: AtomicU64,
+    sender: Arc<tokio::sync::Mutex<Option<SendRequest<PeerBody>>>>,
+}
+
+impl fmt::Debug for PeerClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Peers")
+            .field("me", &self.me)
+            .field("addresses", &*self.addresses.read())
+            .finish_non_exhaustive()
+    }
+}
+
+impl PeerClient {
+    pub(crate) fn new(me: NodeId, security: PeerSecurity, runtimes: Runtimes) -> Arc<PeerClient> {
+        Arc::new(PeerClient {
+            me,
+            runtimes,
+            security,
+            cluster: ArcSwapOption::empty(),
+            addresses: RwLock::default(),
+            slots: Mutex::default(),
+        })
+    }
+
+    /// Returns this node's id.
+    pub fn me(&self) -> NodeId {
+        self.me
+    }
+
+    /// Sets the cluster id that all further requests carry.
+    pub(crate) fn set_cluster_id(&self, cluster: u128) {
+        let value = HeaderValue::from_str(&format!("{cluster:032x}"))
+            .expect("hex digits are a valid header value");
+        self.cluster.store(Some(Arc::new(value)));
+    }
+
+    /// Returns a node's RPC address, if known.
+    pub fn address(&self, node: NodeId) -> Option<String> {
+        self.addresses.read().get(&node).cloned()
+    }
+
+    /// Returns all nodes whose address is known.
+    pub(crate) fn known_nodes(&self) -> Vec<NodeId> {
+        let mut nodes: Vec<NodeId> = self.addresses.read().keys().copied().collect();
+        nodes.sort_unstable();
+        nodes
+    }
+
+    /// Records a node's RPC address.
+    pub(crate) fn set_address(&self, node: NodeId, address: &str) {
+        if node != self.me
+            && !address.is_empty()
+            && self
+                .addresses
+                .read()
+                .get(&node)
+                .is_none_or(|current| current != address)
+        {
+            self.addresses.write().insert(node, address.to_owned());
+        }
+    }
+
+    /// Returns the connection classes requested so far, in the order of [`ConnectionClass`].
+    #[cfg(test)]
+    pub(crate) fn connection_classes(&self) -> Vec<ConnectionClass> {
+        let mut classes: Vec<ConnectionClass> =
+            self.slots.lock().keys().map(|(_, class)| *class).collect();
+        classes.sort_unstable_by_key(|class| *class as u8);
+        classes
+    }
+
+    /// Sends a request to a node and returns the response headers with a streaming body. The URI
+    /// needs only a path.
+    ///
+    /// # Errors
+    ///
+    /// An error means that no response arrived. With [`Error::Unreachable`] the request was never
+    /// sent; with any other error it may have been delivered.
+    pub async fn send(
+        &self,
+        node: NodeId,
+        class: ConnectionClass,
+        mut request: Request<PeerBody>,
+    ) -> Result<Response<Incoming>> {
+        let unknown_address = || Error::Unreachable {
+            node: node.to_string(),
+            reason: "address is unknown".to_owned(),
+        };
+        let address = self.address(node).ok_or_else(unknown_address)?;
+        request.headers_mut().insert(
+            TO_HEADER,
+            HeaderValue::from_str(&node.to_string()).expect("digits are a valid header value"),
+        );
+        self.send_to(&Endpoint::from_name(&address), class, request)
+            .await
+    }
+
+    async fn send_to(
+        &self,
+        endpoint: &Endpoint,
+        class: ConnectionClass,
+        mut request: Request<PeerBody>,
+    ) -> Result<Response<Incoming>> {
+        let slot = self
+            .slots
+            .lock()
+            .entry((endpoint.clone(), class))
+            .or_default()
+            .clone();
+        let mut sender = self.get_sender(&slot, endpoint, class).await?;
+        let scheme = if self.security.tls.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
+        let uri = Uri::builder()
+            .scheme(scheme)
+            .authority(&*endpoint.name)
+            .path_and_query(path)
+            .build();
+        *request.uri_mut() = uri.map_err(|e| Error::Unreachable {
+            node: endpoint.to_string(),
+            reason: e.to_string(),
+        })?;
+        let headers = request.headers_mut();
+        headers.insert(
+            NODE_HEADER,
+            HeaderValue::from_str(&self.me.to_string()).expect("digits are a valid header value"),
+        );
+        headers.insert(FORMAT_HEADER, HeaderValue::from_static(PEER_FORMAT));
+        if let Some(cluster) = self.cluster.load_full() {
+            headers.insert(CLUSTER_HEADER, (*cluster).clone());
+        }
+        if let Some(trace) = trace::current() {
+            headers.insert(trace::TRACEPARENT, trace);
+        }
+        if let Some(secret) = &self.security.secret {
+            let mut value = HeaderValue::from_str(&format!("Bearer {secret}"))
+                .expect("the secret was validated when it was loaded");
+            value.set_sensitive(true);
+            headers.insert(header::AUTHORIZATION, value);
+        }
+        sender
+            .send_request(request)
+            .await
+            .map_err(|e| Error::PeerFailed {
+                node: endpoint.to_string(),
+                reason: root_cause(&e),
+            })
+    }
+
+    /// Posts `body` to `path` on a node and reads the entire response.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`send`](Self::send). An error response is converted into the error that it
+    /// carries.
+    pub async fn call(
+        &self,
+        node: NodeId,
+        class: ConnectionClass,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Bytes> {
+        let request = Request::post(path)
+            .body(full_body(body))
+            .expect("internal paths are valid URIs");
+        let response = self.send(node, class, request).await?;
+        read_response(&node.to_string(), response).await
+    }
+
+    /// Like [`call`](Self::call), but to an address instead of a node id.
+    pub(crate) async fn call_address(
+        &self,
+        address: &str,
+        class: ConnectionClass,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Bytes> {
+        self.call_endpoint(&Endpoint::from_name(address), class, path, body)
+            .await
+    }
+
+    /// Like [`call`](Self::call), but to one specific address of a host name.
+    pub(crate) async fn call_resolved(
+        &self,
+        name: &str,
+        address: SocketAddr,
+        class: ConnectionClass,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Bytes> {
+        self.call_endpoint(
+            &Endpoint {
+                name: name.to_owned(),
+                address: Some(address),
+            },
+            class,
+            path,
+            body,
+        )
+        .await
+    }
+
+    async fn call_endpoint(
+        &self,
+        endpoint: &Endpoint,
+        class: ConnectionClass,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Bytes> {
+        let request = Request::post(path)
+            .body(full_body(body))
+            .expect("internal paths are valid URIs");
+        let response = self.send_to(endpoint, class, request).await?;
+        read_response(&endpoint.to_string(), response).await
+    }
+
+    /// Ensures that a connection to `node` is open and returns its generation, which changes on
+    /// every reconnect.
+    pub(crate) async fn ensure_connected(
+        &self,
+        node: NodeId,
+        class: ConnectionClass,
+    ) -> Result<u64> {
+        let unknown_address = || Error::Unreachable {
+            node: node.to_string(),
+            reason: "address is unknown".to_owned(),
+        };
+        let address = self.address(node).ok_or_else(unknown_address)?;
+        let endpoint = Endpoint::from_name(&address);
+        let slot = self
+            .slots
+            .lock()
+            .entry((endpoint.clone(), class))
+            .or_default()
+            .clone();
+        self.get_sender(&slot, &endpoint, class)
+            .await
+            .map(|_| slot.opened.load(Ordering::Relaxed))
+    }
+
+    /// Returns a sender for the slot's connection, reconnecting if it is broken.
+    async fn get_sender(
+        &self,
+        slot: &Arc<ConnectionSlot>,
+        endpoint: &Endpoint,
+        class: ConnectionClass,
+    ) -> Result<SendRequest<PeerBody>> {
+        let failed_before = slot.failed.load(Ordering::Relaxed);
+        let mut sender = slot.sender.clone().lock_owned().await;
+        if let Some(open) = sender.as_mut().filter(|open| !open.is_closed())
+            && open.ready().await.is_ok()
+        {
+            return Ok(open.clone());
+        }
+        *sender = None;
+        let name = endpoint.to_string();
+        let unreachable = move |reason: String| Error::Unreachable {
+            node: name.clone(),
+            reason,
+        };
+        // Do not retry if another attempt failed while this caller waited: with an unresponsive
+        // node, every attempt runs into the timeout.
+        if slot.failed.load(Ordering::Relaxed) != failed_before {
+            return Err(unreachable(
+                "a concurrent connection attempt failed".to_owned(),
+            ));
+        }
+        // Connect in a separate task. Heartbeats time out after 100 ms, and a slower connection
+        // attempt must survive for the next one.
+        let (slot, endpoint, security) = (slot.clone(), endpoint.clone(), self.security.clone());
+        let connecting = self.runtimes.for_class(class).spawn(async move {
+            let opened =
+                match tokio::time::timeout(CONNECT_TIMEOUT, connect(endpoint, class, security))
+                    .await
+                {
+                    Ok(opened) => opened.map_err(|e| unreachable(e.to_string())),
+                    Err(_) => Err(unreachable(format!(
+                        "connection timed out after {} ms",
+                        CONNECT_TIMEOUT.as_millis()
+                    ))),
+                };
+            let counter = if opened.is_ok() {
+                &slot.opened
+            } else {
+                &slot.failed
+            };
+            counter.fetch_add(1, Ordering::Relaxed);
+            *sender = opened.as_ref().ok().cloned();
+            opened
+        });
+        connecting.await.unwrap_or(Err(Error::ShuttingDown))
+    }
+}
+
+async fn connect(
+    endpoint: Endpoint,
+    class: ConnectionClass,
+    security: PeerSecurity,
+) -> io::Result<SendRequest<PeerBody>> {
+    let stream = match endpoint.address {
+        Some(address) => TcpStream::connect(address).await?,
+        None => TcpStream::connect(&endpoint.name).await?,
+    };
+    stream.set_nodelay(true)?;
+    match &security.tls {
+        None => handshake(TokioIo::new(stream), endpoint, class).await,
+        Some(tls) => {
+            let host = endpoint
+                .name
+                .rsplit_once(':')
+                .map_or(endpoint.name.as_str(), |(host, _)| host)
+                .trim_matches(['[', ']'])
+                .to_owned();
+            let name = rustls::pki_types::ServerName::try_from(host).map_err(io::Error::other)?;
+            let stream = tokio_rustls::TlsConnector::from(tls.load_full())
+                .connect(name, stream)
+                .await?;
+            handshake(TokioIo::new(stream), endpoint, class).await
+        }
+    }
+}
+
+async fn handshake<T>(
+    io: TokioIo<T>,
+    endpoint: Endpoint,
+    class: ConnectionClass,
+) -> io::Result<SendRequest<PeerBody>>
+where
+    T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
+{
+    let (stream_window, connection_window) = class.windows();
+    let (ping_interval, ping_timeout) = class.keep_alive();
+    let (sender, connection) = http2::Builder::new(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(stream_window)
+        .initial_connection_window_size(connection_window)
+        .max_frame_size(FRAME_BYTES)
+        .max_send_buf_size(STREAM_WINDOW_BYTES as usize)
+        // hyper counts a late response to a cancelled request as a peer error and never resets that
+        // count.
+        .max_local_error_reset_streams(None)
+        .keep_alive_interval(ping_interval)
+        .keep_alive_timeout(ping_timeout)
+        .keep_alive_while_idle(true)
+        .handshake(io)
+        .await
+        .map_err(io::Error::other)?;
+    tokio::spawn(async move {
+        if let Err(error) = connection.await {
+            tracing::debug!(peer = %endpoint, %error, "peer connection failed");
+        }
+    });
+    Ok(sender)
+}
+
+/// Reads the entire body of a successful response, or converts an error response into an error.
+pub(crate) async fn read_response(address: &str, response: Response<Incoming>) -> Result<Bytes> {
+    let status = response.status();
+    let failed = |reason: String| Error::PeerFailed {
+        node: address.to_owned(),
+        reason,
+    };
+    let body = read_to_end(response.into_body(), MAX_RESPONSE_BYTES)
+        .await
+        .map_err(|e| failed(e.to_string()))?;
+    match status {
+        StatusCode::OK => Ok(body),
+        _ => Err(crate::rpc::error_codec::decode(&body).unwrap_or_else(|| {
+            failed(format!(
+                "{ERROR_STATUS_PREFIX} {status}: {}",
+                String::from_utf8_lossy(&body)
+            ))
+        })),
+    }
+}
+
+/// Returns the root cause of a hyper error, whose own message is uninformative.
+fn root_cause(error: &hyper::Error) -> String {
+    let mut reason: &dyn std::error::Error = error;
+    while let Some(source) = reason.source() {
+        reason = source;
+    }
+    reason.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn connection_attempt_survives_caller_cancellation() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let peers = PeerClient::new(NodeId(1), PeerSecurity::default(), Runtimes::current());
+        peers.set_address(NodeId(2), &listener.local_addr().unwrap().to_string());
+        assert!(
+            peers
+                .ensure_connected(NodeId(2), ConnectionClass::Votes)
+                .now_or_never()
+                .is_none(),
+            "the first caller is cancelled immediately"
+        );
+        peers
+            .ensure_connected(NodeId(2), ConnectionClass::Votes)
+            .await
+            .unwrap();
+        let (_first, _) = listener.accept().await.unwrap();
+        assert!(
+            listener.accept().now_or_never().is_none(),
+            "the second caller opened another connection"
+        );
+    }
+}

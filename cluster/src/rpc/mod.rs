@@ -1,0 +1,67 @@
+//! Peer RPC. All traffic between nodes uses one HTTP/2 port, which only peers may access.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `rpc::client` | one connection per node and connection class |
+//! | `rpc::body` | bodies that are sent and read in one piece |
+//! | `rpc::error_codec` | encoding of errors between nodes |
+//! | `rpc::transport_error` | classification of failed requests |
+//! | `rpc_server::listener` | the peer port |
+//! | `rpc_server::router` | authentication and the paths under `/peer/v1` |
+//! | `rpc_server::handlers` | the components that serve requests |
+//! | `rpc_server::raft`, `raft::codec` | Raft RPC handlers and their wire format |
+//!
+//! Every request carries the cluster id, the sender's and the target's node ids, the protocol
+//! version and, if configured, the cluster secret. A request with a different cluster, target or
+//! version is rejected with an error that names both values (docs/rules.md#13). The target check
+//! matters because a node with an empty disk may have the address of the node whose disk was lost,
+//! and must not respond in its place.
+
+mod body;
+pub mod client;
+pub(crate) mod error_codec;
+pub(crate) mod transport_error;
+
+use std::fmt;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+
+pub use self::body::{PeerBody, full_body, read_to_end};
+pub use self::client::{ConnectionClass, PeerClient};
+pub use crate::rpc_server::router::PeerServer;
+
+/// The cluster id, in hexadecimal.
+pub(crate) const CLUSTER_HEADER: &str = "alluvium-cluster";
+/// The sender's node id.
+pub(crate) const NODE_HEADER: &str = "alluvium-node";
+/// The target's node id. A different node may have taken over its address.
+pub(crate) const TO_HEADER: &str = "alluvium-to";
+/// The peer protocol version.
+pub(crate) const FORMAT_HEADER: &str = "alluvium-format";
+/// The current peer protocol version. Version 2 added trace contexts to entries, 3 added Raft RPCs
+/// addressed to a specific replica, and 4 changed the partial states of variance and related
+/// aggregates.
+pub(crate) const PEER_FORMAT: &str = "4";
+/// The response body for a request without the correct secret.
+pub(crate) const WRONG_SECRET: &str =
+    "the cluster secret is missing or wrong (--cluster-secret-file)";
+
+/// Authentication and encryption settings for peer connections.
+#[derive(Clone, Default)]
+pub struct PeerSecurity {
+    /// The secret shared by all nodes of the cluster. Printable ASCII only.
+    pub secret: Option<Arc<str>>,
+    /// The TLS configuration for outbound connections, replaced when its files change. `None`
+    /// disables TLS.
+    pub tls: Option<Arc<ArcSwap<rustls::ClientConfig>>>,
+}
+
+impl fmt::Debug for PeerSecurity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PeerSecurity")
+            .field("secret", &self.secret.is_some())
+            .field("tls", &self.tls.is_some())
+            .finish()
+    }
+}

@@ -1,0 +1,229 @@
+//! The components that serve peer requests: the local Raft groups, the metadata client and the
+//! node, each registered once it has started.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, OnceLock, Weak};
+
+use bytes::Bytes;
+use openraft::Raft;
+use parking_lot::RwLock;
+
+use crate::cluster::Cluster;
+use crate::data_dir::disk_space::DiskSpaceMonitor;
+use crate::discovery::{Discovery, HelloRequest, HelloResponse};
+use crate::metadata::{LOG_SLACK_BYTES, MetadataClient, MetadataStateMachine};
+use crate::node_info::NodeInfo;
+use crate::raft::group::{GroupId, LogId, RaftEntry, TypeConfig};
+use crate::raft::log_store::{RaftLog, payload_bytes};
+use crate::replica::LOG_SLACK_BYTES as SHARD_SLACK_BYTES;
+use crate::replica::staleness::StalenessTracker;
+use crate::replica::state_machine::ShardStateMachine;
+use crate::rpc::PeerClient;
+use crate::{Error, Result};
+
+/// The Raft handle of a local group member.
+#[derive(Clone)]
+pub(crate) enum GroupHandle {
+    Metadata(Raft<TypeConfig, MetadataStateMachine>),
+    Shard(Raft<TypeConfig, ShardStateMachine>),
+}
+
+/// A local group member that is registered for peer RPC.
+#[derive(Clone)]
+pub(crate) struct RegisteredGroup {
+    pub(crate) handle: GroupHandle,
+    pub(crate) log: Arc<RaftLog>,
+    /// Tracks the commit indexes in the leader's heartbeats.
+    pub(crate) staleness: Arc<StalenessTracker>,
+}
+
+/// Messages of one replication stream that were admitted but may not be appended yet, each as its
+/// last log id and its size in bytes.
+#[derive(Default)]
+pub(crate) struct AdmittedEntries(VecDeque<(LogId, usize)>);
+
+impl AdmittedEntries {
+    /// Returns the bytes of admitted entries that are not yet in a log that ends at `end`.
+    fn bytes_after(&mut self, end: Option<LogId>) -> usize {
+        while self.0.front().is_some_and(|(last, _)| Some(*last) <= end) {
+            self.0.pop_front();
+        }
+        self.0.iter().map(|(_, bytes)| bytes).sum()
+    }
+}
+
+/// The targets of peer requests.
+pub(crate) struct PeerHandlers {
+    pub(crate) discovery: Discovery,
+    pub(crate) disk_space: Arc<DiskSpaceMonitor>,
+    peers: Arc<PeerClient>,
+    groups: RwLock<HashMap<GroupId, RegisteredGroup>>,
+    metadata: OnceLock<Arc<MetadataClient>>,
+    cluster: OnceLock<Weak<Cluster>>,
+}
+
+impl PeerHandlers {
+    pub(crate) fn new(
+        discovery: Discovery,
+        peers: Arc<PeerClient>,
+        disk_space: Arc<DiskSpaceMonitor>,
+    ) -> Arc<PeerHandlers> {
+        Arc::new(PeerHandlers {
+            discovery,
+            disk_space,
+            peers,
+            groups: RwLock::default(),
+            metadata: OnceLock::new(),
+            cluster: OnceLock::new(),
+        })
+    }
+
+    /// Returns the peer RPC client.
+    pub(crate) fn peers(&self) -> &Arc<PeerClient> {
+        &self.peers
+    }
+
+    pub(crate) fn register_group(&self, group: GroupId, handle: GroupHandle, log: Arc<RaftLog>) {
+        self.groups.write().insert(
+            group,
+            RegisteredGroup {
+                handle,
+                log,
+                staleness: Arc::default(),
+            },
+        );
+    }
+
+    pub(crate) fn unregister_group(&self, group: GroupId) {
+        self.groups.write().remove(&group);
+    }
+
+    pub(crate) fn register_metadata(&self, metadata: Arc<MetadataClient>) {
+        assert!(
+            self.metadata.set(metadata).is_ok(),
+            "the metadata client is registered only once"
+        );
+    }
+
+    pub(crate) fn register_cluster(&self, cluster: &Arc<Cluster>) {
+        assert!(
+            self.cluster.set(Arc::downgrade(cluster)).is_ok(),
+            "the cluster is registered only once"
+        );
+    }
+
+    /// Returns the local member of a group.
+    pub(crate) fn group(&self, group: GroupId) -> Option<RegisteredGroup> {
+        self.groups.read().get(&group).cloned()
+    }
+
+    /// Checks that the local member has capacity for `entries` in addition to those in `pending`.
+    /// openraft treats a log error as fatal, so a full disk must be detected beforehand.
+    pub(crate) fn admit_entries(
+        &self,
+        group: GroupId,
+        entries: &[RaftEntry],
+        pending: &mut AdmittedEntries,
+    ) -> Result<()> {
+        let bytes = entries.iter().map(payload_bytes).sum();
+        let Some(last) = entries.last().filter(|_| bytes > 0) else {
+            return Ok(());
+        };
+        let admitted = match group {
+            GroupId::Metadata => {
+                let local = self.metadata.get().and_then(|m| m.local_replica());
+                local.map(|local| {
+                    local
+                        .log
+                        .reserve(pending.bytes_after(local.log.last()) + bytes + LOG_SLACK_BYTES)
+                })
+            }
+            GroupId::Shard(shard) => {
+                let slot = self
+                    .cluster
+                    .get()
+                    .and_then(Weak::upgrade)
+                    .and_then(|cluster| cluster.replica_manager.get(shard));
+                match slot.as_ref().and_then(|slot| slot.replica().ok()) {
+                    Some(replica) => Some(
+                        replica.admit_entries(pending.bytes_after(replica.log().last()) + bytes),
+                    ),
+                    // The node is still opening its other shards.
+                    None => self.group(group).map(|local| {
+                        local.log.reserve(
+                            pending.bytes_after(local.log.last()) + bytes + SHARD_SLACK_BYTES,
+                        )
+                    }),
+                }
+            }
+        };
+        admitted
+            .unwrap_or(Ok(()))
+            .inspect_err(|error| tracing::debug!(%group, %error, "rejected entries from leader"))?;
+        pending.0.push_back((last.log_id, bytes));
+        Ok(())
+    }
+
+    /// Returns the metadata client, or an error while the node is still starting.
+    pub(crate) fn metadata(&self) -> Result<&Arc<MetadataClient>> {
+        self.metadata.get().ok_or_else(|| Error::NoMetadataLeader {
+            reason: "this node is still starting".to_owned(),
+        })
+    }
+
+    /// Returns the node, or an error if it is not running.
+    pub(crate) fn cluster(&self) -> Result<Arc<Cluster>> {
+        self.cluster
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or(Error::ShuttingDown)
+    }
+
+    /// Responds to a discovery request with this node's identity.
+    pub(crate) fn handle_hello(&self, handle_hello: &HelloRequest) -> Result<HelloResponse> {
+        let state = self.metadata.get().map(|metadata| metadata.state().clone());
+        let is_bootstrapped = state.as_ref().is_some_and(|state| state.cluster.is_some());
+        let nodes = state
+            .map(|state| state.nodes.values().cloned().collect())
+            .unwrap_or_default();
+        self.discovery.hello(handle_hello, nodes, is_bootstrapped)
+    }
+
+    /// Adds a node to the cluster and returns the chunks of an encoded
+    /// [`Taken`](crate::discovery::Taken).
+    pub(crate) async fn handle_join(&self, node: NodeInfo) -> Result<Vec<Bytes>> {
+        let metadata = self.metadata()?;
+        metadata.register(node, Some(&self.peers)).await?;
+        let not_bootstrapped = || Error::NoMetadataLeader {
+            reason: "the cluster is not bootstrapped yet".to_owned(),
+        };
+        let cluster = metadata.state().cluster.ok_or_else(not_bootstrapped)?;
+        let snapshot = metadata
+            .encoded_snapshot_after(0)
+            .await?
+            .ok_or_else(not_bootstrapped)?;
+        Ok(vec![
+            format!("{{\"cluster\":{cluster},\"snapshot\":").into(),
+            snapshot,
+            Bytes::from_static(b"}"),
+        ])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::{LogIndex, Term};
+
+    use super::*;
+    use crate::raft::group::log_id;
+
+    #[test]
+    fn admitted_entries_are_counted_until_appended() {
+        let id = |term, index| log_id(Term(term), LogIndex(index));
+        let mut admitted = AdmittedEntries(VecDeque::from([(id(2, 7), 30), (id(2, 9), 20)]));
+        // The log ends with entries from an earlier leader, which the admitted ones will replace.
+        assert_eq!(admitted.bytes_after(Some(id(1, 12))), 50);
+        assert_eq!(admitted.bytes_after(Some(id(2, 7))), 20);
+        assert_eq!(admitted.bytes_after(Some(id(2, 9))), 0);
+    }
+}

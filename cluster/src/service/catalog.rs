@@ -1,0 +1,205 @@
+//! Catalog operations for other crates: creating, altering and dropping databases and tables.
+//!
+//! The metadata group commits each change. The rows of a dropped table are removed by an entry in
+//! every shard's log.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use model::schema::{NewColumn, SchemaError};
+use model::{Catalog, DatabaseSchema, TableId, Timestamp};
+use storage::log_entry::{Entry, ShardWrite};
+
+use crate::cluster::Cluster;
+use crate::metadata::missing_columns;
+use crate::replica::Replica;
+use crate::state::command::{Command, CommandResult};
+use crate::{Error, Result};
+
+/// The result of a request to add columns.
+#[derive(Clone, Debug)]
+pub struct AddColumnsResult {
+    /// The catalog, including every column that could be added.
+    pub catalog: Arc<Catalog>,
+    /// One error for each rejected table or column; empty if all were added.
+    pub rejected: Vec<SchemaError>,
+}
+
+impl Cluster {
+    /// Creates a database. Succeeds if one with the same name and settings already exists.
+    ///
+    /// `retention_ns` is in nanoseconds; `None` retains rows forever.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::DatabaseExists`] if the database exists with different settings, and
+    /// [`Error::Schema`] if a name is invalid or there are too many databases.
+    pub async fn create_database(
+        &self,
+        name: &str,
+        routing_tag: Option<&str>,
+        retention_ns: Option<i64>,
+    ) -> Result<Arc<DatabaseSchema>> {
+        let command = Command::CreateDatabase {
+            name: name.into(),
+            routing_tag: routing_tag.map(Into::into),
+            retention_ns,
+        };
+        self.metadata
+            .propose(command)
+            .await?
+            .into_result(name, None)?;
+        if retention_ns.is_some() {
+            self.retention.advance(Some(name)).await?;
+        }
+        self.catalog()
+            .database(name)
+            .cloned()
+            .ok_or_else(|| Error::DatabaseNotFound {
+                name: name.to_owned(),
+            })
+    }
+
+    /// Commits new tables and columns. Identical existing definitions are accepted, and each
+    /// rejected one is reported in the result.
+    ///
+    /// If a column has a type conflict, no other column is added to its table, because the lines
+    /// that contain the conflict are rejected entirely. A long list is split into several commands
+    /// (`state::command`), and this rule applies to each command separately.
+    pub async fn add_columns(
+        &self,
+        database: &str,
+        tables: Vec<(Arc<str>, Vec<NewColumn>)>,
+    ) -> Result<AddColumnsResult> {
+        let catalog = self.catalog();
+        let Some(schema) = catalog.database(database) else {
+            return Err(Error::DatabaseNotFound {
+                name: database.to_owned(),
+            });
+        };
+        let missing = missing_columns(schema, &tables);
+        if missing.is_empty() {
+            return Ok(AddColumnsResult {
+                catalog,
+                rejected: Vec::new(),
+            });
+        }
+        let mut rejected = Vec::new();
+        for result in self.metadata.add_columns(&schema.name, missing).await? {
+            match result {
+                CommandResult::ColumnsAdded { rejected: errors } => rejected.extend(errors),
+                other => other.into_result(database, None)?,
+            }
+        }
+        Ok(AddColumnsResult {
+            catalog: self.catalog(),
+            rejected,
+        })
+    }
+
+    /// Returns whether the total schema size has reached its limit, so that no tables or columns
+    /// can be added.
+    pub fn has_full_schema(&self) -> bool {
+        self.metadata.state().has_full_schema()
+    }
+
+    /// Drops a database and removes the rows of its tables from all shards.
+    pub async fn drop_database(&self, name: &str) -> Result<()> {
+        let request_id = self.context.id_generator.lock().next_id();
+        match self
+            .metadata
+            .propose(Command::DropDatabase {
+                name: name.into(),
+                request_id,
+            })
+            .await?
+        {
+            CommandResult::Dropped { tables } => {
+                self.drop_rows(&tables).await;
+                Ok(())
+            }
+            other => other.into_result(name, None),
+        }
+    }
+
+    /// Drops a table and removes its rows from all shards.
+    pub async fn drop_table(&self, database: &str, table: &str) -> Result<()> {
+        let request_id = self.context.id_generator.lock().next_id();
+        let command = Command::DropTable {
+            database: database.into(),
+            table: table.into(),
+            request_id,
+        };
+        match self.metadata.propose(command).await? {
+            CommandResult::Dropped { tables } => {
+                self.drop_rows(&tables).await;
+                Ok(())
+            }
+            other => other.into_result(database, Some(table)),
+        }
+    }
+
+    /// Sets a database's retention period in nanoseconds. `None` retains rows forever.
+    pub async fn set_retention(&self, database: &str, retention_ns: Option<i64>) -> Result<()> {
+        let result = self
+            .metadata
+            .propose(Command::SetRetention {
+                database: database.into(),
+                retention_ns,
+            })
+            .await?;
+        result.into_result(database, None)?;
+        self.retention.advance(Some(database)).await
+    }
+
+    /// Returns the retention cutoff of a database that has, or once had, a retention period. Older
+    /// rows are rejected on write and hidden from queries.
+    pub fn retention_cutoff(&self, database: &DatabaseSchema) -> Option<Timestamp> {
+        self.metadata.state().cutoffs.get(&database.id).copied()
+    }
+
+    /// Proposes a drop entry for `tables` to every shard.
+    ///
+    /// Failures are only logged. The rows are already invisible, a shard that is unavailable now
+    /// gets the entry from its next leader, and an error would make the client retry a drop that
+    /// has succeeded.
+    async fn drop_rows(&self, tables: &[TableId]) {
+        let proposals = self.running_shards().into_iter().map(|shard| async move {
+            for entry in Entry::drop_tables(tables) {
+                self.propose(shard, entry).await?;
+            }
+            Ok::<(), Error>(())
+        });
+        for error in join_all(proposals)
+            .await
+            .into_iter()
+            .filter_map(Result::err)
+        {
+            tracing::warn!(%error, "failed to propagate table drop to shard; will retry later");
+        }
+    }
+
+    /// Proposes any table drops that the shard has missed for the tables in `writes`. Otherwise the
+    /// shard would acknowledge invisible rows from a sender that has also missed the drop.
+    pub(crate) async fn apply_missed_drops(
+        &self,
+        replica: &Replica,
+        writes: &[ShardWrite],
+    ) -> Result<()> {
+        let catalog = self.catalog();
+        let tables = writes
+            .iter()
+            .flat_map(|write| &write.batches)
+            .map(|batch| batch.table);
+        let mut missed: Vec<TableId> = tables
+            .filter(|table| catalog.is_dropped(*table) && !replica.store().is_table_dropped(*table))
+            .collect();
+        missed.sort_unstable();
+        missed.dedup();
+        for entry in Entry::drop_tables(&missed) {
+            // Box this cold path to keep the write future small.
+            Box::pin(replica.propose(entry)).await?;
+        }
+        Ok(())
+    }
+}

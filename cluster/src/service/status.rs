@@ -1,0 +1,379 @@
+//! Per-node and cluster-wide shard statistics for `system.shards` and `system.files`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use model::{Epoch, LogIndex, NodeId, ShardId, Term};
+use serde::{Deserialize, Serialize};
+use storage::HashRange;
+use storage::manifest::FileMeta;
+
+use crate::data_dir::blocking::run_blocking;
+use crate::metadata::ClusterState;
+use crate::node_info::NodeState;
+use crate::replica_manager::{ReplicaSlot, RunningReplica};
+use crate::rpc::ConnectionClass;
+use crate::shard_map::{ShardMap, ShardRange};
+use crate::state::operations::OperationKind;
+use crate::{Cluster, Error, Result};
+
+/// Time to wait for a node's statistics before omitting it from the result.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same timeout when the node may first have to count billions of rows. A dead node is detected
+/// much sooner.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// One row of `system.shards`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ShardStatus {
+    /// The shard.
+    pub shard: ShardId,
+    /// First routing hash.
+    pub hash_start: u64,
+    /// Last routing hash, inclusive.
+    pub hash_last: u64,
+    /// The name of the leader, if any.
+    pub leader: Option<String>,
+    /// The nodes whose replicas are voters, which may differ from the desired placement.
+    pub replicas: Vec<String>,
+    /// The current term.
+    pub term: Term,
+    /// The last applied index.
+    pub applied: Option<LogIndex>,
+    /// The last index synced on the reporting node.
+    pub durable: Option<LogIndex>,
+    /// Rows in memtables.
+    pub rows_in_memory: u64,
+    /// Bytes of log segments in use.
+    pub wal_bytes: u64,
+    /// The reason why the shard has stopped, if it has. In cluster-wide results, lists each stopped
+    /// replica with its node; the other replicas keep running.
+    pub stopped: Option<String>,
+    /// The nodes whose replicas currently cannot accept writes, with the reason for each. Older
+    /// versions omit it.
+    #[serde(default)]
+    pub stalled: BTreeMap<String, String>,
+}
+
+/// One node's statistics for its shards.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct NodeStats {
+    shards: Vec<ShardStatus>,
+    files: Vec<(ShardId, FileMeta)>,
+    /// The epoch of the node's shard map at the time. Older versions omit it.
+    #[serde(default)]
+    epoch: Epoch,
+}
+
+/// The shard statuses and files of the entire cluster.
+type ClusterStats = (Vec<ShardStatus>, Vec<(ShardId, FileMeta)>);
+
+impl Cluster {
+    /// Returns the status of every shard for `system.shards`, with the statistics of the local
+    /// replicas.
+    pub fn shard_status(&self) -> Vec<ShardStatus> {
+        let state = self.metadata.state().clone();
+        let name = |node: NodeId| state.display_name(node);
+        // Do not report an open failure for a replica that is assigned elsewhere.
+        let is_assigned = |shard: ShardId| {
+            state
+                .placements
+                .get(&shard)
+                .is_some_and(|placement| placement.replicas.contains(&self.node_id()))
+        };
+        let status = |range: &ShardRange| {
+            let mut status = ShardStatus {
+                shard: range.shard,
+                hash_start: range.start,
+                hash_last: range.last,
+                leader: self.leader(range.shard).map(name),
+                replicas: self
+                    .current_voters(&state, range.shard)
+                    .into_iter()
+                    .map(name)
+                    .collect(),
+                term: Term(0),
+                applied: None,
+                durable: None,
+                rows_in_memory: 0,
+                wal_bytes: 0,
+                stopped: None,
+                stalled: BTreeMap::new(),
+            };
+            match self
+                .replica_manager
+                .get(range.shard)
+                .as_ref()
+                .map(|slot| &slot.state)
+            {
+                None => {}
+                Some(Err(reason)) => {
+                    status.stopped = Some(reason.clone()).filter(|_| is_assigned(range.shard));
+                    status.leader = None;
+                }
+                Some(Ok(RunningReplica { replica, .. })) => {
+                    let stats = replica.store().stats();
+                    status.stopped = replica.stop_reason();
+                    if status.stopped.is_some() || replica.is_partitioned() {
+                        status.leader = None;
+                    }
+                    status.stalled.extend(
+                        replica
+                            .stall_reason()
+                            .map(|reason| (self.context.local_node.name.clone(), reason)),
+                    );
+                    status.term = replica.term();
+                    status.applied = stats.applied;
+                    status.durable = replica.log().durable_index();
+                    status.rows_in_memory = stats.memtable_rows;
+                    status.wal_bytes = replica.log().bytes();
+                }
+            }
+            status
+        };
+        self.shard_map().ranges.iter().map(status).collect()
+    }
+
+    /// Returns the voters of a shard, as far as this node knows. The nodes in its placement may not
+    /// have any data yet.
+    fn current_voters(&self, state: &ClusterState, shard: ShardId) -> Vec<NodeId> {
+        let placed = state
+            .placements
+            .get(&shard)
+            .map(|placement| placement.replicas.clone())
+            .unwrap_or_default();
+        let slot = self.replica_manager.get(shard);
+        let voters = slot.and_then(|slot| {
+            Some(
+                slot.replica()
+                    .ok()?
+                    .raft()
+                    .voter_ids()
+                    .map(NodeId)
+                    .collect(),
+            )
+        });
+        let mut voters: Vec<NodeId> = voters.unwrap_or_default();
+        if voters.is_empty() {
+            return state
+                .operations
+                .running(OperationKind::Move, shard)
+                .map_or(placed, |operation| operation.from.clone());
+        }
+        voters.sort_by_key(|node| {
+            placed
+                .iter()
+                .position(|placed| placed == node)
+                .unwrap_or(placed.len())
+        });
+        voters
+    }
+
+    /// Collects cluster-wide statistics for `system.shards`.
+    ///
+    /// Each shard is reported as seen by its leader or, if it has none, by its most advanced
+    /// replica. Stopped and stalled replicas, which the leader does not know about, are merged in.
+    /// Nodes that do not respond in time are omitted. A file that two shards share after a split is
+    /// listed for both with its full row count.
+    pub async fn cluster_shard_stats(&self) -> ClusterStats {
+        let merged = self
+            .gather_stats(self.local_stats(), Bytes::new(), STATUS_TIMEOUT)
+            .await;
+        (merged.shards, merged.files)
+    }
+
+    /// Like [`cluster_shard_stats`](Self::cluster_shard_stats), for `system.files`: each file's row
+    /// count includes only the rows of its shard. After a split, the first call has to count them.
+    pub async fn cluster_file_stats(&self) -> Result<ClusterStats> {
+        loop {
+            // All nodes use the same map, so that each row is attributed to exactly one shard
+            // during a split.
+            let map = self.shard_map();
+            let request = serde_json::to_vec(&*map).expect("serializing to memory cannot fail");
+            let own = self.local_stats_for_map(&map).await?;
+            let merged = self.gather_stats(own, request.into(), COUNT_TIMEOUT).await;
+            // A node with a newer map may already have discarded rows that belong to another shard
+            // under that map, so retry. After metadata recovery, however, a node may report a newer
+            // map that this node will never receive.
+            if merged.epoch <= map.epoch
+                || self.refresh().await.is_err()
+                || self.shard_map().epoch <= map.epoch
+            {
+                return Ok((merged.shards, merged.files));
+            }
+        }
+    }
+
+    /// Requests statistics from the other nodes with the given `request` body and merges them with
+    /// `own`.
+    async fn gather_stats(&self, own: NodeStats, request: Bytes, timeout: Duration) -> NodeStats {
+        let Some(peers) = &self.peers else { return own };
+        let holders = self.metadata.state().replica_holders();
+        let others = self.nodes().into_iter().filter(|node| {
+            holders.contains(&node.id) && node.id != peers.me() && node.state != NodeState::Gone
+        });
+        let calls = others.map(|node| {
+            let request = request.clone();
+            async move {
+                let call = peers.call(
+                    node.id,
+                    ConnectionClass::Requests,
+                    "/peer/v1/status",
+                    request,
+                );
+                let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
+                Some((
+                    node.name,
+                    serde_json::from_slice::<NodeStats>(&response).ok()?,
+                ))
+            }
+        });
+        let mut reports = vec![(self.context.local_node.name.clone(), own)];
+        reports.extend(join_all(calls).await.into_iter().flatten());
+        let mut shards = self.shard_status();
+        let mut files = Vec::new();
+        for status in &mut shards {
+            let status_in = |stats: &NodeStats| {
+                stats
+                    .shards
+                    .iter()
+                    .find(|s| s.shard == status.shard)
+                    .cloned()
+            };
+            let is_leader = |(name, stats): &&(String, NodeStats)| {
+                status_in(stats).is_some_and(|s| s.leader.as_ref() == Some(name))
+            };
+            let applied =
+                |(_, stats): &&(String, NodeStats)| status_in(stats).and_then(|s| s.applied);
+            let most_advanced = || {
+                reports
+                    .iter()
+                    .filter(|report| applied(report).is_some())
+                    .max_by_key(applied)
+            };
+            let stopped = reports.iter().filter_map(|(name, stats)| {
+                Some(format!("{name}: {}", status_in(stats)?.stopped?))
+            });
+            let stopped: Vec<String> = stopped.collect();
+            let stalled = reports
+                .iter()
+                .filter_map(|(_, stats)| status_in(stats))
+                .flat_map(|status| status.stalled)
+                .collect();
+            if let Some((_, best)) = reports.iter().find(is_leader).or_else(most_advanced) {
+                files.extend(
+                    best.files
+                        .iter()
+                        .filter(|(shard, _)| *shard == status.shard)
+                        .cloned(),
+                );
+                // Keep this node's ranges, which together cover the hash space. The leader's map
+                // may briefly differ.
+                let (hash_start, hash_last) = (status.hash_start, status.hash_last);
+                *status = ShardStatus {
+                    hash_start,
+                    hash_last,
+                    ..status_in(best).expect("the node was selected by this shard's status")
+                };
+            }
+            status.stopped = (!stopped.is_empty()).then(|| stopped.join("; "));
+            status.stalled = stalled;
+        }
+        let epoch = reports
+            .iter()
+            .map(|(_, stats)| stats.epoch)
+            .fold(self.shard_map().epoch, Epoch::max);
+        NodeStats {
+            shards,
+            files,
+            epoch,
+        }
+    }
+
+    /// Returns this node's statistics for a peer. If the request contains a shard map, file row
+    /// counts are computed by that map.
+    pub(crate) async fn handle_status(&self, map: &[u8]) -> Result<NodeStats> {
+        if map.is_empty() {
+            return Ok(self.local_stats());
+        }
+        let invalid_map = |e: serde_json::Error| Error::PeerFailed {
+            node: "a peer".to_owned(),
+            reason: e.to_string(),
+        };
+        self.local_stats_for_map(&serde_json::from_slice(map).map_err(invalid_map)?)
+            .await
+    }
+
+    fn local_stats(&self) -> NodeStats {
+        NodeStats {
+            shards: self.shard_status(),
+            files: self.files(),
+            epoch: self.shard_map().epoch,
+        }
+    }
+
+    /// Returns this node's statistics, counting only the rows of each file that belong to its shard
+    /// under `map`.
+    async fn local_stats_for_map(&self, map: &ShardMap) -> Result<NodeStats> {
+        // Read in this order: a node that leads a shard has all of its files a moment later, and it
+        // learns a map before it discards any rows because of it.
+        let shards = self.shard_status();
+        let store_of = |slot: &Arc<ReplicaSlot>| {
+            let (range, running) = (map.range_of_shard(slot.shard)?, slot.state.as_ref().ok()?);
+            let range = HashRange {
+                start: range.start,
+                last: range.last,
+                version: range.version,
+            };
+            Some((
+                slot.shard,
+                range,
+                running.replica.store().clone(),
+                running.maintenance.cancelled().clone(),
+            ))
+        };
+        let stores: Vec<_> = self
+            .replica_manager
+            .all()
+            .iter()
+            .filter_map(store_of)
+            .collect();
+        let catalog = self.catalog();
+        let files = run_blocking(move || {
+            let mut files = Vec::new();
+            for (shard, range, store, stopped) in stores {
+                files.extend(
+                    store
+                        .files_in_range(range, &catalog, &stopped)?
+                        .into_iter()
+                        .map(|file| (shard, file)),
+                );
+            }
+            Ok(files)
+        })
+        .await?;
+        Ok(NodeStats {
+            shards,
+            files,
+            epoch: self.shard_map().epoch,
+        })
+    }
+
+    /// Returns the files of the local replicas, for `system.files`.
+    pub fn files(&self) -> Vec<(ShardId, FileMeta)> {
+        let slots = self.replica_manager.all();
+        let running = slots.iter().filter_map(|slot| slot.state.as_ref().ok());
+        running
+            .flat_map(|s| {
+                s.replica
+                    .store()
+                    .files()
+                    .into_iter()
+                    .map(|file| (s.replica.shard(), file))
+            })
+            .collect()
+    }
+}

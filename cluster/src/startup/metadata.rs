@@ -1,0 +1,521 @@
+//! Metadata initialization during node startup.
+//!
+//! The node opens its member of the metadata group, if it has one, and advertises its current
+//! address. The bootstrap coordinator then initializes the cluster. All other nodes wait until they
+//! observe the initialization.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::NodeId;
+use openraft::Raft;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::Fatal;
+use tokio::time::Instant;
+
+use super::{NodeContext, create_dir_durably, is_dir_empty};
+use crate::data_dir::blocking::run_blocking;
+use crate::discovery::{self, DiscoveryOutcome};
+use crate::health::Health;
+use crate::metadata::{self, MetadataClient, MetadataStateMachine, PublishedState};
+use crate::node_info::{NodeInfo, NodeState};
+use crate::raft::group::{
+    self, BootstrapMode, GroupId, GroupKind, METADATA_GROUP_NAME, TypeConfig,
+};
+use crate::raft::log_store::{HealthHandles, LogStore};
+use crate::raft::network::GroupNetwork;
+use crate::raft::read_index::LeadershipChecker;
+use crate::rpc::transport_error::{describe_with_hint, is_peer_response};
+use crate::rpc_server::handlers::{GroupHandle, PeerHandlers};
+use crate::shard_map::ShardMap;
+use crate::state::command::Command;
+use crate::{Error, Result};
+
+/// Sizes of the first and of the largest WAL segment of the metadata group.
+pub(crate) const METADATA_SEGMENT_BYTES: (u64, u64) = (1 << 20, 4 << 20);
+
+/// Default replication factor. A cluster with fewer nodes has fewer replicas.
+const DEFAULT_REPLICATION: u32 = 3;
+/// Time to wait for nodes of this node's cluster to start while only nodes of another cluster
+/// respond.
+const CLUSTER_MISMATCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between proposal attempts while the cluster is starting.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Interval at which a node that receives no metadata updates repeats discovery.
+const REDISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay of the first warning while waiting for the metadata, and the interval between later
+/// warnings.
+const FIRST_WARN_DELAY: Duration = Duration::from_secs(5);
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum number of peer errors included in that warning, and maximum number of peers probed for
+/// it.
+const MAX_REPORTED_FAILURES: usize = 5;
+const MAX_PROBED_PEERS: usize = 100;
+/// Text of that warning.
+const METADATA_UNAVAILABLE: &str =
+    "metadata is unavailable: a quorum of the metadata group must be running";
+/// Hint appended to the warning if no storage node is reachable.
+const RECOVERY_HINT: &str =
+    "; if these nodes are permanently lost, see 'alluvium cluster recover --help'";
+
+impl NodeContext {
+    /// Opens the metadata on this node and initializes the cluster if it is new. Returns once this
+    /// node has the committed metadata.
+    pub(crate) async fn open_metadata(
+        self: &Arc<NodeContext>,
+        discovery_outcome: DiscoveryOutcome,
+        initial_voters: &[NodeInfo],
+    ) -> Result<Arc<MetadataClient>> {
+        let (member, published) = self.open_metadata_member(initial_voters).await?.unzip();
+        let published = published.unwrap_or_default();
+        if let DiscoveryOutcome::Joined(snapshot) = &discovery_outcome {
+            published.publish(
+                Arc::new(snapshot.state.clone().after_load()),
+                snapshot.next_index,
+            );
+        }
+        let metadata = MetadataClient::new(
+            member,
+            self.peers().cloned(),
+            self.runtime.clone(),
+            published.clone(),
+        );
+        if let Some(handlers) = &self.peer_handlers {
+            handlers.register_metadata(metadata.clone());
+            tokio::spawn(metadata::watch::run_watch(
+                metadata.clone(),
+                published,
+                handlers.peers().clone(),
+            ));
+            self.announce_to_peers(&metadata).await?;
+        }
+        self.initialize_cluster(&metadata, initial_voters).await?;
+        Ok(metadata)
+    }
+
+    /// Opens the local member of the metadata group and returns it with its published state.
+    /// Returns `None` if this node has no member.
+    async fn open_metadata_member(
+        self: &Arc<NodeContext>,
+        initial_voters: &[NodeInfo],
+    ) -> Result<Option<(metadata::MetadataReplica, Arc<PublishedState>)>> {
+        let dir = self.options.data_dir.join("meta");
+        let has_log = !is_dir_empty(&*self.options.fs, &dir.join("wal"))?;
+        // A node that has lost the storage role keeps voting until the group removes it. Several
+        // nodes may lose the role at once, and the group would have no quorum without them.
+        if !self.local_node.roles.storage && !has_log {
+            return Ok(None);
+        }
+        // A standalone node has shards from its first startup on.
+        let had_metadata = self.known_replicas.has_replicas()
+            || self
+                .peer_handlers
+                .as_ref()
+                .is_some_and(|handlers| handlers.discovery.has_metadata());
+        if had_metadata && !has_log {
+            let message =
+                "the metadata (databases, schemas, shard placement) is missing, including this \
+                 node's Raft state; restore the directory, or start a new node with an empty \
+                 --data-dir"
+                    .to_owned();
+            return Err(storage::Error::Corrupt {
+                path: dir,
+                offset: 0,
+                reason: message,
+            }
+            .into());
+        }
+        create_dir_durably(&*self.options.fs, &dir, &self.options.data_dir)?;
+        let node_ctx = self.clone();
+        let (log, (state_machine, published)) = run_blocking(move || {
+            let wal = node_ctx.wal_options(dir.join("wal"), METADATA_SEGMENT_BYTES);
+            let failure_sinks = HealthHandles {
+                group: Arc::default(),
+                node: node_ctx.health.clone(),
+            };
+            let log = LogStore::open(
+                GroupKind::Metadata,
+                METADATA_GROUP_NAME,
+                wal,
+                (
+                    node_ctx.local_node.id.0,
+                    node_ctx.initial_replica_id(GroupId::Metadata, node_ctx.local_node.id),
+                ),
+                failure_sinks,
+            )?;
+            let (state_machine, published) =
+                MetadataStateMachine::open(node_ctx.options.fs.clone(), dir.join("snapshot"))?;
+            state_machine.ensure_no_gap(log.log().purged_index())?;
+            Ok((log, (state_machine, published)))
+        })
+        .await?;
+        // Set the flag after the log is created and before it holds a vote. A crash in between
+        // leaves a log that no peer relies on.
+        if let Some(handlers) = &self.peer_handlers {
+            let handlers = handlers.clone();
+            run_blocking(move || handlers.discovery.record_metadata_log()).await?;
+        }
+        let bootstrap_mode = match initial_voters.is_empty() {
+            true => BootstrapMode::Join,
+            false => BootstrapMode::Initialize(
+                self.initial_members(GroupId::Metadata, initial_voters.iter().cloned()),
+            ),
+        };
+        let group_log = log.log();
+        let network = GroupNetwork {
+            group: GroupId::Metadata,
+            peers: self.peers().cloned(),
+            local: Arc::default(),
+        };
+        let raft = group::start(
+            METADATA_GROUP_NAME,
+            self.local_node.id.0,
+            bootstrap_mode,
+            log,
+            state_machine,
+            network,
+        )
+        .await?;
+        if let Some(handlers) = &self.peer_handlers {
+            handlers.register_group(
+                GroupId::Metadata,
+                GroupHandle::Metadata(raft.clone()),
+                group_log.clone(),
+            );
+        }
+        self.runtime
+            .spawn(stop_node_on_failure(raft.clone(), self.health.clone()));
+        let leadership = LeadershipChecker::new(GroupId::Metadata, self.peers().cloned());
+        Ok(Some((
+            metadata::MetadataReplica {
+                raft,
+                log: group_log,
+                leadership,
+            },
+            published,
+        )))
+    }
+
+    /// Advertises this node's address and learns the addresses of its peers. A background task
+    /// repeats this while the cluster is not initialized, or while the node has no metadata member
+    /// and receives no updates.
+    ///
+    /// Fails if a peer reports that this node was removed, because removed nodes could otherwise
+    /// form a quorum among themselves. Also fails if only nodes of another cluster respond.
+    async fn announce_to_peers(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
+        let (Some(handlers), Some(peer_options)) = (&self.peer_handlers, &self.options.peers)
+        else {
+            return Ok(());
+        };
+        // Apply an address from the metadata only when it changes. Until then, the address that a
+        // node reports itself is more recent.
+        let mut committed_addresses: HashMap<NodeId, String> = HashMap::new();
+        for node in metadata.state().nodes.values() {
+            handlers.peers().set_address(node.id, &node.rpc);
+            committed_addresses.insert(node.id, node.rpc.clone());
+        }
+        // The `join` addresses were already checked before anything was opened.
+        handlers
+            .discovery
+            .ensure_not_duplicate(&self.known_storage_addresses(metadata, &peer_options.join))
+            .await?;
+        // A cached address may have been reassigned to any other process, so only failures of
+        // `join` addresses count.
+        let exchange_hellos = move |handlers: Arc<PeerHandlers>,
+                                    metadata: Arc<MetadataClient>,
+                                    join: Vec<String>,
+                                    local_id: NodeId| async move {
+            let cached_addresses = discovery::known_addresses(
+                &join,
+                metadata.state().nodes.values().cloned(),
+                local_id,
+            );
+            let discovery = &handlers.discovery;
+            let ((mut responses, failures), (more_responses, _)) = tokio::join!(
+                discovery.exchange_hellos(&join),
+                discovery.exchange_hellos(&cached_addresses)
+            );
+            responses.extend(more_responses);
+            (responses, failures)
+        };
+        let (handlers, metadata, join, local_id) = (
+            handlers.clone(),
+            metadata.clone(),
+            peer_options.join.clone(),
+            self.local_node.id,
+        );
+        let deadline = Instant::now() + CLUSTER_MISMATCH_TIMEOUT;
+        let responses = loop {
+            let (responses, failures) =
+                exchange_hellos(handlers.clone(), metadata.clone(), join.clone(), local_id).await;
+            let cluster_mismatch = failures.into_iter().find_map(|error| {
+                if let Error::ClusterMismatch { reason } = error {
+                    Some(reason)
+                } else {
+                    None
+                }
+            });
+            match cluster_mismatch.filter(|_| responses.is_empty()) {
+                None => break responses,
+                Some(reason) if Instant::now() > deadline => {
+                    let hint = "the nodes in --join belong to a different cluster than --data-dir; use \
+                         an empty --data-dir to join them, or remove them from --join";
+                    return Err(Error::ClusterMismatch {
+                        reason: format!("{reason}; {hint}"),
+                    });
+                }
+                // Other nodes of this cluster may still be starting.
+                Some(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        };
+        if responses
+            .iter()
+            .flat_map(|answer| &answer.nodes)
+            .any(|node| node.id == local_id && node.is_removed)
+        {
+            return Err(Error::ClusterMismatch {
+                reason: metadata::removed_node_message(&self.local_node.name),
+            });
+        }
+        tokio::spawn(async move {
+            let (mut metadata_changes, mut was_disconnected) = (metadata.subscribe(), false);
+            loop {
+                for node in metadata.state().nodes.values() {
+                    if committed_addresses
+                        .insert(node.id, node.rpc.clone())
+                        .as_ref()
+                        != Some(&node.rpc)
+                    {
+                        handlers.peers().set_address(node.id, &node.rpc);
+                    }
+                }
+                if metadata.state().cluster.is_none() {
+                    exchange_hellos(handlers.clone(), metadata.clone(), join.clone(), local_id)
+                        .await;
+                    let _ = tokio::time::timeout(RETRY_DELAY * 5, metadata_changes.changed()).await;
+                    continue;
+                }
+                let _ =
+                    tokio::time::timeout(REDISCOVERY_INTERVAL, metadata_changes.changed()).await;
+                // All storage nodes may have new addresses, and they do not know this node until
+                // they have elected a leader.
+                let is_disconnected =
+                    metadata.local_replica().is_none() && !metadata.is_state_fresh();
+                if is_disconnected {
+                    handlers.discovery.exchange_hellos(&join).await;
+                } else if was_disconnected {
+                    // Addresses learned from peers in the meantime may be older than those in the
+                    // metadata.
+                    committed_addresses.clear();
+                }
+                was_disconnected = is_disconnected;
+            }
+        });
+        Ok(())
+    }
+
+    /// Returns the last known addresses of the other storage nodes, excluding those in `join`.
+    /// Until the metadata group has a leader, its members may be the only nodes known.
+    fn known_storage_addresses(&self, metadata: &MetadataClient, join: &[String]) -> Vec<String> {
+        let mut addresses: HashMap<NodeId, String> = HashMap::new();
+        if let Some(member) = metadata.local_replica() {
+            addresses.extend(
+                group::membership(&member.raft)
+                    .nodes()
+                    .map(|(id, node)| (NodeId(*id), node.rpc.clone())),
+            );
+        }
+        for node in metadata
+            .state()
+            .nodes
+            .values()
+            .filter(|node| node.roles.storage && node.state != NodeState::Gone)
+        {
+            addresses.insert(node.id, node.rpc.clone());
+        }
+        addresses.remove(&self.local_node.id);
+        addresses
+            .into_values()
+            .filter(|rpc| !rpc.is_empty() && !join.contains(rpc))
+            .collect()
+    }
+
+    /// Initializes the cluster if this node is the bootstrap coordinator. Returns once the cluster
+    /// is initialized.
+    async fn initialize_cluster(
+        &self,
+        metadata: &Arc<MetadataClient>,
+        initial_voters: &[NodeInfo],
+    ) -> Result<()> {
+        let mut metadata_changes = metadata.subscribe();
+        let mut warn_delay = FIRST_WARN_DELAY;
+        while metadata.state().cluster.is_none() {
+            if initial_voters.is_empty() {
+                if tokio::time::timeout(warn_delay, metadata_changes.changed())
+                    .await
+                    .is_err()
+                {
+                    self.warn_metadata_unavailable("this node has not received any metadata yet")
+                        .await;
+                    warn_delay = WARN_INTERVAL;
+                }
+                continue;
+            }
+            let shards = ShardMap::even(self.options.shards);
+            let replication = self
+                .options
+                .peers
+                .as_ref()
+                .and_then(|peer_options| peer_options.replicas)
+                .unwrap_or(DEFAULT_REPLICATION);
+            let command = Command::Bootstrap {
+                cluster: self.cluster_id,
+                shards,
+                replication,
+                nodes: initial_voters.to_vec(),
+            };
+            match metadata.propose(command).await {
+                Ok(_) => {}
+                Err(error) if self.peer_handlers.is_none() => return Err(error),
+                Err(error) => {
+                    tracing::warn!(%error, "cluster initialization failed; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+        if let Some(handlers) = self
+            .peer_handlers
+            .as_ref()
+            .filter(|_| !initial_voters.is_empty())
+        {
+            let handlers = handlers.clone();
+            run_blocking(move || handlers.discovery.record_initialized()).await?;
+        }
+        Ok(())
+    }
+
+    /// Warns that the metadata is unavailable and lists the errors of some unreachable peers, which
+    /// may be the cause. Unsafe recovery is suggested only if no storage node is reachable.
+    async fn warn_metadata_unavailable(&self, reason: &str) {
+        let (Some(handlers), Some(peer_options)) = (&self.peer_handlers, &self.options.peers)
+        else {
+            return;
+        };
+        let peers = handlers.peers();
+        let mut addresses = peer_options.join.clone();
+        addresses.extend(
+            peers
+                .known_nodes()
+                .into_iter()
+                .filter_map(|node| peers.address(node))
+                .filter(|address| !peer_options.join.contains(address)),
+        );
+        addresses.truncate(MAX_PROBED_PEERS);
+        let (responses, failures) = handlers.discovery.exchange_hellos(&addresses).await;
+        let any_reachable = responses.iter().any(|answer| answer.node.roles.storage)
+            || failures.iter().any(is_peer_response);
+        let hint = if any_reachable { "" } else { RECOVERY_HINT };
+        let unreachable = failures
+            .iter()
+            .map(describe_with_hint)
+            .take(MAX_REPORTED_FAILURES)
+            .collect::<Vec<_>>()
+            .join("; ");
+        tracing::warn!(reason, unreachable, "{METADATA_UNAVAILABLE}{hint}");
+    }
+
+    /// Registers this node in the metadata. If other nodes are still starting, waits until the
+    /// metadata group has a leader.
+    pub(crate) async fn register(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
+        let mut next_warning = tokio::time::Instant::now();
+        loop {
+            match self.try_register(metadata).await {
+                Err(Error::NoMetadataLeader { reason }) if self.peer_handlers.is_some() => {
+                    if tokio::time::Instant::now() >= next_warning {
+                        self.warn_metadata_unavailable(&reason).await;
+                        next_warning = tokio::time::Instant::now() + WARN_INTERVAL;
+                    }
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_register(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
+        let Some(handlers) = self
+            .peer_handlers
+            .clone()
+            .filter(|handlers| handlers.discovery.is_renamed())
+        else {
+            return metadata
+                .register(self.local_node.clone(), self.peers())
+                .await;
+        };
+        // Only a node with an empty directory may replace the node that has its name. This one may
+        // have been renamed by mistake.
+        metadata.refresh().await?;
+        let state = metadata.state().clone();
+        let is_needed = |node: &NodeInfo| {
+            node.state == NodeState::Active
+                || state
+                    .placements
+                    .values()
+                    .any(|placement| placement.replicas.contains(&node.id))
+        };
+        let has_name = |node: &&NodeInfo| {
+            node.name == self.local_node.name
+                && node.id != self.local_node.id
+                && node.roles.storage
+                && !node.is_removed
+                && is_needed(node)
+        };
+        if let (Some(local_node), Some(other)) = (
+            state.nodes.get(&self.local_node.id),
+            state.nodes.values().find(has_name),
+        ) {
+            let reason = format!(
+                "node name conflict: {} is the data directory of node {}, and {} is a different \
+                 node that would be removed; start with --node-id {1}, or with an unused name",
+                self.options.data_dir.display(),
+                local_node.name,
+                other.name
+            );
+            return Err(Error::ClusterMismatch { reason });
+        }
+        metadata
+            .register(self.local_node.clone(), self.peers())
+            .await?;
+        run_blocking(move || handlers.discovery.record_name()).await
+    }
+
+    pub(crate) fn ensure_same_cluster(&self, metadata: &MetadataClient) -> Result<()> {
+        if metadata.state().cluster == Some(self.cluster_id) {
+            return Ok(());
+        }
+        let path = self.options.data_dir.join("meta");
+        let message = "metadata belongs to a different cluster than its data directory".to_owned();
+        Err(Error::Storage(storage::Error::Corrupt {
+            path,
+            offset: 0,
+            reason: message,
+        }))
+    }
+}
+
+/// Stops the node when its metadata group member fails. Without the member, no metadata change can
+/// be committed here, and a restart may fix it.
+async fn stop_node_on_failure(member: Raft<TypeConfig, MetadataStateMachine>, health: Arc<Health>) {
+    let mut metrics = member.metrics();
+    loop {
+        match &metrics.borrow_watched().running_state {
+            Ok(()) => {}
+            Err(Fatal::Stopped) => return,
+            Err(error) => return health.stop(format!("metadata group member failed: {error}")),
+        }
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+}

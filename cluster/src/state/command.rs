@@ -1,0 +1,310 @@
+//! Commands of the metadata group, their results and their encoding.
+//!
+//! ```text
+//! entry = | format u8 = 1 | JSON array of commands |
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::schema::{NewColumn, SchemaError};
+use model::{DatabaseId, DecodeError, Epoch, NodeId, ShardId, TableId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::auth::Token;
+use crate::node_info::{NodeInfo, NodeState};
+use crate::shard_map::ShardMap;
+use crate::{Error, Result};
+
+const FORMAT: u8 = 1;
+/// Approximate maximum bytes of names per entry. With JSON overhead, the entry stays below the size
+/// limit of a shard entry.
+pub(crate) const MAX_ENTRY_NAME_BYTES: usize = 128 << 10;
+/// Approximate encoded size of a command or column, excluding its names.
+pub(crate) const OVERHEAD_BYTES: usize = 64;
+
+/// A change to the cluster state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Command {
+    /// Creates the cluster with these shards. Only the first such command takes effect.
+    Bootstrap {
+        /// The cluster id.
+        cluster: u128,
+        /// The initial shards.
+        shards: ShardMap,
+        /// The replication factor, provided that there are enough storage nodes.
+        #[serde(default = "default_replication")]
+        replication: u32,
+        /// The initial nodes.
+        #[serde(default)]
+        nodes: Vec<NodeInfo>,
+    },
+    /// Registers a new node, or updates the record of one that has restarted.
+    Register(NodeInfo),
+    /// Sets whether shards may be placed on a node.
+    SetNodeState {
+        node: NodeId,
+        state: NodeState,
+        /// If set, the command fails when any other node outside this list is draining.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expected_draining: Option<Vec<NodeId>>,
+    },
+    /// Permanently removes a node, at an operator's request.
+    RemoveNode { node: NodeId },
+    /// Sets a shard's placement, provided that the current placement equals `expected`.
+    SetPlacement {
+        shard: ShardId,
+        expected: Vec<NodeId>,
+        replicas: Vec<NodeId>,
+        /// The request time by the proposer's clock. Older versions omit it.
+        #[serde(default)]
+        requested_at: Option<Timestamp>,
+    },
+    /// Marks a move as complete, provided that `replicas` is still the shard's placement.
+    CompleteMove {
+        shard: ShardId,
+        replicas: Vec<NodeId>,
+        at: Timestamp,
+    },
+    /// Starts splitting a shard, provided that its range still has this version.
+    StartSplit {
+        shard: ShardId,
+        at: u64,
+        version: Epoch,
+        requested_at: Timestamp,
+    },
+    /// Restores the record of a split that the shard has performed but that was lost in metadata
+    /// recovery.
+    RestoreSplit {
+        shard: ShardId,
+        child: ShardId,
+        at: u64,
+        version: Epoch,
+        requested_at: Timestamp,
+    },
+    /// Adds the child shard to the shard map, once a quorum of its replicas holds it.
+    CompleteSplit {
+        shard: ShardId,
+        child: ShardId,
+        at: Timestamp,
+    },
+    /// Creates a database. Succeeds if an identical one exists.
+    CreateDatabase {
+        name: Arc<str>,
+        /// `None` selects the default, or matches any existing database.
+        routing_tag: Option<Arc<str>>,
+        /// `None` retains rows forever, or matches any existing database.
+        retention_ns: Option<i64>,
+    },
+    /// Adds tables and columns. Identical existing ones are accepted.
+    AddColumns {
+        database: Arc<str>,
+        tables: Vec<(Arc<str>, Vec<NewColumn>)>,
+        /// Whether a conflict prevents all of a table's columns from being added. `false` in
+        /// commands from older versions, which must replay with their original result.
+        #[serde(default)]
+        all_or_none: bool,
+    },
+    /// Drops a database.
+    DropDatabase {
+        name: Arc<str>,
+        /// A random id chosen by the proposer. A retry with the same id gets the same result.
+        #[serde(default)]
+        request_id: u128,
+    },
+    /// Drops a table.
+    DropTable {
+        database: Arc<str>,
+        table: Arc<str>,
+        /// See [`DropDatabase`](Command::DropDatabase).
+        #[serde(default)]
+        request_id: u128,
+    },
+    /// Sets a database's retention period.
+    SetRetention {
+        database: Arc<str>,
+        retention_ns: Option<i64>,
+    },
+    /// Advances the retention cutoff, before which rows are rejected and hidden. It never moves
+    /// back.
+    AdvanceCutoff {
+        database: DatabaseId,
+        cutoff: Timestamp,
+    },
+    /// Persists the time of the retention clock, from which a restarted node resumes.
+    RecordTime { now: Timestamp },
+    /// Creates an access token. Succeeds if an identical one exists.
+    CreateToken { token: Token },
+    /// Creates an access token, replacing any with the same name.
+    ResetToken { token: Token },
+    /// Revokes an access token. Succeeds if it does not exist.
+    RevokeToken { name: Arc<str> },
+}
+
+/// The result of applying a command; identical on every member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CommandResult {
+    /// The command took effect, now or earlier.
+    Done,
+    /// All columns were added except those in `rejected`.
+    ColumnsAdded { rejected: Vec<SchemaError> },
+    /// The split has started, and the child shard has this id.
+    SplitStarted { child: ShardId },
+    /// These tables were dropped. A drop entry in every shard removes their rows.
+    Dropped { tables: Vec<TableId> },
+    /// A name is invalid, or a schema limit was reached.
+    Schema(SchemaError),
+    /// The database does not exist.
+    DatabaseNotFound,
+    /// The table does not exist.
+    TableNotFound,
+    /// The database exists with a different routing tag or retention period.
+    DatabaseExists { routing_tag: Arc<str> },
+    /// Another token has this name.
+    TokenExists,
+    /// The maximum number of tokens has been reached.
+    TooManyTokens,
+    /// The token is the last admin token for all databases, which is needed to manage tokens.
+    LastAdminToken,
+    /// The command was based on stale state, or refers to something that does not exist.
+    PreconditionFailed,
+}
+
+impl CommandResult {
+    /// Converts a failed result into an error. `name` is the database or token that the command
+    /// referred to.
+    pub(crate) fn into_result(self, name: &str, table: Option<&str>) -> Result<()> {
+        match self {
+            CommandResult::Done
+            | CommandResult::ColumnsAdded { .. }
+            | CommandResult::Dropped { .. }
+            | CommandResult::SplitStarted { .. } => Ok(()),
+            CommandResult::Schema(error) => Err(Error::Schema(error)),
+            CommandResult::DatabaseNotFound => Err(Error::DatabaseNotFound {
+                name: name.to_owned(),
+            }),
+            CommandResult::TokenExists => Err(Error::TokenExists {
+                name: name.to_owned(),
+            }),
+            CommandResult::TooManyTokens => Err(Error::TooManyTokens),
+            CommandResult::LastAdminToken => Err(Error::LastAdminToken),
+            CommandResult::TableNotFound => Err(Error::TableNotFound {
+                name: table.unwrap_or_default().to_owned(),
+            }),
+            CommandResult::DatabaseExists { routing_tag } => Err(Error::DatabaseExists {
+                name: name.to_owned(),
+                routing_tag: routing_tag.to_string(),
+            }),
+            CommandResult::PreconditionFailed => Err(Error::PreconditionFailed {
+                detail: name.to_owned(),
+            }),
+        }
+    }
+}
+
+/// Clusters created before replication was supported have one replica per shard.
+fn default_replication() -> u32 {
+    1
+}
+
+impl Command {
+    /// Encodes commands in order.
+    pub(crate) fn encode(commands: &[Command]) -> Bytes {
+        let mut bytes = vec![FORMAT];
+        serde_json::to_writer(&mut bytes, commands).expect("serializing to memory cannot fail");
+        bytes.into()
+    }
+
+    /// Decodes the commands of an entry.
+    pub(crate) fn decode(bytes: &[u8]) -> std::result::Result<Vec<Command>, DecodeError> {
+        match bytes {
+            [FORMAT, json @ ..] => serde_json::from_slice(json).map_err(|e| DecodeError {
+                element: "metadata command",
+                offset: 1 + e.column(),
+            }),
+            _ => Err(DecodeError {
+                element: "metadata command format (upgrade alluvium)",
+                offset: 0,
+            }),
+        }
+    }
+}
+
+/// Returns the approximate encoded size of a command.
+pub(crate) fn estimated_size(command: &Command) -> usize {
+    OVERHEAD_BYTES
+        + match command {
+            Command::AddColumns { tables, .. } => tables
+                .iter()
+                .map(|(name, columns)| {
+                    name.len()
+                        + OVERHEAD_BYTES
+                        + columns
+                            .iter()
+                            .map(|c| c.name.len() + OVERHEAD_BYTES)
+                            .sum::<usize>()
+                })
+                .sum(),
+            _ => 0,
+        }
+}
+
+/// Splits a long list of columns into lists that each fit in one entry.
+pub(crate) fn split_columns(
+    tables: Vec<(Arc<str>, Vec<NewColumn>)>,
+) -> Vec<Vec<(Arc<str>, Vec<NewColumn>)>> {
+    let mut lists: Vec<Vec<(Arc<str>, Vec<NewColumn>)>> = Vec::new();
+    let mut remaining = 0;
+    for (name, columns) in tables {
+        let mut needs_table_header = true;
+        for column in columns {
+            let bytes = column.name.len() + OVERHEAD_BYTES;
+            if remaining < bytes + name.len() + OVERHEAD_BYTES {
+                lists.push(Vec::new());
+                remaining = MAX_ENTRY_NAME_BYTES - OVERHEAD_BYTES;
+                needs_table_header = true;
+            }
+            let list = lists.last_mut().expect("a list with free capacity exists");
+            if std::mem::take(&mut needs_table_header) {
+                list.push((name.clone(), Vec::new()));
+                remaining -= name.len() + OVERHEAD_BYTES;
+            }
+            remaining -= bytes;
+            list.last_mut().expect("just pushed").1.push(column);
+        }
+    }
+    lists
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_column_lists_are_split_without_loss() {
+        let column = |i: usize| NewColumn {
+            name: format!("{i:0200}").into(),
+            field: None,
+        };
+        let tables: Vec<(Arc<str>, Vec<NewColumn>)> = (0..40)
+            .map(|t| (format!("t{t}").into(), (0..t * 3).map(column).collect()))
+            .collect();
+        let lists = split_columns(tables.clone());
+        assert!(lists.len() > 1);
+        for list in &lists {
+            let command = Command::AddColumns {
+                database: "d".into(),
+                tables: list.clone(),
+                all_or_none: true,
+            };
+            assert!(estimated_size(&command) <= MAX_ENTRY_NAME_BYTES);
+        }
+        let flat = |tables: &[(Arc<str>, Vec<NewColumn>)]| -> Vec<(Arc<str>, Arc<str>)> {
+            tables
+                .iter()
+                .flat_map(|(t, cs)| cs.iter().map(|c| (t.clone(), c.name.clone())))
+                .collect()
+        };
+        assert_eq!(flat(&lists.concat()), flat(&tables));
+    }
+}

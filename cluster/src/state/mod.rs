@@ -1,0 +1,423 @@
+//! The replicated cluster state and the effect of each command on it. Pure: no I/O and no clock.
+//!
+//! Database and table ids are never reused, even after a drop, because records in shard logs refer
+//! to them.
+
+pub(crate) mod command;
+pub(crate) mod operations;
+pub(crate) mod placement_policy;
+mod schema;
+mod shards;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use model::schema::MAX_COLUMNS_PER_TABLE;
+use model::{Catalog, DatabaseId, NodeId, ShardId, TableId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use self::schema::database_size;
+pub(crate) use self::schema::missing_columns;
+pub(crate) use self::shards::{PendingSplit, Placement};
+use crate::auth::{MAX_TOKENS, Token};
+use crate::node_info::{NodeInfo, NodeState};
+use crate::shard_map::ShardMap;
+use crate::state::operations::{OperationHistory, OperationKind, OperationState};
+use command::{Command, CommandResult};
+
+/// Number of database and table ids to skip in recovery, when the last allocated id is unknown.
+/// Fewer shard ids are skipped, because operators type them and splits happen at most a few times
+/// per minute.
+const SKIPPED_IDS: u32 = 1 << 20;
+const SKIPPED_SHARD_IDS: u32 = 100;
+
+/// The cluster state as of one entry of the metadata log.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ClusterState {
+    /// The cluster id; `None` before bootstrap.
+    pub(crate) cluster: Option<u128>,
+    /// The shard map; `None` before bootstrap.
+    pub(crate) shards: Option<Arc<ShardMap>>,
+    /// Databases, tables and columns.
+    pub(crate) catalog: Arc<Catalog>,
+    /// The retention cutoff of each database: the earliest timestamp retained.
+    pub(crate) cutoffs: Arc<BTreeMap<DatabaseId, Timestamp>>,
+    /// The last persisted time of the retention clock (`clock`).
+    #[serde(default)]
+    pub(crate) persisted_time: Option<Timestamp>,
+    /// Access tokens by name. Absent in snapshots that predate tokens.
+    #[serde(default)]
+    pub(crate) tokens: Arc<BTreeMap<Arc<str>, Arc<Token>>>,
+    /// All nodes, including dead ones.
+    #[serde(default)]
+    pub(crate) nodes: Arc<BTreeMap<NodeId, NodeInfo>>,
+    /// The desired placement of each shard.
+    #[serde(default)]
+    pub(crate) placements: Arc<BTreeMap<ShardId, Placement>>,
+    /// The replication factor, provided that there are enough storage nodes.
+    #[serde(default)]
+    pub(crate) replication: u32,
+    /// Splits in progress, by parent shard.
+    #[serde(default)]
+    pub(crate) splits: Arc<BTreeMap<ShardId, PendingSplit>>,
+    /// Running and completed moves and splits.
+    #[serde(default)]
+    pub(crate) operations: Arc<OperationHistory>,
+    /// The most recent drops by request id, oldest first.
+    #[serde(default)]
+    recent_drops: Arc<VecDeque<(u128, Vec<TableId>)>>,
+    next_database: u32,
+    next_table: u32,
+    /// The lower bound for new shard ids.
+    #[serde(default)]
+    next_shard: u32,
+    /// Total size of the catalog's tables and columns, per [`database_size`]. Computed by
+    /// [`after_load`](ClusterState::after_load) and updated on each change.
+    #[serde(skip)]
+    schema_bytes: usize,
+}
+
+impl Default for ClusterState {
+    fn default() -> ClusterState {
+        ClusterState {
+            cluster: None,
+            shards: None,
+            catalog: Arc::new(Catalog {
+                next_table: 1,
+                ..Catalog::default()
+            }),
+            cutoffs: Arc::default(),
+            persisted_time: None,
+            tokens: Arc::default(),
+            nodes: Arc::default(),
+            placements: Arc::default(),
+            replication: 1,
+            splits: Arc::default(),
+            operations: Arc::default(),
+            recent_drops: Arc::default(),
+            next_database: 1,
+            next_table: 1,
+            next_shard: 0,
+            schema_bytes: 0,
+        }
+    }
+}
+
+impl ClusterState {
+    /// Finishes a state that was loaded from disk or received from a peer. Recomputes derived
+    /// fields, and upgrades state from versions that did not track dropped tables in the catalog.
+    pub(crate) fn after_load(mut self) -> ClusterState {
+        self.schema_bytes = self
+            .catalog
+            .databases
+            .values()
+            .map(|database| database_size(database))
+            .sum();
+        if self.catalog.next_table < self.next_table {
+            Arc::make_mut(&mut self.catalog).next_table = self.next_table;
+            // In those versions, every dead node was permanently removed.
+            Arc::make_mut(&mut self.nodes)
+                .values_mut()
+                .filter(|n| n.state == NodeState::Gone)
+                .for_each(|n| n.is_removed = true);
+        }
+        self
+    }
+
+    /// Returns a node's name for display. Removed nodes are marked, since another node may have
+    /// reused the name.
+    pub(crate) fn display_name(&self, node: NodeId) -> String {
+        match self.nodes.get(&node) {
+            Some(node) if node.is_removed => format!("{} (removed)", node.name),
+            Some(node) => node.name.clone(),
+            None => node.to_string(),
+        }
+    }
+
+    /// Returns the nodes that may hold replicas: storage nodes, and nodes that restarted without
+    /// the storage role but still have replicas to move away.
+    pub(crate) fn replica_holders(&self) -> BTreeSet<NodeId> {
+        let storage = self
+            .nodes
+            .values()
+            .filter(|node| node.roles.storage)
+            .map(|node| node.id);
+        let placed = self
+            .placements
+            .values()
+            .flat_map(|placement| placement.replicas.iter().copied());
+        let moving = self
+            .operations
+            .operations()
+            .iter()
+            .filter(|operation| operation.state != OperationState::Done)
+            .flat_map(|operation| operation.from.iter().copied());
+        storage.chain(placed).chain(moving).collect()
+    }
+
+    /// Returns whether a node has been permanently removed.
+    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.is_removed)
+    }
+
+    /// Returns the nodes that are being drained.
+    pub(crate) fn draining(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes
+            .values()
+            .filter(|node| node.state == NodeState::Draining)
+            .map(|node| node.id)
+    }
+
+    /// Applies one command.
+    pub(crate) fn apply(&mut self, command: &Command) -> CommandResult {
+        match command {
+            Command::Bootstrap {
+                cluster,
+                shards,
+                replication,
+                nodes,
+            } => {
+                if self.cluster.is_none() {
+                    self.cluster = Some(*cluster);
+                    self.replication = *replication;
+                    let storage: Vec<NodeId> = nodes
+                        .iter()
+                        .filter(|n| n.roles.storage)
+                        .map(|n| n.id)
+                        .collect();
+                    self.placements = Arc::new(placement_policy::initial_placements(
+                        shards,
+                        &storage,
+                        *replication,
+                    ));
+                    self.nodes =
+                        Arc::new(nodes.iter().map(|node| (node.id, node.clone())).collect());
+                    self.shards = Some(Arc::new(shards.clone()));
+                }
+                CommandResult::Done
+            }
+            Command::Register(node) => self.register(node),
+            Command::SetNodeState {
+                node,
+                expected_draining: Some(expected_draining),
+                ..
+            } if self
+                .draining()
+                .any(|other| other != *node && !expected_draining.contains(&other)) =>
+            {
+                CommandResult::PreconditionFailed
+            }
+            Command::SetNodeState { node, state, .. } => {
+                match Arc::make_mut(&mut self.nodes).get_mut(node) {
+                    Some(info) if info.is_removed => CommandResult::PreconditionFailed,
+                    Some(info) => {
+                        info.state = *state;
+                        self.prune_dead_nodes();
+                        CommandResult::Done
+                    }
+                    None => CommandResult::PreconditionFailed,
+                }
+            }
+            Command::RemoveNode { node } => match Arc::make_mut(&mut self.nodes).get_mut(node) {
+                Some(info) => {
+                    (info.state, info.is_removed) = (NodeState::Gone, true);
+                    self.prune_dead_nodes();
+                    CommandResult::Done
+                }
+                None => CommandResult::PreconditionFailed,
+            },
+            Command::SetPlacement {
+                shard,
+                expected,
+                replicas,
+                requested_at,
+            } => self.set_placement(*shard, expected, replicas, *requested_at),
+            Command::CompleteMove {
+                shard,
+                replicas,
+                at,
+            } => {
+                if self
+                    .placements
+                    .get(shard)
+                    .is_some_and(|placement| placement.replicas == *replicas)
+                {
+                    Arc::make_mut(&mut self.operations).finish(OperationKind::Move, *shard, *at);
+                }
+                CommandResult::Done
+            }
+            Command::StartSplit {
+                shard,
+                at,
+                version,
+                requested_at,
+            } => self.start_split(*shard, None, *at, *version, *requested_at),
+            // The proposer has not yet seen that the split is recorded.
+            Command::RestoreSplit { shard, child, .. }
+                if self.splits.contains_key(shard) || self.has_shard(*child) =>
+            {
+                CommandResult::Done
+            }
+            Command::RestoreSplit {
+                shard,
+                child,
+                at,
+                version,
+                requested_at,
+            } => self.start_split(*shard, Some(*child), *at, *version, *requested_at),
+            Command::CompleteSplit { shard, child, at } => self.complete_split(*shard, *child, *at),
+            Command::CreateDatabase {
+                name,
+                routing_tag,
+                retention_ns,
+            } => self.create_database(name, routing_tag.as_ref(), *retention_ns),
+            Command::AddColumns {
+                database,
+                tables,
+                all_or_none,
+            } => self.add_columns(database, tables, *all_or_none),
+            Command::DropDatabase { request_id, .. } | Command::DropTable { request_id, .. }
+                if self.previous_drop(*request_id).is_some() =>
+            {
+                CommandResult::Dropped {
+                    tables: self
+                        .previous_drop(*request_id)
+                        .expect("checked by the guard")
+                        .to_vec(),
+                }
+            }
+            Command::DropDatabase { name, request_id } => self.drop_database(name, *request_id),
+            Command::DropTable {
+                database,
+                table,
+                request_id,
+            } => self.drop_table(database, table, *request_id),
+            Command::SetRetention {
+                database,
+                retention_ns,
+            } => self.set_retention(database, *retention_ns),
+            Command::AdvanceCutoff { database, cutoff } => {
+                if !self.catalog.databases.values().any(|d| d.id == *database) {
+                    return CommandResult::DatabaseNotFound;
+                }
+                let current = Arc::make_mut(&mut self.cutoffs)
+                    .entry(*database)
+                    .or_insert(*cutoff);
+                *current = (*current).max(*cutoff);
+                CommandResult::Done
+            }
+            Command::RecordTime { now } => {
+                self.persisted_time = self.persisted_time.max(Some(*now));
+                CommandResult::Done
+            }
+            Command::CreateToken { token } => match self.tokens.get(&token.name) {
+                Some(existing) if **existing == *token => CommandResult::Done,
+                Some(_) => CommandResult::TokenExists,
+                None => self.put_token(token),
+            },
+            Command::ResetToken { token } => self.put_token(token),
+            Command::RevokeToken { name } => self.revoke_token(name),
+        }
+    }
+
+    /// Prepares the state for unsafe recovery, in which later changes and the `lost` nodes are
+    /// lost. Skips all ids that may have been allocated, because shard entries and files may refer
+    /// to them.
+    pub(crate) fn prepare_recovery(&mut self, lost: &[NodeId]) {
+        self.next_database += SKIPPED_IDS;
+        self.next_table += SKIPPED_IDS;
+        self.next_shard = self.next_shard_id() + SKIPPED_SHARD_IDS;
+        let next_table = self.next_table;
+        let catalog = self.catalog_mut();
+        catalog.next_table = next_table;
+        for database in catalog.databases.values_mut() {
+            for table in Arc::make_mut(database).tables.values_mut() {
+                Arc::make_mut(table).skip_lost_column_ids(MAX_COLUMNS_PER_TABLE);
+            }
+        }
+        for &node in lost {
+            self.apply(&Command::RemoveNode { node });
+        }
+    }
+
+    fn put_token(&mut self, token: &Token) -> CommandResult {
+        if self
+            .tokens
+            .keys()
+            .filter(|name| **name != token.name)
+            .count()
+            >= MAX_TOKENS
+        {
+            return CommandResult::TooManyTokens;
+        }
+        Arc::make_mut(&mut self.tokens).insert(token.name.clone(), Arc::new(token.clone()));
+        CommandResult::Done
+    }
+
+    /// Revokes a token, unless it is the last admin token for all databases, which is needed to
+    /// create tokens.
+    fn revoke_token(&mut self, name: &Arc<str>) -> CommandResult {
+        let Some(token) = self.tokens.get(name) else {
+            return CommandResult::Done;
+        };
+        if token.is_admin_of_all()
+            && !self
+                .tokens
+                .values()
+                .any(|other| other.name != *name && other.is_admin_of_all())
+        {
+            return CommandResult::LastAdminToken;
+        }
+        Arc::make_mut(&mut self.tokens).remove(name);
+        CommandResult::Done
+    }
+
+    /// Registers a node or updates its addresses.
+    ///
+    /// Any other node with the same name has lost its disk and is removed (docs/rules.md#13). A
+    /// removed node that returns with its old disk is rejected and replaces no other node.
+    fn register(&mut self, node: &NodeInfo) -> CommandResult {
+        if self.is_removed(node.id) {
+            return CommandResult::PreconditionFailed;
+        }
+        if self.placements.is_empty()
+            && node.roles.storage
+            && let Some(shards) = &self.shards
+        {
+            // The data directory predates node registration, so this node holds all shards.
+            self.placements = Arc::new(placement_policy::initial_placements(shards, &[node.id], 1));
+        }
+        let nodes = Arc::make_mut(&mut self.nodes);
+        for other in nodes
+            .values_mut()
+            .filter(|other| other.name == node.name && other.id != node.id)
+        {
+            (other.state, other.is_removed) = (NodeState::Gone, true);
+        }
+        let state = match nodes.get(&node.id) {
+            // A node marked as dead was only unreachable, and becomes active again.
+            Some(info) if info.state != NodeState::Gone => info.state,
+            _ => NodeState::Active,
+        };
+        nodes.insert(
+            node.id,
+            NodeInfo {
+                state,
+                is_removed: false,
+                ..node.clone()
+            },
+        );
+        self.prune_dead_nodes();
+        CommandResult::Done
+    }
+
+    /// Deletes the records of dead nodes without the storage role. Storage nodes are retained
+    /// because replicas may refer to them.
+    fn prune_dead_nodes(&mut self) {
+        Arc::make_mut(&mut self.nodes)
+            .retain(|_, node| node.roles.storage || node.state != NodeState::Gone);
+    }
+}
+
+#[cfg(test)]
+mod tests;

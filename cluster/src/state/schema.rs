@@ -1,0 +1,284 @@
+//! Schema commands (databases, tables and columns) and schema size accounting.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use model::catalog::TableIndex;
+use model::schema::{
+    DEFAULT_ROUTING_TAG, MAX_COLUMNS_PER_TABLE, MAX_DATABASES, MAX_SCHEMA_BYTES,
+    MAX_TABLES_PER_DATABASE, NewColumn, SchemaError, TIME_COLUMN, validate_database_name,
+    validate_name,
+};
+use model::{Catalog, DatabaseId, DatabaseSchema, TableId, TableSchema};
+
+use super::ClusterState;
+use crate::state::command::{CommandResult, OVERHEAD_BYTES};
+
+/// Number of drops remembered for deduplication. Retries arrive within seconds.
+const MAX_RECENT_DROPS: usize = 64;
+
+impl ClusterState {
+    /// Returns whether the schema size limit has been reached, so that no tables or columns can be
+    /// added.
+    pub(crate) fn has_full_schema(&self) -> bool {
+        self.schema_bytes >= MAX_SCHEMA_BYTES
+    }
+
+    pub(super) fn create_database(
+        &mut self,
+        name: &Arc<str>,
+        routing_tag: Option<&Arc<str>>,
+        retention_ns: Option<i64>,
+    ) -> CommandResult {
+        if let Some(existing) = self.catalog.databases.get(name) {
+            let is_identical = routing_tag
+                .is_none_or(|requested| *requested == existing.routing_tag)
+                && retention_ns.is_none_or(|requested| Some(requested) == existing.retention_ns);
+            return match is_identical {
+                true => CommandResult::Done,
+                false => CommandResult::DatabaseExists {
+                    routing_tag: existing.routing_tag.clone(),
+                },
+            };
+        }
+        let routing_tag = routing_tag
+            .cloned()
+            .unwrap_or_else(|| DEFAULT_ROUTING_TAG.into());
+        if let Err(error) =
+            validate_database_name(name).and_then(|()| check_routing_tag(&routing_tag))
+        {
+            return CommandResult::Schema(error);
+        }
+        if self.catalog.databases.len() >= MAX_DATABASES {
+            return CommandResult::Schema(SchemaError::TooManyDatabases {
+                limit: MAX_DATABASES,
+            });
+        }
+        let id = DatabaseId(self.next_database);
+        self.next_database += 1;
+        let database = DatabaseSchema {
+            id,
+            name: name.clone(),
+            routing_tag,
+            retention_ns,
+            tables: BTreeMap::new(),
+        };
+        self.catalog_mut()
+            .databases
+            .insert(name.clone(), Arc::new(database));
+        CommandResult::Done
+    }
+
+    pub(super) fn add_columns(
+        &mut self,
+        database: &Arc<str>,
+        tables: &[(Arc<str>, Vec<NewColumn>)],
+        all_or_none: bool,
+    ) -> CommandResult {
+        let Some(current) = self.catalog.databases.get(database) else {
+            return CommandResult::DatabaseNotFound;
+        };
+        if missing_columns(current, tables).is_empty() {
+            return CommandResult::ColumnsAdded {
+                rejected: Vec::new(),
+            };
+        }
+        let (id, routing_tag) = (current.id, current.routing_tag.clone());
+        let mut rejected = Vec::new();
+        let (mut next_table, mut schema_bytes) = (self.next_table, self.schema_bytes);
+        let schema = self.database_mut(database);
+        for (name, columns) in tables {
+            let count = schema.tables.len();
+            if !schema.tables.contains_key(name) {
+                let checked = validate_name("table", name).and_then(|()| {
+                    match count < MAX_TABLES_PER_DATABASE {
+                        true => Ok(()),
+                        false => Err(SchemaError::TooManyTables {
+                            database: database.clone(),
+                            limit: MAX_TABLES_PER_DATABASE,
+                        }),
+                    }
+                });
+                if let Err(error) = checked {
+                    rejected.push(error);
+                    continue;
+                }
+            }
+            let existing = schema.tables.get(name);
+            let mut table = existing.map_or_else(
+                || TableSchema::new(TableId(next_table), id, name.clone()),
+                |t| TableSchema::clone(t),
+            );
+            let (mut changed, mut conflicts) = (false, false);
+            for column in columns {
+                match table.add(column, &routing_tag, MAX_COLUMNS_PER_TABLE) {
+                    Ok(added) => changed |= added,
+                    Err(error) => {
+                        conflicts |= matches!(error, SchemaError::Conflict { .. });
+                        rejected.push(error);
+                    }
+                }
+            }
+            // Lines with a conflict are rejected, and the columns of the other lines are requested
+            // again. Columns that occur only in rejected lines are therefore never created.
+            if changed && !(conflicts && all_or_none) {
+                // Older versions had no such limit, and their commands must replay with their
+                // original result.
+                if all_or_none && schema_bytes >= MAX_SCHEMA_BYTES {
+                    rejected.push(SchemaError::SchemaTooLarge {
+                        limit: MAX_SCHEMA_BYTES,
+                    });
+                    continue;
+                }
+                schema_bytes += table_size(&table) - existing.map_or(0, |table| table_size(table));
+                next_table += u32::from(existing.is_none());
+                schema.tables.insert(name.clone(), Arc::new(table));
+            }
+        }
+        (self.next_table, self.schema_bytes) = (next_table, schema_bytes);
+        self.catalog_mut().next_table = next_table;
+        CommandResult::ColumnsAdded { rejected }
+    }
+
+    pub(super) fn drop_database(&mut self, name: &str, request_id: u128) -> CommandResult {
+        let Some(database) = self.catalog.databases.get(name) else {
+            return CommandResult::DatabaseNotFound;
+        };
+        let tables: Vec<TableId> = database.tables.values().map(|t| t.id).collect();
+        let id = database.id;
+        self.schema_bytes -= database_size(database);
+        self.catalog_mut().databases.remove(name);
+        Arc::make_mut(&mut self.cutoffs).remove(&id);
+        self.record_drop(request_id, &tables);
+        CommandResult::Dropped { tables }
+    }
+
+    pub(super) fn drop_table(
+        &mut self,
+        database: &str,
+        table: &str,
+        request_id: u128,
+    ) -> CommandResult {
+        match self.catalog.databases.get(database) {
+            None => return CommandResult::DatabaseNotFound,
+            Some(d) if !d.tables.contains_key(table) => return CommandResult::TableNotFound,
+            Some(_) => {}
+        }
+        let dropped = self
+            .database_mut(database)
+            .tables
+            .remove(table)
+            .expect("checked above");
+        self.schema_bytes -= table_size(&dropped);
+        self.record_drop(request_id, &[dropped.id]);
+        CommandResult::Dropped {
+            tables: vec![dropped.id],
+        }
+    }
+
+    pub(super) fn set_retention(
+        &mut self,
+        database: &str,
+        retention_ns: Option<i64>,
+    ) -> CommandResult {
+        let Some(existing) = self.catalog.databases.get(database) else {
+            return CommandResult::DatabaseNotFound;
+        };
+        if existing.retention_ns != retention_ns {
+            self.database_mut(database).retention_ns = retention_ns;
+        }
+        CommandResult::Done
+    }
+
+    /// Returns the result of an earlier drop with the same request id.
+    pub(super) fn previous_drop(&self, request_id: u128) -> Option<&[TableId]> {
+        // Id 0 comes from older versions, which do not assign ids to drops.
+        self.recent_drops
+            .iter()
+            .find(|(id, _)| *id == request_id && request_id != 0)
+            .map(|(_, tables)| &tables[..])
+    }
+
+    fn record_drop(&mut self, request_id: u128, tables: &[TableId]) {
+        let drops = Arc::make_mut(&mut self.recent_drops);
+        drops.push_back((request_id, tables.to_vec()));
+        if drops.len() > MAX_RECENT_DROPS {
+            drops.pop_front();
+        }
+    }
+
+    pub(super) fn catalog_mut(&mut self) -> &mut Catalog {
+        let catalog = Arc::make_mut(&mut self.catalog);
+        catalog.version += 1;
+        catalog.index = TableIndex::default();
+        catalog
+    }
+
+    fn database_mut(&mut self, name: &str) -> &mut DatabaseSchema {
+        Arc::make_mut(
+            self.catalog_mut()
+                .databases
+                .get_mut(name)
+                .expect("the caller checked that the database exists"),
+        )
+    }
+}
+
+/// Returns the approximate size of a table in an encoded snapshot, where its name appears twice.
+fn table_size(table: &TableSchema) -> usize {
+    let columns = table
+        .columns()
+        .iter()
+        .map(|column| column.name.len() + OVERHEAD_BYTES);
+    2 * (table.name.len() + OVERHEAD_BYTES) + columns.sum::<usize>()
+}
+
+pub(super) fn database_size(database: &DatabaseSchema) -> usize {
+    database
+        .tables
+        .values()
+        .map(|table| table_size(table))
+        .sum()
+}
+
+/// Returns the requested columns for which the database has no identical definition.
+pub(crate) fn missing_columns(
+    database: &DatabaseSchema,
+    tables: &[(Arc<str>, Vec<NewColumn>)],
+) -> Vec<(Arc<str>, Vec<NewColumn>)> {
+    let has_column = |table: &TableSchema, new: &NewColumn| {
+        table
+            .column(&new.name)
+            .is_some_and(|column| column.kind.matches(new.field))
+    };
+    let mut missing = Vec::new();
+    for (name, columns) in tables {
+        let absent: Vec<NewColumn> = match database.tables.get(name) {
+            Some(table) => columns
+                .iter()
+                .filter(|c| !has_column(table, c))
+                .cloned()
+                .collect(),
+            None => columns.clone(),
+        };
+        if !absent.is_empty() {
+            missing.push((name.clone(), absent));
+        }
+    }
+    missing
+}
+
+fn check_routing_tag(name: &str) -> Result<(), SchemaError> {
+    validate_name("column", name)?;
+    match name == TIME_COLUMN {
+        true => {
+            let reason = "is reserved for the timestamp and cannot be the routing tag".to_owned();
+            Err(SchemaError::InvalidName {
+                object_kind: "column".to_owned(),
+                name: name.to_owned(),
+                reason,
+            })
+        }
+        false => Ok(()),
+    }
+}

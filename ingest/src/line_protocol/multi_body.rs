@@ -1,0 +1,216 @@
+//! Parses several small bodies into one set of batches.
+//!
+//! [`Parser::parse_bodies`] guarantees that the batches contain, in body order, exactly the rows
+//! that [`Parser::parse`] would return for each accepted body, and nothing from the others. No byte
+//! of one body affects how another is parsed.
+//!
+//! It does not report why a body was not accepted or which columns are missing. The caller parses
+//! such a body on its own.
+
+use std::ops::Range;
+
+use model::Timestamp;
+
+use super::parser::line_end;
+use super::{BYTE_ORDER_MARK, MAX_BODY_BYTES, ParseOptions, ParsedBatch, Parser, Precision};
+
+/// Maximum number of cells, including nulls, in the combined batches (1 MiB). The fields of one
+/// body widen the rows of all others.
+const MAX_COMBINED_CELLS: usize = 1 << 17;
+
+/// One of several bodies that are parsed together. Its settings override the shared
+/// [`ParseOptions`].
+#[derive(Clone, Copy, Debug)]
+pub struct BodyInput<'a> {
+    /// The line protocol text.
+    pub text: &'a [u8],
+    /// The unit of its timestamps.
+    pub precision: Precision,
+    /// Its arrival time.
+    pub arrival: Timestamp,
+}
+
+/// The result of [`Parser::parse_bodies`].
+#[derive(Debug, Default)]
+pub struct ParsedBodies {
+    /// The rows of all accepted bodies, batched as if they were one body.
+    pub batches: Vec<ParsedBatch>,
+    /// One entry per body, in order. It is `None` if the body has no points, has a rejected line or
+    /// needs a new column, or if the combined batches are too sparse.
+    pub accepted: Vec<Option<AcceptedBody>>,
+    /// The shard map index of each row, in line order.
+    pub shard_indexes: Vec<u32>,
+}
+
+/// A body whose points all became rows.
+#[derive(Clone, Debug)]
+pub struct AcceptedBody {
+    /// The range of its rows in [`ParsedBodies::shard_indexes`]. Never empty.
+    pub rows: Range<usize>,
+    /// The base timestamp of its lines without a timestamp, if it has any.
+    pub base_timestamp: Option<Timestamp>,
+}
+
+impl Parser {
+    /// Parses several bodies for the same database together.
+    ///
+    /// # Panics
+    ///
+    /// Panics if their total size exceeds [`MAX_BODY_BYTES`].
+    pub fn parse_bodies(
+        &mut self,
+        bodies: &[BodyInput<'_>],
+        options: &ParseOptions<'_>,
+    ) -> ParsedBodies {
+        let (text, mut ranges) = concatenate(bodies);
+        assert!(
+            text.len() <= MAX_BODY_BYTES,
+            "coalesced bodies of {} bytes exceed the maximum body size",
+            text.len()
+        );
+        // Appended rows cannot be removed. If a body fails after its first row, parse everything
+        // again without the failed bodies.
+        loop {
+            self.begin(0, options);
+            self.available_cells = MAX_COMBINED_CELLS;
+            let (mut accepted, mut shard_indexes) = (
+                Vec::with_capacity(bodies.len()),
+                Vec::with_capacity(bodies.len()),
+            );
+            for (body, range) in bodies.iter().zip(&mut ranges) {
+                let options = ParseOptions {
+                    precision: body.precision,
+                    arrival: body.arrival,
+                    ..*options
+                };
+                let outcome =
+                    self.parse_one_body(&text, range.clone(), &options, &mut shard_indexes);
+                if outcome.is_none() {
+                    *range = 0..0;
+                }
+                accepted.push(outcome);
+            }
+            self.schema_changes.take();
+            let parsed = self.finish();
+            if self.body_error.take().is_some() {
+                return ParsedBodies {
+                    accepted: vec![None; bodies.len()],
+                    ..ParsedBodies::default()
+                };
+            }
+            if parsed.rows
+                == accepted
+                    .iter()
+                    .flatten()
+                    .map(|accepted| accepted.rows.len())
+                    .sum::<usize>()
+            {
+                return ParsedBodies {
+                    batches: parsed.batches,
+                    accepted,
+                    shard_indexes,
+                };
+            }
+        }
+    }
+
+    /// Parses the body at `range` of `text`. Returns `None` at the first point that does not become
+    /// a row.
+    fn parse_one_body(
+        &mut self,
+        text: &str,
+        range: Range<usize>,
+        options: &ParseOptions<'_>,
+        shard_indexes: &mut Vec<u32>,
+    ) -> Option<AcceptedBody> {
+        (self.body_bytes, self.parsed.base_timestamp) = (range.len(), None);
+        // The fast path never reads past a newline, but the general parser does in an unterminated
+        // string. Hide the later bodies from it.
+        let bytes = &text.as_bytes()[..range.end];
+        let (first_row, mut at, mut line_number) = (shard_indexes.len(), range.start, 1);
+        while at < range.end && self.body_error.is_none() {
+            self.last_shard_index = None;
+            let fast_path_end = if self.general_only {
+                None
+            } else {
+                self.try_fast_path(text, at, line_number, options)
+            };
+            let (end, is_point) = match fast_path_end {
+                Some(end) => (end, true),
+                None => {
+                    let end = line_end(bytes, at);
+                    let is_point =
+                        self.parse_general(bytes, Some(text), at, end, line_number, options);
+                    line_number += memchr::memchr_iter(b'\n', &bytes[at..end]).count();
+                    (end, is_point)
+                }
+            };
+            if is_point {
+                shard_indexes.push(self.last_shard_index?);
+            }
+            (at, line_number) = (end + 1, line_number + 1);
+        }
+        (shard_indexes.len() > first_row).then_some(AcceptedBody {
+            rows: first_row..shard_indexes.len(),
+            base_timestamp: self.parsed.base_timestamp,
+        })
+    }
+}
+
+/// Concatenates the bodies, so that series lookups can be batched across them, and returns the
+/// range of each. Every body starts on a new line. A body that is not UTF-8 gets an empty range.
+fn concatenate(bodies: &[BodyInput<'_>]) -> (String, Vec<Range<usize>>) {
+    let mut text = String::with_capacity(bodies.iter().map(|body| body.text.len() + 1).sum());
+    let add = |body: &BodyInput<'_>| {
+        let start = text.len();
+        text.push_str(
+            std::str::from_utf8(body.text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body.text))
+                .unwrap_or_default(),
+        );
+        let range = start..text.len();
+        if !text.ends_with('\n') {
+            text.push('\n');
+        }
+        range
+    };
+    let ranges = bodies.iter().map(add).collect();
+    (text, ranges)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::line_protocol::tests::TestDatabase;
+
+    #[test]
+    fn bodies_exceeding_the_combined_cell_limit_are_not_accepted() {
+        let (mut database, mut parser) = (TestDatabase::default(), Parser::new());
+        let text: String = (0..1_000)
+            .map(|line| format!("m f{}=1 1\n", line % 60))
+            .collect();
+        assert_eq!(database.parse(&mut parser, text.as_bytes()).rows, 1_000);
+        let body = BodyInput {
+            text: text.as_bytes(),
+            precision: Precision::Nanosecond,
+            arrival: Timestamp(0),
+        };
+        for (bodies, accepted) in [(3, 0), (2, 2)] {
+            let parsed = parser.parse_bodies(&vec![body; bodies], &database.options());
+            assert_eq!(
+                (
+                    parsed.accepted.len(),
+                    parsed.accepted.iter().flatten().count()
+                ),
+                (bodies, accepted)
+            );
+            assert_eq!(
+                parsed
+                    .batches
+                    .iter()
+                    .map(|parsed| parsed.batch.rows())
+                    .sum::<usize>(),
+                accepted * 1_000
+            );
+        }
+    }
+}

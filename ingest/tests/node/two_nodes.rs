@@ -1,0 +1,162 @@
+//! Test harness: a two-node cluster in which tests can block traffic between the nodes.
+
+use std::time::Duration;
+
+use cluster::rpc::{PeerSecurity, PeerServer};
+use cluster::rpc_server::listener;
+use cluster::{OperationState, PeerOptions};
+use model::ShardId;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+use super::TestNode;
+
+/// Upper limit for waits in these tests. It is longer than a split takes.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A storage node that also leads the metadata group, and an ingest node. While `metadata_paused`
+/// is set, the ingest node receives no metadata updates until it requests them.
+pub(crate) struct TwoNodeCluster {
+    pub storage: TestNode,
+    pub ingest: TestNode,
+    /// While set, writes to shard 1 are blocked.
+    pub shard_1_blocked: watch::Sender<bool>,
+    metadata_paused: watch::Sender<bool>,
+}
+
+impl TwoNodeCluster {
+    pub(crate) async fn start() -> TwoNodeCluster {
+        let (metadata_paused, shard_1_blocked) =
+            (watch::Sender::new(false), watch::Sender::new(false));
+        let [first, second] = [listener().await, listener().await];
+        let join = vec![
+            first.local_addr().unwrap().to_string(),
+            second.local_addr().unwrap().to_string(),
+        ];
+        let storage = start(
+            1,
+            "storage",
+            first,
+            &join,
+            Some(1),
+            [&metadata_paused, &shard_1_blocked],
+        )
+        .await;
+        let ingest = start(
+            2,
+            "ingest",
+            second,
+            &join,
+            None,
+            [&metadata_paused, &shard_1_blocked],
+        )
+        .await;
+        TwoNodeCluster {
+            storage,
+            ingest,
+            shard_1_blocked,
+            metadata_paused,
+        }
+    }
+
+    /// Brings the ingest node's metadata up to date and then withholds further updates.
+    pub(crate) async fn pause_metadata_updates(&self) {
+        self.ingest
+            .cluster
+            .refresh()
+            .await
+            .expect("the metadata group has a leader");
+        self.metadata_paused.send_replace(true);
+    }
+
+    /// Splits shard 1 and waits for the split to complete.
+    pub(crate) async fn split(&self) {
+        let storage = &self.storage.cluster;
+        let child = storage.split_shard(ShardId(1), None).await.unwrap();
+        let is_split = async {
+            while !storage
+                .operations()
+                .iter()
+                .any(|m| m.child == Some(child) && m.state == OperationState::Done)
+            {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, is_split)
+            .await
+            .expect("timed out waiting for the split");
+    }
+}
+
+async fn listener() -> TcpListener {
+    TcpListener::bind("127.0.0.1:0").await.expect("a free port")
+}
+
+async fn start(
+    seed: u64,
+    role: &str,
+    listener: TcpListener,
+    join: &[String],
+    bootstrap_expect: Option<u32>,
+    [metadata_paused, shard_1_blocked]: [&watch::Sender<bool>; 2],
+) -> TestNode {
+    let peer_server = PeerServer::new(PeerSecurity::default());
+    let rpc = listener.local_addr().unwrap().to_string();
+    let handler = {
+        let (peer_server, metadata_paused, shard_1_blocked) = (
+            peer_server.clone(),
+            metadata_paused.clone(),
+            shard_1_blocked.clone(),
+        );
+        move |request: http::Request<hyper::body::Incoming>| {
+            let (peer_server, metadata_paused, shard_1_blocked) = (
+                peer_server.clone(),
+                metadata_paused.clone(),
+                shard_1_blocked.clone(),
+            );
+            async move {
+                let path = request.uri().path().to_owned();
+                if matches!(
+                    &*path,
+                    "/peer/v1/metadata/read" | "/peer/v1/metadata/decide"
+                ) {
+                    metadata_paused.send_replace(false);
+                }
+                if path == "/peer/v1/shards/1/write" {
+                    shard_1_blocked
+                        .subscribe()
+                        .wait_for(|shard_1_blocked| !shard_1_blocked)
+                        .await
+                        .expect("this closure has a sender");
+                }
+                let response = peer_server.handle(request).await;
+                if path.starts_with("/peer/v1/metadata/after/") {
+                    metadata_paused
+                        .subscribe()
+                        .wait_for(|metadata_paused| !metadata_paused)
+                        .await
+                        .expect("this closure has a sender");
+                }
+                response
+            }
+        }
+    };
+    let (closing, closed) = watch::channel(false);
+    let authenticator = peer_server.clone();
+    tokio::spawn(async move {
+        listener::serve(listener, None, authenticator, 100, handler, closed).await;
+        drop(closing);
+    });
+    let peers = PeerOptions {
+        roles: role.parse().unwrap(),
+        http: role.to_owned(),
+        rpc,
+        join: join.to_vec(),
+        bootstrap_expect: bootstrap_expect,
+        replicas: None,
+        dead_node_timeout: cluster::DEFAULT_DEAD_NODE_TIMEOUT,
+        retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
+        server: peer_server,
+    };
+    TestNode::start_with_peers(seed, Some(peers), |_| {}).await
+}

@@ -1,0 +1,4 @@
+//! Helpers for Arrow arrays and record batches.
+
+pub(crate) mod compact;
+pub(crate) mod row_size;

@@ -1,0 +1,221 @@
+//! DataFusion catalog providers.
+//!
+//! There is one catalog, and each database is a schema in it. The `system` and `information_schema`
+//! schemas are reachable from every database. Names are case-sensitive.
+
+pub(crate) mod system;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
+use datafusion::catalog::{CatalogProvider, CatalogProviderList, SchemaProvider, TableProvider};
+use datafusion::common::Result;
+use datafusion::logical_expr::TableType;
+use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
+use model::schema::DEFAULT_DATABASE;
+use model::{Catalog, DatabaseSchema};
+
+use crate::context::QueryContext;
+use crate::engine::EngineState;
+use crate::scan::table_provider::{ScanKind, ShardedTable};
+
+/// Name of the only catalog.
+pub(crate) const CATALOG: &str = "alluvium";
+/// Name of the schema that contains the system tables.
+pub(crate) const SYSTEM: &str = "system";
+
+/// Returns whether queries may name `database`. The default database is always readable, even on a
+/// new node that has not created it yet.
+pub(crate) fn is_readable(catalog: &Catalog, database: &str) -> bool {
+    catalog.database(database).is_some()
+        || [DEFAULT_DATABASE, SYSTEM, INFORMATION_SCHEMA].contains(&database)
+}
+
+/// Returns whether a statement may be served from the catalog alone. Such a statement reads no
+/// shard, so no scan would detect a stale catalog.
+pub(crate) fn is_catalog_query(tokens: &[TokenWithSpan], database: &str) -> bool {
+    let words = || {
+        tokens.iter().filter_map(|token| match &token.token {
+            Token::Word(word) => Some(word.value.as_str()),
+            _ => None,
+        })
+    };
+    let describes = words().next().is_some_and(|first| {
+        ["SHOW", "DESCRIBE", "DESC"]
+            .iter()
+            .any(|verb| first.eq_ignore_ascii_case(verb))
+    });
+    let is_catalog_table = |(previous, word): (&str, &str)| {
+        word == INFORMATION_SCHEMA
+            || ((previous == SYSTEM || database == SYSTEM)
+                && system::CATALOG_TABLES.contains(&word))
+    };
+    describes
+        || database == INFORMATION_SCHEMA
+        || words().zip(words().skip(1)).any(is_catalog_table)
+}
+
+/// The catalog list, which contains a single catalog.
+pub(crate) struct CatalogList {
+    pub query_ctx: Arc<QueryContext>,
+    pub engine: Arc<EngineState>,
+}
+
+impl std::fmt::Debug for CatalogList {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.query_ctx.fmt(f)
+    }
+}
+
+impl CatalogProviderList for CatalogList {
+    fn register_catalog(
+        &self,
+        _name: String,
+        _catalog: Arc<dyn CatalogProvider>,
+    ) -> Option<Arc<dyn CatalogProvider>> {
+        None
+    }
+
+    fn catalog_names(&self) -> Vec<String> {
+        vec![CATALOG.to_owned()]
+    }
+
+    fn catalog(&self, name: &str) -> Option<Arc<dyn CatalogProvider>> {
+        (name == CATALOG).then(|| {
+            Arc::new(DatabaseCatalog {
+                query_ctx: self.query_ctx.clone(),
+                engine: self.engine.clone(),
+            }) as Arc<dyn CatalogProvider>
+        })
+    }
+}
+
+struct DatabaseCatalog {
+    query_ctx: Arc<QueryContext>,
+    engine: Arc<EngineState>,
+}
+
+impl std::fmt::Debug for DatabaseCatalog {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.query_ctx.fmt(f)
+    }
+}
+
+impl CatalogProvider for DatabaseCatalog {
+    fn schema_names(&self) -> Vec<String> {
+        self.query_ctx
+            .catalog
+            .databases
+            .keys()
+            .map(|n| n.to_string())
+            .chain([SYSTEM.to_owned()])
+            .collect()
+    }
+
+    fn schema(&self, name: &str) -> Option<Arc<dyn SchemaProvider>> {
+        if name == SYSTEM {
+            return Some(Arc::new(SystemSchemaProvider {
+                query_ctx: self.query_ctx.clone(),
+                engine: self.engine.clone(),
+            }));
+        }
+        let database = self.query_ctx.catalog.database(name)?.clone();
+        Some(Arc::new(DatabaseSchemaProvider(database)))
+    }
+}
+
+/// Schema provider for the tables of one database.
+#[derive(Debug)]
+struct DatabaseSchemaProvider(Arc<DatabaseSchema>);
+
+#[async_trait]
+impl SchemaProvider for DatabaseSchemaProvider {
+    fn table_names(&self) -> Vec<String> {
+        self.0.tables.keys().map(|n| n.to_string()).collect()
+    }
+
+    async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
+        let table = self.0.tables.get(name).cloned();
+        Ok(table.map(|t| {
+            Arc::new(ShardedTable::new(self.0.clone(), t, ScanKind::All)) as Arc<dyn TableProvider>
+        }))
+    }
+
+    async fn table_type(&self, name: &str) -> Result<Option<TableType>> {
+        Ok(self.table_exist(name).then_some(TableType::Base))
+    }
+
+    fn table_exist(&self, name: &str) -> bool {
+        self.0.tables.contains_key(name)
+    }
+}
+
+struct SystemSchemaProvider {
+    query_ctx: Arc<QueryContext>,
+    engine: Arc<EngineState>,
+}
+
+impl std::fmt::Debug for SystemSchemaProvider {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.query_ctx.fmt(f)
+    }
+}
+
+#[async_trait]
+impl SchemaProvider for SystemSchemaProvider {
+    fn table_names(&self) -> Vec<String> {
+        system::NAMES.iter().map(|n| (*n).to_owned()).collect()
+    }
+
+    async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
+        system::table(name, &self.query_ctx, &self.engine).await
+    }
+
+    async fn table_type(&self, name: &str) -> Result<Option<TableType>> {
+        Ok(self.table_exist(name).then_some(TableType::View))
+    }
+
+    fn table_exist(&self, name: &str) -> bool {
+        system::NAMES.contains(&name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_schema_listings_are_catalog_queries() {
+        for (database, sql, expected) in [
+            ("d", "SELECT * FROM system.tables", true),
+            (
+                "d",
+                "SELECT count(*) FROM phone JOIN \"system\" . \"devices\" USING (device_id)",
+                true,
+            ),
+            (
+                "d",
+                "SELECT * FROM alluvium.information_schema.columns",
+                true,
+            ),
+            ("d", "describe phone", true),
+            ("system", "SELECT * FROM databases", true),
+            ("information_schema", "SELECT * FROM schemata", true),
+            // These tables are needed most when the metadata group has no leader.
+            ("d", "SELECT * FROM system.nodes, system.shards", false),
+            ("system", "SELECT * FROM nodes", false),
+            (
+                "d",
+                "SELECT system FROM devices ORDER BY system DESC",
+                false,
+            ),
+        ] {
+            assert_eq!(
+                is_catalog_query(&crate::limits::tokenize(sql, 1_000).unwrap(), database),
+                expected,
+                "{sql}"
+            );
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! `system.devices`: every device of the database, with its first and last timestamp and its row
+//! count over all tables.
+//!
+//! The view scans all tables. On a large database, filter by `device_id`, so that only that
+//! device's shard is read.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit};
+use datafusion::catalog::view::ViewTable;
+use datafusion::catalog::{MemTable, Session, TableProvider};
+use datafusion::common::{Column, Result, plan_err};
+use datafusion::datasource::provider_as_source;
+use datafusion::functions_aggregate::expr_fn::{count, max, min, sum};
+use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, TableType, Union, lit};
+use datafusion::physical_plan::ExecutionPlan;
+use model::schema::TIME_COLUMN;
+
+use crate::context::QueryContext;
+use crate::scan::table_provider::{ScanKind, ShardedTable};
+
+/// Maximum number of tables. Each adds a few nodes to the plan, whose size is limited.
+const MAX_TABLES: usize = 1_200;
+
+/// Builds the view that aggregates the devices of all tables.
+pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
+    let Some(database) = query_ctx.catalog.database(&query_ctx.database) else {
+        return empty_table();
+    };
+    if database.tables.len() > MAX_TABLES {
+        return Ok(Arc::new(TooManyTables {
+            tables: database.tables.len(),
+        }));
+    }
+    let column = |name: &str| Expr::Column(Column::new_unqualified(name));
+    let mut inputs = Vec::new();
+    for (i, table) in database.tables.values().enumerate() {
+        if !table
+            .column(&database.routing_tag)
+            .is_some_and(|c| matches!(c.kind, model::ColumnKind::Tag { .. }))
+        {
+            continue;
+        }
+        let source = provider_as_source(Arc::new(ShardedTable::new(
+            database.clone(),
+            table.clone(),
+            ScanKind::All,
+        )));
+        // Aggregate each table separately, in its storage order, before the union.
+        let per_table = LogicalPlanBuilder::scan(format!("t{i}"), source, None)?
+            .aggregate(
+                vec![column(&database.routing_tag).alias("device_id")],
+                vec![
+                    min(column(TIME_COLUMN)).alias("first_seen"),
+                    max(column(TIME_COLUMN)).alias("last_seen"),
+                    count(lit(1)).alias("rows"),
+                ],
+            )?
+            .project(["device_id", "first_seen", "last_seen", "rows"].map(column))?;
+        inputs.push(Arc::new(per_table.build()?));
+    }
+    let combined = match &inputs[..] {
+        [] => return empty_table(),
+        [per_table] => LogicalPlanBuilder::from(per_table.clone()),
+        _ => LogicalPlanBuilder::from(LogicalPlan::Union(Union::try_new(inputs)?)),
+    };
+    let plan = combined
+        .filter(column("device_id").is_not_null())?
+        .aggregate(
+            vec![column("device_id")],
+            vec![
+                min(column("first_seen")).alias("first_seen"),
+                max(column("last_seen")).alias("last_seen"),
+                sum(column("rows")).alias("rows"),
+            ],
+        )?
+        .build()?;
+    Ok(Arc::new(ViewTable::new(plan, None)))
+}
+
+fn devices_schema() -> SchemaRef {
+    let time = DataType::Timestamp(TimeUnit::Nanosecond, None);
+    Arc::new(Schema::new(vec![
+        Field::new("device_id", DataType::Utf8View, true),
+        Field::new("first_seen", time.clone(), true),
+        Field::new("last_seen", time, true),
+        Field::new("rows", DataType::Int64, true),
+    ]))
+}
+
+fn empty_table() -> Result<Arc<dyn TableProvider>> {
+    Ok(Arc::new(MemTable::try_new(devices_schema(), vec![vec![]])?))
+}
+
+/// Stands in for the view if the database has too many tables. It has a schema, but scanning it
+/// fails.
+#[derive(Debug)]
+struct TooManyTables {
+    tables: usize,
+}
+
+#[async_trait]
+impl TableProvider for TooManyTables {
+    fn schema(&self) -> SchemaRef {
+        devices_schema()
+    }
+
+    fn table_type(&self) -> TableType {
+        TableType::View
+    }
+
+    async fn scan(
+        &self,
+        _session: &dyn Session,
+        _projection: Option<&Vec<usize>>,
+        _filters: &[Expr],
+        _limit: Option<usize>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let count = self.tables;
+        plan_err!(
+            "system.devices supports at most {MAX_TABLES} tables per database, but this one has \
+             {count}: query the tables directly"
+        )
+    }
+}

@@ -1,0 +1,249 @@
+//! The `system` schema: node and cluster state as tables, available in every database.
+//!
+//! Rows are computed when a query references the table. A client that is restricted to one database
+//! sees nothing about the others. `devices` is a view over the database's own tables.
+
+mod devices;
+mod schemas;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use cluster::{NodeInfo, NodeState};
+use datafusion::arrow::array::{ArrayRef, RecordBatch};
+use datafusion::arrow::datatypes::{Field, Schema};
+use datafusion::catalog::{MemTable, TableProvider};
+use datafusion::common::{DataFusionError, Result};
+use futures::future::join_all;
+
+use crate::context::QueryContext;
+use crate::engine::{EngineState, PartialResults};
+use crate::error::Error;
+use crate::rpc::client;
+use crate::runtime::registry::QueryInfo;
+use crate::system_sources::NodeRow;
+
+/// Names of all system tables.
+pub(crate) const NAMES: [&str; 11] = [
+    "nodes",
+    "shards",
+    "files",
+    "databases",
+    "tables",
+    "columns",
+    "queries",
+    "moves",
+    "refused_lines",
+    "settings",
+    "devices",
+];
+/// The system tables whose rows are derived from the catalog.
+pub(crate) const CATALOG_TABLES: [&str; 4] = ["databases", "tables", "columns", "devices"];
+
+/// Returns the system table called `name`, if there is one.
+pub(crate) async fn table(
+    name: &str,
+    query_ctx: &QueryContext,
+    engine: &EngineState,
+) -> Result<Option<Arc<dyn TableProvider>>> {
+    let columns = match name {
+        "nodes" => schemas::nodes(&node_rows(engine).await),
+        "shards" => {
+            let (nodes, (mut shards, _)) =
+                futures::join!(node_rows(engine), engine.cluster.cluster_shard_stats());
+            // Followers keep reporting a dead leader until they elect a new one.
+            let is_unreachable = |leader: &String| {
+                nodes
+                    .iter()
+                    .any(|node| node.node_id == *leader && matches!(&*node.state, "down" | "gone"))
+            };
+            shards.iter_mut().for_each(|shard| {
+                shard.leader = shard.leader.take().filter(|leader| !is_unreachable(leader))
+            });
+            schemas::shards(&shards)
+        }
+        "files" => {
+            let (shards, mut files) = engine
+                .cluster
+                .cluster_file_stats()
+                .await
+                .map_err(|e| Error::from(e).into_datafusion())?;
+            // No replica reported on these shards, so the listing would be incomplete.
+            for unreported in shards.iter().filter(|shard| shard.applied.is_none()) {
+                let shard = unreported.shard;
+                let error = match (query_ctx.partial, unreported.stopped.clone()) {
+                    (PartialResults::Allow, _) => {
+                        query_ctx
+                            .skip_shard(shard)
+                            .map_err(Error::into_datafusion)?;
+                        continue;
+                    }
+                    (PartialResults::Reject, Some(reason)) => cluster::Error::Stopped {
+                        group: format!("shard {shard}"),
+                        reason,
+                    },
+                    (PartialResults::Reject, None) => cluster::Error::NoLeader { shard },
+                };
+                return Err(Error::from(error).into_datafusion());
+            }
+            files.retain(|(_, file)| {
+                query_ctx.only_database.is_none() || query_ctx.catalog.table(file.table).is_some()
+            });
+            schemas::files(&files, &query_ctx.catalog)
+        }
+        "databases" => schemas::databases(&query_ctx.catalog),
+        "tables" => schemas::tables(&query_ctx.catalog),
+        "columns" => schemas::columns(&query_ctx.catalog),
+        "queries" => {
+            let mut queries = vec![(
+                engine.cluster.this_node().name.clone(),
+                engine.registry.list(),
+            )];
+            queries.extend(client::list_queries(&engine.cluster).await);
+            // A restricted token sees only the text of its own queries, because other queries may
+            // name other databases.
+            let redact = |query: QueryInfo| match query_ctx.only_database.is_none()
+                || query.was_issued_by(&query_ctx.access)
+            {
+                true => query,
+                false => query.redacted(),
+            };
+            for (_, queries) in &mut queries {
+                let visible = std::mem::take(queries)
+                    .into_iter()
+                    .filter(|query| query_ctx.can_see(&query.database));
+                *queries = visible.map(redact).collect();
+            }
+            schemas::queries(&queries)
+        }
+        "moves" => {
+            // Refresh, so that recently committed operations are listed.
+            if engine.cluster.refresh().await.is_err() {
+                tracing::info!("metadata group has no leader; listing cached moves");
+            }
+            let node_name = |node| {
+                engine
+                    .cluster
+                    .node(node)
+                    .map_or_else(|| node.to_string(), |info| info.name)
+            };
+            schemas::moves(&engine.cluster.operations(), node_name)
+        }
+        "refused_lines" => {
+            let mut lines = (engine.sources.rejected_lines)();
+            lines.extend(client::list_rejected_lines(&engine.cluster).await);
+            lines.retain(|line| query_ctx.can_see(&line.database));
+            lines.sort_by_key(|line| line.time);
+            schemas::rejected_lines(&lines)
+        }
+        // Settings are node-wide, so restricted tokens see none.
+        "settings" if query_ctx.only_database.is_some() => schemas::settings(&[]),
+        "settings" => schemas::settings(&(engine.sources.settings)()),
+        "devices" => return devices::view(query_ctx).map(Some),
+        "ledger" => {
+            return Err(Error::NotImplemented {
+                feature: "the table system.ledger".to_owned(),
+            }
+            .into_datafusion());
+        }
+        _ => return Ok(None),
+    };
+    to_mem_table(columns).map(|t| Some(Arc::new(t) as Arc<dyn TableProvider>))
+}
+
+/// Returns the local node's own description and the cluster's description of the others. All states
+/// come from the cluster; `down` means that the node does not respond.
+async fn node_rows(engine: &EngineState) -> Vec<NodeRow> {
+    let me = engine.cluster.node_id();
+    let with_states = without_replaced_nodes(engine.cluster.nodes())
+        .into_iter()
+        .map(|node| async move {
+            let state = match node.state {
+                NodeState::Gone => "gone",
+                _ if !engine.cluster.is_alive(node.id).await => "down",
+                NodeState::Draining => "draining",
+                NodeState::Active => "ready",
+            };
+            (node, state.to_owned())
+        });
+    let (own, others): (Vec<_>, Vec<_>) = join_all(with_states)
+        .await
+        .into_iter()
+        .partition(|(node, _)| node.id == me);
+    let mut nodes = (engine.sources.nodes)();
+    for (this, (_, state)) in nodes.iter_mut().zip(own) {
+        this.state = state;
+    }
+    nodes.extend(others.into_iter().map(|(node, state)| NodeRow {
+        node_id: node.name,
+        roles: node.roles.to_string(),
+        http: node.http,
+        rpc: Some(node.rpc).filter(|rpc| !rpc.is_empty()),
+        version: node.version,
+        state,
+        started: node.started,
+    }));
+    nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
+    nodes
+}
+
+/// Omits removed nodes whose name has been reused, for example by a replacement with an empty disk.
+/// Users and the `leader` column identify nodes by name.
+fn without_replaced_nodes(nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
+    let names_in_use: BTreeSet<String> = nodes
+        .iter()
+        .filter(|node| node.state != NodeState::Gone)
+        .map(|node| node.name.clone())
+        .collect();
+    nodes
+        .into_iter()
+        .filter(|node| node.state != NodeState::Gone || !names_in_use.contains(&node.name))
+        .collect()
+}
+
+/// Builds an in-memory table from `columns`.
+fn to_mem_table(columns: Vec<(&'static str, ArrayRef)>) -> Result<MemTable> {
+    let fields: Vec<Field> = columns
+        .iter()
+        .map(|(name, column)| Field::new(*name, column.data_type().clone(), true))
+        .collect();
+    let schema = Arc::new(Schema::new(fields));
+    let arrays = columns.into_iter().map(|(_, column)| column).collect();
+    let batch = RecordBatch::try_new(schema.clone(), arrays).map_err(DataFusionError::from)?;
+    MemTable::try_new(schema, vec![vec![batch]])
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::Roles;
+    use model::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn removed_node_is_hidden_once_its_name_is_reused() {
+        let node = |(id, name, state): (u64, &str, NodeState)| NodeInfo {
+            id: NodeId(id),
+            name: name.to_owned(),
+            roles: Roles::ALL,
+            http: String::new(),
+            rpc: String::new(),
+            incarnation: 1,
+            started: None,
+            version: String::new(),
+            state,
+            is_removed: state == NodeState::Gone,
+        };
+        let nodes = [
+            (1, "n1", NodeState::Gone),
+            (2, "n2", NodeState::Gone),
+            (3, "n1", NodeState::Draining),
+            (4, "n3", NodeState::Active),
+        ];
+        let ids: Vec<u64> = without_replaced_nodes(nodes.map(node).into())
+            .into_iter()
+            .map(|node| node.id.0)
+            .collect();
+        assert_eq!(ids, [2, 3, 4]);
+    }
+}

@@ -1,0 +1,328 @@
+//! The columns of each system table. Counts are signed, like SQL's `count`; only hashes need all 64
+//! bits.
+
+use std::sync::Arc;
+
+use cluster::{ShardOperation, ShardStatus};
+use datafusion::arrow::array::{
+    ArrayRef, BooleanArray, Date32Array, Int64Array, StringBuilder, TimestampNanosecondArray,
+    UInt64Array,
+};
+use model::schema::TIME_COLUMN;
+use model::{Catalog, ColumnKind, NodeId, ShardId};
+use storage::manifest::FileMeta;
+
+use crate::runtime::registry::QueryInfo;
+use crate::system_sources::{NodeRow, RejectedLineRow, SettingRow};
+
+type Columns = Vec<(&'static str, ArrayRef)>;
+
+fn strings<T: AsRef<str>>(values: impl Iterator<Item = T>) -> ArrayRef {
+    let mut builder = StringBuilder::new();
+    for value in values {
+        builder.append_value(value);
+    }
+    Arc::new(builder.finish())
+}
+
+fn nullable_strings<T: AsRef<str>>(values: impl Iterator<Item = Option<T>>) -> ArrayRef {
+    let mut builder = StringBuilder::new();
+    for value in values {
+        builder.append_option(value);
+    }
+    Arc::new(builder.finish())
+}
+
+fn counts(values: impl Iterator<Item = u64>) -> ArrayRef {
+    Arc::new(values.map(|v| v as i64).collect::<Int64Array>())
+}
+
+fn nullable_counts(values: impl Iterator<Item = Option<u64>>) -> ArrayRef {
+    Arc::new(values.map(|v| v.map(|v| v as i64)).collect::<Int64Array>())
+}
+
+fn hashes(values: impl Iterator<Item = u64>) -> ArrayRef {
+    Arc::new(values.collect::<UInt64Array>())
+}
+
+fn timestamps(values: impl Iterator<Item = i64>) -> ArrayRef {
+    Arc::new(TimestampNanosecondArray::from_iter_values(values))
+}
+
+fn nullable_timestamps(values: impl Iterator<Item = Option<i64>>) -> ArrayRef {
+    Arc::new(TimestampNanosecondArray::from_iter(values))
+}
+
+pub(crate) fn nodes(nodes: &[NodeRow]) -> Columns {
+    vec![
+        ("node_id", strings(nodes.iter().map(|n| &n.node_id))),
+        ("roles", strings(nodes.iter().map(|n| &n.roles))),
+        ("http", strings(nodes.iter().map(|n| &n.http))),
+        (
+            "rpc",
+            nullable_strings(nodes.iter().map(|n| n.rpc.as_ref())),
+        ),
+        ("version", strings(nodes.iter().map(|n| &n.version))),
+        ("state", strings(nodes.iter().map(|n| &n.state))),
+        (
+            "started",
+            nullable_timestamps(nodes.iter().map(|n| n.started.map(|t| t.0))),
+        ),
+    ]
+}
+
+pub(crate) fn shards(shards: &[ShardStatus]) -> Columns {
+    vec![
+        ("shard_id", counts(shards.iter().map(|s| s.shard.0.into()))),
+        ("hash_start", hashes(shards.iter().map(|s| s.hash_start))),
+        ("hash_end", hashes(shards.iter().map(|s| s.hash_last))),
+        (
+            "leader",
+            nullable_strings(shards.iter().map(|s| s.leader.as_ref())),
+        ),
+        (
+            "replicas",
+            strings(shards.iter().map(|s| s.replicas.join(","))),
+        ),
+        ("term", counts(shards.iter().map(|s| s.term.0))),
+        (
+            "applied_index",
+            nullable_counts(shards.iter().map(|s| s.applied.map(|i| i.0))),
+        ),
+        (
+            "durable_index",
+            nullable_counts(shards.iter().map(|s| s.durable.map(|i| i.0))),
+        ),
+        (
+            "rows_in_memory",
+            counts(shards.iter().map(|s| s.rows_in_memory)),
+        ),
+        ("wal_bytes", counts(shards.iter().map(|s| s.wal_bytes))),
+        (
+            "stopped",
+            nullable_strings(shards.iter().map(|s| s.stopped.as_ref())),
+        ),
+    ]
+}
+
+pub(crate) fn files(files: &[(ShardId, FileMeta)], catalog: &Catalog) -> Columns {
+    let names: Vec<_> = files.iter().map(|(_, f)| catalog.table(f.table)).collect();
+    vec![
+        (
+            "shard_id",
+            counts(files.iter().map(|(shard, _)| shard.0.into())),
+        ),
+        (
+            "database",
+            nullable_strings(names.iter().map(|n| n.map(|(database, _)| &*database.name))),
+        ),
+        (
+            "table",
+            nullable_strings(names.iter().map(|n| n.map(|(_, table)| &*table.name))),
+        ),
+        // Relative to the data directory.
+        (
+            "path",
+            strings(
+                files
+                    .iter()
+                    .map(|(shard, f)| format!("shards/{shard}/data/{}", f.path)),
+            ),
+        ),
+        (
+            "day",
+            Arc::new(files.iter().map(|(_, f)| f.day).collect::<Date32Array>()),
+        ),
+        ("level", counts(files.iter().map(|(_, f)| f.level.into()))),
+        ("rows", counts(files.iter().map(|(_, f)| f.rows))),
+        ("bytes", counts(files.iter().map(|(_, f)| f.bytes))),
+        (
+            "min_time",
+            timestamps(files.iter().map(|(_, f)| f.min_time)),
+        ),
+        (
+            "max_time",
+            timestamps(files.iter().map(|(_, f)| f.max_time)),
+        ),
+        ("first_index", counts(files.iter().map(|(_, f)| f.from.0))),
+        ("last_index", counts(files.iter().map(|(_, f)| f.to.0))),
+        (
+            "checksum",
+            strings(files.iter().map(|(_, f)| format!("{:016x}", f.checksum))),
+        ),
+    ]
+}
+
+pub(crate) fn databases(catalog: &Catalog) -> Columns {
+    let all = || catalog.databases.values();
+    vec![
+        ("database", strings(all().map(|d| &*d.name))),
+        ("routing_tag", strings(all().map(|d| &*d.routing_tag))),
+        (
+            "retention_ns",
+            Arc::new(all().map(|d| d.retention_ns).collect::<Int64Array>()),
+        ),
+        ("tables", counts(all().map(|d| d.tables.len() as u64))),
+    ]
+}
+
+pub(crate) fn tables(catalog: &Catalog) -> Columns {
+    let all: Vec<_> = catalog
+        .databases
+        .values()
+        .flat_map(|d| d.tables.values().map(move |t| (d, t)))
+        .collect();
+    vec![
+        ("database", strings(all.iter().map(|(d, _)| &*d.name))),
+        ("table", strings(all.iter().map(|(_, t)| &*t.name))),
+        (
+            "tags",
+            counts(all.iter().map(|(_, t)| t.tags().len() as u64)),
+        ),
+        (
+            "fields",
+            counts(all.iter().map(|(_, t)| t.fields().count() as u64)),
+        ),
+        (
+            "schema_version",
+            counts(all.iter().map(|(_, t)| t.version.into())),
+        ),
+    ]
+}
+
+pub(crate) fn columns(catalog: &Catalog) -> Columns {
+    struct ColumnRow<'a> {
+        database: &'a str,
+        table: &'a str,
+        column: &'a str,
+        position: u64,
+        kind: &'static str,
+        data_type: &'static str,
+    }
+    let mut rows = Vec::new();
+    for database in catalog.databases.values() {
+        for table in database.tables.values() {
+            let time = (TIME_COLUMN, "time", "timestamp");
+            let tags = table
+                .tags()
+                .into_iter()
+                .map(|c| (&*c.name, "tag", "string"));
+            let fields = table.fields().map(|c| match c.kind {
+                ColumnKind::Field(data_type) => (&*c.name, "field", data_type.name()),
+                ColumnKind::Tag { .. } => unreachable!("fields() returns no tags"),
+            });
+            for (position, (column, kind, data_type)) in
+                std::iter::once(time).chain(tags).chain(fields).enumerate()
+            {
+                rows.push(ColumnRow {
+                    database: &database.name,
+                    table: &table.name,
+                    column,
+                    position: position as u64,
+                    kind,
+                    data_type,
+                });
+            }
+        }
+    }
+    vec![
+        ("database", strings(rows.iter().map(|l| l.database))),
+        ("table", strings(rows.iter().map(|l| l.table))),
+        ("column", strings(rows.iter().map(|l| l.column))),
+        ("position", counts(rows.iter().map(|l| l.position))),
+        ("kind", strings(rows.iter().map(|l| l.kind))),
+        ("type", strings(rows.iter().map(|l| l.data_type))),
+        (
+            "nullable",
+            Arc::new(
+                rows.iter()
+                    .map(|l| Some(l.kind != "time"))
+                    .collect::<BooleanArray>(),
+            ),
+        ),
+    ]
+}
+
+/// Builds `system.queries` from the queries of each coordinator.
+pub(crate) fn queries(by_node: &[(String, Vec<QueryInfo>)]) -> Columns {
+    let all: Vec<(&str, &QueryInfo)> = by_node
+        .iter()
+        .flat_map(|(node, queries)| queries.iter().map(move |q| (node.as_str(), q)))
+        .collect();
+    let queries = || all.iter().map(|(_, query)| query);
+    vec![
+        ("query_id", counts(queries().map(|q| q.id))),
+        ("node_id", strings(all.iter().map(|(node, _)| node))),
+        ("database", strings(queries().map(|q| &q.database))),
+        ("state", strings(queries().map(|q| &q.state))),
+        ("started", timestamps(queries().map(|q| q.started.0))),
+        (
+            "elapsed_us",
+            counts(queries().map(|q| q.elapsed.as_micros() as u64)),
+        ),
+        ("rows", counts(queries().map(|q| q.rows))),
+        ("rows_scanned", counts(queries().map(|q| q.rows_scanned))),
+        ("shards", counts(queries().map(|q| q.shards))),
+        ("sql", strings(queries().map(|q| &q.sql))),
+        (
+            "error",
+            nullable_strings(queries().map(|q| q.error.as_ref())),
+        ),
+    ]
+}
+
+/// Builds `system.moves` from current and past operations. `name` resolves node ids.
+pub(crate) fn moves(moves: &[ShardOperation], name: impl Fn(NodeId) -> String) -> Columns {
+    let names = |nodes: &[NodeId]| {
+        nodes
+            .iter()
+            .map(|node| name(*node))
+            .collect::<Vec<_>>()
+            .join(",")
+    };
+    vec![
+        ("move_id", counts(moves.iter().map(|m| m.id))),
+        ("kind", strings(moves.iter().map(|m| m.kind.to_string()))),
+        ("shard_id", counts(moves.iter().map(|m| m.shard.0.into()))),
+        (
+            "new_shard_id",
+            nullable_counts(moves.iter().map(|m| m.child.map(|child| child.0.into()))),
+        ),
+        ("from_nodes", strings(moves.iter().map(|m| names(&m.from)))),
+        ("to_nodes", strings(moves.iter().map(|m| names(&m.to)))),
+        ("state", strings(moves.iter().map(|m| m.state.to_string()))),
+        (
+            "started",
+            nullable_timestamps(moves.iter().map(|m| m.started.map(|t| t.0))),
+        ),
+        (
+            "finished",
+            nullable_timestamps(moves.iter().map(|m| m.finished.map(|t| t.0))),
+        ),
+    ]
+}
+
+pub(crate) fn rejected_lines(lines: &[RejectedLineRow]) -> Columns {
+    vec![
+        ("time", timestamps(lines.iter().map(|l| l.time.0))),
+        ("database", strings(lines.iter().map(|l| &l.database))),
+        ("line_number", counts(lines.iter().map(|l| l.line_number))),
+        (
+            "original_line",
+            strings(lines.iter().map(|l| &l.original_line)),
+        ),
+        (
+            "error_message",
+            strings(lines.iter().map(|l| &l.error_message)),
+        ),
+        ("request_id", strings(lines.iter().map(|l| &l.request_id))),
+    ]
+}
+
+pub(crate) fn settings(settings: &[SettingRow]) -> Columns {
+    vec![
+        ("name", strings(settings.iter().map(|s| &s.name))),
+        ("value", strings(settings.iter().map(|s| &s.value))),
+        ("origin", strings(settings.iter().map(|s| &s.origin))),
+    ]
+}

@@ -1,0 +1,40 @@
+//! Distributed query execution. This is the only module that depends on datafusion-distributed.
+//!
+//! A query is first planned as if on a single node. If this node leads every shard that the plan
+//! scans, the plan runs locally. If one other node leads them all, the statement is forwarded to
+//! it. Otherwise the plan is split into stages and each scan is pinned to the leaders of its
+//! shards: task `i` of a stage runs on node `i` of the query's `Placement`. A scan that ends up on
+//! another node (in a stage with one producer and one consumer, or below an operator that can only
+//! run once) reads its shards remotely, so the result of a scan never depends on where it runs.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `planner` | splits a plan into stages, pins its scans and routes its tasks |
+//! | `gather_exec` | single-stage fast path with one request per node |
+//! | `channels` | gRPC transport for multi-stage plans |
+//! | `stage` | prepares one task of a stage for execution |
+//! | `remote_contexts` | contexts and read views of queries that other nodes coordinate |
+//! | `route_cache` | statements to forward without planning, by fingerprint |
+//! | `service` | server side of the query RPCs |
+//! | `allowlist` | operators that a peer may run on this node |
+//!
+//! See also `context::placement` (shard-to-node assignment), `scan::codec` (scan serialization) and
+//! `rpc` (client side, headers and batch streams).
+
+mod allowlist;
+mod channels;
+mod gather_exec;
+pub(crate) mod planner;
+pub(crate) mod remote_contexts;
+pub(crate) mod route_cache;
+pub(crate) mod service;
+mod stage;
+
+pub(crate) use crate::context::placement::{Exclusions, ExecutionMode, Placement};
+pub(crate) use channels::fail_on_plan_rejection;
+pub(crate) use datafusion_distributed::Worker;
+pub(crate) use gather_exec::PeerCapabilities;
+pub(crate) use planner::{
+    PlanPurpose, collect_remote_stats, distribute_plan, explain_distributed, new_worker,
+};
+pub use service::PeerService;

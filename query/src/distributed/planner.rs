@@ -1,0 +1,558 @@
+//! Splits a physical plan into stages that run on several nodes.
+//!
+//! Every scan requests one task per node of the query, and task `i` of such a stage runs on node
+//! `i`. Variant `i` of a scan therefore reads the shards that node `i` leads, padded with empty
+//! partitions because all variants need the same partition count. If a stage is given a different
+//! number of tasks, its scans read remotely. The nodes come from the query's placement, which is
+//! the same during planning and execution.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use datafusion::catalog::Session;
+use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::{DataFusionError, Result};
+use datafusion::execution::context::QueryPlanner;
+use datafusion::execution::memory_pool::MemoryPool;
+use datafusion::execution::runtime_env::RuntimeEnv;
+use datafusion::execution::session_state::{SessionState, SessionStateBuilder};
+use datafusion::logical_expr::{
+    Explain, LogicalPlan, LogicalPlanBuilder, PlanType, StringifiedPlan,
+};
+use datafusion::physical_plan::explain::ExplainExec;
+use datafusion::physical_plan::limit::GlobalLimitExec;
+use datafusion::physical_plan::metrics::{MetricValue, MetricsSet};
+use datafusion::physical_plan::sorts::sort_preserving_merge::SortPreservingMergeExec;
+use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
+use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
+use datafusion_distributed::{
+    DesiredTaskCountEvent, DesiredTaskCountEventResponse, DistributedCodec, DistributedExec,
+    DistributedExt, DistributedLeafExec, DistributedMetricsFormat, NetworkBoundary,
+    NetworkBoundaryExt, NetworkCoalesceExec, NetworkShuffleExec, RouteTasksEvent,
+    RouteTasksEventResponse, ScaleUpLeafNodeEvent, ScaleUpLeafNodeEventResponse,
+    SessionStateBuilderExt, Stage, Worker, WorkerPlanRewriteEvent, WorkerPlanRewriteEventResponse,
+    WorkerQueryContext, display_plan_ascii, rewrite_distributed_plan_with_metrics,
+};
+use datafusion_proto::bytes::physical_plan_to_bytes_with_proto_converter;
+use datafusion_proto::physical_plan::DeduplicatingProtoConverter;
+use http::HeaderMap;
+use model::{NodeId, ShardId};
+
+use crate::context::QueryContext;
+use crate::context::placement;
+use crate::distributed::channels::{NodeUrlResolver, PeerChannelResolver, worker_url};
+use crate::distributed::{ExecutionMode, gather_exec, stage};
+use crate::engine::{Consistency, EngineState, Optimizations};
+use crate::error::Error;
+use crate::error::wire::WireError;
+use crate::rpc::client::node_label;
+use crate::rpc::headers::QueryHeaders;
+use crate::scan::codec::PlanCodec;
+use crate::scan::exec::{LAG_MS, ROWS_SCANNED, ScanConfig, ShardScanExec};
+
+/// Time to wait for the metrics of other nodes at the end of a query. Stale reads wait longer,
+/// because the metrics carry their staleness.
+const METRICS_TIMEOUT: Duration = Duration::from_millis(200);
+const STALE_METRICS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of bytes buffered from one node's stage.
+const CONNECTION_BUFFER_BYTES: usize = 16 << 20;
+/// Largest limit or offset in a plan that can be sent. Most operators serialize only the lower 32
+/// bits of a larger value and would return too few rows (datafusion-physical-plan 55.2,
+/// `try_to_proto`).
+const MAX_SERIALIZABLE_LIMIT: usize = u32::MAX as usize;
+/// Up to this many nodes, the final aggregation runs on the coordinator, because a second round of
+/// stages costs more than it saves (decision 0006). With more nodes it does so only below window
+/// functions, which cannot be sent.
+const MAX_NODES_WITHOUT_SHUFFLE: usize = 3;
+
+/// The use of a distributed plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PlanPurpose {
+    Execute,
+    /// For `EXPLAIN`: the stages stay visible.
+    Explain,
+}
+
+/// Returns the distributed form of `plan` and the session to run it in, or `plan` unchanged if it
+/// cannot be sent to other nodes.
+///
+/// `logical` is the plan's source, if it may be planned again without scan orderings.
+pub(crate) async fn distribute_plan(
+    engine: &EngineState,
+    query_ctx: &Arc<QueryContext>,
+    session: SessionState,
+    plan: Arc<dyn ExecutionPlan>,
+    logical: Option<&LogicalPlan>,
+    purpose: PlanPurpose,
+) -> std::result::Result<(Arc<dyn ExecutionPlan>, SessionState), Error> {
+    let (staged, state) =
+        split_into_stages(engine, query_ctx, session.clone(), plan.clone()).await?;
+    let mut validation =
+        ensure_serializable(&staged, &state).and_then(|()| ensure_no_remote_windows(&staged));
+    if validation.is_ok() {
+        match (ensure_no_ordered_shuffle(&staged), logical) {
+            (Ok(()), _) => {
+                return Ok((
+                    choose_transport(engine, query_ctx, staged, &plan, purpose).await?,
+                    state,
+                ));
+            }
+            (Err(e), None) => validation = Err(e),
+            (Err(_), Some(logical)) => {
+                // Plan again without declared scan orderings. On one node they save a sort or a
+                // hash table, but a shuffle destroys them.
+                let declared = query_ctx.declares_order.swap(false, Ordering::Relaxed);
+                let unordered = session.create_physical_plan(logical).await;
+                query_ctx.declares_order.store(declared, Ordering::Relaxed);
+                let (staged, state) =
+                    self::split_into_stages(engine, query_ctx, session.clone(), unordered?).await?;
+                validation = ensure_serializable(&staged, &state)
+                    .and_then(|()| ensure_no_remote_windows(&staged))
+                    .and_then(|()| ensure_no_ordered_shuffle(&staged));
+                if validation.is_ok() {
+                    return Ok((
+                        choose_transport(engine, query_ctx, staged, &plan, purpose).await?,
+                        state,
+                    ));
+                }
+            }
+        }
+    }
+    if let Err(e) = validation {
+        tracing::debug!(error = %e, "plan cannot be distributed; reading shards remotely");
+    }
+    Ok((plan, session))
+}
+
+/// Uses the single-request fast path for `staged`, the staged form of `original`, if the plan and
+/// the peers allow it.
+async fn choose_transport(
+    engine: &EngineState,
+    query_ctx: &Arc<QueryContext>,
+    staged: Arc<dyn ExecutionPlan>,
+    original: &Arc<dyn ExecutionPlan>,
+    purpose: PlanPurpose,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    if query_ctx.optimizations == Optimizations::Off {
+        return Ok(staged);
+    }
+    let nodes = query_ctx
+        .placement()
+        .nodes_of(&placement::scanned_shards(original));
+    match gather_exec::with_one_partition_per_node(&staged, nodes.len())? {
+        Some(gathering)
+            if purpose == PlanPurpose::Execute
+                && engine
+                    .peer_capabilities
+                    .all_support_tasks(query_ctx, &nodes)
+                    .await =>
+        {
+            gather_exec::with_gather_exec(gathering, &nodes, query_ctx)
+        }
+        gathering => Ok(gathering.unwrap_or(staged)),
+    }
+}
+
+/// Splits `plan` into stages and returns it with the session to run it in.
+async fn split_into_stages(
+    engine: &EngineState,
+    query_ctx: &Arc<QueryContext>,
+    mut session: SessionState,
+    plan: Arc<dyn ExecutionPlan>,
+) -> std::result::Result<(Arc<dyn ExecutionPlan>, SessionState), Error> {
+    let nodes: Arc<[NodeId]> = query_ctx
+        .placement()
+        .nodes_of(&placement::scanned_shards(&plan))
+        .into();
+    let local_node = query_ctx.placement().local_node();
+    let tasks = nodes.len();
+    let desired_task_count = move |event: DesiredTaskCountEvent<'_>| {
+        event
+            .plan
+            .is::<ShardScanExec>()
+            .then(|| Ok(DesiredTaskCountEventResponse::desired(tasks)))
+    };
+    let pin_scans = {
+        let (nodes, query_ctx) = (nodes.clone(), query_ctx.clone());
+        move |event: ScaleUpLeafNodeEvent<'_>| {
+            let scan = event.plan.downcast_ref::<ShardScanExec>()?;
+            Some(
+                pin_scan(scan, event.task_count, &nodes, &query_ctx)
+                    .map(ScaleUpLeafNodeEventResponse::new),
+            )
+        }
+    };
+    let route_tasks = {
+        let nodes = nodes.clone();
+        move |event: RouteTasksEvent<'_>| {
+            let targets = match event.task_count {
+                1 => vec![local_node],
+                n => nodes[..n.min(nodes.len())].to_vec(),
+            };
+            Some(Ok(RouteTasksEventResponse::new(
+                targets.into_iter().map(worker_url).collect(),
+            )))
+        }
+    };
+    let local = engine
+        .worker
+        .to_local_worker_context(worker_url(local_node));
+    // No functions are registered, because that takes longer than splitting the plan.
+    let mut planning = SessionStateBuilder::new()
+        .with_config(session.config().clone())
+        .with_runtime_env(session.runtime_env().clone())
+        .with_query_planner(Arc::new(PrebuiltPlanner(plan.clone())))
+        .with_distributed_planner()
+        .with_distributed_worker_resolver(NodeUrlResolver(nodes))
+        .with_distributed_channel_resolver(PeerChannelResolver {
+            query_ctx: query_ctx.clone(),
+        })
+        .with_distributed_user_codec(PlanCodec {
+            query_ctx: query_ctx.clone(),
+        })
+        .with_distributed_desired_task_count_handler(desired_task_count)
+        .with_distributed_scale_up_leaf_node_handler(pin_scans)
+        .with_distributed_route_tasks_handler(route_tasks)
+        .with_distributed_passthrough_headers(QueryHeaders::from_context(query_ctx).to_headers())?
+        .with_distributed_children_isolator_unions(false)?
+        .with_distributed_worker_connection_buffer_budget_bytes(CONNECTION_BUFFER_BYTES)?
+        .with_distributed_local_worker_context(local);
+    if tasks <= MAX_NODES_WITHOUT_SHUFFLE || plan.exists(is_window)? {
+        // Divide the task count by this factor after each operator that reduces cardinality, such
+        // as a filter or a partial aggregate.
+        planning =
+            planning.with_distributed_cardinality_effect_task_scale_factor(tasks.max(1) as f64)?;
+    }
+    let planning = planning.build();
+    engine.remote_contexts.register_local(query_ctx);
+    // The planner ignores the logical plan and returns the prebuilt physical plan.
+    let logical = LogicalPlanBuilder::empty(false).build()?;
+    let staged = planning
+        .query_planner()
+        .create_physical_plan(&logical, &planning)
+        .await?;
+    *session.config_mut() = planning.config().clone();
+    Ok((merge_before_sending(staged)?, session))
+}
+
+/// Makes each node merge its sorted partitions into one before sending them.
+///
+/// All partitions of a node's stage share one stream, which is only read while less than
+/// [`CONNECTION_BUFFER_BYTES`] are buffered. Once some partitions fill that buffer, a merge that
+/// needs the next row of another partition deadlocks. Other operators accept rows from any
+/// partition as they arrive. After a shuffle, a sort below the merge consumes all input first.
+fn merge_before_sending(staged: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
+    let merged = staged.transform_up(|operator| {
+        let Some(merge) = operator.downcast_ref::<SortPreservingMergeExec>() else {
+            return Ok(Transformed::no(operator));
+        };
+        let Some(boundary) = merge.input().downcast_ref::<NetworkCoalesceExec>() else {
+            return Ok(Transformed::no(operator));
+        };
+        let Stage::Local(mut stage) = boundary.input_stage().clone() else {
+            return Ok(Transformed::no(operator));
+        };
+        let merge_of = |input: Arc<dyn ExecutionPlan>| {
+            operator.clone().replace_children(
+                vec![input],
+                ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
+            )
+        };
+        stage.plan = merge_of(stage.plan)?;
+        let boundary = NetworkCoalesceExec::try_new(stage.plan.clone(), stage.tasks, 1)?;
+        merge_of(boundary.with_input_stage(Stage::Local(stage))?).map(Transformed::yes)
+    })?;
+    Ok(merged.data)
+}
+
+/// Returns the input of the plan's `DistributedExec`, which may be below an `EXPLAIN ANALYZE`, or
+/// `None` if the plan is not distributed.
+fn distributed_input(plan: &Arc<dyn ExecutionPlan>) -> Option<&Arc<dyn ExecutionPlan>> {
+    match plan.is::<DistributedExec>() {
+        true => plan.children().into_iter().next(),
+        false => plan.children().into_iter().find_map(distributed_input),
+    }
+}
+
+/// Checks that the whole plan can be serialized. Otherwise the failure would only surface as a peer
+/// timing out while it waits for its stage.
+fn ensure_serializable(plan: &Arc<dyn ExecutionPlan>, session: &SessionState) -> Result<()> {
+    let Some(stages) = distributed_input(plan) else {
+        return Ok(());
+    };
+    let has_large_limit = |operator: &Arc<dyn ExecutionPlan>| {
+        let skipped = operator
+            .downcast_ref::<GlobalLimitExec>()
+            .map_or(0, GlobalLimitExec::skip);
+        Ok(operator.fetch().unwrap_or(0).max(skipped) > MAX_SERIALIZABLE_LIMIT)
+    };
+    if stages.exists(has_large_limit)? {
+        return Err(DataFusionError::NotImplemented(
+            "the plan has a limit that is too large to serialize".to_owned(),
+        ));
+    }
+    let codec = DistributedCodec::new_combined_with_user(session.config());
+    physical_plan_to_bytes_with_proto_converter(
+        stage::task_plan(stages, 0)?,
+        &codec,
+        &DeduplicatingProtoConverter::default(),
+    )
+    .map(|_| ())
+}
+
+/// Rejects a plan in which a network shuffle claims an output ordering.
+///
+/// A hash repartition preserves the order of a single input partition. A shuffle inherits that
+/// claim although it interleaves the rows of several nodes, so an aggregate above it would emit the
+/// same group more than once.
+fn ensure_no_ordered_shuffle(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
+    let Some(stages) = distributed_input(plan) else {
+        return Ok(());
+    };
+    let claims_ordering =
+        |operator: &Arc<dyn ExecutionPlan>| {
+            Ok(operator.is::<NetworkShuffleExec>()
+                && operator.properties().output_ordering().is_some())
+        };
+    match stages.exists(claims_ordering)? {
+        true => Err(DataFusionError::Internal(
+            "a shuffle in the plan claims an output ordering".to_owned(),
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Rejects a plan with a window function in a remote stage.
+///
+/// Serialization keeps only the function's name and loses its reversal, `FILTER` and
+/// `IGNORE NULLS`. A decoded stage also loses the columns that a filter makes constant, which a
+/// window's ordering may depend on (datafusion-proto 55.2, `to_proto.rs`). Windows above all
+/// network boundaries are unaffected.
+fn ensure_no_remote_windows(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
+    let Some(stages) = distributed_input(plan) else {
+        return Ok(());
+    };
+    let has_remote_window = |operator: &Arc<dyn ExecutionPlan>| {
+        Ok(operator.is_network_boundary() && operator.exists(is_window)?)
+    };
+    match stages.exists(has_remote_window)? {
+        true => Err(DataFusionError::Internal(
+            "a remote stage of the plan contains a window function".to_owned(),
+        )),
+        false => Ok(()),
+    }
+}
+
+fn is_window(operator: &Arc<dyn ExecutionPlan>) -> Result<bool> {
+    Ok(operator.is::<WindowAggExec>() || operator.is::<BoundedWindowAggExec>())
+}
+
+/// Splits `scan` into one variant per task.
+fn pin_scan(
+    scan: &ShardScanExec,
+    tasks: usize,
+    nodes: &[NodeId],
+    query_ctx: &QueryContext,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    let scan_config = scan.config();
+    let readable: Vec<ShardId> = scan_config
+        .shards
+        .iter()
+        .copied()
+        .filter(|shard| query_ctx.placement().node_of(*shard).is_some())
+        .collect();
+    let task_of = |index: usize, shard: ShardId| match tasks == nodes.len() {
+        true => query_ctx
+            .placement()
+            .node_of(shard)
+            .and_then(|node| nodes.iter().position(|n| *n == node))
+            .unwrap_or(0),
+        false => index % tasks,
+    };
+    let mut shards: Vec<Vec<ShardId>> = vec![Vec::new(); tasks];
+    readable
+        .iter()
+        .enumerate()
+        .for_each(|(index, shard)| shards[task_of(index, *shard)].push(*shard));
+    // At least two partitions; see `ensure_no_ordered_shuffle`.
+    let partitions = shards.iter().map(Vec::len).max().unwrap_or(0).max(2);
+    let variant = |shards: Vec<ShardId>| {
+        let nodes = shards
+            .iter()
+            .filter_map(|shard| Some((*shard, query_ctx.placement().node_of(*shard)?)))
+            .collect();
+        let scan_config = ScanConfig {
+            shards,
+            partitions,
+            nodes,
+            row_estimates: Vec::new(),
+            ..scan_config.clone()
+        };
+        Arc::new(ShardScanExec::new(scan_config, query_ctx.cluster.clone()))
+            as Arc<dyn ExecutionPlan>
+    };
+    let mut variants: Vec<Arc<dyn ExecutionPlan>> = shards.into_iter().map(variant).collect();
+    match variants.len() {
+        1 => Ok(variants.swap_remove(0)),
+        _ => Ok(Arc::new(DistributedLeafExec::try_new(
+            Arc::new(scan.clone()),
+            variants,
+        )?)),
+    }
+}
+
+/// A query planner that returns an existing physical plan.
+#[derive(Debug)]
+struct PrebuiltPlanner(Arc<dyn ExecutionPlan>);
+
+#[async_trait]
+impl QueryPlanner for PrebuiltPlanner {
+    async fn create_physical_plan(
+        &self,
+        _logical: &LogicalPlan,
+        _session: &dyn Session,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        Ok(self.0.clone())
+    }
+}
+
+/// Creates the worker that runs stages for other nodes. Plans are decoded in their query's context
+/// and checked against the operator allowlist.
+pub(crate) fn new_worker(engine: Weak<EngineState>, env: Arc<RuntimeEnv>) -> Worker {
+    let pool = env.memory_pool.clone();
+    let session = move |mut context: WorkerQueryContext| {
+        let (engine, pool) = (engine.clone(), pool.clone());
+        async move {
+            let engine = engine
+                .upgrade()
+                .ok_or_else(|| Error::ShuttingDown.into_datafusion())?;
+            let to_wire_error =
+                |e: Error| DataFusionError::Execution(WireError::from_error(&e).encode());
+            let query_headers =
+                QueryHeaders::from_headers(&context.headers).map_err(to_wire_error)?;
+            let query_ctx = engine
+                .remote_contexts
+                .get_or_create(&engine, query_headers)
+                .await
+                .map_err(to_wire_error)?;
+            let config = context.builder.config().take().unwrap_or_default();
+            remote_session(
+                engine.sessions.stage_session(config),
+                &query_ctx,
+                &context.headers,
+                pool,
+            )
+        }
+    };
+    Worker::from_session_builder(session).with_runtime_env(env)
+}
+
+/// Configures the session for a query that another node coordinates.
+fn remote_session(
+    session: SessionState,
+    query_ctx: &Arc<QueryContext>,
+    headers: &HeaderMap,
+    pool: Arc<dyn MemoryPool>,
+) -> Result<SessionState> {
+    let passthrough_headers = QueryHeaders::from_headers(headers)
+        .map_err(Error::into_datafusion)?
+        .to_headers();
+    let task_ctx = query_ctx.clone();
+    let prepare_task = move |event: WorkerPlanRewriteEvent<'_>| {
+        stage::prepare(event.plan, &task_ctx, &pool).map(WorkerPlanRewriteEventResponse::new)
+    };
+    let mut session = session
+        .with_distributed_channel_resolver(PeerChannelResolver {
+            query_ctx: query_ctx.clone(),
+        })
+        .with_distributed_user_codec(PlanCodec {
+            query_ctx: query_ctx.clone(),
+        })
+        .with_distributed_passthrough_headers(passthrough_headers)?
+        .with_distributed_worker_plan_rewrite_handler(prepare_task);
+    query_ctx.attach_to(session.config_mut());
+    Ok(session)
+}
+
+/// Replaces the physical plan in an `EXPLAIN` result with the plan as it would run across the
+/// cluster.
+pub(crate) async fn explain_distributed(
+    engine: &EngineState,
+    query_ctx: &Arc<QueryContext>,
+    session: &SessionState,
+    explain: &Explain,
+    local_plan: Arc<dyn ExecutionPlan>,
+) -> std::result::Result<Arc<dyn ExecutionPlan>, Error> {
+    let Some(explain_exec) = local_plan.downcast_ref::<ExplainExec>() else {
+        return Ok(local_plan);
+    };
+    let plan = session.create_physical_plan(&explain.plan).await?;
+    let shards = placement::scanned_shards(&plan);
+    query_ctx.resolve_placement(&shards).await;
+    let text = match query_ctx.placement().execution_mode(&shards) {
+        ExecutionMode::Local => return Ok(local_plan),
+        ExecutionMode::Forward(node) => {
+            format!(
+                "forwarded to {}\n{}",
+                node_label(&query_ctx.cluster, node),
+                display_plan_ascii(plan.as_ref(), false)
+            )
+        }
+        ExecutionMode::Distributed => {
+            let (plan, _) = distribute_plan(
+                engine,
+                query_ctx,
+                session.clone(),
+                plan,
+                Some(&explain.plan),
+                PlanPurpose::Explain,
+            )
+            .await?;
+            display_plan_ascii(plan.as_ref(), false)
+        }
+    };
+    let mut plans = explain_exec.stringified_plans().to_vec();
+    plans.retain(|plan| plan.plan_type != PlanType::FinalPhysicalPlan);
+    plans.push(StringifiedPlan::new(PlanType::FinalPhysicalPlan, text));
+    Ok(Arc::new(ExplainExec::new(
+        local_plan.schema(),
+        plans,
+        explain_exec.verbose(),
+    )))
+}
+
+/// Adds the metrics of remote stages to the query's statistics, unless they take too long to
+/// arrive.
+pub(crate) async fn collect_remote_stats(plan: Arc<dyn ExecutionPlan>, query_ctx: &QueryContext) {
+    let with_metrics =
+        rewrite_distributed_plan_with_metrics(plan, DistributedMetricsFormat::PerTask);
+    let timeout = if query_ctx.consistency == Consistency::Stale {
+        STALE_METRICS_TIMEOUT
+    } else {
+        METRICS_TIMEOUT
+    };
+    let Ok(Ok(plan)) = tokio::time::timeout(timeout, with_metrics).await else {
+        return;
+    };
+    let (mut rows, mut lag) = (0, 0);
+    let result = plan.apply(|operator| {
+        for metric in operator.metrics().iter().flat_map(MetricsSet::iter) {
+            match metric.value() {
+                MetricValue::Count { name, count } if name == ROWS_SCANNED => rows += count.value(),
+                MetricValue::Gauge { name, gauge } if name == LAG_MS => {
+                    lag = lag.max(gauge.value())
+                }
+                _ => {}
+            }
+        }
+        Ok(TreeNodeRecursion::Continue)
+    });
+    result.expect("the visitor is infallible");
+    query_ctx
+        .stats
+        .rows_scanned
+        .fetch_max(rows as u64, Ordering::Relaxed);
+    query_ctx.record_remote_lag(Some(lag as u64));
+}

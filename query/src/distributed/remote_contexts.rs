@@ -1,0 +1,82 @@
+//! Registry of the query contexts on this node: one per query attempt, whichever node coordinates
+//! it (docs/rules.md#9).
+//!
+//! All tasks of one attempt on this node share its context, and so one read view per shard and one
+//! cancellation state. The context lives as long as any of those tasks. The attempt ends when its
+//! coordinator disconnects.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+use crate::Result;
+use crate::context::QueryContext;
+use crate::engine::EngineState;
+use crate::error::Error;
+use crate::rpc::client::node_lost_error;
+use crate::rpc::headers::QueryHeaders;
+
+/// Maximum number of query attempts with a context on this node.
+const MAX_CONTEXTS: usize = 4_096;
+
+/// Query contexts by attempt id.
+#[derive(Debug, Default)]
+pub(crate) struct RemoteContexts {
+    contexts: Mutex<HashMap<Arc<str>, Weak<QueryContext>>>,
+}
+
+impl RemoteContexts {
+    /// Registers an attempt that this node coordinates, so that its local tasks share its read
+    /// views.
+    pub(crate) fn register_local(&self, query_ctx: &Arc<QueryContext>) {
+        let mut contexts = self.contexts.lock();
+        contexts.retain(|_, query_ctx| query_ctx.strong_count() > 0);
+        contexts.insert(query_ctx.attempt_id.clone(), Arc::downgrade(query_ctx));
+    }
+
+    /// Returns the context of an attempt, creating it for the attempt's first task on this node.
+    /// Fails if the context was pinned here and has since been released.
+    pub(crate) async fn get_or_create(
+        &self,
+        engine: &EngineState,
+        query_headers: QueryHeaders,
+    ) -> Result<Arc<QueryContext>> {
+        query_headers.wait_for_catalog(&engine.cluster).await?;
+        let mut contexts = self.contexts.lock();
+        if let Some(query_ctx) = contexts
+            .get(&query_headers.attempt_id)
+            .and_then(Weak::upgrade)
+        {
+            return Ok(query_ctx);
+        }
+        let local_node = engine.cluster.node_id();
+        if query_headers.pinned_nodes.contains(&local_node) {
+            // New read views would contain rows that the attempt's earlier scans did not see.
+            return Err(node_lost_error(
+                &engine.cluster,
+                local_node,
+                &"a connection broke and the query's read views on it were released",
+            ));
+        }
+        contexts.retain(|_, query_ctx| query_ctx.strong_count() > 0);
+        if contexts.len() >= MAX_CONTEXTS {
+            return Err(Error::TooManyQueries {
+                limit: MAX_CONTEXTS,
+            });
+        }
+        let query_ctx = Arc::new(QueryContext::new_remote(
+            engine.cluster.clone(),
+            &query_headers,
+        ));
+        contexts.insert(query_headers.attempt_id, Arc::downgrade(&query_ctx));
+        Ok(query_ctx)
+    }
+
+    /// Cancels an attempt that has no requests left, and releases its context.
+    pub(crate) fn finish(&self, query_ctx: &QueryContext) {
+        query_ctx.cancellation.abandon();
+        query_ctx.release();
+        self.contexts.lock().remove(&query_ctx.attempt_id);
+    }
+}

@@ -1,0 +1,94 @@
+//! Routing of single-device statements without local planning.
+//!
+//! When a statement is planned and then forwarded to the node of its only shard, its fingerprint is
+//! cached together with the positions of the literals that could be the routing tag's value. The
+//! next statement with that fingerprint goes straight to the node of that value's shard and is
+//! planned only there. A wrong guess cannot cause a wrong result: the receiving node plans the
+//! statement itself and rejects it if it needs other shards, and the statement is then planned
+//! locally.
+
+use std::collections::HashMap;
+
+use model::ShardId;
+use model::point::routing_hash_of_tag;
+use parking_lot::Mutex;
+
+use crate::context::QueryContext;
+use crate::plan_cache::{Fingerprint, LiteralValue, LiteralValues};
+
+/// Maximum number of cached fingerprints. A full cache is cleared, which costs one planning pass
+/// per fingerprint.
+const CAPACITY: usize = 1_024;
+
+/// Fingerprints of the statements that were forwarded to a single node.
+#[derive(Default)]
+pub(crate) struct RouteCache {
+    /// For each fingerprint, the positions of the literals that could be the routing tag's value.
+    routes: Mutex<HashMap<Fingerprint, Vec<usize>>>,
+}
+
+impl RouteCache {
+    /// Returns whether no statement has been forwarded.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.routes.lock().is_empty()
+    }
+
+    /// Returns whether statements with this fingerprint were forwarded.
+    pub(crate) fn contains(&self, fingerprint: &Fingerprint) -> bool {
+        self.routes.lock().contains_key(fingerprint)
+    }
+
+    /// Predicts the shard that a statement reads, if its fingerprint has exactly one candidate
+    /// literal.
+    pub(crate) fn predict_shard(
+        &self,
+        query_ctx: &QueryContext,
+        fingerprint: &Fingerprint,
+        values: &LiteralValues,
+    ) -> Option<ShardId> {
+        let position = match self.routes.lock().get(fingerprint)?.as_slice() {
+            [position] => *position,
+            _ => return None,
+        };
+        shard_of(query_ctx, values.get(position)?)
+    }
+
+    /// Records the outcome of planning: the single shard for which the statement is forwarded, or
+    /// `None` if it is not forwarded.
+    pub(crate) fn record(
+        &self,
+        query_ctx: &QueryContext,
+        fingerprint: Fingerprint,
+        values: &LiteralValues,
+        shard: Option<ShardId>,
+    ) {
+        let mut routes = self.routes.lock();
+        let Some(shard) = shard else {
+            routes.remove(&fingerprint);
+            return;
+        };
+        if routes.len() >= CAPACITY {
+            routes.clear();
+        }
+        let maps_to_shard = |value: &LiteralValue| shard_of(query_ctx, value) == Some(shard);
+        let all_positions = || (0..values.len()).collect();
+        routes
+            .entry(fingerprint)
+            .or_insert_with(all_positions)
+            .retain(|position| values.get(*position).is_some_and(maps_to_shard));
+    }
+}
+
+fn shard_of(query_ctx: &QueryContext, device: &LiteralValue) -> Option<ShardId> {
+    let LiteralValue::Tag(device) = device else {
+        return None;
+    };
+    let database = query_ctx.catalog.database(&query_ctx.database)?;
+    Some(
+        query_ctx
+            .cluster
+            .shard_map()
+            .range_of(routing_hash_of_tag(database.id, device))
+            .shard,
+    )
+}

@@ -1,0 +1,74 @@
+//! Preparation of one task of a stage, shared by the gRPC transport and the single-request fast
+//! path.
+
+use std::sync::Arc;
+
+use datafusion::common::Result;
+use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::execution::memory_pool::MemoryPool;
+use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties};
+use datafusion_distributed::DistributedLeafExec;
+
+use crate::batch_limits;
+use crate::cancellation::with_cancellable_join_filters;
+use crate::context::QueryContext;
+use crate::distributed::allowlist;
+use crate::engine::Optimizations;
+use crate::optimizer::run_aggregate::with_run_aggregates;
+use crate::scan::exec::{ScanConfig, ShardScanExec};
+
+/// Returns the plan of task `task_index` of `stage`, whose scans read the shards of that task's
+/// node.
+pub(crate) fn task_plan(
+    stage: &Arc<dyn ExecutionPlan>,
+    task_index: usize,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    let task = stage.clone().transform_up(|operator| {
+        let variant = operator
+            .downcast_ref::<DistributedLeafExec>()
+            .map(|leaf| leaf.variants()[task_index].clone());
+        Ok(variant.map_or_else(|| Transformed::no(operator), Transformed::yes))
+    })?;
+    Ok(task.data)
+}
+
+/// Prepares a task for execution on this node: checks the allowlist, restores what serialization
+/// drops (cancellation checks, run aggregates) and applies the batch size limits.
+pub(crate) fn prepare(
+    task: Arc<dyn ExecutionPlan>,
+    query_ctx: &QueryContext,
+    pool: &Arc<dyn MemoryPool>,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    allowlist::ensure_allowed(&task)?;
+    let task = with_cancellable_join_filters(task, &query_ctx.cancellation)?;
+    let task = if query_ctx.optimizations == Optimizations::On {
+        with_run_aggregates(task)?
+    } else {
+        task
+    };
+    batch_limits::apply_batch_limits(task, query_ctx.batch_rows, pool)
+        .map_err(|e| query_ctx.wrap_error(e.into()))
+}
+
+/// Returns the number of input partitions of the task's root operator.
+pub(crate) fn input_partition_count(task: &Arc<dyn ExecutionPlan>) -> usize {
+    task.children()
+        .into_iter()
+        .map(|input| input.output_partitioning().partition_count())
+        .sum()
+}
+
+/// Returns the configuration of every scan in a task.
+pub(crate) fn scan_configs(task: &Arc<dyn ExecutionPlan>) -> Vec<ScanConfig> {
+    let mut scans = Vec::new();
+    let result = task.apply(|operator| {
+        scans.extend(
+            operator
+                .downcast_ref::<ShardScanExec>()
+                .map(|scan| scan.config().clone()),
+        );
+        Ok(TreeNodeRecursion::Continue)
+    });
+    result.expect("the visitor is infallible");
+    scans
+}

@@ -1,0 +1,272 @@
+//! Streams a query's output to the client until the rows end, the deadline passes, the query is
+//! killed or the client disconnects.
+//!
+//! Streaming starts only after more than one batch of rows, or the end, is available, because until
+//! then the query can be retried (see [`super`]).
+
+use std::collections::VecDeque;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::execution::SendableRecordBatchStream;
+use datafusion::physical_plan::ExecutionPlan;
+use datafusion::physical_plan::stream::{EmptyRecordBatchStream, RecordBatchStreamAdapter};
+use futures::{StreamExt, TryStreamExt, stream};
+use model::ErrorKind;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::Result;
+use crate::cancellation::QueryCancellation;
+use crate::context::{BATCH_ROWS, QueryContext};
+use crate::distributed::collect_remote_stats;
+use crate::error::Error;
+use crate::result_stream::{ResultMessage, wait_for_cancellation};
+use crate::runtime::panic_guard::PanicGuard;
+use crate::runtime::registry::QueryPermit;
+
+/// Maximum memory retained by the batches buffered before streaming starts, beyond the first two.
+const MAX_BUFFERED_BYTES: usize = 16 << 20;
+/// A result within these row and byte limits is encoded on the caller's thread, which is faster
+/// than a hand-off.
+const SMALL_RESULT_ROWS: usize = 100;
+const SMALL_RESULT_BYTES: usize = 64 << 10;
+
+/// The channels to the client: one for the result header and one for the rows.
+pub(crate) type ResultSenders = (
+    oneshot::Sender<Result<ResultHeader>>,
+    mpsc::Sender<ResultMessage>,
+);
+
+/// The first message to the client.
+pub(crate) struct ResultHeader {
+    pub schema: SchemaRef,
+    pub query_ctx: Arc<QueryContext>,
+    /// Whether the result is already complete and has only a few rows.
+    pub is_small: bool,
+}
+
+/// Releases a query context's read views when its attempt ends. Finished stages may be cached for a
+/// while and keep the context itself alive.
+pub(crate) struct ContextGuard(pub Arc<QueryContext>);
+
+impl Deref for ContextGuard {
+    type Target = Arc<QueryContext>;
+
+    fn deref(&self) -> &Arc<QueryContext> {
+        &self.0
+    }
+}
+
+impl Drop for ContextGuard {
+    fn drop(&mut self) {
+        self.0.release();
+    }
+}
+
+/// The output of one attempt.
+pub(crate) struct PlanOutput {
+    pub stream: SendableRecordBatchStream,
+    /// The plan, if it is distributed. The remote statistics are collected from it at the end.
+    pub distributed_plan: Option<Arc<dyn ExecutionPlan>>,
+}
+
+impl From<SendableRecordBatchStream> for PlanOutput {
+    fn from(stream: SendableRecordBatchStream) -> PlanOutput {
+        PlanOutput {
+            stream,
+            distributed_plan: None,
+        }
+    }
+}
+
+/// A query whose first rows are available.
+pub(crate) struct StartedQuery {
+    query_ctx: ContextGuard,
+    output: PlanOutput,
+    first: Option<RecordBatch>,
+    /// Whether no batch follows `first`.
+    is_complete: bool,
+}
+
+impl StartedQuery {
+    /// Buffers output until the stream ends, or until at least two batches are buffered and they
+    /// exceed the row or byte limit.
+    ///
+    /// Most results are complete by then, even if each shard returns its few rows as a separate
+    /// batch and an unreadable shard fails after the others.
+    pub(crate) async fn buffer_first_rows(
+        query_ctx: ContextGuard,
+        mut output: PlanOutput,
+    ) -> Result<StartedQuery> {
+        let (mut buffered, mut buffered_rows, mut buffered_bytes) = (VecDeque::new(), 0, 0);
+        let schema = output.stream.schema();
+        while buffered.len() < 2
+            || (buffered_rows <= BATCH_ROWS && buffered_bytes <= MAX_BUFFERED_BYTES)
+        {
+            let Some(batch) = output.stream.try_next().await? else {
+                output.stream = Box::pin(EmptyRecordBatchStream::new(schema.clone()));
+                break;
+            };
+            buffered_rows += batch.num_rows().max(1);
+            buffered_bytes += batch.get_array_memory_size();
+            buffered.push_back(batch);
+        }
+        let (first, is_complete) = (buffered.pop_front(), buffered.is_empty());
+        output.stream = Box::pin(RecordBatchStreamAdapter::new(
+            schema,
+            stream::iter(buffered).map(Ok).chain(output.stream),
+        ));
+        Ok(StartedQuery {
+            query_ctx,
+            output,
+            first,
+            is_complete,
+        })
+    }
+
+    /// Returns whether the result is already complete and has only a few rows.
+    pub(crate) fn is_small(&self) -> bool {
+        self.is_complete
+            && self.first.as_ref().is_none_or(|b| {
+                b.num_rows() <= SMALL_RESULT_ROWS && b.get_array_memory_size() <= SMALL_RESULT_BYTES
+            })
+    }
+
+    /// Sends the result to the client. Does not wait for the client if the result [is
+    /// small](StartedQuery::is_small).
+    pub(crate) async fn send_results(
+        self,
+        mut permit: QueryPermit,
+        (header_sender, sender): ResultSenders,
+        panic_guard: PanicGuard,
+    ) {
+        let is_small = self.is_small();
+        let StartedQuery {
+            query_ctx,
+            mut output,
+            first,
+            ..
+        } = self;
+        let (runner, mut killed) = (
+            CancellableRunner(permit.cancellation.clone()),
+            permit.killed.clone(),
+        );
+        if header_sender
+            .send(Ok(ResultHeader {
+                schema: output.stream.schema(),
+                query_ctx: query_ctx.0.clone(),
+                is_small,
+            }))
+            .is_err()
+        {
+            return;
+        }
+        let stats = permit.stats.clone();
+        let mut next = first;
+        let failure = loop {
+            let Some(batch) = next else {
+                break panic_guard.check().err();
+            };
+            stats
+                .rows_returned
+                .fetch_add(batch.num_rows() as u64, Ordering::Relaxed);
+            match runner
+                .run(&mut permit, sender.send(ResultMessage::Rows(batch)))
+                .await
+            {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return,
+                Err(e) => break Some(e),
+            }
+            match runner.run(&mut permit, output.stream.next()).await {
+                Ok(batch) => match batch.transpose() {
+                    Ok(batch) => next = batch,
+                    Err(e) => break Some(with_affected_shards(&query_ctx, e.into())),
+                },
+                Err(e) => break Some(e),
+            }
+        };
+        drop(output.stream);
+        if let (None, Some(plan)) = (&failure, output.distributed_plan) {
+            collect_remote_stats(plan, &query_ctx).await;
+        }
+        // Release the read views now, so that a slow client pins no files or memtables.
+        query_ctx.release();
+        let last = match failure {
+            None => {
+                permit.finish(Ok(()));
+                ResultMessage::End
+            }
+            Some(e) => {
+                log_failure(&e);
+                permit.finish(Err(&e));
+                ResultMessage::Failed(e)
+            }
+        };
+        // The client may have disconnected or stopped reading. In that case its result stream
+        // reports the error by itself.
+        tokio::select! {
+            biased;
+            _ = sender.send(last) => {}
+            _ = wait_for_cancellation(&runner.0, &mut killed) => {}
+        }
+    }
+}
+
+/// Runs futures until the query is killed or its deadline passes.
+pub(crate) struct CancellableRunner(pub Arc<QueryCancellation>);
+
+impl CancellableRunner {
+    pub(crate) async fn run<T>(
+        &self,
+        permit: &mut QueryPermit,
+        work: impl Future<Output = T>,
+    ) -> Result<T> {
+        tokio::select! {
+            biased;
+            () = permit.wait_killed() => Err(self.0.killed_error()),
+            result = tokio::time::timeout_at(self.0.deadline().into(), work) => result.map_err(|_| self.0.deadline_error()),
+        }
+    }
+}
+
+/// Logs a failed query at the level that matches the error's kind.
+pub(crate) fn log_failure(e: &Error) {
+    match e.kind() {
+        _ if matches!(e, Error::Abandoned) => tracing::debug!("query abandoned"),
+        ErrorKind::InvalidRequest => tracing::debug!(error = %e, "query failed"),
+        ErrorKind::Unavailable => tracing::info!(error = %e, "query failed"),
+        ErrorKind::Internal => tracing::error!(error = %e, "query failed"),
+    }
+}
+
+/// Extends a lost-node error with the shards that the node was to read.
+pub(crate) fn with_affected_shards(query_ctx: &QueryContext, e: Error) -> Error {
+    let Error::NodeLost {
+        node: Some(node),
+        reason,
+    } = e
+    else {
+        return e;
+    };
+    let placement = query_ctx.placement();
+    let shards: Vec<String> = placement
+        .nodes()
+        .iter()
+        .filter(|(_, n)| **n == node)
+        .map(|(shard, _)| shard.to_string())
+        .collect();
+    match shards.is_empty() {
+        true => Error::NodeLost {
+            node: Some(node),
+            reason,
+        },
+        false => Error::NodeLost {
+            node: None,
+            reason: format!("could not read shard {}: {reason}", shards.join(", ")),
+        },
+    }
+}

@@ -1,0 +1,310 @@
+//! Turns SQL text into a physical plan.
+//!
+//! Uncorrelated scalar subqueries are evaluated first and replaced by their values.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use datafusion::catalog::cte_worktable::CteWorkTable;
+use datafusion::common::ScalarValue;
+use datafusion::common::tree_node::TreeNodeRecursion;
+use datafusion::datasource::source_as_provider;
+use datafusion::execution::session_state::SessionState;
+use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
+use datafusion::physical_plan::ExecutionPlan;
+use datafusion::sql::parser::{DFParserBuilder, Statement};
+use datafusion::sql::sqlparser::ast;
+use futures::TryStreamExt;
+use futures::future::try_join_all;
+
+use super::QueryExecution;
+use super::scalar_subqueries::{SubqueryResults, find_scalar_subqueries};
+use crate::context::placement::scanned_shards;
+use crate::context::{OrderingUse, QueryContext};
+use crate::distributed::{ExecutionMode, collect_remote_stats};
+use crate::error::Error;
+use crate::sql::dialect::AlluviumDialect;
+use crate::sql::{parameters, read_only};
+use crate::workarounds::name_resolution::natural::NaturalJoinNames;
+use crate::workarounds::name_resolution::{aliases, named_casts, using, wildcards};
+use crate::workarounds::numeric::floats;
+use crate::workarounds::subquery::{correlated_limit, not_in};
+use crate::workarounds::window::named_windows;
+use crate::workarounds::{unsupported_syntax, varchar_length};
+use crate::{Result, limits};
+
+impl QueryExecution {
+    /// Returns the logical and the physical plan of a statement, and whether subquery results were
+    /// inlined into them.
+    pub(crate) async fn plan(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        sql: &str,
+    ) -> Result<(LogicalPlan, Arc<dyn ExecutionPlan>, bool)> {
+        let plan = self.logical_plan(session, sql).await?;
+        limits::check_plan(&plan)?;
+        read_only::ensure_read_only(&plan)?;
+        // DataFusion treats a CTE as non-recursive if it references itself only in subqueries.
+        ensure_no_stray_work_table(&plan)?;
+        let plan = correlated_limit::rewrite_correlated_limits(plan, session)?;
+        query_ctx
+            .declares_order
+            .store(benefits_from_scan_order(&plan)?, Ordering::Relaxed);
+        *query_ctx.ordering_uses.lock() = ordering_uses(&plan)?;
+        let plan = not_in::rewrite_subquery_predicates(plan)?;
+        let (plan, has_inlined) = self
+            .inline_scalar_subqueries(query_ctx, session, plan)
+            .await?;
+        let physical_plan = session.create_physical_plan(&plan).await?;
+        Ok((plan, physical_plan, has_inlined))
+    }
+
+    /// Returns the unoptimized logical plan of `sql`.
+    async fn logical_plan(&self, session: &SessionState, sql: &str) -> Result<LogicalPlan> {
+        let mut statement = self.parse_and_bind(session, sql)?;
+        let names = sql_statement(&mut statement)
+            .map(|ast| NaturalJoinNames::collect(ast))
+            .unwrap_or_default();
+        let plan = self.plan_statement(session, statement, sql).await?;
+        names.check(&plan)?;
+        Ok(plan)
+    }
+
+    /// Plans `statement`, the parsed form of `sql`. If column names collide, tries again with
+    /// aliased casts.
+    async fn plan_statement(
+        &self,
+        session: &SessionState,
+        statement: Statement,
+        sql: &str,
+    ) -> Result<LogicalPlan> {
+        let error = match session.statement_to_plan(statement).await {
+            Err(e) if named_casts::may_help(&e) => e,
+            result => return Ok(result?),
+        };
+        let mut statement = self.parse_and_bind(session, sql)?;
+        if !sql_statement(&mut statement).is_some_and(named_casts::write_out) {
+            return Err(error.into());
+        }
+        // If that fails too, report the error for the statement as it was written.
+        Ok(session
+            .statement_to_plan(statement)
+            .await
+            .map_err(|_| error)?)
+    }
+
+    /// Parses `sql` and binds its parameters.
+    fn parse_and_bind(&self, session: &SessionState, sql: &str) -> Result<Statement> {
+        let mut statement = parse(session, sql)?;
+        if let Some(ast) =
+            sql_statement(&mut statement).filter(|_| !self.options.parameters.is_empty())
+        {
+            parameters::bind_parameters(
+                ast,
+                &self.options.parameters,
+                self.engine.options.max_sql_bytes,
+            )?;
+            limits::expr_expansion::check(ast)?;
+            limits::name_expansion::check(ast)?;
+        }
+        Ok(statement)
+    }
+
+    /// Evaluates the uncorrelated scalar subqueries, innermost first, and replaces them with their
+    /// values.
+    async fn inline_scalar_subqueries(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        plan: LogicalPlan,
+    ) -> Result<(LogicalPlan, bool)> {
+        let mut results = SubqueryResults::default();
+        for subquery in find_scalar_subqueries(&plan)?.into_iter().rev() {
+            if !results.contains(&subquery) {
+                let subquery_plan = results.inline_into(subquery.subquery.as_ref().clone())?;
+                let value = self
+                    .evaluate_scalar(query_ctx, session, subquery_plan)
+                    .await?;
+                results.insert(subquery, value);
+            }
+        }
+        match results.is_empty() {
+            true => Ok((plan, false)),
+            false => Ok((results.inline_into(plan)?, true)),
+        }
+    }
+
+    /// Executes `plan` and returns its single value.
+    async fn evaluate_scalar(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        plan: LogicalPlan,
+    ) -> Result<ScalarValue> {
+        ensure_no_stray_work_table(&plan)?;
+        // Two rows are enough to detect that there is more than one.
+        let plan = LogicalPlanBuilder::from(plan).limit(0, Some(2))?.build()?;
+        let physical_plan = session.create_physical_plan(&plan).await?;
+        let shards = scanned_shards(&physical_plan);
+        let mode = self.execution_mode(query_ctx, &shards).await?;
+        if mode == ExecutionMode::Distributed {
+            // The subquery's stages end before the main query's stages start, and both must use the
+            // same read views.
+            let placement = query_ctx.placement();
+            let others = placement
+                .nodes_of(&shards)
+                .into_iter()
+                .filter(|node| *node != placement.local_node());
+            try_join_all(others.map(|node| query_ctx.pin_remote(node))).await?;
+        }
+        let mut output = self
+            .run_plan(
+                query_ctx,
+                Some(session.clone()),
+                physical_plan,
+                Some(&plan),
+                &shards,
+                mode,
+            )
+            .await?;
+        let mut value = ScalarValue::try_from(output.stream.schema().field(0).data_type())?;
+        let mut count = 0;
+        while let Some(batch) = output.stream.try_next().await? {
+            count += batch.num_rows();
+            if count > 1 {
+                return Err(Error::sql(
+                    "scalar subquery returned more than one row: select one with LIMIT 1 or an \
+                     aggregate",
+                ));
+            }
+            if batch.num_rows() == 1 {
+                value = ScalarValue::try_from_array(batch.column(0), 0)?;
+            }
+        }
+        drop(output.stream);
+        if let Some(plan) = output.distributed_plan {
+            collect_remote_stats(plan, query_ctx).await;
+        }
+        Ok(value)
+    }
+}
+
+/// Returns whether the plan or one of its subqueries sorts or groups, and none has a window
+/// function.
+fn benefits_from_scan_order(plan: &LogicalPlan) -> Result<bool> {
+    let (mut sorts_or_groups, mut has_windows) = (false, false);
+    plan.apply_with_subqueries(|node| {
+        sorts_or_groups |= matches!(
+            node,
+            LogicalPlan::Sort(_) | LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_)
+        );
+        has_windows |= matches!(node, LogicalPlan::Window(_));
+        Ok(TreeNodeRecursion::Continue)
+    })?;
+    Ok(sorts_or_groups && !has_windows)
+}
+
+/// Returns the leading sort keys and the group keys of the plan and its subqueries, under every
+/// name that they have between the scan and their use.
+fn ordering_uses(plan: &LogicalPlan) -> Result<BTreeMap<String, OrderingUse>> {
+    let column_name = |expr: &Expr| expr.try_as_col().map(|column| column.name.clone());
+    let mut names = BTreeMap::new();
+    // Top-down: a name is used before its alias is defined, and the use closest to the scan wins.
+    plan.apply_with_subqueries(|node| {
+        match node {
+            LogicalPlan::Sort(sort) => names.extend(
+                sort.expr
+                    .first()
+                    .and_then(|key| column_name(&key.expr))
+                    .map(|name| (name, OrderingUse::Sort)),
+            ),
+            LogicalPlan::Aggregate(groups) => names.extend(
+                groups
+                    .group_expr
+                    .iter()
+                    .filter_map(column_name)
+                    .map(|name| (name, OrderingUse::GroupBy)),
+            ),
+            LogicalPlan::Projection(projection) => {
+                for expr in &projection.expr {
+                    if let Expr::Alias(alias) = expr
+                        && let Some(&usage) = names.get(&alias.name)
+                    {
+                        names.extend(column_name(&alias.expr).map(|name| (name, usage)));
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(TreeNodeRecursion::Continue)
+    })?;
+    Ok(names)
+}
+
+/// Rejects a plan that reads the work table of a recursive CTE outside the recursion, where it does
+/// not exist.
+fn ensure_no_stray_work_table(plan: &LogicalPlan) -> Result<()> {
+    let mut found = false;
+    plan.apply_with_subqueries(|node| {
+        if let LogicalPlan::RecursiveQuery(_) = node {
+            return Ok(TreeNodeRecursion::Jump);
+        }
+        found |= matches!(node, LogicalPlan::TableScan(scan) if source_as_provider(&scan.source)
+            .is_ok_and(|provider| (provider.as_ref() as &dyn std::any::Any).is::<CteWorkTable>()));
+        Ok(if found {
+            TreeNodeRecursion::Stop
+        } else {
+            TreeNodeRecursion::Continue
+        })
+    })?;
+    match found {
+        true => Err(Error::sql(
+            "a subquery cannot reference the enclosing WITH RECURSIVE query: use a join instead",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Parses `sql`, which must be exactly one statement, and applies the AST-level limits and
+/// rewrites.
+pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
+    let mut statements = DFParserBuilder::new(sql)
+        .with_dialect(&AlluviumDialect::default())
+        .with_recursion_limit(session.config_options().sql_parser.recursion_limit.get())
+        .build()?
+        .parse_statements()
+        .map_err(|e| Error::from(e).with_eof_position(sql))?;
+    match (statements.pop_front(), statements.is_empty()) {
+        (Some(mut statement), true) => {
+            if let Some(ast) = sql_statement(&mut statement) {
+                limits::check_lists(ast)?;
+                varchar_length::truncate_varchar_casts(ast);
+                floats::widen_float_casts(ast);
+                unsupported_syntax::ensure_supported(ast, session)?;
+                named_windows::inline_named_windows(ast)?;
+                limits::expr_expansion::check(ast)?;
+                limits::name_expansion::check(ast)?;
+                wildcards::write_out(ast);
+                using::resolve_join_columns(ast)?;
+                aliases::resolve_shadowed_names(ast, session);
+            }
+            Ok(statement)
+        }
+        (Some(_), false) => Err(Error::sql(
+            "multiple statements are not supported: send one at a time",
+        )),
+        (None, _) => Err(Error::sql("the SQL text contains no statement")),
+    }
+}
+
+/// Returns the sqlparser statement, looking through `EXPLAIN`, or `None` for one of DataFusion's
+/// extension statements.
+fn sql_statement(statement: &mut Statement) -> Option<&mut ast::Statement> {
+    match statement {
+        Statement::Statement(ast) => Some(ast.as_mut()),
+        Statement::Explain(explain) => sql_statement(&mut explain.statement),
+        _ => None,
+    }
+}

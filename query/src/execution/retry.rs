@@ -1,0 +1,344 @@
+//! Query retry. A query is restarted after a transient failure, provided that the response has not
+//! started.
+//!
+//! It is retried once after a lost node, a few times after shard splits, and for some seconds if
+//! the schema is newer than the plan or a shard has moved or has no leader. Once the response has
+//! started, an error ends it (docs/rules.md#10).
+
+use std::collections::{BTreeSet, HashMap};
+use std::mem::Discriminant;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use model::{NodeId, ShardId};
+
+use super::output::{CancellableRunner, ContextGuard, StartedQuery, with_affected_shards};
+use super::{ExecutionScope, FailedAttempt, QueryExecution};
+use crate::context::placement::choose_stale_replica;
+use crate::context::{self, QueryContext};
+use crate::distributed::Exclusions;
+use crate::engine::{Consistency, PartialResults};
+use crate::error::Error;
+use crate::runtime::registry::QueryPermit;
+use crate::{Result, batch_limits};
+
+/// Total time that a query waits for its shards to elect leaders. It is shorter than the timeout of
+/// most clients.
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Minimum wait for each election, however long the query has already run.
+const MIN_LEADER_WAIT: Duration = Duration::from_secs(3);
+/// Time for which a query is retried while columns keep being added to a table.
+const SCHEMA_RETRY_TIMEOUT: Duration = Duration::from_secs(2);
+/// A query stops waiting this long before its deadline, so that it can report what it was waiting
+/// for.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(200);
+/// Time to wait until the halves of a split shard are readable. A stale read only waits briefly for
+/// its replica.
+const SPLIT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+const STALE_SPLIT_WAIT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Statements longer than this are planned under `block_in_place`, because planning does not yield.
+const LONG_SQL_BYTES: usize = 256;
+/// Initial and maximum interval between leader lookups.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_LEADER_POLL_INTERVAL: Duration = Duration::from_millis(320);
+
+impl QueryExecution {
+    /// Runs attempts until one produces its first rows, or until a failure is not retryable.
+    pub(crate) async fn start_with_retries(
+        &self,
+        mut previous_failure: Option<FailedAttempt>,
+        permit: &mut QueryPermit,
+    ) -> Result<StartedQuery> {
+        let runner = CancellableRunner(permit.cancellation.clone());
+        let mut exclusions = Exclusions::default();
+        let (mut batch_rows, mut batch_reductions) = (context::BATCH_ROWS, 0);
+        let has_side_effects = AtomicBool::new(false);
+        let mut stale_replica = None;
+        // Count each kind of failure separately, so that a moved shard does not use up the retries
+        // for a lost node.
+        let mut failures_by_kind: HashMap<Discriminant<Error>, FailureHistory> = HashMap::new();
+        for attempt in 0.. {
+            let (query_ctx, e) = match previous_failure.take() {
+                Some(failure) => failure,
+                None => {
+                    let query_ctx =
+                        Arc::new(self.new_context(permit, attempt, &exclusions, batch_rows));
+                    let guard = ContextGuard(query_ctx.clone());
+                    let start = async {
+                        let rows = match self.sql.len() > LONG_SQL_BYTES {
+                            true => {
+                                poll_in_place(Box::pin(
+                                    self.start_attempt(&guard, &has_side_effects),
+                                ))
+                                .await?
+                            }
+                            false => self.start_attempt(&guard, &has_side_effects).await?,
+                        };
+                        StartedQuery::buffer_first_rows(guard, rows).await
+                    };
+                    match runner.run(permit, start).await.and_then(|start| start) {
+                        Ok(started_query) => return Ok(started_query),
+                        Err(e) => (query_ctx, e),
+                    }
+                }
+            };
+            if let Error::RowTooWide { row_bytes } = &e
+                && let Some(smaller_batch_rows) =
+                    batch_limits::reduced_batch_rows(*row_bytes, batch_rows)
+            {
+                tracing::debug!(
+                    row_bytes,
+                    batch_rows = smaller_batch_rows,
+                    "retrying query with smaller batches"
+                );
+                (batch_rows, batch_reductions) = (smaller_batch_rows, batch_reductions + 1);
+                continue;
+            }
+            // Each excluded node or shard is progress and earns another attempt.
+            let extra_attempts =
+                (exclusions.nodes.len() + exclusions.shards.len()) as u32 + batch_reductions;
+            let failures = failures_by_kind
+                .entry(std::mem::discriminant(&e))
+                .or_insert_with(|| FailureHistory {
+                    count: 0,
+                    since: Instant::now(),
+                });
+            let is_retryable = failures.allows_retry(&e, extra_attempts)
+                && self.execution_scope == ExecutionScope::Cluster
+                && !has_side_effects.load(Ordering::Relaxed);
+            let should_retry = is_retryable
+                && runner
+                    .run(
+                        permit,
+                        Box::pin(self.prepare_retry(&query_ctx, failures, &e, &mut exclusions)),
+                    )
+                    .await??;
+            failures.count += 1;
+            if let Error::ReplicaTooStale { shard, reason } = &e {
+                stale_replica.get_or_insert((*shard, reason.clone()));
+            }
+            if !should_retry {
+                // A reachable but stale replica is more informative than the other replicas being
+                // unreachable.
+                return Err(stale_replica.map_or_else(
+                    || with_affected_shards(&query_ctx, e),
+                    |(shard, reason)| Error::ReplicaTooStale { shard, reason },
+                ));
+            }
+            tracing::info!(error = %e, "retrying query");
+            self.engine.metrics.retries.inc();
+        }
+        unreachable!("the retry loop only exits by returning")
+    }
+
+    /// Returns whether another attempt may succeed after `e`, given the earlier `failures` of the
+    /// same kind. May wait, for a limited time, until the cause clears.
+    ///
+    /// Returns an error if `e` cannot be trusted because the catalog could not be refreshed.
+    async fn prepare_retry(
+        &self,
+        query_ctx: &QueryContext,
+        failures: &FailureHistory,
+        e: &Error,
+        exclusions: &mut Exclusions,
+    ) -> Result<bool> {
+        let cluster = &self.engine.cluster;
+        Ok(match e {
+            Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => {
+                cluster.refresh().await.is_ok()
+            }
+            // The shard was split. A follower applies the split slightly after the shard map shows
+            // it.
+            Error::Cluster(cluster::Error::RangeChanged { shard }) => {
+                let ranges: Vec<_> = query_ctx
+                    .shard_map
+                    .range_of_shard(*shard)
+                    .cloned()
+                    .into_iter()
+                    .collect();
+                let timeout = if self.options.consistency == Consistency::Stale {
+                    STALE_SPLIT_WAIT_TIMEOUT
+                } else {
+                    SPLIT_WAIT_TIMEOUT
+                };
+                cluster.wait_for_range_change(&ranges, timeout).await
+                    || self.options.consistency == Consistency::Stale
+            }
+            // Another node may just have committed the missing name.
+            Error::Sql { .. } | Error::DatabaseNotFound { .. } if cluster.peers().is_some() => {
+                match cluster.refresh().await {
+                    Ok(()) => cluster.catalog().version > query_ctx.catalog.version,
+                    // Writes may already have been acknowledged under that name.
+                    Err(reason)
+                        if e.is_not_found() && self.options.consistency != Consistency::Stale =>
+                    {
+                        return Err(Error::Unavailable {
+                            reason: format!(
+                                "{reason}; according to this node's possibly stale catalog: {e}"
+                            ),
+                        });
+                    }
+                    Err(_) => false,
+                }
+            }
+            Error::ShardMoved { shard, .. }
+            | Error::Cluster(
+                cluster::Error::NotLeader { shard, .. } | cluster::Error::NoLeader { shard },
+            ) => {
+                match self.options.partial {
+                    // The shard may just have moved. If not, its leader has lost its quorum.
+                    PartialResults::Allow => {
+                        cluster.set_cached_leader(*shard, None);
+                        failures.count == 0 || exclusions.shards.insert(*shard)
+                    }
+                    PartialResults::Reject => {
+                        if failures.count > 0 {
+                            tokio::time::sleep(
+                                (LEADER_POLL_INTERVAL * (1 << (failures.count - 1).min(8)))
+                                    .min(MAX_LEADER_POLL_INTERVAL),
+                            )
+                            .await;
+                        }
+                        self.wait_for_leaders(
+                            &[*shard].into(),
+                            None,
+                            failures.leader_wait_deadline(query_ctx),
+                        )
+                        .await
+                    }
+                }
+            }
+            // Exclude the entire shard, so that all scans of the query agree.
+            Error::Corruption { shard, .. } => {
+                self.options.partial == PartialResults::Allow && exclusions.shards.insert(*shard)
+            }
+            // Another replica may be fresher.
+            Error::ReplicaTooStale { shard, .. } => match query_ctx.placement().node_of(*shard) {
+                Some(node) => {
+                    exclusions.nodes.insert(node);
+                    choose_stale_replica(cluster, *shard, query_ctx.max_lag, &exclusions.nodes)
+                        .is_some()
+                }
+                None => false,
+            },
+            Error::NodeLost {
+                node: Some(node), ..
+            } => {
+                let shards: BTreeSet<ShardId> = query_ctx
+                    .placement()
+                    .nodes()
+                    .iter()
+                    .filter(|(_, n)| *n == node)
+                    .map(|(shard, _)| *shard)
+                    .collect();
+                // Any other replica is acceptable, or skipping the shard.
+                if self.options.consistency == Consistency::Stale
+                    || self.options.partial == PartialResults::Allow
+                {
+                    // Invalidate the cached leaders. Nothing else would refresh them on this node.
+                    shards
+                        .iter()
+                        .for_each(|shard| cluster.set_cached_leader(*shard, None));
+                    return Ok(exclusions.nodes.insert(*node));
+                }
+                self.wait_for_leaders(
+                    &shards,
+                    Some(*node),
+                    failures.leader_wait_deadline(query_ctx),
+                )
+                .await
+            }
+            Error::NodeLost { node: None, .. } => true,
+            _ => false,
+        })
+    }
+
+    /// Waits until each of `shards` has a leader other than `lost_node`, or that node responds
+    /// again. Returns `false` if `deadline` passes first.
+    async fn wait_for_leaders(
+        &self,
+        shards: &BTreeSet<ShardId>,
+        lost_node: Option<NodeId>,
+        deadline: Instant,
+    ) -> bool {
+        let cluster = &self.engine.cluster;
+        let all_have_leaders = async {
+            for &shard in shards {
+                loop {
+                    if cluster
+                        .leader(shard)
+                        .is_none_or(|leader| leader != cluster.node_id())
+                    {
+                        cluster.set_cached_leader(shard, None);
+                    }
+                    match cluster.find_leader(shard).await {
+                        Some(leader)
+                            if Some(leader) != lost_node || cluster.is_alive(leader).await =>
+                        {
+                            break;
+                        }
+                        _ => tokio::time::sleep(LEADER_POLL_INTERVAL).await,
+                    }
+                }
+            }
+        };
+        tokio::time::timeout_at(deadline.into(), all_have_leaders)
+            .await
+            .is_ok()
+    }
+}
+
+/// The failures of one kind that a query has had.
+struct FailureHistory {
+    count: u32,
+    since: Instant,
+}
+
+impl FailureHistory {
+    /// Returns whether the query may be retried after one more such failure. Each unit of progress
+    /// in `extra_attempts` allows another.
+    ///
+    /// Shards that move or split change leaders several times in a row, whereas detecting a lost
+    /// node has already taken time.
+    fn allows_retry(&self, e: &Error, extra_attempts: u32) -> bool {
+        match e {
+            // During a leadership transfer, the old leader names its successor before that is
+            // elected. Until then, each attempt fails quickly.
+            Error::ShardMoved { .. }
+            | Error::Cluster(cluster::Error::NotLeader { .. } | cluster::Error::NoLeader { .. }) => {
+                self.count < 5 + extra_attempts || self.since.elapsed() < LEADER_WAIT_TIMEOUT
+            }
+            // More columns may be added, or a shard may be split again, in the meantime.
+            Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => {
+                self.count < 5 + extra_attempts || self.since.elapsed() < SCHEMA_RETRY_TIMEOUT
+            }
+            Error::Cluster(cluster::Error::RangeChanged { .. }) => self.count < 5 + extra_attempts,
+            _ => self.count < 1 + extra_attempts,
+        }
+    }
+
+    /// Returns the deadline for waiting for a leader. It precedes the query's deadline, so that the
+    /// error names the shard.
+    fn leader_wait_deadline(&self, query_ctx: &QueryContext) -> Instant {
+        let deadline = (self.since + LEADER_WAIT_TIMEOUT).max(Instant::now() + MIN_LEADER_WAIT);
+        deadline.min(
+            query_ctx
+                .cancellation
+                .deadline()
+                .checked_sub(DEADLINE_MARGIN)
+                .unwrap_or(deadline),
+        )
+    }
+}
+
+/// Polls `work` under `block_in_place`, so that a long poll does not stall the other tasks of the
+/// thread.
+async fn poll_in_place<T>(work: impl Future<Output = T>) -> T {
+    let mut work = std::pin::pin!(work);
+    std::future::poll_fn(|context| {
+        tokio::task::block_in_place(|| -> Poll<T> { work.as_mut().poll(context) })
+    })
+    .await
+}

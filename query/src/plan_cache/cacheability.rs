@@ -1,0 +1,207 @@
+//! Checks whether a plan can be cached, and which of its literals can be rebound.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
+use datafusion::common::{Result, ScalarValue};
+use datafusion::datasource::source_as_provider;
+use datafusion::logical_expr::utils::split_conjunction;
+use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator, Volatility};
+use datafusion::physical_expr::expressions::Literal;
+use datafusion::physical_plan::ExecutionPlan;
+use datafusion::physical_plan::aggregates::AggregateExec;
+use datafusion::physical_plan::sorts::sort::SortExec;
+use model::schema::TIME_COLUMN;
+
+use super::{LiteralValue, LiteralValues};
+use crate::context::placement::scanned_shards;
+use crate::scan::exec::{ShardScanExec, is_dynamic_filter};
+use crate::scan::table_provider::ShardedTable;
+
+/// Maximum total size in bytes of the constants in a cached plan. A short statement can contain
+/// `repeat('x', 100000)` many times.
+const MAX_CONSTANTS_BYTES: usize = 16 << 10;
+/// Operators that have no state across executions, or that clear it when reset.
+const RESETTABLE_OPERATORS: [&str; 11] = [
+    "ShardScanExec",
+    "FilterExec",
+    "ProjectionExec",
+    "RepartitionExec",
+    "CoalesceBatchesExec",
+    "CoalescePartitionsExec",
+    "CooperativeExec",
+    "GlobalLimitExec",
+    "LocalLimitExec",
+    "SortPreservingMergeExec",
+    "EmptyExec",
+];
+
+/// Returns whether the plan reads only user tables and calls only immutable functions, apart from
+/// the `now()` calls that `values` account for.
+pub(super) fn is_deterministic(plan: &LogicalPlan, values: &LiteralValues) -> bool {
+    let (mut deterministic, mut now_calls) = (true, 0);
+    let result = plan.apply_with_subqueries(|node| {
+        deterministic &= match node {
+            LogicalPlan::TableScan(scan) => source_as_provider(&scan.source)
+                .is_ok_and(|p| (p.as_ref() as &dyn std::any::Any).is::<ShardedTable>()),
+            LogicalPlan::Explain(_) | LogicalPlan::Analyze(_) | LogicalPlan::DescribeTable(_) => {
+                false
+            }
+            _ => true,
+        };
+        node.apply_expressions(|expr| {
+            expr.apply(|subexpr| {
+                if let Expr::ScalarFunction(f) = subexpr
+                    && f.func.signature().volatility != Volatility::Immutable
+                {
+                    deterministic &= f.name() == "now";
+                    now_calls += 1;
+                }
+                Ok(TreeNodeRecursion::Continue)
+            })
+        })?;
+        Ok(if deterministic {
+            TreeNodeRecursion::Continue
+        } else {
+            TreeNodeRecursion::Stop
+        })
+    });
+    deterministic
+        && result.is_ok()
+        && now_calls
+            == values
+                .iter()
+                .filter(|value| matches!(value, LiteralValue::Time { from_now: true, .. }))
+                .count()
+}
+
+/// Returns whether planning cannot depend on any of `values`.
+///
+/// Each must be compared with one tag or with the time, in the only filter directly above the only
+/// scan. That tag may not occur in any other expression, and the time may not occur elsewhere in
+/// the filter. Plain column references in projections and sorts do not count, nor do expressions
+/// over the time above the filter.
+pub(super) fn are_compared_once(plan: &LogicalPlan, values: &[&LiteralValue]) -> bool {
+    let (mut filters, mut scans) = (0, 0);
+    let mut compared = Vec::new();
+    let mut usage_counts: HashMap<String, usize> = HashMap::new();
+    let result = plan.apply_with_subqueries(|node| {
+        match node {
+            LogicalPlan::TableScan(_) => scans += 1,
+            LogicalPlan::Filter(filter) => {
+                // Below a projection, the column may have a different name.
+                filters += if is_scan(&filter.input) { 1 } else { 2 };
+                compared.extend(
+                    split_conjunction(&filter.predicate)
+                        .into_iter()
+                        .filter_map(|subexpr| compared_column(subexpr, values)),
+                );
+            }
+            _ => {}
+        }
+        let is_filter = matches!(node, LogicalPlan::Filter(_));
+        node.apply_expressions(|expr| {
+            let expr = expr.clone().unalias_nested().data;
+            if !matches!(expr, Expr::Column(_)) {
+                expr.apply(|subexpr| {
+                    if let Expr::Column(column) = subexpr
+                        && (is_filter || column.name != TIME_COLUMN)
+                    {
+                        *usage_counts.entry(column.name.clone()).or_default() += 1;
+                    }
+                    Ok(TreeNodeRecursion::Continue)
+                })?;
+            }
+            Ok(TreeNodeRecursion::Continue)
+        })
+    });
+    let times = values.iter().filter(|value| value.is_time()).count();
+    let is_only_use =
+        |column: &String| usage_counts[column] == if column == TIME_COLUMN { times } else { 1 };
+    result.is_ok()
+        && filters == 1
+        && scans == 1
+        && compared.len() == values.len()
+        && compared.iter().all(is_only_use)
+}
+
+fn is_scan(plan: &LogicalPlan) -> bool {
+    match plan {
+        LogicalPlan::TableScan(_) => true,
+        LogicalPlan::SubqueryAlias(alias) => is_scan(&alias.input),
+        _ => false,
+    }
+}
+
+/// Returns the column that `expr` compares with one of `values`: `tag = 'value'`, `time >= 'value'`
+/// or `time >= now() - value`.
+fn compared_column(expr: &Expr, values: &[&LiteralValue]) -> Option<String> {
+    let Expr::BinaryExpr(BinaryExpr { left, op, right }) = expr else {
+        return None;
+    };
+    let Expr::Column(column) = left.as_ref() else {
+        return None;
+    };
+    let literal_text = right
+        .as_literal()
+        .and_then(|literal| literal.try_as_str().flatten());
+    let is_relative = matches!(right.as_ref(), Expr::BinaryExpr(BinaryExpr { op: Operator::Minus, right, .. }) if right.as_literal().is_some());
+    let is_compared = |value: &&LiteralValue| match (value, op) {
+        (LiteralValue::Tag(text), Operator::Eq) => literal_text == Some(text.as_str()),
+        (
+            LiteralValue::Time { text, from_now, .. },
+            Operator::Gt | Operator::GtEq | Operator::Lt | Operator::LtEq,
+        ) => {
+            column.name == TIME_COLUMN
+                && if *from_now {
+                    is_relative
+                } else {
+                    literal_text == Some(text.as_str())
+                }
+        }
+        _ => false,
+    };
+    values.iter().any(is_compared).then(|| column.name.clone())
+}
+
+/// Returns whether all operators of the plan can be reset for another execution.
+///
+/// A plan that sorts or aggregates must read at most one shard, because distributing it may require
+/// planning the statement again.
+pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
+    let is_single_shard = scanned_shards(plan).len() < 2;
+    let can_reset = |operator: &Arc<dyn ExecutionPlan>| -> Result<bool> {
+        let is_sort = operator.is::<SortExec>();
+        // Any other operator with a dynamic filter keeps the filter's last value.
+        let mut has_dynamic_filter = false;
+        if !is_sort && !operator.is::<ShardScanExec>() {
+            operator.apply_expressions(&mut |expression| {
+                has_dynamic_filter |= is_dynamic_filter(expression);
+                Ok(TreeNodeRecursion::Continue)
+            })?;
+        }
+        Ok(!has_dynamic_filter
+            && (RESETTABLE_OPERATORS.contains(&operator.name())
+                || (is_single_shard && (is_sort || operator.is::<AggregateExec>()))))
+    };
+    plan.exists(|operator| Ok(!can_reset(operator)?))
+        .is_ok_and(|has_stateful| !has_stateful)
+}
+
+/// Returns whether the plan's constants are small enough to cache. Their fixed overhead is not
+/// counted, because the statement length limits their number.
+pub(super) fn has_small_constants(plan: &Arc<dyn ExecutionPlan>) -> bool {
+    let mut bytes = 0;
+    let result = plan.apply(|operator| {
+        operator.apply_expressions(&mut |expression| {
+            expression.apply(|subexpr| {
+                if let Some(constant) = subexpr.downcast_ref::<Literal>() {
+                    bytes += constant.value().size() - size_of::<ScalarValue>();
+                }
+                Ok(TreeNodeRecursion::Continue)
+            })
+        })
+    });
+    result.is_ok() && bytes <= MAX_CONSTANTS_BYTES
+}

@@ -1,0 +1,11 @@
+//! Memory management for queries.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `pool` | divides `query_memory_bytes` among the operators that reserve memory |
+//! | `spill` | disk space for data that does not fit into memory |
+//! | `accounting` | actual usage, as counted by the allocator |
+
+pub mod accounting;
+pub(crate) mod pool;
+pub(crate) mod spill;

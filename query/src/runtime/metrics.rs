@@ -1,0 +1,107 @@
+//! Prometheus metrics for queries. The server owns the registry and `/metrics`.
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::Registry;
+
+/// Metrics over all queries of this node.
+#[derive(Clone, Debug)]
+pub struct Metrics {
+    /// Time from admission to the last row.
+    pub(crate) duration: Histogram,
+    /// Number of running queries.
+    pub(crate) running: Gauge,
+    /// Queries that ended with an error.
+    pub(crate) failed: Counter,
+    /// Queries rejected before execution: too many, too large or not allowed.
+    pub(crate) rejected: Counter,
+    /// Rows read from shards.
+    pub(crate) rows_scanned: Counter,
+    /// Rows returned to clients.
+    pub(crate) rows_returned: Counter,
+    /// Query retries after a lost node, a moved shard or a schema change.
+    pub(crate) retries: Counter,
+    /// Plan cache hits.
+    pub(crate) plan_cache_hits: Counter,
+}
+
+impl Default for Metrics {
+    fn default() -> Metrics {
+        Metrics {
+            duration: Histogram::new(exponential_buckets(0.000_25, 2.0, 20)),
+            running: Gauge::default(),
+            failed: Counter::default(),
+            rejected: Counter::default(),
+            rows_scanned: Counter::default(),
+            rows_returned: Counter::default(),
+            retries: Counter::default(),
+            plan_cache_hits: Counter::default(),
+        }
+    }
+}
+
+impl Metrics {
+    /// Registers the metrics in `registry`.
+    pub fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "alluvium_query_duration_seconds",
+            "Time from admission to the last row",
+            self.duration.clone(),
+        );
+        registry.register(
+            "alluvium_queries_running",
+            "Queries currently running",
+            self.running.clone(),
+        );
+        registry.register(
+            "alluvium_queries_failed",
+            "Queries that ended with an error",
+            self.failed.clone(),
+        );
+        registry.register(
+            "alluvium_queries_refused",
+            "Queries rejected before execution",
+            self.rejected.clone(),
+        );
+        registry.register(
+            "alluvium_query_rows_scanned",
+            "Rows that queries read from shards",
+            self.rows_scanned.clone(),
+        );
+        registry.register(
+            "alluvium_query_rows_answered",
+            "Rows that queries returned",
+            self.rows_returned.clone(),
+        );
+        registry.register(
+            "alluvium_queries_begun_anew",
+            "Query retries after a lost node, a moved shard or a schema change",
+            self.retries.clone(),
+        );
+        registry.register(
+            "alluvium_query_plans_reused",
+            "Queries served from the plan cache",
+            self.plan_cache_hits.clone(),
+        );
+        registry.register_collector(Box::new(MemoryUsageCollector));
+    }
+}
+
+/// Computes the query memory gauge at scrape time.
+#[derive(Debug)]
+struct MemoryUsageCollector;
+
+impl Collector for MemoryUsageCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
+        let gauge = ConstGauge::new(crate::runtime::memory::accounting::total_used_bytes() as i64);
+        gauge.encode(encoder.encode_descriptor(
+            "alluvium_query_held_bytes",
+            "Memory in use by running queries",
+            None,
+            gauge.metric_type(),
+        )?)
+    }
+}

@@ -1,0 +1,324 @@
+//! Registry of running and recently finished queries. It implements the concurrency limits,
+//! `KILL QUERY` and `system.queries`.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use cluster::Access;
+use model::Timestamp;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::Result;
+use crate::cancellation::QueryCancellation;
+use crate::context::QueryStats;
+use crate::error::Error;
+use crate::runtime::metrics::Metrics;
+
+/// Number of finished queries that are retained.
+const HISTORY_LEN: usize = 100;
+/// Extra slots for `SHOW QUERIES` and `KILL QUERY`, so that they work when the limit is reached.
+const RESERVED_SLOTS: usize = 8;
+/// Maximum number of bytes retained of a query's text and of its error.
+const MAX_RETAINED_TEXT_BYTES: usize = 4_096;
+
+/// The running and recently finished queries of this node.
+pub(crate) struct QueryRegistry {
+    limit: usize,
+    limit_per_token: usize,
+    metrics: Metrics,
+    state: Mutex<RegistryState>,
+}
+
+#[derive(Default)]
+struct RegistryState {
+    last_id: u64,
+    running: BTreeMap<u64, RunningQuery>,
+    finished: VecDeque<QueryInfo>,
+}
+
+/// A query that requests admission.
+pub(crate) struct AdmissionRequest<'a> {
+    pub database: &'a str,
+    pub sql: &'a str,
+    /// The client's token.
+    pub access: &'a Access,
+    pub started: Timestamp,
+    pub timeout: Duration,
+    /// Whether the statement may use the [`RESERVED_SLOTS`].
+    pub is_query_management: bool,
+}
+
+struct RunningQuery {
+    access: Access,
+    database: String,
+    sql: String,
+    started: Timestamp,
+    admitted_at: Instant,
+    stats: Arc<QueryStats>,
+    cancellation: Arc<QueryCancellation>,
+    kill: watch::Sender<bool>,
+}
+
+/// One row of `system.queries`.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct QueryInfo {
+    pub id: u64,
+    pub database: String,
+    pub sql: String,
+    pub state: Cow<'static, str>,
+    pub started: Timestamp,
+    pub elapsed: Duration,
+    pub rows: u64,
+    pub rows_scanned: u64,
+    pub shards: u64,
+    pub error: Option<String>,
+    /// Name of the client's token. Not sent by older versions.
+    #[serde(default)]
+    pub token: Option<String>,
+    /// Creation time of that token. Not sent by older versions.
+    #[serde(default)]
+    pub token_created: Option<Timestamp>,
+}
+
+impl RunningQuery {
+    fn to_info(&self, id: u64, state: &'static str, error: Option<String>) -> QueryInfo {
+        QueryInfo {
+            id,
+            database: self.database.clone(),
+            sql: self.sql.clone(),
+            state: state.into(),
+            started: self.started,
+            elapsed: self.admitted_at.elapsed(),
+            rows: self.stats.rows_returned.load(Ordering::Relaxed),
+            rows_scanned: self.stats.rows_scanned.load(Ordering::Relaxed),
+            shards: self.stats.shards.load(Ordering::Relaxed),
+            error,
+            token: Some(self.access.name().to_owned()),
+            token_created: self.access.created(),
+        }
+    }
+}
+
+impl QueryInfo {
+    /// Returns whether the query was issued with this token, and not with an earlier token of the
+    /// same name.
+    pub(crate) fn was_issued_by(&self, access: &Access) -> bool {
+        self.token.as_deref() == Some(access.name()) && self.token_created == access.created()
+    }
+
+    /// Removes the SQL text and the error, which may name objects that another token is not allowed
+    /// to see.
+    pub(crate) fn redacted(self) -> QueryInfo {
+        QueryInfo {
+            sql: String::new(),
+            error: None,
+            ..self
+        }
+    }
+}
+
+impl QueryRegistry {
+    pub(crate) fn new(
+        last_id: u64,
+        limit: usize,
+        limit_per_token: usize,
+        metrics: Metrics,
+    ) -> Arc<QueryRegistry> {
+        let state = RegistryState {
+            last_id: last_id,
+            ..RegistryState::default()
+        };
+        Arc::new(QueryRegistry {
+            limit,
+            limit_per_token,
+            metrics,
+            state: Mutex::new(state),
+        })
+    }
+
+    /// Admits a query, or fails if a concurrency limit is reached. Queries without a token are only
+    /// subject to the global limit.
+    pub(crate) fn admit(
+        self: &Arc<QueryRegistry>,
+        request: AdmissionRequest<'_>,
+    ) -> Result<QueryPermit> {
+        let token = request.access.name();
+        let extra_slots = if request.is_query_management {
+            RESERVED_SLOTS
+        } else {
+            0
+        };
+        let mut state = self.state.lock();
+        if state.running.len() >= self.limit.saturating_add(extra_slots) {
+            return Err(Error::TooManyQueries { limit: self.limit });
+        }
+        let token_query_count = || {
+            state
+                .running
+                .values()
+                .filter(|entry| entry.access.name() == token)
+                .count()
+        };
+        if !token.is_empty()
+            && token_query_count() >= self.limit_per_token.saturating_add(extra_slots)
+        {
+            return Err(Error::TooManyQueriesForToken {
+                token: token.to_owned(),
+                limit: self.limit_per_token,
+            });
+        }
+        state.last_id += 1;
+        let id = state.last_id;
+        let stats = Arc::new(QueryStats::default());
+        let (kill, killed) = watch::channel(false);
+        let cancellation = QueryCancellation::timeout(id, request.timeout);
+        let entry = RunningQuery {
+            access: request.access.clone(),
+            database: request.database.to_owned(),
+            sql: truncate(request.sql),
+            started: request.started,
+            admitted_at: Instant::now(),
+            stats: stats.clone(),
+            cancellation: cancellation.clone(),
+            kill,
+        };
+        state.running.insert(id, entry);
+        self.metrics.running.inc();
+        Ok(QueryPermit {
+            id,
+            stats,
+            cancellation,
+            killed,
+            registry: self.clone(),
+            outcome: None,
+        })
+    }
+
+    /// Signals a running query to stop.
+    pub(crate) fn kill(&self, id: u64) -> Result<()> {
+        match self.state.lock().running.get(&id) {
+            Some(entry) => {
+                entry.cancellation.kill();
+                entry.kill.send_replace(true);
+                Ok(())
+            }
+            None => Err(Error::QueryNotFound { id }),
+        }
+    }
+
+    /// Lists the recently finished queries, followed by the running ones.
+    pub(crate) fn list(&self) -> Vec<QueryInfo> {
+        let state = self.state.lock();
+        let running = state
+            .running
+            .iter()
+            .map(|(id, entry)| entry.to_info(*id, "running", None));
+        state.finished.iter().cloned().chain(running).collect()
+    }
+}
+
+fn truncate(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_RETAINED_TEXT_BYTES)].to_owned()
+}
+
+/// A query's slot in the registry, released on drop.
+pub(crate) struct QueryPermit {
+    pub id: u64,
+    pub stats: Arc<QueryStats>,
+    pub cancellation: Arc<QueryCancellation>,
+    pub killed: watch::Receiver<bool>,
+    registry: Arc<QueryRegistry>,
+    /// The query's final state and error.
+    outcome: Option<(&'static str, Option<String>)>,
+}
+
+impl QueryPermit {
+    /// Records the query's outcome. A permit that is dropped without one counts as abandoned by its
+    /// client.
+    pub(crate) fn finish(mut self, outcome: Result<(), &Error>) {
+        self.outcome = Some(match outcome {
+            Ok(()) => ("done", None),
+            Err(Error::Abandoned) => return,
+            Err(e) => (
+                if matches!(e, Error::Killed { .. }) {
+                    "killed"
+                } else {
+                    "failed"
+                },
+                Some(truncate(&e.to_string())),
+            ),
+        });
+    }
+
+    /// Waits until the query is killed.
+    pub(crate) async fn wait_killed(&mut self) {
+        if self.killed.wait_for(|killed| *killed).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+impl Drop for QueryPermit {
+    fn drop(&mut self) {
+        let mut state = self.registry.state.lock();
+        let Some(entry) = state.running.remove(&self.id) else {
+            return;
+        };
+        entry.cancellation.abandon();
+        let was_killed = *entry.kill.borrow();
+        let (final_state, error) = match self.outcome.take() {
+            Some(outcome) => outcome,
+            // The client was notified of the kill before the query itself ended.
+            None if was_killed => (
+                "killed",
+                Some(entry.cancellation.killed_error().to_string()),
+            ),
+            None => ("abandoned", None),
+        };
+        let info = entry.to_info(self.id, final_state, error);
+        let metrics = &self.registry.metrics;
+        metrics.running.dec();
+        metrics.duration.observe(info.elapsed.as_secs_f64());
+        metrics.rows_scanned.inc_by(info.rows_scanned);
+        metrics.rows_returned.inc_by(info.rows);
+        if info.error.is_some() {
+            metrics.failed.inc();
+        }
+        if state.finished.len() == HISTORY_LEN {
+            state.finished.pop_front();
+        }
+        state.finished.push_back(info);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_disconnect_counts_as_abandoned_not_failed() {
+        let registry = QueryRegistry::new(0, 1, 1, Metrics::default());
+        let request = AdmissionRequest {
+            database: "d",
+            sql: "SELECT 1",
+            access: &Access::Everything,
+            started: Timestamp(0),
+            timeout: Duration::from_secs(3_600),
+            is_query_management: false,
+        };
+        let permit = registry.admit(request).unwrap();
+        permit.cancellation.abandon();
+        let error = Error::from(permit.cancellation.check().unwrap_err().into_datafusion());
+        permit.finish(Err(&error));
+        let info = registry.list().remove(0);
+        assert_eq!(
+            (&*info.state, info.error, registry.metrics.failed.get()),
+            ("abandoned", None, 0)
+        );
+    }
+}

@@ -1,0 +1,336 @@
+//! Serialization of shard scans for execution on another node.
+//!
+//! The table and its columns are sent by id, together with the schema version that the query was
+//! planned with. The receiving node resolves them in its own catalog. If it knows tags that the
+//! planner did not, the row order would differ, so it fails the scan and the query is planned
+//! again. Dynamic filters stay linked to the operator that updates them, provided that it runs on
+//! the same node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use datafusion::arrow::datatypes::Schema;
+use datafusion::common::{DataFusionError, Result};
+use datafusion::execution::TaskContext;
+use datafusion::physical_plan::ExecutionPlan;
+use datafusion_proto::bytes::{
+    physical_plan_from_bytes_with_proto_converter, physical_plan_to_bytes_with_proto_converter,
+};
+use datafusion_proto::physical_plan::{
+    DeduplicatingProtoConverter, PhysicalExtensionCodec, PhysicalPlanDecodeContext,
+    PhysicalProtoConverterExtension,
+};
+use datafusion_proto::protobuf::PhysicalExprNode;
+use model::{ColumnId, ColumnKind, Epoch, NodeId, ShardId, TableId};
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use storage::scan::ScanDirection;
+use storage::{ScanColumn, ScanRequest, TagFilter};
+
+use crate::context::QueryContext;
+use crate::error::Error;
+use crate::optimizer::time_ordered_limit::DynamicTimeFilter;
+use crate::scan::exec::{ScanConfig, ShardScanExec};
+use crate::scan::table_provider::{ScanKind, projected_schema};
+use crate::workarounds::reset_properties::ResetPropertiesExec;
+
+/// Wire format of a scan, without its dynamic filters.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ScanSpec {
+    name: String,
+    table: TableId,
+    /// Schema version that the planner used.
+    schema_version: u32,
+    /// Number of tags in the planner's schema. The tags determine the row order.
+    tag_columns: usize,
+    latest: bool,
+    /// Not sent by older versions. A node that ignores it returns all rows, which is also correct.
+    #[serde(default)]
+    at_least_latest: bool,
+    /// Projected columns; `None` is the time column.
+    columns: Vec<Option<ColumnId>>,
+    times: (i64, i64),
+    tags: Vec<(ColumnId, Vec<Option<String>>)>,
+    batch_rows: usize,
+    shards: Vec<ShardId>,
+    /// Range version of each shard at planning time. Not sent by older versions.
+    #[serde(default)]
+    versions: BTreeMap<ShardId, Epoch>,
+    partitions: usize,
+    nodes: BTreeMap<ShardId, NodeId>,
+    limit: Option<usize>,
+    ordered: bool,
+    newest_first: Option<bool>,
+}
+
+impl ScanSpec {
+    pub(crate) fn from_config(scan_config: &ScanConfig) -> ScanSpec {
+        let request = &scan_config.request;
+        ScanSpec {
+            name: scan_config.name.clone(),
+            table: request.table.id,
+            schema_version: request.table.version,
+            tag_columns: request.table.tags().len(),
+            latest: scan_config.kind == ScanKind::Latest,
+            at_least_latest: scan_config.kind == ScanKind::LatestIfCached,
+            columns: request
+                .projection
+                .iter()
+                .map(|c| {
+                    if let ScanColumn::Column(id) = c {
+                        Some(*id)
+                    } else {
+                        None
+                    }
+                })
+                .collect(),
+            times: (*request.times.start(), *request.times.end()),
+            tags: request
+                .tags
+                .iter()
+                .map(|t| (t.column, t.values.clone()))
+                .collect(),
+            batch_rows: request.batch_rows,
+            shards: scan_config.shards.clone(),
+            versions: scan_config
+                .shards
+                .iter()
+                .filter_map(|shard| Some((*shard, *scan_config.versions.get(shard)?)))
+                .collect(),
+            partitions: scan_config.partitions,
+            nodes: scan_config.nodes.clone(),
+            limit: scan_config.limit,
+            ordered: scan_config.ordered,
+            newest_first: scan_config
+                .time_order
+                .map(|sweep| sweep == ScanDirection::Newest),
+        }
+    }
+
+    /// Returns the scan restricted to one shard, to be sent to `node`, which holds that shard.
+    pub(crate) fn for_shard(scan_config: &ScanConfig, shard: ShardId, node: NodeId) -> ScanSpec {
+        // Dynamic filters are not sent, so a time-ordered scan could not stop early.
+        let versions = scan_config
+            .versions
+            .get(&shard)
+            .map(|version| (shard, *version))
+            .into_iter()
+            .collect();
+        ScanSpec {
+            shards: vec![shard],
+            versions,
+            partitions: 1,
+            nodes: [(shard, node)].into(),
+            newest_first: None,
+            ..ScanSpec::from_config(scan_config)
+        }
+    }
+
+    /// Resolves the scan against the local catalog.
+    pub(crate) fn resolve(
+        self,
+        query_ctx: &QueryContext,
+        time_filter: DynamicTimeFilter,
+    ) -> std::result::Result<ScanConfig, Error> {
+        let catalog = query_ctx.cluster.catalog();
+        let table = catalog.table(self.table).map(|(_, table)| table);
+        let stale_schema = |reason: &str| Error::StaleSchema {
+            message: format!(
+                "table {} was planned with schema version {}, {reason}",
+                self.name, self.schema_version
+            ),
+        };
+        let mut table = table
+            .ok_or_else(|| stale_schema("but the reading node does not know the table"))?
+            .clone();
+        if table.version < self.schema_version {
+            return Err(stale_schema(&format!(
+                "but the reading node only has version {}",
+                table.version
+            )));
+        }
+        if table.tags().len() != self.tag_columns {
+            return Err(stale_schema(&format!(
+                "but the reading node has version {}, with additional tags",
+                table.version
+            )));
+        }
+        // A field that only this node knows is not projected. The shard itself checks that no row
+        // has it.
+        if table.version > self.schema_version {
+            Arc::make_mut(&mut table).version = self.schema_version;
+        }
+        let projection: Vec<ScanColumn> = self
+            .columns
+            .into_iter()
+            .map(|c| c.map_or(ScanColumn::Time, ScanColumn::Column))
+            .collect();
+        let schema = projected_schema(&table, &projection).ok_or_else(|| Error::Internal {
+            message: format!(
+                "invalid scan from peer: unknown column of table {}",
+                self.name
+            ),
+        })?;
+        let is_tag = |id: &ColumnId| {
+            table
+                .column_by_id(*id)
+                .is_some_and(|column| matches!(column.kind, ColumnKind::Tag { .. }))
+        };
+        if !self.tags.iter().all(|(column, _)| is_tag(column)) {
+            return Err(Error::Internal {
+                message: format!("invalid scan from peer: unknown tag of table {}", self.name),
+            });
+        }
+        if self.partitions < self.shards.len() {
+            return Err(Error::Internal {
+                message: "invalid scan from peer: more shards than partitions".to_owned(),
+            });
+        }
+        Ok(ScanConfig {
+            name: self.name,
+            kind: match (self.latest, self.at_least_latest) {
+                (true, _) => ScanKind::Latest,
+                (false, true) => ScanKind::LatestIfCached,
+                (false, false) => ScanKind::All,
+            },
+            request: ScanRequest {
+                table,
+                projection,
+                times: self.times.0..=self.times.1,
+                tags: self
+                    .tags
+                    .into_iter()
+                    .map(|(column, values)| TagFilter { column, values })
+                    .collect(),
+                batch_rows: self.batch_rows,
+                cancelled: Arc::default(),
+            },
+            schema,
+            shards: self.shards,
+            versions: self.versions,
+            partitions: self.partitions,
+            nodes: self.nodes,
+            row_estimates: Vec::new(),
+            limit: self.limit,
+            ordered: self.ordered,
+            time_order: self.newest_first.map(|newest| {
+                if newest {
+                    ScanDirection::Newest
+                } else {
+                    ScanDirection::Oldest
+                }
+            }),
+            time_filter,
+        })
+    }
+}
+
+/// Protobuf form of a scan inside a serialized plan.
+#[derive(Clone, PartialEq, Message)]
+struct ScanProto {
+    #[prost(bytes, tag = "1")]
+    spec: Vec<u8>,
+    #[prost(message, repeated, tag = "2")]
+    dynamic_filters: Vec<PhysicalExprNode>,
+}
+
+/// Extension codec for alluvium's own operators.
+#[derive(Debug)]
+pub(crate) struct PlanCodec {
+    pub(crate) query_ctx: Arc<QueryContext>,
+}
+
+impl PlanCodec {
+    /// Serializes a plan.
+    pub(crate) fn encode(&self, plan: Arc<dyn ExecutionPlan>) -> Result<Bytes> {
+        physical_plan_to_bytes_with_proto_converter(
+            plan,
+            self,
+            &DeduplicatingProtoConverter::default(),
+        )
+    }
+
+    /// Deserializes a plan. `context` provides the functions that it calls.
+    pub(crate) fn decode(
+        &self,
+        bytes: &[u8],
+        context: &TaskContext,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        physical_plan_from_bytes_with_proto_converter(
+            bytes,
+            context,
+            self,
+            &DeduplicatingProtoConverter::default(),
+        )
+    }
+}
+
+impl PhysicalExtensionCodec for PlanCodec {
+    fn try_decode(
+        &self,
+        bytes: &[u8],
+        inputs: &[Arc<dyn ExecutionPlan>],
+        context: &TaskContext,
+        converter: &dyn PhysicalProtoConverterExtension,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        if let [input] = inputs {
+            return Ok(Arc::new(ResetPropertiesExec::new(input.clone())));
+        }
+        let decode_error = |e: &dyn std::fmt::Display| {
+            DataFusionError::Internal(format!("failed to decode a scan in a peer's plan: {e}"))
+        };
+        let proto = ScanProto::decode(bytes).map_err(|e| decode_error(&e))?;
+        let spec: ScanSpec = serde_json::from_slice(&proto.spec).map_err(|e| decode_error(&e))?;
+        let scan_config = spec
+            .resolve(&self.query_ctx, DynamicTimeFilter::default())
+            .map_err(|e| self.query_ctx.wrap_error(e))?;
+        let schema: &Schema = &scan_config.schema;
+        let decode = PhysicalPlanDecodeContext::new(context, self);
+        let dynamic_filters = proto
+            .dynamic_filters
+            .iter()
+            .map(|filter| converter.proto_to_physical_expr(filter, schema, &decode));
+        let time_filter = DynamicTimeFilter::new(dynamic_filters.collect::<Result<Vec<_>>>()?);
+        Ok(Arc::new(ShardScanExec::new(
+            ScanConfig {
+                time_filter,
+                ..scan_config
+            },
+            self.query_ctx.cluster.clone(),
+        )))
+    }
+
+    fn try_encode(
+        &self,
+        operator: Arc<dyn ExecutionPlan>,
+        bytes: &mut Vec<u8>,
+        converter: &dyn PhysicalProtoConverterExtension,
+    ) -> Result<()> {
+        // This operator has no state besides its input.
+        if operator.is::<ResetPropertiesExec>() {
+            return Ok(());
+        }
+        let Some(scan) = operator.downcast_ref::<ShardScanExec>() else {
+            return Err(DataFusionError::NotImplemented(format!(
+                "{} cannot be sent to another node",
+                operator.name()
+            )));
+        };
+        let spec =
+            serde_json::to_vec(&ScanSpec::from_config(scan.config())).expect("writing to memory");
+        let dynamic_filters = scan
+            .config()
+            .time_filter
+            .filters()
+            .iter()
+            .map(|filter| converter.physical_expr_to_proto(filter, self));
+        ScanProto {
+            spec,
+            dynamic_filters: dynamic_filters.collect::<Result<_>>()?,
+        }
+        .encode(bytes)
+        .expect("encoding into a Vec cannot fail");
+        Ok(())
+    }
+}

@@ -1,0 +1,657 @@
+//! The leaf operator of every plan. It reads some columns of one table, with one partition per
+//! shard.
+//!
+//! Local shards are read directly (`scan::local`) and remote shards over RPC (`rpc::client`), so a
+//! plan can run on any node. Rows are ordered by tags and time, and the scan declares that ordering
+//! so that the plan need not sort. If it declares no ordering that requires merging all days, it
+//! reads one day after the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use cluster::Cluster;
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::compute::SortOptions;
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::common::config::ConfigOptions;
+use datafusion::common::stats::Precision;
+use datafusion::common::tree_node::TreeNodeRecursion;
+use datafusion::common::{Result, Statistics};
+use datafusion::execution::memory_pool::MemoryConsumer;
+use datafusion::execution::{SendableRecordBatchStream, TaskContext};
+use datafusion::physical_expr::expressions::{Column, DynamicFilterTracking};
+use datafusion::physical_expr::{
+    EquivalenceProperties, Partitioning, PhysicalExpr, PhysicalSortExpr,
+};
+use datafusion::physical_plan::execution_plan::{Boundedness, EmissionType};
+use datafusion::physical_plan::filter_pushdown::{
+    ChildPushdownResult, FilterPushdownPhase, FilterPushdownPropagation, PushedDown,
+};
+use datafusion::physical_plan::metrics::{
+    BaselineMetrics, Count, ExecutionPlanMetricsSet, MetricBuilder, MetricsSet,
+};
+use datafusion::physical_plan::statistics::StatisticsArgs;
+use datafusion::physical_plan::stream::{EmptyRecordBatchStream, RecordBatchStreamAdapter};
+use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties};
+use futures::StreamExt;
+use futures::stream::{self, BoxStream, TryStreamExt};
+use model::{Epoch, NodeId, ShardId, TableSchema, Timestamp};
+use storage::scan::ScanDirection;
+use storage::{ScanColumn, ScanRequest};
+
+use crate::context::{OrderingUse, QueryContext};
+use crate::engine::{Optimizations, PartialResults};
+use crate::error::Error;
+use crate::optimizer::time_ordered_limit::DynamicTimeFilter;
+use crate::rpc::client;
+use crate::scan::codec::ScanSpec;
+use crate::scan::table_provider::ScanKind;
+
+use super::local::LocalScan;
+
+/// Maximum number of column decoders that a scan opens at once for an ordering that the query does
+/// not use: a few hundred MB.
+const MAX_DECODERS: usize = 1_024;
+/// The limit for an ordering that speeds up an aggregate. Aggregates can spill, but decoders
+/// cannot.
+const MAX_DECODERS_FOR_GROUPS: usize = 4 * MAX_DECODERS;
+/// The limit for an ordering that avoids a full sort.
+const MAX_DECODERS_FOR_SORT: usize = 16 * MAX_DECODERS;
+
+/// Name of the operator metric for rows read.
+pub(crate) const ROWS_SCANNED: &str = "rows_scanned";
+/// Name of the operator metric for the staleness of a stale read.
+pub(crate) const LAG_MS: &str = "lag_ms";
+
+/// The configuration of a [`ShardScanExec`].
+#[derive(Clone)]
+pub(crate) struct ScanConfig {
+    /// Qualified table name, for display.
+    pub name: String,
+    pub kind: ScanKind,
+    pub request: ScanRequest,
+    pub schema: SchemaRef,
+    /// The shards, one per partition. Any further partitions are empty.
+    pub shards: Vec<ShardId>,
+    /// Range version of each shard at planning time.
+    pub versions: BTreeMap<ShardId, Epoch>,
+    pub partitions: usize,
+    /// The node that reads each shard. Shards not listed here follow the query's placement.
+    pub nodes: BTreeMap<ShardId, NodeId>,
+    /// Upper bound on the row count of each shard, if known.
+    pub row_estimates: Vec<Option<u64>>,
+    pub limit: Option<usize>,
+    /// Whether the scan declares its ordering by tags and time. Ignored for a time-ordered scan.
+    pub ordered: bool,
+    /// Direction of a time-ordered scan, or `None` to read in order of tags and time.
+    pub time_order: Option<ScanDirection>,
+    /// Dynamic filters from the operators above. Only a time-ordered scan uses them.
+    pub time_filter: DynamicTimeFilter,
+}
+
+/// Scans one table in a set of shards.
+#[derive(Clone)]
+pub(crate) struct ShardScanExec {
+    config: ScanConfig,
+    /// Used to look up the shards' nodes for `EXPLAIN`.
+    cluster: Arc<Cluster>,
+    properties: Arc<PlanProperties>,
+    metrics: ExecutionPlanMetricsSet,
+}
+
+impl ShardScanExec {
+    /// Creates the scan for a query that is being planned on this node.
+    pub(crate) async fn plan(
+        query_ctx: &QueryContext,
+        name: String,
+        kind: ScanKind,
+        request: ScanRequest,
+        schema: SchemaRef,
+        shards: Vec<ShardId>,
+    ) -> Result<ShardScanExec> {
+        let versions = query_ctx.range_versions(&shards);
+        let (mut row_estimates, mut decoders) = (Vec::with_capacity(shards.len()), 0);
+        for &shard in &shards {
+            let is_local =
+                query_ctx.placement().node_of(shard) == Some(query_ctx.placement().local_node());
+            row_estimates.push(match query_ctx.optimizations {
+                Optimizations::On if is_local => {
+                    let read = query_ctx
+                        .shard_read(shard, versions.get(&shard).copied())
+                        .await
+                        .map_err(Error::into_datafusion)?;
+                    decoders += read
+                        .as_ref()
+                        .map_or(0, |read| read.view.max_decoders(&request));
+                    read.map(|read| read.view.estimate_rows(&request))
+                        .filter(|rows| *rows < u64::MAX)
+                }
+                _ => None,
+            });
+        }
+        let config = ScanConfig {
+            name,
+            kind,
+            request,
+            schema,
+            partitions: shards.len(),
+            shards,
+            versions,
+            nodes: BTreeMap::new(),
+            row_estimates,
+            limit: None,
+            ordered: query_ctx.optimizations == Optimizations::On
+                && kind == ScanKind::All
+                && query_ctx.declares_order.load(Relaxed),
+            time_order: None,
+            time_filter: DynamicTimeFilter::default(),
+        };
+        let scan = ShardScanExec::new(config, query_ctx.cluster.clone());
+        let max_decoders = match scan
+            .config
+            .request
+            .table
+            .tags()
+            .first()
+            .and_then(|tag| query_ctx.ordering_uses.lock().get(&*tag.name).copied())
+        {
+            None => MAX_DECODERS,
+            Some(OrderingUse::GroupBy) => MAX_DECODERS_FOR_GROUPS,
+            Some(OrderingUse::Sort) => MAX_DECODERS_FOR_SORT,
+        };
+        // An ordered scan reads all days at once; an unordered one reads them one at a time.
+        Ok(match decoders > max_decoders && !scan.can_read_by_day() {
+            true => ShardScanExec::new(
+                ScanConfig {
+                    ordered: false,
+                    ..scan.config
+                },
+                scan.cluster,
+            ),
+            false => scan,
+        })
+    }
+
+    /// Creates a scan from its configuration.
+    pub(crate) fn new(config: ScanConfig, cluster: Arc<Cluster>) -> ShardScanExec {
+        assert!(
+            config.shards.len() <= config.partitions,
+            "each shard has a partition"
+        );
+        let equivalence = match config.ordered && config.time_order.is_none() {
+            true => EquivalenceProperties::new_with_orderings(
+                config.schema.clone(),
+                storage_ordering(&config.request, &config.schema),
+            ),
+            false => EquivalenceProperties::new(config.schema.clone()),
+        };
+        let partitioning = Partitioning::UnknownPartitioning(config.partitions);
+        let properties = PlanProperties::new(
+            equivalence,
+            partitioning,
+            EmissionType::Incremental,
+            Boundedness::Bounded,
+        );
+        ShardScanExec {
+            config,
+            cluster,
+            properties: Arc::new(properties),
+            metrics: ExecutionPlanMetricsSet::new(),
+        }
+    }
+
+    pub(crate) fn config(&self) -> &ScanConfig {
+        &self.config
+    }
+
+    /// Returns the shards that the scan reads.
+    pub(crate) fn shards(&self) -> &[ShardId] {
+        &self.config.shards
+    }
+
+    /// Lets the scan stop after `limit` rows per shard.
+    pub(crate) fn with_limit(mut self, limit: Option<usize>) -> ShardScanExec {
+        self.config.limit = limit;
+        self
+    }
+
+    /// Returns a time-ordered version of the scan, if `column` is its time column.
+    ///
+    /// That version reads one time range after the other in `direction` and declares no ordering.
+    /// It only takes effect once a dynamic filter that can end it early is pushed down.
+    pub(crate) fn with_time_order(
+        &self,
+        column: usize,
+        direction: ScanDirection,
+    ) -> Option<ShardScanExec> {
+        if self.config.kind == ScanKind::Latest || self.time_column() != Some(column) {
+            return None;
+        }
+        Some(ShardScanExec::new(
+            ScanConfig {
+                time_order: Some(direction),
+                ..self.config.clone()
+            },
+            self.cluster.clone(),
+        ))
+    }
+
+    /// Returns the scan for a consumer whose result depends only on the latest row of each series.
+    pub(crate) fn with_latest_if_cached(&self) -> ShardScanExec {
+        ShardScanExec::new(
+            ScanConfig {
+                kind: ScanKind::LatestIfCached,
+                ..self.config.clone()
+            },
+            self.cluster.clone(),
+        )
+    }
+
+    /// Returns the direction, the index of the time column and the dynamic filter, if the scan is
+    /// time-ordered.
+    fn time_ordered_params(&self) -> Option<(ScanDirection, usize, DynamicTimeFilter)> {
+        let (direction, time) = (self.config.time_order?, self.time_column()?);
+        self.config
+            .time_filter
+            .references_column(time)
+            .then(|| (direction, time, self.config.time_filter.clone()))
+    }
+
+    /// Returns whether the declared ordering still holds when days are read one after the other.
+    /// That is the case if every tag in it is restricted to one value.
+    fn can_read_by_day(&self) -> bool {
+        let request = &self.config.request;
+        let is_preserved = |key: &PhysicalSortExpr| match key
+            .expr
+            .downcast_ref::<Column>()
+            .map(|column| request.projection[column.index()])
+        {
+            Some(ScanColumn::Column(tag)) => request
+                .tags
+                .iter()
+                .any(|filter| filter.column == tag && filter.values.len() == 1),
+            Some(ScanColumn::Time) => true,
+            None => false,
+        };
+        self.properties
+            .output_ordering()
+            .is_none_or(|order| order.iter().all(is_preserved))
+    }
+
+    /// Describes the location of the shards, for `EXPLAIN`.
+    fn describe_placement(&self) -> String {
+        let shards = self.config.shards.iter();
+        let nodes: BTreeSet<Option<NodeId>> = shards
+            .map(|shard| {
+                self.config
+                    .nodes
+                    .get(shard)
+                    .copied()
+                    .or_else(|| self.cluster.leader(*shard))
+            })
+            .collect();
+        let name = |node: NodeId| {
+            self.cluster
+                .node(node)
+                .map_or_else(|| node.to_string(), |n| n.name)
+        };
+        let mut names: Vec<String> = nodes
+            .into_iter()
+            .map(|node| node.map_or_else(|| "unknown".to_owned(), name))
+            .collect();
+        names.sort();
+        format!(
+            "{} of {} shards, nodes=[{}]",
+            self.config.shards.len(),
+            self.cluster.shards().len(),
+            names.join(", ")
+        )
+    }
+
+    fn time_column(&self) -> Option<usize> {
+        self.config
+            .request
+            .projection
+            .iter()
+            .position(|c| *c == ScanColumn::Time)
+    }
+}
+
+/// Returns whether `filter` contains a dynamic filter.
+pub(crate) fn is_dynamic_filter(filter: &Arc<dyn PhysicalExpr>) -> bool {
+    DynamicFilterTracking::classify(filter).contains_dynamic_filter()
+}
+
+/// Returns the longest prefix of the storage order that the projection contains: the tags in key
+/// order with nulls first, then the time.
+fn storage_ordering(request: &ScanRequest, schema: &SchemaRef) -> Option<Vec<PhysicalSortExpr>> {
+    let key = request
+        .table
+        .tags()
+        .into_iter()
+        .map(|c| ScanColumn::Column(c.id))
+        .chain([ScanColumn::Time]);
+    let options = SortOptions {
+        descending: false,
+        nulls_first: true,
+    };
+    let order: Vec<PhysicalSortExpr> = key
+        .map_while(|column| request.projection.iter().position(|p| *p == column))
+        .map(|i| PhysicalSortExpr {
+            expr: Arc::new(Column::new(schema.field(i).name(), i)),
+            options,
+        })
+        .collect();
+    (!order.is_empty()).then_some(order)
+}
+
+impl ExecutionPlan for ShardScanExec {
+    fn name(&self) -> &str {
+        "ShardScanExec"
+    }
+
+    fn properties(&self) -> &Arc<PlanProperties> {
+        &self.properties
+    }
+
+    fn children(&self) -> Vec<&Arc<dyn ExecutionPlan>> {
+        Vec::new()
+    }
+
+    /// Reports the dynamic filters that the scan uses. Their producers drop filters that have no
+    /// consumer.
+    fn apply_expressions(
+        &self,
+        f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
+    ) -> Result<TreeNodeRecursion> {
+        for filter in self.config.time_filter.filters() {
+            if f(filter)? == TreeNodeRecursion::Stop {
+                return Ok(TreeNodeRecursion::Stop);
+            }
+        }
+        Ok(TreeNodeRecursion::Continue)
+    }
+
+    #[allow(deprecated)] // The trait still requires it; DataFusion calls `replace_children`.
+    fn with_new_children(
+        self: Arc<Self>,
+        _children: Vec<Arc<dyn ExecutionPlan>>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        Ok(self)
+    }
+
+    /// Clears the dynamic filters, which are only valid for one execution.
+    fn reset_state(self: Arc<Self>) -> Result<Arc<dyn ExecutionPlan>> {
+        let mut scan = (*self).clone();
+        scan.config.time_filter = DynamicTimeFilter::default();
+        scan.metrics = ExecutionPlanMetricsSet::new();
+        Ok(Arc::new(scan))
+    }
+
+    fn metrics(&self) -> Option<MetricsSet> {
+        Some(self.metrics.clone_inner())
+    }
+
+    fn statistics_from_inputs(
+        &self,
+        _inputs: &[Arc<Statistics>],
+        args: &StatisticsArgs,
+    ) -> Result<Arc<Statistics>> {
+        let mut statistics = Statistics::new_unknown(&self.schema());
+        let rows: Option<u64> = match args.partition() {
+            Some(i) => self.config.row_estimates.get(i).copied().flatten(),
+            None if self.config.row_estimates.len() == self.config.shards.len() => {
+                self.config.row_estimates.iter().copied().sum()
+            }
+            None => None,
+        };
+        if let Some(rows) = rows {
+            statistics.num_rows = Precision::Inexact(rows as usize);
+        }
+        Ok(Arc::new(statistics))
+    }
+
+    /// A time-ordered scan records the dynamic filters. It uses them only for pruning, so it
+    /// reports them as not pushed down.
+    fn handle_child_pushdown_result(
+        &self,
+        phase: FilterPushdownPhase,
+        filters: ChildPushdownResult,
+        _config: &ConfigOptions,
+    ) -> Result<FilterPushdownPropagation<Arc<dyn ExecutionPlan>>> {
+        let dynamic_filters: Vec<_> = filters
+            .parent_filters
+            .iter()
+            .map(|f| f.filter.clone())
+            .filter(is_dynamic_filter)
+            .collect();
+        let propagation = FilterPushdownPropagation::with_parent_pushdown_result(vec![
+                PushedDown::No;
+                filters
+                    .parent_filters
+                    .len()
+            ]);
+        if phase != FilterPushdownPhase::Post
+            || dynamic_filters.is_empty()
+            || self.config.time_order.is_none()
+        {
+            return Ok(propagation);
+        }
+        let mut linked = self.clone();
+        linked.config.time_filter = DynamicTimeFilter::new(dynamic_filters);
+        Ok(propagation.with_updated_node(Arc::new(linked)))
+    }
+
+    fn supports_limit_pushdown(&self) -> bool {
+        false
+    }
+
+    fn with_fetch(&self, limit: Option<usize>) -> Option<Arc<dyn ExecutionPlan>> {
+        Some(Arc::new(self.clone().with_limit(limit)))
+    }
+
+    fn fetch(&self) -> Option<usize> {
+        self.config.limit
+    }
+
+    fn execute(
+        &self,
+        partition: usize,
+        context: Arc<TaskContext>,
+    ) -> Result<SendableRecordBatchStream> {
+        let query_ctx = QueryContext::from_config(context.session_config())?;
+        let schema = self.schema();
+        let Some(&shard) = self.config.shards.get(partition) else {
+            return Ok(Box::pin(EmptyRecordBatchStream::new(schema)));
+        };
+        let baseline = BaselineMetrics::new(&self.metrics, partition);
+        let scanned = MetricBuilder::new(&self.metrics).counter(ROWS_SCANNED, partition);
+        let limiter = OutputLimiter {
+            query_ctx: query_ctx.clone(),
+            remaining: self.config.limit.unwrap_or(usize::MAX),
+            baseline,
+            scanned,
+        };
+        let node = self
+            .config
+            .nodes
+            .get(&shard)
+            .copied()
+            .or_else(|| query_ctx.placement().node_of(shard));
+        let rows: BoxStream<'static, Result<RecordBatch>> = match node {
+            Some(node) if node == query_ctx.placement().local_node() => {
+                let lag = MetricBuilder::new(&self.metrics).gauge(LAG_MS, partition);
+                let version = self.config.versions.get(&shard).copied();
+                let by_day = query_ctx.optimizations == Optimizations::On && self.can_read_by_day();
+                let read = LocalScan {
+                    query_ctx,
+                    shard,
+                    version,
+                    kind: self.config.kind,
+                    by_day,
+                    request: self.config.request.clone(),
+                    time_order: self.time_ordered_params(),
+                    limiter,
+                    lag,
+                    memory: MemoryConsumer::new(format!("ShardScan[{shard}]"))
+                        .register(context.memory_pool()),
+                    pool: context.memory_pool().clone(),
+                };
+                stream::once(read.start()).try_flatten().boxed()
+            }
+            Some(node) => {
+                let spec = ScanSpec::for_shard(&self.config, shard, node);
+                stream::once(scan_remote(query_ctx, shard, node, spec, limiter))
+                    .try_flatten()
+                    .boxed()
+            }
+            None if query_ctx.partial == PartialResults::Allow => {
+                query_ctx
+                    .skip_shard(shard)
+                    .map_err(|e| query_ctx.wrap_error(e))?;
+                stream::empty().boxed()
+            }
+            None => return Err(query_ctx.wrap_error(cluster::Error::NoLeader { shard }.into())),
+        };
+        Ok(Box::pin(RecordBatchStreamAdapter::new(schema, rows)))
+    }
+}
+
+/// Scans a shard on another node.
+async fn scan_remote(
+    query_ctx: Arc<QueryContext>,
+    shard: ShardId,
+    node: NodeId,
+    spec: ScanSpec,
+    limiter: OutputLimiter,
+) -> Result<BoxStream<'static, Result<RecordBatch>>> {
+    let error_ctx = query_ctx.clone();
+    let rows = client::scan_shard(query_ctx.clone(), node, spec)
+        .await
+        .map_err(|e| error_ctx.wrap_error(e))?;
+    query_ctx.record_shard_read(shard);
+    let rows = rows.map_err(move |e| error_ctx.wrap_error(e));
+    Ok(
+        stream::try_unfold((rows, limiter), |(mut rows, mut limiter)| async move {
+            if limiter.remaining > 0
+                && let Some(batch) = rows.try_next().await?
+            {
+                return Ok(Some((limiter.emit(batch), (rows, limiter))));
+            }
+            limiter.baseline.done();
+            Ok(None)
+        })
+        .boxed(),
+    )
+}
+
+/// Counts the output rows of a scan and enforces its limit.
+pub(super) struct OutputLimiter {
+    query_ctx: Arc<QueryContext>,
+    pub(super) remaining: usize,
+    pub(super) baseline: BaselineMetrics,
+    scanned: Count,
+}
+
+impl OutputLimiter {
+    pub(super) fn emit(&mut self, batch: RecordBatch) -> RecordBatch {
+        self.query_ctx.stats.add_rows_scanned(batch.num_rows());
+        self.scanned.add(batch.num_rows());
+        let batch = match batch.num_rows() > self.remaining {
+            true => batch.slice(0, self.remaining),
+            false => batch,
+        };
+        self.remaining -= batch.num_rows();
+        self.baseline.record_output(batch.num_rows());
+        batch
+    }
+}
+
+impl DisplayAs for ShardScanExec {
+    fn fmt_as(&self, _t: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = match self.config.kind {
+            ScanKind::All => "rows",
+            ScanKind::Latest => "latest row of each series",
+            ScanKind::LatestIfCached => "latest row of each series if cached",
+        };
+        let shards: Vec<String> = self.config.shards.iter().map(ToString::to_string).collect();
+        let names: Vec<String> = self
+            .schema()
+            .fields()
+            .iter()
+            .map(|c| c.name().clone())
+            .collect();
+        write!(
+            f,
+            "ShardScanExec: table={}, {kind}, shards=[{}] ({})",
+            self.config.name,
+            shards.join(", "),
+            self.describe_placement()
+        )?;
+        write!(f, ", columns=[{}]", names.join(", "))?;
+        let (start, last) = (
+            *self.config.request.times.start(),
+            *self.config.request.times.end(),
+        );
+        if (start, last) != (i64::MIN, i64::MAX) {
+            write!(
+                f,
+                ", time={}..={}",
+                format_time_bound(start),
+                format_time_bound(last)
+            )?;
+        }
+        for tag in &self.config.request.tags {
+            write!(
+                f,
+                ", {}",
+                format_tag_filter(&self.config.request.table, tag)
+            )?;
+        }
+        match self.time_ordered_params().map(|(direction, ..)| direction) {
+            Some(ScanDirection::Newest) => write!(f, ", newest first")?,
+            Some(ScanDirection::Oldest) => write!(f, ", oldest first")?,
+            None => {}
+        }
+        match self.config.limit {
+            Some(limit) => write!(f, ", limit={limit}"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl fmt::Debug for ShardScanExec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.fmt_as(DisplayFormatType::Default, f)
+    }
+}
+
+fn format_time_bound(timestamp: i64) -> String {
+    match timestamp {
+        i64::MIN => "beginning".to_owned(),
+        i64::MAX => "end".to_owned(),
+        _ => Timestamp(timestamp).to_rfc3339(),
+    }
+}
+
+/// Formats a tag filter as `device_id in ('a', 'b', … 40 more)`.
+fn format_tag_filter(table: &TableSchema, filter: &storage::TagFilter) -> String {
+    const MAX_DISPLAYED_VALUES: usize = 3;
+    let name = table.column_by_id(filter.column).map_or("?", |c| &c.name);
+    let displayed: Vec<String> = filter
+        .values
+        .iter()
+        .take(MAX_DISPLAYED_VALUES)
+        .map(|v| {
+            v.as_ref()
+                .map_or("null".to_owned(), |v| format!("'{}'", v.escape_default()))
+        })
+        .collect();
+    let more = match filter.values.len().saturating_sub(MAX_DISPLAYED_VALUES) {
+        0 => String::new(),
+        n => format!(", … {n} more"),
+    };
+    format!("{name} in ({}{more})", displayed.join(", "))
+}

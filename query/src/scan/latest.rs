@@ -1,0 +1,207 @@
+//! The `latest(TABLE)` table function, which returns the latest row of each series.
+//!
+//! It is served from the shard's last-value cache where that is known to be correct
+//! (docs/rules.md#11). Otherwise it is computed from a scan, which is ordered by series and time,
+//! by taking the last row of each run. Both paths must return the same rows.
+
+use std::sync::Arc;
+
+use datafusion::arrow::array::{ArrayRef, RecordBatch, UInt32Array};
+use datafusion::arrow::compute::kernels::partition::partition;
+use datafusion::arrow::compute::{concat_batches, take_record_batch};
+use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
+use datafusion::common::{Result, plan_err};
+use datafusion::logical_expr::Expr;
+use storage::scan::BatchIter;
+use storage::{ReadView, ScanColumn, ScanRequest, compact_batch};
+
+use crate::context::QueryContext;
+use crate::engine::Optimizations;
+use crate::error::Error;
+use crate::scan::table_provider::{ScanKind, ShardedTable};
+
+/// The `latest` table function.
+#[derive(Debug)]
+pub(crate) struct LatestFunction;
+
+impl TableFunctionImpl for LatestFunction {
+    fn call_with_args(&self, args: TableFunctionArgs<'_, '_>) -> Result<Arc<dyn TableProvider>> {
+        let [Expr::Column(name)] = args.exprs() else {
+            return plan_err!("latest() expects one table name, as in latest(phone)");
+        };
+        let query_ctx = QueryContext::from_config(args.session().config())?;
+        let database = name
+            .relation
+            .as_ref()
+            .map_or(&*query_ctx.database, |r| r.table());
+        let lookup = query_ctx
+            .catalog
+            .database(database)
+            .and_then(|d| Some((d, d.tables.get(&*name.name)?)));
+        let Some((database, table)) = lookup else {
+            return Err(
+                Error::sql(format!("table '{database}.{}' not found", name.name)).into_datafusion(),
+            );
+        };
+        Ok(Arc::new(ShardedTable::new(
+            database.clone(),
+            table.clone(),
+            ScanKind::Latest,
+        )))
+    }
+}
+
+/// Returns the latest row of each series in one shard.
+pub(crate) fn latest_rows(
+    view: &ReadView,
+    optimizations: Optimizations,
+    request: &ScanRequest,
+) -> storage::Result<BatchIter> {
+    if optimizations == Optimizations::On
+        && let Some(latest) = cached_rows(view, request)?
+    {
+        return Ok(latest);
+    }
+    let output_columns = request.projection.clone();
+    let mut request = request.clone();
+    request.times = i64::MIN..=i64::MAX;
+    let tags: Vec<ScanColumn> = request
+        .table
+        .tags()
+        .into_iter()
+        .map(|c| ScanColumn::Column(c.id))
+        .collect();
+    for tag in &tags {
+        if !request.projection.contains(tag) {
+            request.projection.push(*tag);
+        }
+    }
+    let key = tags
+        .iter()
+        .filter_map(|t| request.projection.iter().position(|p| p == t))
+        .collect();
+    let rows = view.scan(&request)?;
+    Ok(Box::new(LastRowPerSeries {
+        rows,
+        key,
+        output_column_count: output_columns.len(),
+        pending: None,
+        finished: false,
+    }))
+}
+
+/// Returns the latest row of each series from the last-value cache, or `None` if the cache cannot
+/// serve the request.
+pub(crate) fn cached_rows(
+    view: &ReadView,
+    request: &ScanRequest,
+) -> storage::Result<Option<BatchIter>> {
+    Ok(view
+        .latest(request)?
+        .map(|batches| Box::new(batches.into_iter().map(Ok)) as BatchIter))
+}
+
+/// Keeps the last row of each run of equal keys. The final row of a batch is held back until its
+/// run is known to have ended.
+struct LastRowPerSeries {
+    rows: BatchIter,
+    key: Vec<usize>,
+    /// Number of requested columns. They come first; the others were only added to identify the
+    /// series.
+    output_column_count: usize,
+    pending: Option<RecordBatch>,
+    finished: bool,
+}
+
+impl LastRowPerSeries {
+    fn process_batch(&mut self, batch: RecordBatch) -> storage::Result<RecordBatch> {
+        let batch = match self.pending.take() {
+            Some(pending) => concat_batches(&batch.schema(), [&pending, &batch])
+                .expect("batches of one scan have one schema"),
+            None => batch,
+        };
+        let key: Vec<ArrayRef> = self.key.iter().map(|&i| batch.column(i).clone()).collect();
+        // A table without tags is a single series.
+        let mut last: Vec<u32> = match key.is_empty() {
+            true => vec![batch.num_rows() as u32 - 1],
+            false => partition(&key)
+                .expect("tags are comparable")
+                .ranges()
+                .iter()
+                .map(|r| r.end as u32 - 1)
+                .collect(),
+        };
+        let pending_index = last.pop().expect("the batch has a row");
+        let pending = take_record_batch(&batch, &UInt32Array::from(vec![pending_index]))
+            .expect("the row is in the batch");
+        // Compact the row, or it would keep the string buffers of this and all earlier batches
+        // alive.
+        self.pending = Some(compact_batch(pending));
+        Ok(take_record_batch(&batch, &UInt32Array::from(last)).expect("the rows are in the batch"))
+    }
+
+    fn project_output(&self, batch: RecordBatch) -> RecordBatch {
+        let indices: Vec<usize> = (0..self.output_column_count).collect();
+        compact_batch(
+            batch
+                .project(&indices)
+                .expect("the requested columns come first"),
+        )
+    }
+}
+
+impl Iterator for LastRowPerSeries {
+    type Item = storage::Result<RecordBatch>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while !self.finished {
+            match self.rows.next() {
+                Some(Ok(batch)) if batch.num_rows() == 0 => {}
+                Some(Ok(batch)) => match self.process_batch(batch) {
+                    Ok(output) if output.num_rows() == 0 => {}
+                    Ok(output) => return Some(Ok(self.project_output(output))),
+                    Err(e) => return Some(Err(e)),
+                },
+                Some(Err(e)) => {
+                    self.finished = true;
+                    self.pending = None;
+                    return Some(Err(e));
+                }
+                None => self.finished = true,
+            }
+        }
+        self.pending
+            .take()
+            .map(|pending| Ok(self.project_output(pending)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use datafusion::arrow::array::{AsArray, StringViewArray};
+
+    use super::*;
+
+    #[test]
+    fn latest_rows_do_not_retain_other_string_buffers() {
+        let batch = |i: i64| -> storage::Result<RecordBatch> {
+            let devices = [i, i + 1].map(|device| format!("longer than a view, {device}"));
+            let devices: ArrayRef = Arc::new(StringViewArray::from_iter_values(devices));
+            Ok(RecordBatch::try_from_iter([("device_id", devices)]).unwrap())
+        };
+        let latest = LastRowPerSeries {
+            rows: Box::new((0..9).map(batch)),
+            key: vec![0],
+            output_column_count: 1,
+            pending: None,
+            finished: false,
+        };
+        let latest: Vec<RecordBatch> = latest.map(|batch| batch.unwrap()).collect();
+        assert_eq!(latest.iter().map(RecordBatch::num_rows).sum::<usize>(), 10);
+        assert!(
+            latest
+                .iter()
+                .all(|batch| batch.column(0).as_string_view().data_buffers().len() == 1)
+        );
+    }
+}

@@ -1,0 +1,386 @@
+//! Scan of one local shard.
+//!
+//! The shard's read view is acquired when the plan runs and is shared by all scans of the query
+//! ([`QueryContext`]). The storage iterator blocks on disk I/O, so it is pulled on blocking
+//! threads, a few batches at a time and at most one pull ahead of the consumer. No thread is held
+//! while the consumer is slow, and dropping the stream stops the work after the current page. A
+//! time-ordered scan does not read ahead, because its consumer may already have all the rows that
+//! it needs.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use cluster::LinearizableRead;
+use datafusion::arrow::array::RecordBatch;
+use datafusion::common::{DataFusionError, Result};
+use datafusion::execution::memory_pool::{MemoryPool, MemoryReservation};
+use datafusion::physical_plan::metrics::Gauge;
+use futures::stream;
+use model::{Epoch, ShardId};
+use storage::scan::{BatchIter, ScanDirection};
+use storage::{ReadView, ScanRequest};
+use tokio::task::JoinHandle;
+
+use super::exec::OutputLimiter;
+use crate::context::{BATCH_ROWS, QueryContext};
+use crate::engine::Optimizations;
+use crate::error::Error;
+use crate::optimizer::time_ordered_limit::DynamicTimeFilter;
+use crate::runtime::memory::accounting::MemoryAccount;
+use crate::runtime::memory::pool::resize_when_free;
+use crate::scan::latest;
+use crate::scan::table_provider::ScanKind;
+
+/// Number of batches read per pull on a blocking thread. The first pull reads only one, to keep
+/// short queries fast.
+const BATCHES_PER_PULL: usize = 4;
+/// A pull stops after this many bytes. Read-ahead is reserved in the memory pool, per shard and
+/// query.
+const MAX_PULL_BYTES: usize = 4 << 20;
+/// A batch with fewer rows is probably the last one, so the same pull checks for the end.
+const SHORT_BATCH_ROWS: usize = BATCH_ROWS / 2;
+
+/// The parameters of a local shard scan.
+pub(crate) struct LocalScan {
+    pub(crate) query_ctx: Arc<QueryContext>,
+    pub(crate) shard: ShardId,
+    /// Range version that the scan was planned with.
+    pub(crate) version: Option<Epoch>,
+    pub(crate) kind: ScanKind,
+    /// Whether days may be read one after the other instead of being merged by series.
+    pub(crate) by_day: bool,
+    pub(crate) request: ScanRequest,
+    /// Direction, time column index and dynamic filter of a time-ordered scan.
+    pub(crate) time_order: Option<(ScanDirection, usize, DynamicTimeFilter)>,
+    pub(super) limiter: OutputLimiter,
+    pub(crate) lag: Gauge,
+    /// Reservation for the storage iterator and the read-ahead.
+    pub(crate) memory: MemoryReservation,
+    pub(crate) pool: Arc<dyn MemoryPool>,
+}
+
+impl LocalScan {
+    /// Acquires the read view and returns the stream of batches.
+    pub(crate) async fn start(self) -> Result<impl stream::Stream<Item = Result<RecordBatch>>> {
+        let shard_read = self
+            .query_ctx
+            .shard_read(self.shard, self.version)
+            .await
+            .map_err(|e| self.query_ctx.wrap_error(e))?;
+        self.lag.set(self.query_ctx.lag_ms().unwrap_or(0) as usize);
+        let stopped = Arc::new(AtomicBool::new(false));
+        let iterator_bytes = shard_read
+            .as_ref()
+            .map_or(0, |shard_read| self.estimate_memory(&shard_read.view));
+        self.reserve(iterator_bytes).await?;
+        let pending_pull = shard_read.as_ref().map(|shard_read| {
+            let view = shard_read.view.clone();
+            let (kind, by_day, optimizations, stopped) = (
+                self.kind,
+                self.by_day,
+                self.query_ctx.optimizations,
+                stopped.clone(),
+            );
+            let request = ScanRequest {
+                cancelled: stopped.clone(),
+                ..self.request.clone()
+            };
+            let (time_order, short_batch_rows) =
+                (self.time_order.clone(), self.short_batch_threshold());
+            on_blocking_thread(move || {
+                let opened = match time_order {
+                    None => open_scan(&view, kind, by_day, optimizations, &request),
+                    Some((direction, time, time_filter)) => {
+                        scan_time_ranges(view, request, direction, time, time_filter)
+                    }
+                };
+                match opened {
+                    Ok(rows) => pull_batches(rows, 1, short_batch_rows, &stopped),
+                    Err(e) => PullResult {
+                        batches: VecDeque::new(),
+                        status: PullStatus::Failed(e),
+                    },
+                }
+            })
+        });
+        let state = LocalScanState {
+            scan: self,
+            unconfirmed: shard_read,
+            iterator_bytes,
+            ready: VecDeque::new(),
+            pending_pull,
+            paused: None,
+            stopped,
+        };
+        Ok(stream::try_unfold(state, |mut state| async move {
+            let batch = state.next().await?;
+            Ok(batch.map(|batch| (batch, state)))
+        }))
+    }
+
+    /// Resizes the reservation to `bytes`, waiting for memory if necessary.
+    async fn reserve(&self, bytes: usize) -> Result<()> {
+        resize_when_free(
+            &*self.pool,
+            &self.memory,
+            bytes,
+            self.query_ctx.cancellation.time_remaining(),
+        )
+        .await
+        .map_err(|e| self.query_ctx.wrap_error(e.into()))
+    }
+
+    /// Returns the row count below which a batch triggers one more read in the same pull. A batch
+    /// that may already satisfy the consumer does not.
+    fn short_batch_threshold(&self) -> usize {
+        match self.time_order {
+            None => SHORT_BATCH_ROWS
+                .min(self.request.batch_rows / 2)
+                .min(self.limiter.remaining),
+            Some(_) => 0,
+        }
+    }
+
+    /// Estimates the memory of the storage iterator. For a time-ordered scan, this is the maximum
+    /// over its time ranges.
+    fn estimate_memory(&self, view: &ReadView) -> usize {
+        match (self.kind, &self.time_order) {
+            (ScanKind::All, None) => view.estimate_scan_bytes(&self.request),
+            (ScanKind::Latest | ScanKind::LatestIfCached, None) => {
+                view.estimate_latest_bytes(&self.request)
+            }
+            (_, Some((direction, ..))) => {
+                let ranges = view
+                    .time_ranges(&self.request, *direction)
+                    .unwrap_or_default();
+                let range_bytes = |times: RangeInclusive<i64>| {
+                    view.estimate_scan_bytes(&ScanRequest {
+                        times,
+                        ..self.request.clone()
+                    })
+                };
+                ranges.into_iter().map(range_bytes).max().unwrap_or(0)
+            }
+        }
+    }
+}
+
+fn open_scan(
+    view: &ReadView,
+    kind: ScanKind,
+    by_day: bool,
+    optimizations: Optimizations,
+    request: &ScanRequest,
+) -> storage::Result<BatchIter> {
+    let scan_all = || {
+        if by_day {
+            view.scan_by_time(request)
+        } else {
+            view.scan(request)
+        }
+    };
+    match kind {
+        ScanKind::All => scan_all(),
+        ScanKind::Latest => latest::latest_rows(view, optimizations, request),
+        ScanKind::LatestIfCached => latest::cached_rows(view, request)?.map_or_else(scan_all, Ok),
+    }
+}
+
+/// Reads one time range after the other, skipping those that the dynamic filter excludes by the
+/// time they are reached.
+fn scan_time_ranges(
+    view: Arc<ReadView>,
+    request: ScanRequest,
+    direction: ScanDirection,
+    time: usize,
+    time_filter: DynamicTimeFilter,
+) -> storage::Result<BatchIter> {
+    let ranges = view.time_ranges(&request, direction)?;
+    let scan = move |range: RangeInclusive<i64>| {
+        // A filter that cannot be evaluated prunes nothing.
+        let bounds = time_filter
+            .current_range(time)
+            .unwrap_or(i64::MIN..=i64::MAX);
+        let times = *range.start().max(bounds.start())..=*range.end().min(bounds.end());
+        match times.is_empty() {
+            true => Ok(Box::new(std::iter::empty()) as BatchIter),
+            false => view.scan_by_time(&ScanRequest {
+                times,
+                ..request.clone()
+            }),
+        }
+    };
+    Ok(Box::new(ranges.into_iter().flat_map(move |range| {
+        scan(range).unwrap_or_else(|e| Box::new(std::iter::once(Err(e))))
+    })))
+}
+
+/// Runs a pull on a blocking thread and charges its memory to the query.
+fn on_blocking_thread(
+    work: impl FnOnce() -> PullResult + Send + 'static,
+) -> JoinHandle<PullResult> {
+    let account = MemoryAccount::current();
+    tokio::task::spawn_blocking(move || account.charge(work))
+}
+
+/// The result of one pull.
+struct PullResult {
+    batches: VecDeque<RecordBatch>,
+    status: PullStatus,
+}
+
+enum PullStatus {
+    More(BatchIter),
+    End,
+    Failed(storage::Error),
+}
+
+/// Reads up to `n` batches, plus one more if the last has fewer than `short_batch_rows` rows.
+/// Returns early once `stopped` is set.
+fn pull_batches(
+    mut rows: BatchIter,
+    n: usize,
+    short_batch_rows: usize,
+    stopped: &AtomicBool,
+) -> PullResult {
+    let mut batches: VecDeque<RecordBatch> = VecDeque::with_capacity(n + 1);
+    let should_continue = |batches: &VecDeque<RecordBatch>| {
+        let is_below_limit = batches
+            .iter()
+            .map(RecordBatch::get_array_memory_size)
+            .sum::<usize>()
+            < MAX_PULL_BYTES;
+        (batches.len() < n && is_below_limit)
+            || (batches.len() == n
+                && batches
+                    .back()
+                    .is_some_and(|batch| batch.num_rows() < short_batch_rows))
+    };
+    while should_continue(&batches) && !stopped.load(Ordering::Relaxed) {
+        match rows.next() {
+            Some(Ok(batch)) => batches.push_back(batch),
+            Some(Err(e)) => {
+                return PullResult {
+                    batches,
+                    status: PullStatus::Failed(e),
+                };
+            }
+            None => {
+                return PullResult {
+                    batches,
+                    status: PullStatus::End,
+                };
+            }
+        }
+    }
+    PullResult {
+        batches,
+        status: PullStatus::More(rows),
+    }
+}
+
+/// A local shard scan in progress. Dropping it signals the blocking thread to stop.
+struct LocalScanState {
+    scan: LocalScan,
+    /// The read view, until it is confirmed. No rows may be returned before that.
+    unconfirmed: Option<LinearizableRead>,
+    /// Bytes reserved for the storage iterator.
+    iterator_bytes: usize,
+    ready: VecDeque<RecordBatch>,
+    pending_pull: Option<JoinHandle<PullResult>>,
+    /// The iterator of a time-ordered scan, paused until the consumer requests more rows.
+    paused: Option<BatchIter>,
+    stopped: Arc<AtomicBool>,
+}
+
+impl LocalScanState {
+    async fn next(&mut self) -> Result<Option<RecordBatch>> {
+        while self.scan.limiter.remaining > 0 {
+            if let Some(batch) = self.ready.pop_front() {
+                // If the consumer is slower than the disk, a batch is always ready and the task
+                // never yields, so check for cancellation here.
+                self.scan
+                    .query_ctx
+                    .cancellation
+                    .check()
+                    .map_err(|e| self.scan.query_ctx.wrap_error(e))?;
+                return Ok(Some(self.scan.limiter.emit(batch)));
+            }
+            if let Some(rows) = self.paused.take() {
+                self.start_pull(rows, 1);
+            }
+            let Some(handle) = self.pending_pull.take() else {
+                break;
+            };
+            let pulled = handle
+                .await
+                .map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?;
+            let ready_bytes: usize = pulled
+                .batches
+                .iter()
+                .map(RecordBatch::get_array_memory_size)
+                .sum();
+            let reserved = match pulled.status {
+                PullStatus::Failed(_) => Ok(()),
+                // Only wait for small pulls: while waiting, the batches are in memory but not
+                // reserved.
+                _ if ready_bytes <= 2 * MAX_PULL_BYTES => {
+                    self.scan.reserve(self.iterator_bytes + ready_bytes).await
+                }
+                _ => self
+                    .scan
+                    .memory
+                    .try_resize(self.iterator_bytes + ready_bytes)
+                    .map_err(|e| self.scan.query_ctx.wrap_error(e.into())),
+            };
+            let failure = match pulled.status {
+                _ if reserved.is_err() => reserved.err(),
+                PullStatus::End => None,
+                PullStatus::Failed(e) => Some(
+                    self.scan
+                        .query_ctx
+                        .wrap_error(Error::from_scan_error(self.scan.shard, e)),
+                ),
+                PullStatus::More(rows) => {
+                    match self.scan.time_order {
+                        Some(_) => self.paused = Some(rows),
+                        None => self.start_pull(rows, BATCHES_PER_PULL),
+                    }
+                    None
+                }
+            };
+            if let Some(shard_read) = self.unconfirmed.take()
+                && !self
+                    .scan
+                    .query_ctx
+                    .confirm(self.scan.shard, &shard_read)
+                    .await
+                    .map_err(|e| self.scan.query_ctx.wrap_error(e))?
+            {
+                break;
+            }
+            self.ready = pulled.batches;
+            if let Some(e) = failure {
+                return Err(e);
+            }
+        }
+        self.scan.memory.free();
+        self.scan.limiter.baseline.done();
+        Ok(None)
+    }
+
+    fn start_pull(&mut self, rows: BatchIter, n: usize) {
+        let (stopped, short_batch_rows) = (self.stopped.clone(), self.scan.short_batch_threshold());
+        self.pending_pull = Some(on_blocking_thread(move || {
+            pull_batches(rows, n, short_batch_rows, &stopped)
+        }));
+    }
+}
+
+impl Drop for LocalScanState {
+    fn drop(&mut self) {
+        self.stopped.store(true, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,8 @@
+//! Table scans: the table provider, pruning and the shard scan operator.
+
+pub(crate) mod codec;
+pub(crate) mod exec;
+pub(crate) mod latest;
+mod local;
+pub(crate) mod pruning;
+pub(crate) mod table_provider;

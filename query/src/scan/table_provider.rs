@@ -1,0 +1,162 @@
+//! DataFusion's `TableProvider` for user tables. It plans a scan with one partition per shard.
+//!
+//! Filters are only used as pruning hints (see `scan::pruning`) and stay above the scan. Only a
+//! pruning bug can therefore lose rows, and an unrecognized filter only costs time.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::catalog::{Session, TableProvider};
+use datafusion::common::Result;
+use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
+use datafusion::physical_plan::ExecutionPlan;
+use datafusion::physical_plan::empty::EmptyExec;
+use model::{DatabaseSchema, TableSchema};
+use storage::scan::arrow_schema;
+use storage::{ScanColumn, ScanRequest};
+
+use crate::context::QueryContext;
+use crate::engine::Optimizations;
+use crate::scan::exec::ShardScanExec;
+use crate::scan::pruning::{self, ScanBounds};
+
+/// The rows that a scan returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ScanKind {
+    /// All rows.
+    All,
+    /// The latest row of each series: `latest(TABLE)`.
+    Latest,
+    /// The latest row of each series if it is cached, otherwise all rows. For results that older
+    /// rows cannot change (see `optimizer::last_value`).
+    LatestIfCached,
+}
+
+/// The provider for one table of one database.
+#[derive(Debug)]
+pub(crate) struct ShardedTable {
+    database: Arc<DatabaseSchema>,
+    table: Arc<TableSchema>,
+    kind: ScanKind,
+    schema: SchemaRef,
+}
+
+impl ShardedTable {
+    pub(crate) fn new(
+        database: Arc<DatabaseSchema>,
+        table: Arc<TableSchema>,
+        kind: ScanKind,
+    ) -> ShardedTable {
+        let schema = arrow_schema(&table);
+        ShardedTable {
+            database,
+            table,
+            kind,
+            schema,
+        }
+    }
+
+    /// Returns the pruning bounds for `filters`.
+    fn bounds(&self, query_ctx: &QueryContext, filters: &[Expr]) -> ScanBounds {
+        match query_ctx.optimizations {
+            Optimizations::Off => ScanBounds::unbounded(),
+            Optimizations::On => ScanBounds::from_filters(filters, &self.table),
+        }
+    }
+}
+
+/// Returns all columns of a table, in the order of [`arrow_schema`].
+fn all_columns(table: &TableSchema) -> Vec<ScanColumn> {
+    storage::merge::full_layout(table)
+}
+
+/// Returns the Arrow schema of `projection`, or `None` if the table does not have one of its
+/// columns.
+pub(crate) fn projected_schema(
+    table: &TableSchema,
+    projection: &[ScanColumn],
+) -> Option<SchemaRef> {
+    let columns = all_columns(table);
+    let indices: Option<Vec<usize>> = projection
+        .iter()
+        .map(|requested| columns.iter().position(|c| c == requested))
+        .collect();
+    Some(Arc::new(
+        arrow_schema(table)
+            .project(&indices?)
+            .expect("the indices come from the schema"),
+    ))
+}
+
+#[async_trait]
+impl TableProvider for ShardedTable {
+    fn schema(&self) -> SchemaRef {
+        self.schema.clone()
+    }
+
+    fn table_type(&self) -> TableType {
+        TableType::Base
+    }
+
+    fn supports_filters_pushdown(
+        &self,
+        filters: &[&Expr],
+    ) -> Result<Vec<TableProviderFilterPushDown>> {
+        let pushdown = filters
+            .iter()
+            .map(|f| match pruning::can_prune(f, &self.table) {
+                true => TableProviderFilterPushDown::Inexact,
+                false => TableProviderFilterPushDown::Unsupported,
+            });
+        Ok(pushdown.collect())
+    }
+
+    async fn scan(
+        &self,
+        state: &dyn Session,
+        projection: Option<&Vec<usize>>,
+        filters: &[Expr],
+        limit: Option<usize>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let query_ctx = QueryContext::from_config(state.config())?;
+        let bounds = self.bounds(&query_ctx, filters);
+        let all_shards = query_ctx
+            .shard_map
+            .ranges
+            .iter()
+            .map(|range| range.shard)
+            .collect();
+        let shards = bounds.shards(
+            &self.database,
+            &self.table,
+            &query_ctx.shard_map,
+            all_shards,
+        );
+        let columns = all_columns(&self.table);
+        let projection: Vec<usize> = projection
+            .cloned()
+            .unwrap_or_else(|| (0..columns.len()).collect());
+        let schema = Arc::new(self.schema.project(&projection)?);
+        if shards.is_empty() {
+            return Ok(Arc::new(EmptyExec::new(schema)));
+        }
+        let request = ScanRequest {
+            table: self.table.clone(),
+            projection: projection.iter().map(|&i| columns[i]).collect(),
+            times: match self.kind {
+                ScanKind::All | ScanKind::LatestIfCached => bounds.times(),
+                // The latest row is chosen over all time. A time filter applies to it afterwards.
+                ScanKind::Latest => i64::MIN..=i64::MAX,
+            },
+            tags: bounds.tags(),
+            batch_rows: state.config().batch_size(),
+            cancelled: Arc::default(),
+        };
+        let name = format!("{}.{}", self.database.name, self.table.name);
+        let scan =
+            ShardScanExec::plan(&query_ctx, name, self.kind, request, schema, shards).await?;
+        let limit = limit.filter(|_| filters.is_empty());
+        Ok(Arc::new(scan.with_limit(limit)))
+    }
+}

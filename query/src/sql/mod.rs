@@ -1,0 +1,5 @@
+//! SQL text and syntax trees: the dialect, parameters and the read-only check.
+
+pub(crate) mod dialect;
+pub(crate) mod parameters;
+pub(crate) mod read_only;

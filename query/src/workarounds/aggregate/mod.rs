@@ -1,0 +1,26 @@
+//! Workarounds for DataFusion 55.2 aggregates that return wrong results, lose precision or
+//! misreport their memory. For example:
+//!
+//! `SELECT sum(x) FROM (VALUES (9223372036854775807), (1)) t(x)`
+//!
+//! Stock DataFusion returns -9223372036854775808.
+//!
+//! | Module | Problem |
+//! |---|---|
+//! | `checked_sum`, `duration_sum`, `distinct_sums` | Sums of integers and durations wrap on overflow |
+//! | `min_max`, `struct_min_max` | `min` and `max` of NaN, and of structs with NULL fields |
+//! | `variance`, `exact_percentiles` | Precision of variance, correlation, regression, percentiles |
+//! | `distinct_accumulators` | `bit_xor`, `array_agg` and `string_agg` with `DISTINCT` |
+//! | `count_distinct`, `string_accumulators` | Unreported memory for strings in many groups |
+
+pub(crate) mod checked_sum;
+pub(crate) mod count_distinct;
+pub(crate) mod distinct_accumulators;
+mod distinct_sums;
+mod duration_sum;
+pub(crate) mod exact_percentiles;
+pub(crate) mod min_max;
+mod ordered_array_agg;
+pub(crate) mod string_accumulators;
+mod struct_min_max;
+pub(crate) mod variance;

@@ -1,0 +1,562 @@
+//! Wraps or removes the built-in optimizer rules of DataFusion 55.2 that are wrong for some plans.
+//! For example, `push_down_filter` moves a constant predicate below an ungrouped aggregate, which
+//! produces a row even for empty input:
+//!
+//! `SELECT * FROM (SELECT 'a' AS k, count(*) FROM (VALUES (1)) UNION ALL SELECT 'b', count(*) FROM
+//! (VALUES (1))) WHERE k = 'a'`
+//!
+//! Stock DataFusion returns an extra row ('b', 0). The affected rules are:
+//!
+//! - `simplify_expressions` loses NULL when it merges two `IN` lists (see `in_list`).
+//! - `push_down_filter` has the problem above, and treats `5 = v` as different from `v = 5` (see
+//!   `commuted_comparison`).
+//! - `eliminate_cross_join` applies the NULL-equals-NULL semantics of one join to all joins.
+//!   `extract_equijoin_predicate` does the same to the conditions of one join.
+//! - `decorrelate_predicate_subquery`, `scalar_subquery_to_join` and `decorrelate_lateral_join`
+//!   confuse columns with the same name, and a column with an expression over it (see
+//!   `duplicate_columns`).
+//! - `common_sub_expression_eliminate` evaluates a repeated fallible subexpression of a filter for
+//!   all rows (see `short_circuit`).
+//! - `replace_distinct_aggregate`, `eliminate_join`, `eliminate_duplicated_expr` and
+//!   `optimize_projections` rely on invalid keys (see `functional_deps`).
+//! - `eliminate_group_by_constant` turns `GROUP BY time, time::date` into two columns with the same
+//!   name.
+//! - `propagate_empty_relation` selects the columns of the last remaining `UNION` input by
+//!   unqualified name, which a filter above can confuse with those of another table.
+//! - `FilterPushdown` matches columns by name and confuses the `time` columns of different tables.
+//!   It is removed.
+//! - `LimitAggregation` cannot find NaN among its groups and lets it replace any other value,
+//!   allocates ten times the limit, withholds groups from a window function, and matches columns by
+//!   name.
+//! - `ProjectionPushdown` evaluates `a / b` below the filter `b > 0`.
+//! - `LimitPushdown` turns a sort into a top-k sort, which keeps its rows in memory and cannot
+//!   spill.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use datafusion::common::config::ConfigOptions;
+use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::{JoinSide, NullEquality, Result};
+use datafusion::logical_expr::utils::split_conjunction;
+use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan, Projection};
+use datafusion::optimizer::optimizer::ApplyOrder;
+use datafusion::optimizer::{Optimizer, OptimizerConfig, OptimizerRule};
+use datafusion::physical_expr::PhysicalExpr;
+use datafusion::physical_expr::expressions::{CaseExpr, Column, Literal};
+use datafusion::physical_expr::utils::collect_columns;
+use datafusion::physical_optimizer::PhysicalOptimizerRule;
+use datafusion::physical_optimizer::optimizer::PhysicalOptimizer;
+use datafusion::physical_plan::aggregates::AggregateExec;
+use datafusion::physical_plan::empty::EmptyExec;
+use datafusion::physical_plan::filter::FilterExec;
+use datafusion::physical_plan::joins::NestedLoopJoinExec;
+use datafusion::physical_plan::joins::utils::JoinFilter;
+use datafusion::physical_plan::limit::LocalLimitExec;
+use datafusion::physical_plan::projection::{
+    ProjectionExec, ProjectionExpr, remove_unnecessary_projections, try_embed_projection,
+};
+use datafusion::physical_plan::sorts::sort::SortExec;
+use datafusion::physical_plan::{
+    ChildrenPropertiesMode, ExecutionPlan, ExecutionPlanProperties, Partitioning,
+    ReplaceChildrenOptions,
+};
+
+use super::functional_deps;
+use super::name_resolution::duplicate_columns;
+use super::predicate::{commuted_comparison, in_list, short_circuit};
+use super::window::window_limits::window_exprs;
+
+/// Maximum limit of a top-k sort. Larger limits use a full sort, which can spill.
+const MAX_TOP_K_ROWS: usize = 1_000_000;
+/// Maximum limit of a top-k aggregation. Larger limits keep all groups, subject to the memory pool.
+const MAX_TOP_K_GROUPS: usize = 10_000;
+
+pub(super) type LogicalRule = Arc<dyn OptimizerRule + Send + Sync>;
+type PhysicalRule = Arc<dyn PhysicalOptimizerRule + Send + Sync>;
+
+/// Returns DataFusion's logical optimizer rules, with the faulty ones wrapped.
+pub(crate) fn optimizer_rules() -> Vec<LogicalRule> {
+    let mut rules = Optimizer::new().rules;
+    let wrappers = [
+        (
+            "simplify_expressions",
+            in_list::simplify_without_merging as RuleWrapper,
+        ),
+        ("push_down_filter", push_down_filter),
+        ("eliminate_cross_join", eliminate_cross_join),
+        ("extract_equijoin_predicate", extract_equijoin_predicate),
+        (
+            "decorrelate_predicate_subquery",
+            duplicate_columns::decorrelate_predicates,
+        ),
+        (
+            "scalar_subquery_to_join",
+            duplicate_columns::decorrelate_scalar,
+        ),
+        (
+            "decorrelate_lateral_join",
+            duplicate_columns::decorrelate_lateral,
+        ),
+        (
+            "common_sub_expression_eliminate",
+            eliminate_common_subexpressions,
+        ),
+        (
+            "replace_distinct_aggregate",
+            functional_deps::rewrite_without_dependencies,
+        ),
+        (
+            "eliminate_join",
+            functional_deps::rewrite_without_dependencies,
+        ),
+        (
+            "eliminate_duplicated_expr",
+            functional_deps::rewrite_without_dependencies,
+        ),
+        (
+            "optimize_projections",
+            functional_deps::rewrite_without_dependencies,
+        ),
+        ("eliminate_group_by_constant", eliminate_group_by_constant),
+        ("propagate_empty_relation", propagate_empty_relation),
+    ];
+    for (name, wrapper) in wrappers {
+        let rule = rules
+            .iter_mut()
+            .find(|rule| rule.name() == name)
+            .expect("built-in optimizer rule should exist");
+        *rule = Arc::new(WrappedRule {
+            rule: rule.clone(),
+            wrapper,
+        });
+    }
+    rules
+}
+
+/// Returns DataFusion's physical optimizer rules, with the faulty ones wrapped or removed.
+pub(crate) fn physical_rules() -> Vec<PhysicalRule> {
+    let mut rules = PhysicalOptimizer::new().rules;
+    // `ProjectionExec::gather_filters_for_pushdown` matches columns by name. Static filters have
+    // already been pushed down in the logical plan.
+    rules.retain(|rule| rule.name() != "FilterPushdown");
+    for rule in &mut rules {
+        let wrapper: PhysicalRule = match rule.name() {
+            "LimitAggregation" => Arc::new(SafeLimitAggregation { rule: rule.clone() }),
+            "ProjectionPushdown" => Arc::new(SafeProjectionPushdown { rule: rule.clone() }),
+            "LimitPushdown" => Arc::new(SafeLimitPushdown { rule: rule.clone() }),
+            _ => continue,
+        };
+        *rule = wrapper;
+    }
+    rules
+}
+
+type RuleWrapper =
+    fn(&LogicalRule, LogicalPlan, &dyn OptimizerConfig) -> Result<Transformed<LogicalPlan>>;
+
+#[derive(Debug)]
+struct WrappedRule {
+    rule: LogicalRule,
+    wrapper: RuleWrapper,
+}
+
+impl OptimizerRule for WrappedRule {
+    fn name(&self) -> &str {
+        self.rule.name()
+    }
+
+    fn apply_order(&self) -> Option<ApplyOrder> {
+        self.rule.apply_order()
+    }
+
+    fn rewrite(
+        &self,
+        plan: LogicalPlan,
+        config: &dyn OptimizerConfig,
+    ) -> Result<Transformed<LogicalPlan>> {
+        (self.wrapper)(&self.rule, plan, config)
+    }
+}
+
+fn push_down_filter(
+    rule: &LogicalRule,
+    plan: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
+    commuted_comparison::normalize_stacked_filters(plan)?
+        .transform_data(|plan| push_down_unless_aggregate(rule, plan, config))
+}
+
+/// Keeps constant predicates above an ungrouped aggregate, and all predicates above grouping sets.
+fn push_down_unless_aggregate(
+    rule: &LogicalRule,
+    plan: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
+    let LogicalPlan::Filter(filter) = plan else {
+        return rule.rewrite(plan, config);
+    };
+    // The rule merges stacked filters, so consider all of them.
+    let (mut below, mut predicates) = (filter.input.as_ref(), vec![&filter.predicate]);
+    while let LogicalPlan::Filter(lower) = below {
+        below = lower.input.as_ref();
+        predicates.push(&lower.predicate);
+    }
+    let LogicalPlan::Aggregate(Aggregate { group_expr, .. }) = below else {
+        return rule.rewrite(LogicalPlan::Filter(filter), config);
+    };
+    if group_expr
+        .iter()
+        .any(|group| matches!(group, Expr::GroupingSet(_)))
+    {
+        return Ok(Transformed::no(LogicalPlan::Filter(filter)));
+    }
+    let is_constant = |term: &Expr| term.column_refs().is_empty();
+    if !group_expr.is_empty()
+        || !predicates
+            .into_iter()
+            .flat_map(split_conjunction)
+            .any(is_constant)
+    {
+        return rule.rewrite(LogicalPlan::Filter(filter), config);
+    }
+    // Without group keys, the other predicates could not be pushed down either.
+    Ok(Transformed::no(LogicalPlan::Filter(filter)))
+}
+
+/// Applies the rule separately to each subtree that has no NULL-equals-NULL join.
+fn eliminate_cross_join(
+    rule: &LogicalRule,
+    plan: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
+    let mut has_null_equality = false;
+    plan.apply_with_subqueries(|operator| {
+        has_null_equality |= matches!(operator, LogicalPlan::Join(join) if join.null_equality == NullEquality::NullEqualsNull);
+        Ok(if has_null_equality { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
+    })?;
+    if !has_null_equality {
+        return rule.rewrite(plan, config);
+    }
+    let plan = plan.map_children(|input| eliminate_cross_join(rule, input, config))?;
+    if plan.transformed {
+        plan.map_data(LogicalPlan::recompute_schema)
+    } else {
+        Ok(plan)
+    }
+}
+
+fn extract_equijoin_predicate(
+    rule: &LogicalRule,
+    plan: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
+    match &plan {
+        LogicalPlan::Join(join) if join.null_equality == NullEquality::NullEqualsNull => {
+            Ok(Transformed::no(plan))
+        }
+        _ => rule.rewrite(plan, config),
+    }
+}
+
+fn eliminate_group_by_constant(
+    rule: &LogicalRule,
+    plan: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
+    let is_cast = |group: &Expr| matches!(group, Expr::Cast(_) | Expr::TryCast(_));
+    match &plan {
+        LogicalPlan::Aggregate(aggregate) if aggregate.group_expr.iter().any(is_cast) => {
+            Ok(Transformed::no(plan))
+        }
+        _ => rule.rewrite(plan, config),
+    }
+}
+
+/// Replaces a `UNION` that has one non-empty input with that input, matching columns by position.
+fn propagate_empty_relation(
+    rule: &LogicalRule,
+    plan: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
+    let LogicalPlan::Union(union) = &plan else {
+        return rule.rewrite(plan, config);
+    };
+    let may_have_rows = |input: &&Arc<LogicalPlan>| !matches!(input.as_ref(), LogicalPlan::EmptyRelation(empty) if !empty.produce_one_row);
+    let [input] = union
+        .inputs
+        .iter()
+        .filter(may_have_rows)
+        .collect::<Vec<_>>()[..]
+    else {
+        return rule.rewrite(plan, config);
+    };
+    if *input.schema() == union.schema {
+        return rule.rewrite(plan, config);
+    }
+    let columns = input.schema().iter().zip(union.schema.iter());
+    let columns = columns
+        .map(|(column, (table, field))| {
+            Expr::from(column).alias_qualified(table.cloned(), field.name())
+        })
+        .collect();
+    Ok(Transformed::yes(LogicalPlan::Projection(
+        Projection::try_new_with_schema(columns, input.clone(), union.schema.clone())?,
+    )))
+}
+
+/// Reorders fallible terms in the whole plan, because the rule does its own traversal.
+fn eliminate_common_subexpressions(
+    rule: &LogicalRule,
+    plan: LogicalPlan,
+    config: &dyn OptimizerConfig,
+) -> Result<Transformed<LogicalPlan>> {
+    short_circuit::move_fallible_terms_last(plan)?.transform_data(|plan| rule.rewrite(plan, config))
+}
+
+/// Wraps `LimitAggregation`. Applies it only if the limit is small, no float is involved, and the
+/// groups reach the sort unchanged.
+#[derive(Debug)]
+struct SafeLimitAggregation {
+    rule: PhysicalRule,
+}
+
+impl PhysicalOptimizerRule for SafeLimitAggregation {
+    fn name(&self) -> &str {
+        self.rule.name()
+    }
+
+    fn schema_check(&self) -> bool {
+        self.rule.schema_check()
+    }
+
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let is_unsafe = plan.exists(|operator| {
+            if let Some(sort) = operator.downcast_ref::<SortExec>() {
+                return Ok(sort.fetch().is_some_and(|groups| groups > MAX_TOP_K_GROUPS));
+            }
+            if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
+                return Ok(shadows_input_column(projection));
+            }
+            let Some(aggregate) = operator.downcast_ref::<AggregateExec>() else {
+                return Ok(!window_exprs(operator).is_empty());
+            };
+            let schema = aggregate.input_schema();
+            let groups = aggregate
+                .group_expr()
+                .expr()
+                .iter()
+                .filter_map(|(group, _)| group.data_type(&schema).ok());
+            let min_max_type = aggregate
+                .get_minmax_desc()
+                .map(|(value, _)| value.data_type().clone());
+            Ok(groups
+                .chain(min_max_type)
+                .any(|data_type| data_type.is_floating()))
+        })?;
+        if is_unsafe {
+            Ok(plan)
+        } else {
+            self.rule.optimize(plan, config)
+        }
+    }
+}
+
+/// Returns whether a projection reuses the name of a different column below it, as in
+/// `100 - v AS v`.
+fn shadows_input_column(projection: &ProjectionExec) -> bool {
+    let is_new = |projected: &&ProjectionExpr| {
+        projected
+            .expr
+            .downcast_ref::<Column>()
+            .is_none_or(|column| column.name() != projected.alias)
+    };
+    let names: HashSet<&str> = projection
+        .expr()
+        .iter()
+        .filter(is_new)
+        .map(|projected| projected.alias.as_str())
+        .collect();
+    let mut below = projection.input();
+    // The rule does not look below an aggregate.
+    while !below
+        .schema()
+        .fields()
+        .iter()
+        .any(|field| names.contains(field.name().as_str()))
+    {
+        match below.children()[..] {
+            [input] if !below.is::<AggregateExec>() => below = input,
+            _ => return false,
+        }
+    }
+    true
+}
+
+/// Wraps `ProjectionPushdown`. Keeps computing projections above filters and limits.
+#[derive(Debug)]
+struct SafeProjectionPushdown {
+    rule: PhysicalRule,
+}
+
+impl PhysicalOptimizerRule for SafeProjectionPushdown {
+    fn name(&self) -> &str {
+        self.rule.name()
+    }
+
+    fn schema_check(&self) -> bool {
+        self.rule.schema_check()
+    }
+
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let plan = plan.transform_up(|operator| {
+            let filter = operator
+                .downcast_ref::<NestedLoopJoinExec>()
+                .and_then(NestedLoopJoinExec::filter);
+            match filter.is_some_and(|filter| !has_cross_side_case(filter)) {
+                true => self
+                    .optimize_join_only(operator, config)
+                    .map(Transformed::yes),
+                false => Ok(Transformed::no(operator)),
+            }
+        })?;
+        Ok(plan.data.transform_down(push_down_projection)?.data)
+    }
+}
+
+impl SafeProjectionPushdown {
+    /// Applies the rule to a join without descending into its inputs. This moves single-side
+    /// subexpressions of the join filter below the join.
+    fn optimize_join_only(
+        &self,
+        join: Arc<dyn ExecutionPlan>,
+        config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let inputs: Vec<_> = join.children().into_iter().cloned().collect();
+        let placeholders = inputs
+            .iter()
+            .map(|input| Arc::new(EmptyExec::new(input.schema())) as Arc<dyn ExecutionPlan>)
+            .collect();
+        let join = join.replace_children(
+            placeholders,
+            ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
+        )?;
+        let mut inputs = inputs.into_iter();
+        let restored = self.rule.optimize(join, config)?.transform_up(|operator| {
+            Ok(match operator.is::<EmptyExec>() {
+                true => Transformed::yes(
+                    inputs
+                        .next()
+                        .expect("the rule preserves the number of join inputs"),
+                ),
+                false => Transformed::no(operator),
+            })
+        })?;
+        Ok(restored.data)
+    }
+}
+
+/// Returns whether a join filter has a `CASE` over both inputs, which guards the evaluation of its
+/// branches.
+fn has_cross_side_case(filter: &JoinFilter) -> bool {
+    let uses_side = |expr: &Arc<dyn PhysicalExpr>, side: JoinSide| {
+        collect_columns(expr)
+            .iter()
+            .any(|column| filter.column_indices()[column.index()].side == side)
+    };
+    let is_cross_side_case = |expr: &Arc<dyn PhysicalExpr>| {
+        expr.is::<CaseExpr>() && uses_side(expr, JoinSide::Left) && uses_side(expr, JoinSide::Right)
+    };
+    filter
+        .expression()
+        .exists(|expr| Ok(is_cross_side_case(expr)))
+        .unwrap_or(true)
+}
+
+/// Pushes a projection down. Only column selection may move below a filter or limit.
+fn push_down_projection(
+    operator: Arc<dyn ExecutionPlan>,
+) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+    let Some(projection) = operator.downcast_ref::<ProjectionExec>() else {
+        return Ok(Transformed::no(operator));
+    };
+    let has_computation = projection
+        .expr()
+        .iter()
+        .any(|column| !column.expr.is::<Column>() && !column.expr.is::<Literal>());
+    let filter = projection.input().downcast_ref::<FilterExec>();
+    let must_stay = match filter {
+        // DataFusion picks the wrong columns if the filter has its own projection.
+        Some(filter) => {
+            has_computation || filter.projection().is_some() || drops_partition_key(projection)
+        }
+        None => has_computation && projection.input().fetch().is_some(),
+    };
+    if !must_stay {
+        return remove_unnecessary_projections(operator);
+    }
+    let narrower = match filter {
+        Some(filter) => try_embed_projection(projection, filter)?
+            .filter(|narrower| narrower.schema() == projection.schema()),
+        None => None,
+    };
+    Ok(narrower.map_or_else(|| Transformed::no(operator), Transformed::yes))
+}
+
+/// Returns whether a projection drops a hash partitioning key of its input. Above a filter an equal
+/// column may substitute for the key; below it there is none, and the plan would fail validation.
+fn drops_partition_key(projection: &ProjectionExec) -> bool {
+    let Partitioning::Hash(keys, _) = projection.input().output_partitioning() else {
+        return false;
+    };
+    keys.iter()
+        .any(|key| projection.expr().iter().all(|column| !column.expr.eq(key)))
+}
+
+/// Wraps `LimitPushdown`. Replaces a top-k sort that has a large limit with a full sort and a
+/// limit.
+#[derive(Debug)]
+struct SafeLimitPushdown {
+    rule: PhysicalRule,
+}
+
+impl PhysicalOptimizerRule for SafeLimitPushdown {
+    fn name(&self) -> &str {
+        self.rule.name()
+    }
+
+    fn schema_check(&self) -> bool {
+        self.rule.schema_check()
+    }
+
+    fn optimize(
+        &self,
+        plan: Arc<dyn ExecutionPlan>,
+        config: &ConfigOptions,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let plan = self.rule.optimize(plan, config)?.transform_up(|operator| {
+            Ok(
+                match operator
+                    .downcast_ref::<SortExec>()
+                    .map(|sort| (sort, sort.fetch()))
+                {
+                    Some((sort, Some(rows))) if rows > MAX_TOP_K_ROWS => Transformed::yes(
+                        Arc::new(LocalLimitExec::new(Arc::new(sort.with_fetch(None)), rows))
+                            as Arc<dyn ExecutionPlan>,
+                    ),
+                    _ => Transformed::no(operator),
+                },
+            )
+        })?;
+        Ok(plan.data)
+    }
+}

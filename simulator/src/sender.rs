@@ -1,0 +1,551 @@
+//! Sends a fleet's lines in batches, retrying each batch until it receives a definitive response.
+//!
+//! After a connection failure, a 429 or a 5xx, the same bytes are sent again, honoring
+//! `Retry-After`. The run aborts when no batch has completed for `retry_timeout`. If no server was
+//! ever reachable, it aborts after one attempt per server. No line is dropped silently: lines
+//! without a response stay *unknown* in the ledger.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Method, Request, StatusCode, Uri};
+use http_body_util::{BodyExt, Full};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use rustls::ClientConfig;
+use tokio::sync::{Mutex as AsyncMutex, mpsc};
+use tokio::time::Instant;
+
+use crate::address::{build_uri, percent_encode};
+use crate::connect::Connector;
+use crate::error::{FailureStage, RequestFailure, SendError};
+use crate::fleet::{Fleet, FleetOptions, PointInfo};
+use crate::histogram::LatencyHistogram;
+use crate::ledger::{Ledger, WriteOutcome};
+use crate::rate::RateLimiter;
+use crate::report::{Progress, Report, RunOutcome};
+
+/// Options for sending lines and reading them back.
+#[derive(Clone, Debug)]
+pub struct SendOptions {
+    /// Server URLs such as `http://127.0.0.1:2558`, used round-robin.
+    pub urls: Vec<String>,
+    /// Target database.
+    pub database: String,
+    /// Token sent as `Authorization: Bearer …`.
+    pub token: Option<String>,
+    /// Trust configuration for `https` URLs.
+    pub tls: Option<Arc<ClientConfig>>,
+    /// Maximum lines per request. With a `rate`, batches are also limited to a tenth of a second.
+    pub batch_lines: usize,
+    /// Number of concurrent requests.
+    pub connections: usize,
+    /// Whether request bodies are compressed with gzip.
+    pub gzip: bool,
+    /// Rate limit in lines per second. `None` sends as fast as the server acknowledges.
+    pub rate: Option<f64>,
+    /// Wall-clock time after which no more points are generated.
+    pub duration: Option<Duration>,
+    /// Time without a definitive response after which the run aborts, if a server was reachable
+    /// before.
+    pub retry_timeout: Duration,
+}
+
+pub(crate) type HttpClient = Client<Connector, Full<Bytes>>;
+
+pub(crate) fn build_client(options: &SendOptions) -> HttpClient {
+    Client::builder(TokioExecutor::new()).build(Connector::new(options.tls.clone()))
+}
+
+struct Batch {
+    body: Bytes,
+    start: usize,
+    end: usize,
+}
+
+struct RunState {
+    options: SendOptions,
+    uris: Vec<Uri>,
+    client: HttpClient,
+    ledger: Mutex<Ledger>,
+    progress: Arc<Progress>,
+    first_rejection: Mutex<Option<String>>,
+    last_response: Mutex<LastResponse>,
+    /// Whether any server has been reachable so far.
+    was_reachable: AtomicBool,
+}
+
+struct LastResponse {
+    at: Instant,
+    longest_gap: Duration,
+}
+
+/// Generates the fleet's lines and sends them all. Failures during the run are returned in
+/// [`RunOutcome::failure`].
+///
+/// # Errors
+///
+/// Fails before sending anything if a URL is invalid.
+pub async fn run(
+    fleet: FleetOptions,
+    options: SendOptions,
+    progress: Arc<Progress>,
+) -> Result<RunOutcome, SendError> {
+    let uris = options
+        .urls
+        .iter()
+        .map(|url| {
+            build_uri(
+                url,
+                &format!(
+                    "/api/v3/write_lp?db={}&precision=ns",
+                    percent_encode(&options.database)
+                ),
+            )
+        })
+        .collect::<Result<_, _>>()?;
+    let connections = options.connections.max(1);
+    let (batches, queue) = mpsc::channel::<Batch>(connections * 2);
+    let started = Instant::now();
+    let run = Arc::new(RunState {
+        client: build_client(&options),
+        uris,
+        ledger: Mutex::new(Ledger::default()),
+        progress,
+        first_rejection: Mutex::new(None),
+        last_response: Mutex::new(LastResponse {
+            at: started,
+            longest_gap: Duration::ZERO,
+        }),
+        was_reachable: AtomicBool::new(false),
+        options,
+    });
+    let queue = Arc::new(AsyncMutex::new(queue));
+    let senders: Vec<_> = (0..connections)
+        .map(|sender_index| {
+            let (run, queue) = (run.clone(), queue.clone());
+            tokio::spawn(async move { run.send_all(sender_index, &queue).await })
+        })
+        .collect();
+    drop(queue);
+    let (generated, time_overflowed) =
+        produce_batches(&run, Fleet::new(fleet), batches, started).await;
+    let mut latencies = LatencyHistogram::default();
+    let mut failure = time_overflowed.then_some(SendError::TimeOverflow);
+    for sender in senders {
+        let (sender_latencies, result) = sender.await.expect("sender task panicked");
+        latencies.merge(&sender_latencies);
+        failure = result.err().or(failure);
+    }
+    let seconds = started.elapsed().as_secs_f64();
+    let run = Arc::into_inner(run).expect("all senders have finished");
+    let ledger = run.ledger.into_inner().expect("no sender panicked");
+    let acknowledged = ledger.count(WriteOutcome::Acknowledged);
+    let report = Report {
+        points: generated,
+        acknowledged,
+        rejected: ledger.count(WriteOutcome::Rejected),
+        unknown: ledger.count(WriteOutcome::Unknown),
+        first_rejection: run
+            .first_rejection
+            .into_inner()
+            .expect("no sender panicked"),
+        requests: latencies.count(),
+        retries: run.progress.retries.load(Relaxed),
+        bytes: run.progress.bytes.load(Relaxed),
+        seconds,
+        points_per_second: acknowledged as f64 / seconds.max(1e-9),
+        p50_us: latencies.quantile_us(0.5),
+        p99_us: latencies.quantile_us(0.99),
+        max_us: latencies.max_us(),
+        longest_gap_us: run
+            .last_response
+            .into_inner()
+            .expect("no sender panicked")
+            .longest_gap
+            .as_micros() as u64,
+        rows_before: None,
+        verdict: None,
+    };
+    Ok(RunOutcome {
+        report,
+        ledger,
+        failure,
+    })
+}
+
+/// Fills batches from the fleet at the configured rate. Returns the number of lines and whether
+/// simulated time overflowed. Stops early if all senders have aborted.
+async fn produce_batches(
+    run: &RunState,
+    mut fleet: Fleet,
+    batches: mpsc::Sender<Batch>,
+    started: Instant,
+) -> (u64, bool) {
+    let limiter = RateLimiter::from_options(&run.options);
+    let mut generated = 0u64;
+    let mut finished = false;
+    loop {
+        let due = limiter.next_batch_due(generated);
+        if let Some(duration) = limiter.duration.filter(|_| !finished) {
+            tokio::time::sleep_until(started + due.min(duration)).await;
+            if limiter.is_expired(started.elapsed()) {
+                // Buffered and late lines are still sent, at the same rate.
+                finished = true;
+                fleet.finish();
+            }
+        }
+        let mut body = Vec::with_capacity(limiter.batch_lines * 256);
+        let mut lines: Vec<PointInfo> = Vec::with_capacity(limiter.batch_lines);
+        while lines.len() < limiter.batch_lines {
+            match fleet.next_line(&mut body) {
+                Some(point) => lines.push(point),
+                None => break,
+            }
+        }
+        if lines.is_empty() {
+            return (generated, fleet.has_time_overflowed());
+        }
+        // Sleep only after filling the batch, so that the run does not wait for an empty one.
+        tokio::time::sleep_until(started + due).await;
+        let (start, end) = {
+            let mut ledger = run.ledger.lock().expect("no sender panicked");
+            let start = ledger.len();
+            lines.iter().for_each(|&point| {
+                ledger.record(point);
+            });
+            (start, ledger.len())
+        };
+        generated += lines.len() as u64;
+        if batches
+            .send(Batch {
+                body: body.into(),
+                start,
+                end,
+            })
+            .await
+            .is_err()
+        {
+            return (generated, false);
+        }
+    }
+}
+
+impl RunState {
+    async fn send_all(
+        &self,
+        sender_index: usize,
+        queue: &AsyncMutex<mpsc::Receiver<Batch>>,
+    ) -> (LatencyHistogram, Result<(), SendError>) {
+        let mut latencies = LatencyHistogram::default();
+        let mut next_server = sender_index;
+        loop {
+            let Some(batch) = queue.lock().await.recv().await else {
+                return (latencies, Ok(()));
+            };
+            if let Err(error) = self.send(&batch, &mut next_server, &mut latencies).await {
+                return (latencies, Err(error));
+            }
+        }
+    }
+
+    /// Sends one batch, retrying until it receives a definitive response.
+    async fn send(
+        &self,
+        batch: &Batch,
+        next_server: &mut usize,
+        latencies: &mut LatencyHistogram,
+    ) -> Result<(), SendError> {
+        let body = if self.options.gzip {
+            compress(&batch.body)
+        } else {
+            batch.body.clone()
+        };
+        self.progress
+            .bytes
+            .fetch_add(batch.body.len() as u64, Relaxed);
+        let mut backoff = Duration::from_millis(20);
+        let first_attempt = Instant::now();
+        // Whether an earlier attempt may have stored the batch.
+        let mut maybe_stored = false;
+        let mut attempts = 0;
+        loop {
+            let uri = &self.uris[*next_server % self.uris.len()];
+            *next_server += 1;
+            attempts += 1;
+            let sent_at = Instant::now();
+            let result = self.post(uri, body.clone()).await;
+            self.was_reachable.fetch_or(
+                result
+                    .as_ref()
+                    .map_or_else(RequestFailure::was_connected, |_| true),
+                Relaxed,
+            );
+            let (failure, retry_after) = match result {
+                Ok((status, retry_after, response_body)) => {
+                    match self.handle_response(status, &response_body, batch, maybe_stored) {
+                        ResponseAction::Done => {
+                            latencies.record(sent_at.elapsed().as_micros() as u64);
+                            return Ok(());
+                        }
+                        ResponseAction::Retry => (
+                            RequestFailure {
+                                reason: format!(
+                                    "{status}: {}",
+                                    String::from_utf8_lossy(&response_body)
+                                ),
+                                stage: FailureStage::Response,
+                            },
+                            retry_after,
+                        ),
+                    }
+                }
+                Err(failure) => (failure, None),
+            };
+            tracing::debug!(%uri, why = failure.reason, "retrying batch");
+            maybe_stored |= failure.was_connected();
+            let stalled_for = self
+                .last_response
+                .lock()
+                .expect("no sender panicked")
+                .at
+                .max(first_attempt)
+                .elapsed();
+            // If no server was ever reachable, the URLs are probably wrong. A server that was
+            // reachable may be restarting.
+            let never_reachable = attempts >= self.uris.len() && !self.was_reachable.load(Relaxed);
+            if never_reachable || stalled_for > self.options.retry_timeout {
+                return Err(failure.into_fatal(uri, stalled_for.as_secs()));
+            }
+            self.progress.retries.fetch_add(1, Relaxed);
+            tokio::time::sleep(retry_after.unwrap_or(backoff).min(Duration::from_secs(2))).await;
+            backoff = (backoff * 2).min(Duration::from_millis(500));
+        }
+    }
+
+    async fn post(
+        &self,
+        uri: &Uri,
+        body: Bytes,
+    ) -> Result<(StatusCode, Option<Duration>, Bytes), RequestFailure> {
+        let mut request = Request::builder()
+            .method(Method::POST)
+            .uri(uri)
+            .header("content-type", "text/plain; charset=utf-8");
+        if self.options.gzip {
+            request = request.header("content-encoding", "gzip");
+        }
+        if let Some(token) = &self.options.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        let to_failure = |reason: String| RequestFailure {
+            reason,
+            stage: FailureStage::Response,
+        };
+        let request = request
+            .body(Full::new(body))
+            .map_err(|e| to_failure(e.to_string()))?;
+        let response = tokio::time::timeout(Duration::from_secs(60), self.client.request(request));
+        let response = response
+            .await
+            .map_err(|_| to_failure("no response within 60 s".to_owned()))?
+            .map_err(|e| RequestFailure::from_client_error(&e))?;
+        let status = response.status();
+        let retry_after = response
+            .headers()
+            .get("retry-after")
+            .and_then(|v| v.to_str().ok()?.parse().ok())
+            .map(Duration::from_secs);
+        let body = response
+            .into_body()
+            .collect()
+            .await
+            .map_err(|e| to_failure(e.to_string()))?
+            .to_bytes();
+        Ok((status, retry_after, body))
+    }
+
+    fn handle_response(
+        &self,
+        status: StatusCode,
+        body: &[u8],
+        batch: &Batch,
+        maybe_stored: bool,
+    ) -> ResponseAction {
+        let lines = (batch.end - batch.start) as u64;
+        let batch_outcome = if maybe_stored {
+            WriteOutcome::Unknown
+        } else {
+            WriteOutcome::Rejected
+        };
+        match status.as_u16() {
+            204 => {
+                self.record_outcome(batch.start, batch.end, WriteOutcome::Acknowledged);
+                self.progress.acknowledged.fetch_add(lines, Relaxed);
+            }
+            400 | 422 => {
+                let rejected = parse_rejected_lines(body);
+                self.record_rejection(status, body);
+                match rejected {
+                    // A partial write means that all other lines were stored.
+                    Some(RejectedLines {
+                        line_numbers,
+                        is_truncated,
+                    }) => {
+                        let in_range: Vec<usize> = line_numbers
+                            .into_iter()
+                            .filter(|&n| n >= 1 && n as u64 <= lines)
+                            .collect();
+                        let known_lines = if is_truncated {
+                            in_range.last().copied().unwrap_or(0)
+                        } else {
+                            lines as usize
+                        };
+                        self.record_outcome(
+                            batch.start,
+                            batch.start + known_lines,
+                            WriteOutcome::Acknowledged,
+                        );
+                        for n in &in_range {
+                            self.record_outcome(
+                                batch.start + n - 1,
+                                batch.start + n,
+                                WriteOutcome::Rejected,
+                            );
+                        }
+                        self.progress
+                            .acknowledged
+                            .fetch_add((known_lines - in_range.len()) as u64, Relaxed);
+                        self.progress
+                            .rejected
+                            .fetch_add(in_range.len() as u64, Relaxed);
+                    }
+                    None => {
+                        self.record_outcome(batch.start, batch.end, batch_outcome);
+                        self.progress.rejected.fetch_add(lines, Relaxed);
+                    }
+                }
+            }
+            429 | 500..=599 => return ResponseAction::Retry,
+            _ => {
+                self.record_rejection(status, body);
+                self.record_outcome(batch.start, batch.end, batch_outcome);
+                self.progress.rejected.fetch_add(lines, Relaxed);
+            }
+        }
+        self.progress.completed.fetch_add(lines, Relaxed);
+        let mut last = self.last_response.lock().expect("no sender panicked");
+        last.longest_gap = last.longest_gap.max(last.at.elapsed());
+        last.at = Instant::now();
+        ResponseAction::Done
+    }
+
+    fn record_outcome(&self, start: usize, end: usize, outcome: WriteOutcome) {
+        self.ledger
+            .lock()
+            .expect("no sender panicked")
+            .set_outcome(start, end, outcome);
+    }
+
+    fn record_rejection(&self, status: StatusCode, body: &[u8]) {
+        let mut text = String::from_utf8_lossy(body).into_owned();
+        text.truncate(text.floor_char_boundary(400));
+        self.first_rejection
+            .lock()
+            .expect("no sender panicked")
+            .get_or_insert_with(|| format!("{status}: {text}"));
+    }
+}
+
+enum ResponseAction {
+    Done,
+    Retry,
+}
+
+/// The rejected lines listed in a partial write response.
+#[derive(Debug, PartialEq, Eq)]
+struct RejectedLines {
+    /// Line numbers of the first rejected lines, in ascending order.
+    line_numbers: Vec<usize>,
+    /// Whether more lines were rejected than are listed.
+    is_truncated: bool,
+}
+
+/// Parses a partial write response. Returns `None` for any other response, in which case no line
+/// was stored.
+fn parse_rejected_lines(bytes: &[u8]) -> Option<RejectedLines> {
+    let body: serde_json::Value = serde_json::from_slice(bytes).ok()?;
+    if !body["error"].as_str()?.starts_with("partial write") {
+        return None;
+    }
+    let line_numbers: Vec<usize> = body["data"]
+        .as_array()?
+        .iter()
+        .filter_map(|line| Some(line["line_number"].as_u64()? as usize))
+        .collect();
+    // The message starts with the total number of rejected lines, whereas `data` lists at most
+    // 1,000 of them.
+    let count = body["message"]
+        .as_str()
+        .and_then(|message| message.split(' ').next()?.parse().ok());
+    Some(RejectedLines {
+        is_truncated: count.is_some_and(|count: usize| count > line_numbers.len()),
+        line_numbers,
+    })
+}
+
+fn compress(body: &[u8]) -> Bytes {
+    use std::io::Write;
+    let mut encoder = flate2::write::GzEncoder::new(
+        Vec::with_capacity(body.len() / 4),
+        flate2::Compression::fast(),
+    );
+    encoder
+        .write_all(body)
+        .expect("writing to a Vec cannot fail");
+    encoder
+        .finish()
+        .expect("writing to a Vec cannot fail")
+        .into()
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_partial_write_lists_rejected_lines() {
+        let partial = br#"{"error":"partial write of line protocol occurred","data":[{"line_number":2},{"line_number":7}]}"#;
+        assert_eq!(
+            parse_rejected_lines(partial),
+            Some(RejectedLines {
+                line_numbers: vec![2, 7],
+                is_truncated: false
+            })
+        );
+        assert_eq!(
+            parse_rejected_lines(
+                br#"{"error":"parsing failed for write_lp endpoint","data":[{"line_number":1}]}"#
+            ),
+            None
+        );
+        assert_eq!(parse_rejected_lines(b"no json"), None);
+    }
+
+    pub(crate) fn options() -> SendOptions {
+        SendOptions {
+            urls: Vec::new(),
+            database: String::new(),
+            token: None,
+            tls: None,
+            batch_lines: 1,
+            connections: 1,
+            gzip: false,
+            rate: None,
+            duration: None,
+            retry_timeout: Duration::ZERO,
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! Building blocks of the binary formats: a bounds-checked reader and checksummed frames.
+
+pub(crate) mod frame;
+pub(crate) mod reader;

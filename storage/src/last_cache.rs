@@ -1,0 +1,274 @@
+//! The last-value cache: the latest flushed row of each series.
+//!
+//! The latest row of a series is either here or in a memtable, so it is found without reading a
+//! file. A table is cached only while the cache has the complete latest row of all its series: from
+//! its first flush on, or after it was loaded from its files. Tables that exceed the memory limit
+//! are not cached, and queries read their files. The cache reflects the flushed index, so a read
+//! view captures it together with the files.
+
+use std::cmp::Ordering;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arrow::array::{AsArray, RecordBatch, UInt32Array, new_null_array};
+use arrow::compute::{concat_batches, take_record_batch};
+use arrow::datatypes::TimestampNanosecondType;
+use model::{TableId, TableSchema};
+
+use crate::Result;
+use crate::batch_size::{VALUE_BYTES, compact_batch, copy_strings, rows_per_batch};
+use crate::merge::{SeriesRuns, full_layout};
+use crate::scan::{BatchIter, KeyFilter, ScanColumn, ScanRequest, projected_schema};
+use crate::series_keys::KeyColumns;
+
+/// The last-value cache of one shard, by table. Clones are copy-on-write.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LastCache {
+    tables: Arc<HashMap<TableId, Arc<TableLastCache>>>,
+    bytes: usize,
+}
+
+impl LastCache {
+    pub(crate) fn get(&self, table: TableId) -> Option<&Arc<TableLastCache>> {
+        self.tables.get(&table)
+    }
+
+    /// Returns the approximate memory use in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn insert(&mut self, table: TableId, rows: Arc<TableLastCache>) {
+        self.remove(table);
+        self.bytes += rows.bytes();
+        Arc::make_mut(&mut self.tables).insert(table, rows);
+    }
+
+    pub(crate) fn remove(&mut self, table: TableId) {
+        if self.tables.contains_key(&table)
+            && let Some(rows) = Arc::make_mut(&mut self.tables).remove(&table)
+        {
+            self.bytes -= rows.bytes();
+        }
+    }
+}
+
+/// The latest row of every series of one table.
+#[derive(Debug)]
+pub(crate) struct TableLastCache {
+    columns: Vec<ScanColumn>,
+    rows: RecordBatch,
+    /// The series keys, one run per series.
+    keys: SeriesRuns,
+}
+
+impl TableLastCache {
+    /// Builds the cache from sorted rows that have all of the table's columns. Returns `None` if it
+    /// would exceed `max_bytes`.
+    pub(crate) fn from_sorted_rows(
+        table: &TableSchema,
+        rows: BatchIter,
+        max_bytes: usize,
+    ) -> Result<Option<TableLastCache>> {
+        let columns = full_layout(table);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
+        for batch in last_row_per_series(table, rows) {
+            let batch = copy_strings(&batch?);
+            bytes += batch.get_array_memory_size();
+            if bytes > max_bytes {
+                return Ok(None);
+            }
+            batches.push(batch);
+        }
+        let rows = concat_batches(&projected_schema(table, &columns), &batches)
+            .expect("batches of one table have one schema");
+        let keys = SeriesRuns::with_keys(&rows, KeyColumns::for_table(table));
+        Ok(Some(TableLastCache {
+            columns,
+            rows,
+            keys,
+        }))
+    }
+
+    /// Returns the number of series.
+    pub(crate) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Returns whether the series with this key is cached.
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        let (mut low, mut high) = (0, self.keys.len());
+        while low < high {
+            let middle = low + (high - low) / 2;
+            match self.keys.key(middle).cmp(key) {
+                Ordering::Less => low = middle + 1,
+                Ordering::Equal => return true,
+                Ordering::Greater => high = middle,
+            }
+        }
+        false
+    }
+
+    /// Returns the approximate memory use in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.rows.get_array_memory_size() + self.keys.bytes()
+    }
+
+    /// Returns the projected rows that match the request's tag filters and are not before its start
+    /// time. The end time is ignored.
+    pub(crate) fn read(&self, request: &ScanRequest) -> BatchIter {
+        let (filter, start) = (KeyFilter::new(request), *request.times.start());
+        let times = self
+            .rows
+            .column(0)
+            .as_primitive::<TimestampNanosecondType>()
+            .values();
+        let is_selected = |i: &usize| times[*i] >= start && filter.matches(self.keys.key(*i));
+        let selected: Vec<u32> = (0..self.keys.len())
+            .filter(is_selected)
+            .map(|i| i as u32)
+            .collect();
+        let rows = match selected.len() == self.keys.len() {
+            true => self.rows.clone(),
+            false => take_record_batch(&self.rows, &UInt32Array::from(selected))
+                .expect("indices are in range"),
+        };
+        let schema = projected_schema(&request.table, &request.projection);
+        // `None` marks a column added after the rows were cached. Its null arrays are allocated in
+        // small batches.
+        let column_indices: Vec<Option<usize>> = request
+            .projection
+            .iter()
+            .map(|column| self.columns.iter().position(|c| c == column))
+            .collect();
+        let batch_size = rows_per_batch(
+            (column_indices
+                .iter()
+                .filter(|index| index.is_none())
+                .count()
+                * VALUE_BYTES) as u64,
+            usize::MAX,
+        );
+        Box::new((0..rows.num_rows()).step_by(batch_size).map(move |start| {
+            let len = batch_size.min(rows.num_rows() - start);
+            let columns = column_indices
+                .iter()
+                .zip(schema.fields())
+                .map(|(index, field)| match index {
+                    Some(i) => rows.column(*i).slice(start, len),
+                    None => new_null_array(field.data_type(), len),
+                });
+            Ok(RecordBatch::try_new(schema.clone(), columns.collect())
+                .expect("a table's columns keep their types"))
+        }))
+    }
+}
+
+/// Returns the last row of each series. The input must be sorted and start with the time column and
+/// all tags.
+pub(crate) fn last_row_per_series(
+    table: &TableSchema,
+    rows: BatchIter,
+) -> impl Iterator<Item = Result<RecordBatch>> + use<> {
+    LastRowIter {
+        rows,
+        tags: KeyColumns::for_table(table),
+        pending: None,
+        finished: false,
+    }
+}
+
+struct LastRowIter {
+    rows: BatchIter,
+    tags: KeyColumns,
+    /// The last row seen so far. The next batch may continue its series.
+    pending: Option<RecordBatch>,
+    finished: bool,
+}
+
+impl LastRowIter {
+    fn process_batch(&mut self, batch: RecordBatch) -> RecordBatch {
+        let batch = match self.pending.take() {
+            Some(pending) => concat_batches(&batch.schema(), [&pending, &batch])
+                .expect("batches of one read have one schema"),
+            None => batch,
+        };
+        let runs = SeriesRuns::new(&batch, self.tags);
+        let last = runs.len() - 1;
+        let pick = |rows: Vec<u32>| {
+            take_record_batch(&batch, &UInt32Array::from(rows)).expect("indices are in range")
+        };
+        // Compact the row, or it would retain the string buffers of this and all earlier batches.
+        self.pending = Some(compact_batch(pick(vec![batch.num_rows() as u32 - 1])));
+        pick((0..last).map(|run| runs.end(run) as u32 - 1).collect())
+    }
+}
+
+impl Iterator for LastRowIter {
+    type Item = Result<RecordBatch>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while !self.finished {
+            match self.rows.next() {
+                Some(Ok(batch)) if batch.num_rows() == 0 => {}
+                Some(Ok(batch)) => {
+                    let completed = self.process_batch(batch);
+                    if completed.num_rows() > 0 {
+                        return Some(Ok(completed));
+                    }
+                }
+                Some(Err(error)) => {
+                    self.finished = true;
+                    self.pending = None;
+                    return Some(Err(error));
+                }
+                None => self.finished = true,
+            }
+        }
+        self.pending.take().map(Ok)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::{StringViewArray, TimestampNanosecondArray};
+    use model::DatabaseId;
+    use model::schema::NewColumn;
+
+    use super::*;
+
+    #[test]
+    fn pending_row_does_not_retain_earlier_string_buffers() {
+        let mut table = TableSchema::new(TableId(1), DatabaseId(1), "phone".into());
+        table
+            .add(
+                &NewColumn {
+                    name: "device_id".into(),
+                    field: None,
+                },
+                "device_id",
+                10,
+            )
+            .unwrap();
+        let schema = projected_schema(&table, &full_layout(&table));
+        let batch = move |i: i64| -> Result<RecordBatch> {
+            let devices = [i, i + 1].map(|device| format!("longer than a view, {device}"));
+            let columns: Vec<arrow::array::ArrayRef> = vec![
+                Arc::new(TimestampNanosecondArray::from(vec![i, i])),
+                Arc::new(StringViewArray::from_iter_values(devices)),
+            ];
+            Ok(RecordBatch::try_new(schema.clone(), columns).unwrap())
+        };
+        let newest: Vec<RecordBatch> = last_row_per_series(&table, Box::new((0..9).map(batch)))
+            .map(|batch| batch.unwrap())
+            .collect();
+        assert_eq!(newest.iter().map(RecordBatch::num_rows).sum::<usize>(), 10);
+        // One buffer for the pending row and one for the batch.
+        assert!(
+            newest
+                .iter()
+                .all(|batch| batch.column(1).as_string_view().data_buffers().len() <= 2)
+        );
+    }
+}

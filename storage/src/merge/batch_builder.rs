@@ -1,0 +1,248 @@
+//! Builds the output batches of a merge from row ranges of source batches.
+
+use std::sync::Arc;
+
+use arrow::array::{
+    Array, ArrayData, ArrayRef, MutableArrayData, RecordBatch, RecordBatchOptions, make_array,
+};
+use arrow::compute::interleave;
+use arrow::datatypes::SchemaRef;
+
+use crate::batch_size::estimate_batch_bytes;
+
+/// Minimum average range length at which copying ranges is faster than gathering individual rows.
+const MIN_COPY_RANGE_ROWS: usize = 8;
+
+/// A range of rows of one source batch, or one row merged from several sources.
+#[derive(Clone, Copy, Debug)]
+struct SourceRange {
+    /// Index into `batches`.
+    batch_index: u32,
+    start: u32,
+    len: u32,
+    /// Range in `versions` of the row's older versions, newest first. Empty for a plain row range.
+    older: (u32, u32),
+}
+
+/// Builder for the next output batch.
+pub(super) struct MergeBatchBuilder {
+    schema: SchemaRef,
+    /// Index in the source batches of each output column.
+    column_indices: Vec<usize>,
+    /// Index of the first field column in the sources. Earlier columns are the row's key and are
+    /// equal in all its versions.
+    first_field: usize,
+    batch_rows: usize,
+    batches: Vec<Arc<RecordBatch>>,
+    /// Bytes of source batches that only this builder keeps alive.
+    retained_bytes: usize,
+    /// Limit on `retained_bytes` at which the batch is finished early.
+    max_retained_bytes: usize,
+    ranges: Vec<SourceRange>,
+    versions: Vec<(u32, u32)>,
+    rows: usize,
+}
+
+impl MergeBatchBuilder {
+    pub(super) fn new(
+        schema: SchemaRef,
+        column_indices: Vec<usize>,
+        first_field: usize,
+        batch_rows: usize,
+        max_retained_bytes: usize,
+    ) -> MergeBatchBuilder {
+        MergeBatchBuilder {
+            schema,
+            column_indices,
+            first_field,
+            batch_rows,
+            batches: Vec::new(),
+            retained_bytes: 0,
+            max_retained_bytes,
+            ranges: Vec::new(),
+            versions: Vec::new(),
+            rows: 0,
+        }
+    }
+
+    /// Returns the number of rows that can still be appended.
+    pub(super) fn remaining_rows(&self) -> usize {
+        if self.retained_bytes >= self.max_retained_bytes {
+            0
+        } else {
+            self.batch_rows - self.rows
+        }
+    }
+
+    /// Appends `len` rows of a batch.
+    pub(super) fn push(&mut self, batch: &Arc<RecordBatch>, start: usize, len: usize) {
+        debug_assert!(len > 0 && len <= self.remaining_rows());
+        let batch_index = self.register_batch(batch);
+        self.rows += len;
+        if let Some(last) = self.ranges.last_mut()
+            && last.batch_index == batch_index
+            && last.older.0 == last.older.1
+            && (last.start + last.len) as usize == start
+        {
+            last.len += len as u32;
+            return;
+        }
+        let versions_end = self.versions.len() as u32;
+        self.ranges.push(SourceRange {
+            batch_index,
+            start: start as u32,
+            len: len as u32,
+            older: (versions_end, versions_end),
+        });
+    }
+
+    /// Starts a row that is in several sources. Follow with
+    /// [`push_version`](MergeBatchBuilder::push_version) for each version, newest first.
+    pub(super) fn begin_merged(&mut self) {
+        debug_assert!(self.remaining_rows() > 0);
+        let versions_end = self.versions.len() as u32;
+        self.ranges.push(SourceRange {
+            batch_index: u32::MAX,
+            start: 0,
+            len: 1,
+            older: (versions_end, versions_end),
+        });
+        self.rows += 1;
+    }
+
+    pub(super) fn push_version(&mut self, batch: &Arc<RecordBatch>, row: usize) {
+        let batch_index = self.register_batch(batch);
+        let range = self.ranges.last_mut().expect("begin_merged was called");
+        if range.batch_index == u32::MAX {
+            (range.batch_index, range.start) = (batch_index, row as u32);
+        } else {
+            self.versions.push((batch_index, row as u32));
+            range.older.1 += 1;
+        }
+    }
+
+    /// Records that the source has moved past `batch`, so only this builder keeps it alive.
+    pub(super) fn note_retained(&mut self, batch: &RecordBatch) {
+        self.retained_bytes += estimate_batch_bytes(batch);
+    }
+
+    fn register_batch(&mut self, batch: &Arc<RecordBatch>) -> u32 {
+        // Sources alternate, so the batch is almost always among the last few.
+        let existing = self
+            .batches
+            .iter()
+            .rposition(|other| Arc::ptr_eq(other, batch));
+        existing.unwrap_or_else(|| {
+            self.batches.push(batch.clone());
+            self.batches.len() - 1
+        }) as u32
+    }
+
+    /// Returns the accumulated batch, or `None` if it is empty, and resets the builder.
+    pub(super) fn finish_batch(&mut self) -> Option<RecordBatch> {
+        if self.rows == 0 {
+            return None;
+        }
+        let columns: Vec<ArrayRef> = match self.ranges[..] {
+            [range] if range.older.0 == range.older.1 => {
+                let source = &self.batches[range.batch_index as usize];
+                self.column_indices
+                    .iter()
+                    .map(|&index| {
+                        source
+                            .column(index)
+                            .slice(range.start as usize, range.len as usize)
+                    })
+                    .collect()
+            }
+            _ if self.rows >= self.ranges.len() * MIN_COPY_RANGE_ROWS => self
+                .column_indices
+                .iter()
+                .map(|&index| self.copy_column(index))
+                .collect(),
+            _ => self.gather_columns(),
+        };
+        let rows = RecordBatchOptions::new().with_row_count(Some(self.rows));
+        let batch = RecordBatch::try_new_with_options(self.schema.clone(), columns, &rows)
+            .expect("all sources have the layout's columns");
+        self.batches.clear();
+        self.retained_bytes = 0;
+        self.ranges.clear();
+        self.versions.clear();
+        self.rows = 0;
+        Some(batch)
+    }
+
+    /// Builds one column by copying ranges.
+    fn copy_column(&self, column: usize) -> ArrayRef {
+        let arrays: Vec<ArrayData> = self
+            .batches
+            .iter()
+            .map(|b| b.column(column).to_data())
+            .collect();
+        let mut out = MutableArrayData::new(arrays.iter().collect(), false, self.rows);
+        for range in &self.ranges {
+            let (batch_index, row) = self.winning_version(range, column);
+            out.try_extend(
+                batch_index as usize,
+                row as usize,
+                (row + range.len) as usize,
+            )
+            .expect("a batch has less than 2 GiB of string data");
+        }
+        make_array(out.freeze())
+    }
+
+    /// Builds all projected columns by gathering individual rows.
+    fn gather_columns(&self) -> Vec<ArrayRef> {
+        let mut rows: Vec<(usize, usize)> = Vec::with_capacity(self.rows);
+        let mut merged: Vec<(usize, &SourceRange)> = Vec::new();
+        for range in &self.ranges {
+            if range.older.0 != range.older.1 {
+                merged.push((rows.len(), range));
+            }
+            rows.extend(
+                (range.start..range.start + range.len)
+                    .map(|row| (range.batch_index as usize, row as usize)),
+            );
+        }
+        (self.column_indices.iter())
+            .map(|&column| {
+                let arrays: Vec<&dyn Array> = self
+                    .batches
+                    .iter()
+                    .map(|b| b.column(column).as_ref())
+                    .collect();
+                let has_nulls =
+                    column >= self.first_field && arrays.iter().any(|a| a.null_count() > 0);
+                for &(position, range) in &merged {
+                    let (batch_index, row) = if has_nulls {
+                        self.winning_version(range, column)
+                    } else {
+                        (range.batch_index, range.start)
+                    };
+                    rows[position] = (batch_index as usize, row as usize);
+                }
+                interleave(&arrays, &rows).expect("a column has the same type in all sources")
+            })
+            .collect()
+    }
+
+    /// Returns the version of a range that supplies `column`: the newest one that is non-null.
+    fn winning_version(&self, range: &SourceRange, column: usize) -> (u32, u32) {
+        let newest = (range.batch_index, range.start);
+        if range.older.0 == range.older.1 || column < self.first_field {
+            return newest;
+        }
+        let has_value = |&(batch_index, row): &(u32, u32)| {
+            self.batches[batch_index as usize]
+                .column(column)
+                .is_valid(row as usize)
+        };
+        let older = &self.versions[range.older.0 as usize..range.older.1 as usize];
+        std::iter::once(newest)
+            .chain(older.iter().copied())
+            .find(has_value)
+            .unwrap_or(newest)
+    }
+}

@@ -1,0 +1,420 @@
+//! The read view: a consistent capture of a shard's memtables and files, and source selection for
+//! scans.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use arrow::record_batch::RecordBatch;
+use model::{ColumnKind, ColumnType, Epoch, LogIndex, TableId, Timestamp};
+
+use super::sources::{
+    MERGE_INPUT_BATCHES, ScanSource, SourceData, chain_streams, coalesce_batches,
+    group_overlapping, merge_input_rows, merge_request, read_groups,
+};
+use super::{BatchIter, KeyFilter, ScanColumn, ScanRequest};
+use crate::batch_size::compact_batch;
+use crate::hash_range::HashRange;
+use crate::last_cache::{self, LastCache};
+use crate::manifest::FileMeta;
+use crate::memtable::{MemtableSnapshot, TableRows};
+use crate::merge::{merge, projection_indices};
+use crate::sst::ParquetFiles;
+use crate::{Error, Result};
+
+/// Maximum number of day files that a scan by time merges at once, unless a single day has more.
+/// The next constant limits their total columns, each of which needs a decoder.
+const MAX_FILES_PER_RANGE: usize = 32;
+const MAX_DECODERS_PER_RANGE: usize = 1_024;
+
+/// The live files of each table in write order. Holding a file's `Arc` keeps it on disk.
+pub(crate) type LiveFiles = Arc<HashMap<TableId, Vec<Arc<FileMeta>>>>;
+
+/// A memtable as captured by a read view.
+#[derive(Clone)]
+pub(crate) struct MemtableView {
+    pub(crate) tables: MemtableSnapshot,
+    /// The version of the shard's hash range under which its rows were written.
+    pub(crate) range_version: Epoch,
+}
+
+/// The memtables and files of a shard as of one log index. The files stay on disk until the view is
+/// dropped.
+#[derive(Clone)]
+pub struct ReadView {
+    pub(crate) applied: Option<LogIndex>,
+    /// The last log index covered by the files.
+    pub(crate) flushed: Option<LogIndex>,
+    pub(crate) files: LiveFiles,
+    /// Sealed memtables, oldest first, then the active one.
+    pub(crate) memtables: Vec<MemtableView>,
+    /// The shard's hash range. Rows outside it belong to other shards.
+    pub(crate) range: HashRange,
+    pub(crate) cutoffs: Arc<BTreeMap<u32, i64>>,
+    /// The log index at which each dropped table was dropped.
+    pub(crate) dropped_tables: Arc<BTreeMap<u32, u64>>,
+    pub(crate) last_cache: LastCache,
+    pub(crate) parquet: Arc<ParquetFiles>,
+}
+
+impl fmt::Debug for ReadView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let files: usize = self.files.values().map(Vec::len).sum();
+        f.debug_struct("ReadView")
+            .field("applied", &self.applied)
+            .field("files", &files)
+            .field("memtables", &self.memtables.len())
+            .finish()
+    }
+}
+
+impl ReadView {
+    /// Returns the version of the shard's hash range in this view.
+    pub fn range_version(&self) -> Epoch {
+        self.range.version
+    }
+
+    /// Returns the range to filter by, if data written under `version` may contain rows of other
+    /// shards.
+    fn hash_filter_for(&self, version: Epoch) -> Option<HashRange> {
+        self.range.is_narrower_than(version).then_some(self.range)
+    }
+
+    /// Returns the index of the last entry reflected in the view.
+    pub fn applied(&self) -> Option<LogIndex> {
+        self.applied
+    }
+
+    /// Reads the matching rows, sorted by (series key, time).
+    ///
+    /// # Errors
+    ///
+    /// [`Error::StaleSchema`] if the table was dropped or has rows with a newer schema than the
+    /// request.
+    pub fn scan(&self, request: &ScanRequest) -> Result<BatchIter> {
+        let request = self.prepare_request(request)?;
+        let groups = group_overlapping(self.collect_sources(&request), ScanSource::key_range);
+        Ok(read_groups(groups, self.parquet.clone(), request))
+    }
+
+    /// Reads the same rows as [`scan`](ReadView::scan), for callers that do not need series order.
+    /// Older days come first, and a day stored in a single file is not merged. The rows of each
+    /// series are in time order.
+    pub fn scan_by_time(&self, request: &ScanRequest) -> Result<BatchIter> {
+        let request = self.prepare_request(request)?;
+        let (ranges, batch_rows) = (self.split_by_file_count(&request), request.batch_rows);
+        if ranges.len() == 1 {
+            return Ok(coalesce_batches(
+                self.scan_range_by_time(request),
+                batch_rows,
+            ));
+        }
+        let view = self.clone();
+        let rows = ranges.into_iter().map(move |times| {
+            Ok(view.scan_range_by_time(ScanRequest {
+                times,
+                ..request.clone()
+            }))
+        });
+        Ok(coalesce_batches(chain_streams(rows), batch_rows))
+    }
+
+    /// Splits the request's time range at day boundaries to limit the files per merge. Otherwise,
+    /// one row from 1970 in a memtable or `late/` file would overlap all later days and force a
+    /// single merge of all of them. The cost is that such a source's timestamps are read once per
+    /// range in which it has rows.
+    fn split_by_file_count(&self, request: &ScanRequest) -> Vec<RangeInclusive<i64>> {
+        let limit = (MAX_DECODERS_PER_RANGE / merge_request(request).projection.len())
+            .min(MAX_FILES_PER_RANGE);
+        let mut days: Vec<i32> = self
+            .matching_files(request)
+            .filter_map(|file| file.day)
+            .collect();
+        days.sort_unstable();
+        let (mut ranges, mut start, mut files) = (Vec::new(), *request.times.start(), 0);
+        for same_day in days.chunk_by(i32::eq) {
+            if files > 0 && files + same_day.len() > limit {
+                // This is not the first day, so its midnight does not overflow.
+                let midnight = i64::from(same_day[0]) * Timestamp::DAY;
+                ranges.push(start..=midnight - 1);
+                (start, files) = (midnight, 0);
+            }
+            files += same_day.len();
+        }
+        ranges.push(start..=*request.times.end());
+        ranges
+    }
+
+    fn scan_range_by_time(&self, request: ScanRequest) -> BatchIter {
+        let mut sources = self.collect_sources(&request);
+        let first_tag = request.table.tags().first().map(|tag| tag.id);
+        if sources.len() > 1 && request.tags.iter().any(|tag| Some(tag.column) == first_tag) {
+            sources.retain(|source| self.may_have_rows(source, &request));
+        }
+        // Sources with disjoint time ranges cannot contain the same row.
+        let ranges = group_overlapping(sources, ScanSource::time_range);
+        let groups = ranges
+            .into_iter()
+            .flat_map(|group| group_overlapping(group, ScanSource::key_range))
+            .collect();
+        read_groups(groups, self.parquet.clone(), request)
+    }
+
+    /// Returns whether a source may have rows for the requested devices. A `late/` file is probed,
+    /// because it forces a merge of the many days it spans but has no rows for most devices.
+    fn may_have_rows(&self, source: &ScanSource, request: &ScanRequest) -> bool {
+        match &source.data {
+            SourceData::File(file) if file.day.is_none() => {
+                let times = ScanRequest {
+                    projection: vec![ScanColumn::Time],
+                    ..request.clone()
+                };
+                // An error is reported later, when the file is read.
+                !matches!(
+                    self.parquet.scan(file, &times).map(|mut rows| rows.next()),
+                    Ok(None)
+                )
+            }
+            _ => true,
+        }
+    }
+
+    /// Returns the latest fully merged row of each series that matches the tag filters, unless it
+    /// is before the start of `request.times`. The end time is ignored.
+    ///
+    /// Returns `None` if the table is not in the last-value cache, in which case the caller must
+    /// scan (docs/rules.md#11).
+    pub fn latest(&self, request: &ScanRequest) -> Result<Option<Vec<RecordBatch>>> {
+        let request = self.prepare_request(&ScanRequest {
+            times: *request.times.start()..=i64::MAX,
+            ..request.clone()
+        })?;
+        if !self.has_cached_latest(request.table.id) {
+            return Ok(None);
+        }
+        let input_request = merge_request(&request);
+        let mut sources: Vec<BatchIter> = self
+            .last_cache
+            .get(request.table.id)
+            .map(|cached| cached.read(&input_request))
+            .into_iter()
+            .collect();
+        for memtable in &self.memtables {
+            if let Some(rows) = memtable
+                .tables
+                .get(&request.table.id)
+                .filter(|rows| rows.may_match(&request))
+            {
+                let source = ScanSource {
+                    data: SourceData::Memory(rows.last_rows(&input_request)),
+                    hash_filter: self.hash_filter_for(memtable.range_version),
+                };
+                sources.push(source.read(&self.parquet, &input_request)?);
+            }
+        }
+        let merged = merge(
+            &input_request.table,
+            &input_request.projection,
+            &input_request.projection,
+            sources,
+            input_request.batch_rows,
+        );
+        let column_indices = projection_indices(&input_request.projection, &request.projection);
+        let newest = last_cache::last_row_per_series(&input_request.table, merged);
+        let batches = newest.map(|batch| match request.cancelled.load(Ordering::Relaxed) {
+            true => Err(Error::Closed {
+                resource: format!("the latest-row lookup in {}", request.table.name),
+            }),
+            false => Ok(compact_batch(
+                batch?
+                    .project(&column_indices)
+                    .expect("column indices are in range"),
+            )),
+        });
+        batches.collect::<Result<_>>().map(Some)
+    }
+
+    /// Returns whether the table is in the last-value cache or has no files, so that its latest
+    /// rows can be found without reading files.
+    pub(crate) fn has_cached_latest(&self, table: TableId) -> bool {
+        self.last_cache.get(table).is_some() || self.files.get(&table).is_none_or(Vec::is_empty)
+    }
+
+    /// Returns an upper bound on the rows that [`scan`](ReadView::scan) returns, based on
+    /// statistics only.
+    pub fn estimate_rows(&self, request: &ScanRequest) -> u64 {
+        let Ok(request) = self.prepare_request(request) else {
+            return u64::MAX;
+        };
+        let files: u64 = self.matching_files(&request).map(|f| f.rows).sum();
+        let in_memory = self.memtable_rows(request.table.id);
+        files
+            + in_memory
+                .filter(|rows| rows.may_match(&request))
+                .map(|rows| rows.rows() as u64)
+                .sum::<u64>()
+    }
+
+    /// Returns the maximum number of file columns that [`scan`](ReadView::scan) decodes
+    /// concurrently. Each holds a page and a decompressor, a few hundred KB.
+    pub fn max_decoders(&self, request: &ScanRequest) -> usize {
+        self.prepare_request(request).map_or(0, |request| {
+            self.matching_files(&request).count() * merge_request(&request).projection.len()
+        })
+    }
+
+    /// Estimates the memory in bytes that [`scan`](ReadView::scan) uses, excluding the batches it
+    /// returns: the sort order of the memtables, and one batch per source of the largest merge.
+    /// Based on statistics only. Returns 0 for a request that a scan would reject.
+    pub fn estimate_scan_bytes(&self, request: &ScanRequest) -> usize {
+        let Ok(request) = self.prepare_request(request) else {
+            return 0;
+        };
+        let width = row_bytes(&merge_request(&request));
+        let mut files: Vec<&Arc<FileMeta>> = self.matching_files(&request).collect();
+        files.sort_by(|a, b| a.min_key.cmp(&b.min_key));
+        let (mut group, mut group_end): (Vec<usize>, &[u8]) = (Vec::new(), &[]);
+        let merge_bytes = |group: &[usize]| {
+            // `scan_by_time` may merge fewer sources at once, in larger batches.
+            let limit = merge_input_rows(request.batch_rows, group.len())
+                * group.len().max(MERGE_INPUT_BATCHES);
+            group
+                .iter()
+                .map(|rows| request.batch_rows.min(*rows))
+                .sum::<usize>()
+                .min(limit)
+                .saturating_mul(width)
+        };
+        let mut largest = 0;
+        for file in files {
+            if *file.min_key > *group_end {
+                largest = largest.max(merge_bytes(&group));
+                group.clear();
+            }
+            group.push(file.rows as usize);
+            group_end = group_end.max(&file.max_key);
+        }
+        let in_memory = self
+            .memtable_rows(request.table.id)
+            .filter(|rows| rows.may_match(&request));
+        let memtable_bytes =
+            |rows: &Arc<TableRows>| rows.sort_index_bytes(&request) + merge_bytes(&[rows.rows()]);
+        largest.max(merge_bytes(&group)) + in_memory.map(memtable_bytes).sum::<usize>()
+    }
+
+    /// Estimates the memory in bytes that [`latest`](ReadView::latest) uses, including its result.
+    /// The last-value cache itself belongs to the shard and is not counted.
+    pub fn estimate_latest_bytes(&self, request: &ScanRequest) -> usize {
+        if !self.has_cached_latest(request.table.id) {
+            return self.estimate_scan_bytes(request);
+        }
+        let cached = self
+            .last_cache
+            .get(request.table.id)
+            .map_or(0, |cached| cached.len());
+        let row_bytes = row_bytes(&merge_request(request));
+        let in_memory = self
+            .memtable_rows(request.table.id)
+            .map(|rows| rows.last_rows_bytes(request, row_bytes));
+        request.estimate_matching_series(cached) * row_bytes + in_memory.sum::<usize>()
+    }
+
+    /// Validates the request's schema and applies the retention cutoff to its time range.
+    ///
+    /// Fails if rows may have columns that the schema does not know. An unknown tag would merge
+    /// distinct series, and an unknown field would make `SELECT *` omit acknowledged data. Also
+    /// fails if the table was dropped, because another table may now have its name.
+    pub(super) fn prepare_request(&self, request: &ScanRequest) -> Result<ScanRequest> {
+        let table = &request.table;
+        let in_files = self
+            .files
+            .get(&table.id)
+            .into_iter()
+            .flatten()
+            .map(|f| f.schema_version);
+        let in_memory = self
+            .memtable_rows(table.id)
+            .map(|rows| rows.schema_version());
+        let newest = in_files.chain(in_memory).max().unwrap_or(0);
+        let is_dropped = self.dropped_tables.contains_key(&table.id.0);
+        if is_dropped || newest > table.version {
+            let newest = (!is_dropped).then_some(newest);
+            return Err(Error::StaleSchema {
+                table: table.name.clone(),
+                planned: table.version,
+                newest,
+            });
+        }
+        let mut request = request.clone();
+        if let Some(&cutoff) = self.cutoffs.get(&table.database.0) {
+            request.times = cutoff.max(*request.times.start())..=*request.times.end();
+        }
+        Ok(request)
+    }
+
+    /// Returns the table's rows in each memtable.
+    pub(super) fn memtable_rows(&self, table: TableId) -> impl Iterator<Item = &Arc<TableRows>> {
+        self.memtables
+            .iter()
+            .filter_map(move |memtable| memtable.tables.get(&table))
+    }
+
+    pub(super) fn matching_files<'a>(
+        &'a self,
+        request: &'a ScanRequest,
+    ) -> impl Iterator<Item = &'a Arc<FileMeta>> {
+        let filter = KeyFilter::new(request);
+        let may_match = move |file: &&Arc<FileMeta>| {
+            file.may_overlap(&request.times) && filter.may_match_range(&file.min_key, &file.max_key)
+        };
+        self.files
+            .get(&request.table.id)
+            .into_iter()
+            .flatten()
+            .filter(may_match)
+    }
+
+    /// Returns all sources that may have matching rows, in write order.
+    fn collect_sources(&self, request: &ScanRequest) -> Vec<ScanSource> {
+        if request.times.is_empty() {
+            return Vec::new();
+        }
+        let file = |file: &Arc<FileMeta>| ScanSource {
+            data: SourceData::File(file.clone()),
+            hash_filter: self.hash_filter_for(file.range_version),
+        };
+        let mut sources: Vec<ScanSource> = self.matching_files(request).map(file).collect();
+        for memtable in &self.memtables {
+            if let Some(rows) = memtable
+                .tables
+                .get(&request.table.id)
+                .filter(|rows| rows.may_match(request))
+            {
+                let sorted = rows.sorted(request);
+                if sorted.len() > 0 {
+                    sources.push(ScanSource {
+                        data: SourceData::Memory(sorted),
+                        hash_filter: self.hash_filter_for(memtable.range_version),
+                    });
+                }
+            }
+        }
+        sources
+    }
+}
+
+/// Returns the approximate size in bytes of one projected row.
+fn row_bytes(request: &ScanRequest) -> usize {
+    const NUMBER_BYTES: usize = 8;
+    const STRING_BYTES: usize = 32;
+    let bytes = |column: &ScanColumn| match column {
+        ScanColumn::Time => NUMBER_BYTES,
+        ScanColumn::Column(id) => match request.table.column_by_id(*id).map(|column| column.kind) {
+            Some(ColumnKind::Field(kind)) if kind != ColumnType::Str => NUMBER_BYTES,
+            _ => STRING_BYTES,
+        },
+    };
+    request.projection.iter().map(bytes).sum()
+}

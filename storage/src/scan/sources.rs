@@ -1,0 +1,233 @@
+//! Scan sources: grouping by overlap, and reading the groups as one stream.
+
+use std::sync::Arc;
+
+use arrow::compute::concat_batches;
+use arrow::record_batch::RecordBatch;
+
+use super::{BatchIter, ScanColumn, ScanRequest, filter_by_hash_range};
+use crate::Result;
+use crate::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes};
+use crate::hash_range::HashRange;
+use crate::manifest::FileMeta;
+use crate::memtable::SortedRows;
+use crate::merge::{layout, merge};
+use crate::sst::ParquetFiles;
+
+/// Total size of the input batches of one merge, in multiples of the requested batch size.
+pub(super) const MERGE_INPUT_BATCHES: usize = 8;
+/// Minimum number of rows in an input batch of a merge.
+const MIN_MERGE_INPUT_ROWS: usize = 64;
+
+/// A file or memtable that may have rows for a request.
+pub(super) struct ScanSource {
+    pub(super) data: SourceData,
+    /// Set if the source predates a split. Only rows in this range belong to the shard.
+    pub(super) hash_filter: Option<HashRange>,
+}
+
+pub(super) enum SourceData {
+    File(Arc<FileMeta>),
+    Memory(SortedRows),
+}
+
+impl ScanSource {
+    pub(super) fn key_range(&self) -> (Vec<u8>, Vec<u8>) {
+        let (min, max) = match &self.data {
+            SourceData::File(file) => (file.min_key.as_slice(), file.max_key.as_slice()),
+            SourceData::Memory(rows) => rows.key_range().expect("memtable sources are never empty"),
+        };
+        (min.to_vec(), max.to_vec())
+    }
+
+    pub(super) fn time_range(&self) -> (i64, i64) {
+        match &self.data {
+            SourceData::File(file) => (file.min_time, file.max_time),
+            SourceData::Memory(rows) => rows.time_range(),
+        }
+    }
+
+    /// Reads the source. If it predates a split, the request must use the merge layout.
+    pub(super) fn read(
+        self,
+        parquet: &Arc<ParquetFiles>,
+        request: &ScanRequest,
+    ) -> Result<BatchIter> {
+        let rows: BatchIter = match self.data {
+            SourceData::File(file) => {
+                let rows = parquet.scan(&file, request)?;
+                Box::new(PinnedFileScan { rows, _file: file })
+            }
+            SourceData::Memory(rows) => rows.read(request),
+        };
+        Ok(match self.hash_filter {
+            Some(range) => filter_by_hash_range(range, &request.table, rows),
+            None => rows,
+        })
+    }
+}
+
+/// A file scan that keeps the file on disk until it is dropped.
+struct PinnedFileScan {
+    rows: BatchIter,
+    _file: Arc<FileMeta>,
+}
+
+impl Iterator for PinnedFileScan {
+    type Item = Result<RecordBatch>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.rows.next()
+    }
+}
+
+/// Groups sources whose key or time ranges overlap. Groups are sorted by range, and the sources in
+/// a group are in write order.
+pub(super) fn group_overlapping<T: Ord>(
+    sources: Vec<ScanSource>,
+    range: impl Fn(&ScanSource) -> (T, T),
+) -> Vec<Vec<ScanSource>> {
+    let mut by_range: Vec<_> = sources
+        .into_iter()
+        .enumerate()
+        .map(|(order, source)| (range(&source), (order, source)))
+        .collect();
+    by_range.sort_by(|(a, _), (b, _)| a.cmp(b));
+    let mut groups: Vec<Vec<(usize, ScanSource)>> = Vec::new();
+    let mut group_end: Option<T> = None;
+    for ((min, max), source) in by_range {
+        if group_end.as_ref().is_none_or(|group_end| min > *group_end) {
+            groups.push(Vec::new());
+        }
+        group_end = group_end.max(Some(max));
+        groups.last_mut().expect("pushed above").push(source);
+    }
+    groups
+        .into_iter()
+        .map(|mut group| {
+            group.sort_by_key(|(order, _)| *order);
+            group.into_iter().map(|(_, source)| source).collect()
+        })
+        .collect()
+}
+
+/// Reads the groups sequentially. Only one group is open at a time, which limits open files and
+/// memory.
+pub(super) fn read_groups(
+    groups: Vec<Vec<ScanSource>>,
+    parquet: Arc<ParquetFiles>,
+    request: ScanRequest,
+) -> BatchIter {
+    chain_streams(
+        groups
+            .into_iter()
+            .map(move |group| read_group(group, &parquet, &request)),
+    )
+}
+
+/// Concatenates streams, opening each when the previous one ends. The result ends after the first
+/// error.
+pub(crate) fn chain_streams(
+    mut streams: impl Iterator<Item = Result<BatchIter>> + Send + 'static,
+) -> BatchIter {
+    let mut current: Option<BatchIter> = None;
+    let mut failed = false;
+    Box::new(std::iter::from_fn(move || {
+        while !failed {
+            if let Some(batch) = current.as_mut().and_then(Iterator::next) {
+                failed = batch.is_err();
+                return Some(batch);
+            }
+            current = None;
+            match streams.next()? {
+                Ok(rows) => current = Some(rows),
+                Err(error) => {
+                    failed = true;
+                    return Some(Err(error));
+                }
+            }
+        }
+        None
+    }))
+}
+
+/// Coalesces small batches. A device that reports rarely yields one small batch per day.
+pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter {
+    let mut rows = rows.peekable();
+    Box::new(std::iter::from_fn(move || {
+        let first = match rows.next()? {
+            Ok(first) if first.num_rows() < batch_rows / 2 => first,
+            other => return Some(other),
+        };
+        let (mut count, mut bytes) = (first.num_rows(), estimate_batch_bytes(&first));
+        let mut batches = vec![first];
+        while count < batch_rows / 2
+            && let Some(Ok(next)) = rows.next_if(|next| {
+                next.as_ref().is_ok_and(|next| {
+                    count + next.num_rows() <= batch_rows
+                        && bytes + estimate_batch_bytes(next) <= BATCH_BYTES
+                })
+            })
+        {
+            count += next.num_rows();
+            bytes += estimate_batch_bytes(&next);
+            batches.push(next);
+        }
+        // Each input references the page that holds its strings, so memory accounting would count
+        // the page repeatedly.
+        Some(Ok(compact_batch(
+            concat_batches(&batches[0].schema(), &batches)
+                .expect("batches of one scan have one schema"),
+        )))
+    }))
+}
+
+fn read_group(
+    mut group: Vec<ScanSource>,
+    parquet: &Arc<ParquetFiles>,
+    request: &ScanRequest,
+) -> Result<BatchIter> {
+    if group.len() == 1 && group[0].hash_filter.is_none() {
+        return group.swap_remove(0).read(parquet, request);
+    }
+    let input_request = ScanRequest {
+        batch_rows: merge_input_rows(request.batch_rows, group.len()),
+        ..merge_request(request)
+    };
+    let sources = group
+        .into_iter()
+        .map(|source| source.read(parquet, &input_request))
+        .collect::<Result<Vec<BatchIter>>>()?;
+    Ok(merge(
+        &input_request.table,
+        &input_request.projection,
+        &request.projection,
+        sources,
+        request.batch_rows,
+    ))
+}
+
+/// Returns the input batch size for a merge of `sources` sources, such that all inputs together
+/// hold only a few full batches.
+pub(super) fn merge_input_rows(batch_rows: usize, sources: usize) -> usize {
+    (batch_rows * MERGE_INPUT_BATCHES / sources.max(MERGE_INPUT_BATCHES))
+        .max(MIN_MERGE_INPUT_ROWS.min(batch_rows))
+}
+
+/// Returns the request with the projection that merging needs: time, all tags and the requested
+/// fields.
+pub(super) fn merge_request(request: &ScanRequest) -> ScanRequest {
+    let mut fields = Vec::new();
+    for column in &request.projection {
+        if let ScanColumn::Column(id) = *column
+            && request.table.fields().any(|c| c.id == id)
+            && !fields.contains(&id)
+        {
+            fields.push(id);
+        }
+    }
+    ScanRequest {
+        projection: layout(&request.table, fields),
+        ..request.clone()
+    }
+}

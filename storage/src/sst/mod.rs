@@ -1,0 +1,365 @@
+//! The Parquet files of a shard. They are immutable and sorted, and are verified on every read.
+//!
+//! A file holds the rows of one table for one day or, under `late/`, for several days with few
+//! rows. Rows are sorted by (series key, time) and deduplicated. Any Parquet reader can read the
+//! files: columns have their SQL names, time is `TIMESTAMP(NANOS)` without a time zone, strings are
+//! plain `STRING`, and a column has the same type in all files. The layout is documented in
+//! `writer`, [`path`] and `page_checksums`. The manifest, not this module, determines which files
+//! are live.
+
+mod batch_ranges;
+mod corruption;
+pub mod encoding;
+mod file_cache;
+pub mod inspect;
+mod page_checksums;
+pub mod path;
+mod pruning;
+mod purger;
+mod reader;
+mod tag_encoder;
+mod writer;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+
+use model::{ColumnId, ReplicaId};
+use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
+
+use crate::fs::FileSystem;
+use crate::manifest::FileMeta;
+use crate::scan::{BatchIter, ScanRequest};
+use crate::{Error, Result};
+
+use self::corruption::CorruptionTracker;
+use self::file_cache::{FileCache, FileCacheKey};
+pub use encoding::EncodingProfile;
+pub use inspect::{ColumnReport, FileReport, inspect};
+pub(crate) use purger::{DROP_GRACE_PERIOD, FilePurger, LOW_SPACE_DROP_GRACE_PERIOD};
+pub(crate) use reader::read_error;
+pub use reader::{ParquetFile, is_catching_decode_panics};
+pub(crate) use writer::truncate_bounds;
+pub use writer::{FileSpec, FileWriter};
+
+/// The file cache may use `1 / FD_LIMIT_DIVISOR` of the process's file descriptors. Connections and
+/// WALs need the rest, and a WAL that cannot open a file cannot continue.
+const FD_LIMIT_DIVISOR: usize = 4;
+/// Maximum bytes of footers and indexes cached across all shards.
+const MAX_FOOTER_BYTES: usize = 256 << 20;
+/// The file cache, shared by all shards.
+static FILE_CACHE: LazyLock<Mutex<FileCache<ParquetFile>>> =
+    LazyLock::new(|| Mutex::new(FileCache::new(max_open_files(), MAX_FOOTER_BYTES)));
+/// The next owner id for a [`ParquetFiles`].
+static NEXT_OWNER_ID: AtomicU64 = AtomicU64::new(0);
+
+/// The Parquet files of one shard replica.
+#[derive(Debug)]
+pub struct ParquetFiles {
+    fs: Arc<dyn FileSystem>,
+    dir: PathBuf,
+    replica: ReplicaId,
+    next_file_number: AtomicU64,
+    /// Identifies this instance's entries in the file cache.
+    owner: u64,
+    corruption: CorruptionTracker,
+    /// Held while creating a directory and its first file, and while removing an empty directory.
+    dir_lock: Mutex<()>,
+    closing: Arc<AtomicBool>,
+}
+
+impl ParquetFiles {
+    /// Creates a handle for the files under the shard directory `dir`.
+    pub fn new(fs: Arc<dyn FileSystem>, dir: PathBuf, replica: ReplicaId) -> Arc<ParquetFiles> {
+        // Start at a random file number, because other replicas may know the files of an earlier
+        // process by name. If the RNG fails, names are still unique locally.
+        let first = fs.nonce().unwrap_or_default() & u64::from(u32::MAX);
+        let owner = NEXT_OWNER_ID.fetch_add(1, Ordering::Relaxed);
+        Arc::new(ParquetFiles {
+            fs,
+            dir,
+            replica,
+            next_file_number: AtomicU64::new(first),
+            owner,
+            corruption: CorruptionTracker::default(),
+            dir_lock: Mutex::default(),
+            closing: Arc::default(),
+        })
+    }
+
+    /// Returns the shard directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns the replica that owns the files.
+    pub fn replica(&self) -> ReplicaId {
+        self.replica
+    }
+
+    /// See [`Shard::closing`](crate::Shard::closing).
+    pub(crate) fn closing(&self) -> &Arc<AtomicBool> {
+        &self.closing
+    }
+
+    fn allocate_file_number(&self) -> u64 {
+        self.next_file_number.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Starts writing a new file.
+    pub fn create(self: &Arc<Self>, spec: FileSpec) -> Result<FileWriter> {
+        let _guard = self.dir_lock.lock();
+        FileWriter::create(self, spec)
+    }
+
+    /// Opens a file listed in the manifest, or returns it from the cache.
+    pub fn open(&self, meta: &FileMeta) -> Result<Arc<ParquetFile>> {
+        let key = self.cache_key(&meta.path);
+        if let Some(file) = FILE_CACHE.lock().get(&key) {
+            return Ok(file);
+        }
+        // Open without holding the lock, so that a slow disk does not block scans of cached files.
+        // Two scans may open the same file; the second replaces the first.
+        let mut file = ParquetFile::open(&*self.fs, self.dir.join(&meta.path), meta)?;
+        file.fs = Some(self.fs.clone());
+        let file = Arc::new(file);
+        let bytes = file.memory_bytes();
+        let evicted = FILE_CACHE.lock().insert(key, file.clone(), bytes);
+        // Close the descriptors of evicted files even if they are still being read. A merge of many
+        // files would otherwise leave none for connections and WALs.
+        evicted.iter().for_each(|file| file.release_handle());
+        Ok(file)
+    }
+
+    fn cache_key(&self, path: &str) -> FileCacheKey {
+        (self.owner, path.into())
+    }
+
+    /// Evicts a file from the cache, so that the next reader reopens it.
+    fn evict(&self, path: &str) {
+        let key = self.cache_key(path);
+        let evicted = FILE_CACHE.lock().remove(&key);
+        drop(evicted);
+    }
+
+    /// Scans a file listed in the manifest. Records any corruption it encounters.
+    pub(crate) fn scan(
+        self: &Arc<Self>,
+        meta: &FileMeta,
+        request: &ScanRequest,
+    ) -> Result<BatchIter> {
+        let rows = self
+            .open(meta)
+            .and_then(|file| file.scan(request))
+            .map_err(|error| self.corruption.record_error(&meta.path, error))?;
+        let (files, path) = (self.clone(), meta.path.clone());
+        Ok(Box::new(rows.map(move |batch| {
+            batch.map_err(|error| files.corruption.record_error(&path, error))
+        })))
+    }
+
+    /// Returns the tags and fields that may be non-null in any of `files`. Records any corruption
+    /// it encounters.
+    pub(crate) fn columns(&self, files: &[FileMeta]) -> Result<BTreeSet<ColumnId>> {
+        let mut columns = BTreeSet::new();
+        for meta in files {
+            columns.extend(
+                self.open(meta)
+                    .map_err(|error| self.corruption.record_error(&meta.path, error))?
+                    .columns(),
+            );
+        }
+        Ok(columns)
+    }
+
+    /// Returns the tracker of corrupt files.
+    pub(crate) fn corruption(&self) -> &CorruptionTracker {
+        &self.corruption
+    }
+
+    /// Fully verifies a file that was reported corrupt. If it is intact, clears the report, and the
+    /// next reader reopens it.
+    pub(crate) fn confirm_corruption(&self, meta: &FileMeta) -> Result<()> {
+        let result = self.verify(meta);
+        match &result {
+            Ok(()) => self.mark_intact(&meta.path),
+            Err(Error::Corrupt { .. }) => self.corruption.confirm(&meta.path),
+            Err(_) => {}
+        }
+        result
+    }
+
+    fn mark_intact(&self, path: &str) {
+        self.evict(path);
+        self.corruption.remove(path);
+    }
+
+    pub(crate) fn fs(&self) -> &dyn FileSystem {
+        &*self.fs
+    }
+
+    /// Checks that the length and tail of the file on disk match `meta`.
+    pub(crate) fn check_tail(&self, meta: &FileMeta) -> Result<()> {
+        ParquetFile::open(self.fs(), self.dir.join(&meta.path), meta).map(drop)
+    }
+
+    /// Fully verifies the temporary file at `path` against `meta`.
+    pub(crate) fn verify_at(&self, path: &Path, meta: &FileMeta) -> Result<()> {
+        ParquetFile::open(self.fs(), path.to_owned(), meta)?.verify(meta)
+    }
+
+    /// Durably renames a verified file to its final path, and evicts any cached file with that
+    /// path.
+    pub(crate) fn rename_into_place(&self, from: &Path, meta: &FileMeta) -> Result<()> {
+        let path = self.dir.join(&meta.path);
+        let dir = path.parent().expect("a file path has a parent");
+        // Make the source entry durable first. Otherwise a crash could lose the new name along with
+        // it.
+        let source_dir = from.parent().expect("a file path has a parent");
+        self.fs
+            .sync_dir(source_dir)
+            .map_err(|e| Error::io("sync", source_dir, e))?;
+        {
+            let _guard = self.dir_lock.lock();
+            self.fs
+                .create_dir_all(dir)
+                .map_err(|e| Error::io("create", dir, e))?;
+            self.fs
+                .rename(from, &path)
+                .map_err(|e| Error::io("rename", from, e))?;
+        }
+        self.mark_intact(&meta.path);
+        self.sync_dirs([meta])
+    }
+
+    /// Reads an entire file and verifies it against its manifest entry.
+    pub fn verify(&self, meta: &FileMeta) -> Result<()> {
+        verify(&*self.fs, &self.dir, meta)
+    }
+
+    /// Syncs the directories that contain `files`, each once. Must be called before a manifest
+    /// references the files.
+    pub fn sync_dirs<'a>(&self, files: impl IntoIterator<Item = &'a FileMeta>) -> Result<()> {
+        let mut dirs = BTreeSet::new();
+        for file in files {
+            let path = self.dir.join(&file.path);
+            dirs.extend(
+                path.ancestors()
+                    .skip(1)
+                    .take_while(|p| p.starts_with(&self.dir))
+                    .map(Path::to_owned),
+            );
+        }
+        // Deepest first: a directory is durable once its parent is synced.
+        dirs.iter()
+            .rev()
+            .try_for_each(|dir| self.fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e)))
+    }
+
+    /// Deletes unreferenced files and any directories that become empty. A file that cannot be
+    /// deleted is left to the orphan cleanup after the next start.
+    pub fn remove<'a>(&self, paths: impl IntoIterator<Item = &'a str>) {
+        let mut dirs = BTreeSet::new();
+        for relative in paths {
+            dirs.extend(Path::new(relative).parent());
+            self.evict(relative);
+            self.corruption.remove(relative);
+            let path = self.dir.join(relative);
+            match self.fs.remove(&path) {
+                Ok(()) => {}
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                Err(error) => {
+                    tracing::warn!(path = %path.display(), %error, "could not remove obsolete file")
+                }
+            }
+        }
+        // The day, table and database directories.
+        for day in dirs {
+            day.ancestors().take(3).all(|dir| self.remove_if_empty(dir));
+        }
+    }
+
+    /// Removes a directory if it is empty. Returns whether it was removed.
+    fn remove_if_empty(&self, dir: &Path) -> bool {
+        use std::io::ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound};
+        let _guard = self.dir_lock.lock();
+        let Err(error) = self.fs.remove_dir(&self.dir.join(dir)) else {
+            return true;
+        };
+        if !matches!(error.kind(), DirectoryNotEmpty | NotADirectory | NotFound) {
+            tracing::warn!(folder = %dir.display(), %error, "could not remove empty directory; will retry at next start");
+        }
+        false
+    }
+
+    /// Lists all Parquet files by path relative to the shard directory, whether or not the manifest
+    /// references them.
+    pub fn list(&self) -> Result<Vec<String>> {
+        let mut paths = Vec::new();
+        let databases = self.list_children(path::PARQUET_DIR)?;
+        for table in self.list_children_of_all(&databases)? {
+            for dir in self.list_children(&table)? {
+                paths.extend(
+                    self.list_children(&dir)?
+                        .into_iter()
+                        .filter(|path| path.ends_with(".parquet")),
+                );
+            }
+        }
+        Ok(paths)
+    }
+
+    /// Removes empty day, table and database directories.
+    pub(crate) fn remove_empty_dirs(&self) -> Result<()> {
+        let databases = self.list_children(path::PARQUET_DIR)?;
+        let tables = self.list_children_of_all(&databases)?;
+        let days = self.list_children_of_all(&tables)?;
+        for dir in days.iter().chain(&tables).chain(&databases) {
+            self.remove_if_empty(Path::new(dir));
+        }
+        Ok(())
+    }
+
+    fn list_children_of_all(&self, dirs: &[String]) -> Result<Vec<String>> {
+        let mut children = Vec::new();
+        for dir in dirs {
+            children.extend(self.list_children(dir)?);
+        }
+        Ok(children)
+    }
+
+    fn list_children(&self, dir: &str) -> Result<Vec<String>> {
+        let path = self.dir.join(dir);
+        let names = match self.fs.list(&path) {
+            Ok(names) => names,
+            // A stray file where a directory is expected.
+            Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => {
+                return Ok(Vec::new());
+            }
+            Err(error) => return Err(Error::io("list", &path, error)),
+        };
+        let names = names.iter().filter_map(|name| name.file_name()?.to_str());
+        Ok(names.map(|name| format!("{dir}/{name}")).collect())
+    }
+}
+
+impl Drop for ParquetFiles {
+    fn drop(&mut self) {
+        let evicted = FILE_CACHE.lock().remove_owner(self.owner);
+        drop(evicted);
+    }
+}
+
+/// Reads an entire file under the shard directory `dir` and verifies it against its manifest entry.
+pub fn verify(fs: &dyn FileSystem, dir: &Path, meta: &FileMeta) -> Result<()> {
+    ParquetFile::open(fs, dir.join(&meta.path), meta)?.verify(meta)
+}
+
+/// Returns the maximum number of files in the file cache.
+fn max_open_files() -> usize {
+    getrlimit(Resource::Nofile)
+        .current
+        .map_or(usize::MAX, |limit| limit as usize / FD_LIMIT_DIVISOR)
+}

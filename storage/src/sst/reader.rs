@@ -1,0 +1,788 @@
+//! The Parquet file reader: loads the tail, prunes, and decodes the remaining pages, verifying each
+//! one.
+//!
+//! It returns only matching rows, sorted by (series key, time), in this crate's Arrow types.
+//! Corruption is reported with the file and offset. A panic in the Parquet library is treated as
+//! corruption.
+
+use std::cell::Cell;
+use std::fmt;
+use std::io::{self, Cursor};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use arrow::array::{
+    Array, ArrayRef, AsArray, BooleanArray, RecordBatch, RecordBatchOptions, new_null_array,
+};
+use arrow::buffer::BooleanBuffer;
+use arrow::datatypes::{DataType, Schema, SchemaRef, TimestampNanosecondType};
+use arrow::error::ArrowError;
+use bytes::Bytes;
+use model::ColumnId;
+use parking_lot::Mutex;
+use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
+use parquet::arrow::ProjectionMask;
+use parquet::arrow::arrow_reader::{
+    ArrowPredicate, ArrowPredicateFn, ArrowReaderMetadata, ArrowReaderOptions,
+    ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder, RowFilter, RowSelection,
+};
+use parquet::errors::ParquetError;
+use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
+use parquet::file::reader::{ChunkReader, Length};
+use rustix::io::Errno;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use super::batch_ranges;
+use super::page_checksums::{self, PageChecksum};
+use super::pruning::{self, PruningPredicate};
+use crate::batch_size::{VALUE_BYTES, compact_batch, rows_per_batch};
+use crate::fs::{FileSystem, ReadAt};
+use crate::manifest::FileMeta;
+use crate::scan::{BatchIter, ScanColumn, ScanRequest, TagFilter, chain_streams, projected_schema};
+use crate::{Error, Result};
+
+/// The magic bytes at the start of every Parquet file.
+const MAGIC: &[u8; 4] = b"PAR1";
+/// If large strings shrink a file's batches by this factor or more, the file is read in
+/// [`batch_ranges`].
+const BATCH_SHRINK_FACTOR: usize = 8;
+
+/// An open Parquet file, with its footer and page checksums in memory.
+pub struct ParquetFile {
+    pub(super) path: Arc<Path>,
+    handle: Mutex<FileHandle>,
+    /// Used to reopen the file after its descriptor is released. If `None`, the descriptor is never
+    /// released.
+    pub(super) fs: Option<Arc<dyn FileSystem>>,
+    len: u64,
+    pages: Arc<[PageChecksum]>,
+    arrow: ArrowReaderMetadata,
+    /// The column stored in each leaf; `None` is the time column.
+    leaves: Vec<Option<ColumnId>>,
+    /// For each leaf, the highest average string bytes per row of any page. Determines the batch
+    /// size.
+    string_bytes_per_row: Vec<u64>,
+    min_time: i64,
+    max_time: i64,
+}
+
+/// Access to the file's bytes.
+#[derive(Clone)]
+enum FileHandle {
+    Open(Arc<dyn ReadAt>),
+    /// The descriptor was released, so each read reopens the file.
+    Released(Arc<dyn FileSystem>),
+}
+
+impl fmt::Debug for ParquetFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ParquetFile")
+            .field("path", &self.path)
+            .field("pages", &self.pages.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Creates an [`Error::Corrupt`].
+pub(super) fn corrupt(path: &Path, offset: u64, reason: impl Into<String>) -> Error {
+    Error::Corrupt {
+        path: path.to_owned(),
+        offset,
+        reason: reason.into(),
+    }
+}
+
+/// Converts an error from opening or reading a file. Unreadable, missing and truncated files count
+/// as corrupt.
+pub(crate) fn read_error(
+    operation: &'static str,
+    path: &Path,
+    offset: u64,
+    error: io::Error,
+) -> Error {
+    match Errno::from_io_error(&error) {
+        Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN) => {
+            corrupt(path, offset, format!("unreadable data ({error})"))
+        }
+        _ if error.kind() == io::ErrorKind::NotFound => {
+            corrupt(path, offset, "the file is missing")
+        }
+        _ if error.kind() == io::ErrorKind::UnexpectedEof => {
+            corrupt(path, offset, "the file is truncated")
+        }
+        _ => Error::io(operation, path, error),
+    }
+}
+
+thread_local! {
+    static CATCHING_DECODE_PANICS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Returns whether this thread is decoding possibly corrupt data, in which case a panic is caught
+/// and reported as corruption. For use by panic hooks.
+pub fn is_catching_decode_panics() -> bool {
+    CATCHING_DECODE_PANICS.get()
+}
+
+/// Runs `decode` on data from disk, converting its errors and panics to [`Error::Corrupt`].
+pub(super) fn catch_corruption<T>(
+    path: &Path,
+    offset: u64,
+    decode: impl FnOnce() -> std::result::Result<T, String>,
+) -> Result<T> {
+    let previous = CATCHING_DECODE_PANICS.replace(true);
+    let decoded = catch_unwind(AssertUnwindSafe(decode));
+    CATCHING_DECODE_PANICS.set(previous);
+    match decoded {
+        Ok(Ok(value)) => Ok(value),
+        Ok(Err(reason)) => Err(corrupt(path, offset, reason)),
+        Err(panic) => {
+            let reason = panic
+                .downcast_ref::<String>()
+                .map(String::as_str)
+                .or(panic.downcast_ref::<&str>().copied());
+            Err(corrupt(
+                path,
+                offset,
+                format!(
+                    "decoding failed: {}",
+                    reason.unwrap_or("the Parquet library panicked")
+                ),
+            ))
+        }
+    }
+}
+
+/// The tail of a file in memory, addressed by file offsets.
+pub(super) struct FileTail {
+    pub(super) bytes: Bytes,
+    pub(super) start: u64,
+}
+
+impl Length for FileTail {
+    fn len(&self) -> u64 {
+        self.start + self.bytes.len() as u64
+    }
+}
+
+impl ChunkReader for FileTail {
+    type T = Cursor<Bytes>;
+
+    fn get_read(&self, start: u64) -> std::result::Result<Self::T, ParquetError> {
+        let length = self.len().saturating_sub(start) as usize;
+        Ok(Cursor::new(self.get_bytes(start, length)?))
+    }
+
+    fn get_bytes(&self, start: u64, length: usize) -> std::result::Result<Bytes, ParquetError> {
+        let from = start.checked_sub(self.start).map(|s| s as usize);
+        let range = from
+            .and_then(|from| Some(from..from.checked_add(length)?))
+            .filter(|r| r.end <= self.bytes.len());
+        match range {
+            Some(range) => Ok(self.bytes.slice(range)),
+            None => Err(ParquetError::General(format!(
+                "the footer references {length} bytes at offset {start}, outside the tail"
+            ))),
+        }
+    }
+}
+
+impl FileTail {
+    /// Parses the footer, page indexes and page checksums.
+    pub(super) fn parse(&self, path: &Path) -> Result<(ParquetMetaData, Vec<PageChecksum>)> {
+        let metadata = catch_corruption(path, self.start, || {
+            ParquetMetaDataReader::new()
+                .with_page_index_policy(PageIndexPolicy::Required)
+                .parse_and_finish(self)
+                .map_err(|e| format!("invalid footer: {e}"))
+        })?;
+        let keys = metadata.file_metadata().key_value_metadata();
+        let value = keys
+            .and_then(|keys| keys.iter().find(|k| k.key == page_checksums::FOOTER_KEY))
+            .and_then(|k| k.value.as_deref());
+        let at = value
+            .and_then(|v| v.parse::<u64>().ok())
+            .and_then(|at| at.checked_sub(self.start));
+        let table = at.and_then(|at| self.bytes.get(at as usize..));
+        let table = table.ok_or_else(|| {
+            corrupt(
+                path,
+                self.start,
+                "the footer has no valid offset of the page checksum table",
+            )
+        })?;
+        let pages =
+            page_checksums::decode(table).map_err(|error| error.into_error(path, self.start))?;
+        Ok((metadata, pages))
+    }
+}
+
+impl ParquetFile {
+    /// Opens a file and checks its length and tail against `meta`.
+    pub(super) fn open(fs: &dyn FileSystem, path: PathBuf, meta: &FileMeta) -> Result<ParquetFile> {
+        let file = fs
+            .open(&path)
+            .map_err(|e| read_error("open", &path, 0, e))?;
+        let len = file
+            .len()
+            .map_err(|e| Error::io("read the length of", &path, e))?;
+        if len != meta.bytes || meta.tail_bytes > len {
+            return Err(corrupt(
+                &path,
+                len,
+                format!("file has {len} bytes, expected {}", meta.bytes),
+            ));
+        }
+        let start = len - meta.tail_bytes;
+        let mut bytes = vec![0; meta.tail_bytes as usize];
+        file.read_exact_at(&mut bytes, start)
+            .map_err(|e| read_error("read", &path, start, e))?;
+        if xxh3_64(&bytes) != meta.tail_checksum {
+            return Err(corrupt(&path, start, "checksum mismatch in the file tail"));
+        }
+        let (metadata, pages) = FileTail {
+            bytes: bytes.into(),
+            start,
+        }
+        .parse(&path)?;
+        let arrow = catch_corruption(&path, start, || {
+            load_arrow_metadata(metadata).map_err(|e| format!("invalid footer: {e}"))
+        })?;
+        let mut leaves = Vec::with_capacity(arrow.schema().fields().len());
+        for field in arrow.schema().fields() {
+            let id = field
+                .metadata()
+                .get(PARQUET_FIELD_ID_META_KEY)
+                .and_then(|id| id.parse::<u32>().ok());
+            let id = id.ok_or_else(|| {
+                corrupt(&path, start, format!("column {} has no id", field.name()))
+            })?;
+            leaves.push(id.checked_sub(1).map(|id| ColumnId(id as u16)));
+        }
+        let string_bytes_per_row = (0..leaves.len())
+            .map(|leaf| batch_ranges::max_string_bytes_per_row(arrow.metadata(), leaf))
+            .collect();
+        let (min_time, max_time) = (meta.min_time, meta.max_time);
+        Ok(ParquetFile {
+            path: path.into(),
+            handle: Mutex::new(FileHandle::Open(file)),
+            fs: None,
+            len,
+            pages: pages.into(),
+            arrow,
+            leaves,
+            string_bytes_per_row,
+            min_time,
+            max_time,
+        })
+    }
+
+    /// Releases the file descriptor. Remaining readers have pinned the file on disk and reopen it
+    /// for each page.
+    pub(super) fn release_handle(&self) {
+        if let Some(fs) = &self.fs {
+            *self.handle.lock() = FileHandle::Released(fs.clone());
+        }
+    }
+
+    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        let handle = self.handle.lock().clone();
+        match handle {
+            FileHandle::Open(file) => file.read_exact_at(bytes, offset),
+            FileHandle::Released(fs) => fs.open(&self.path)?.read_exact_at(bytes, offset),
+        }
+    }
+
+    /// Returns the tags and fields that may have non-null values.
+    pub(super) fn columns(&self) -> impl Iterator<Item = ColumnId> {
+        let is_empty = |leaf: usize| {
+            let mut groups = self.arrow.metadata().row_groups().iter();
+            groups.all(|group| {
+                group
+                    .column(leaf)
+                    .statistics()
+                    .and_then(|stats| stats.null_count_opt())
+                    == Some(group.num_rows() as u64)
+            })
+        };
+        self.leaves
+            .iter()
+            .enumerate()
+            .filter_map(move |(leaf, column)| column.filter(|_| !is_empty(leaf)))
+    }
+
+    /// Returns the number of rows.
+    pub fn rows(&self) -> u64 {
+        self.arrow.metadata().file_metadata().num_rows() as u64
+    }
+
+    /// Verifies the entire file: every page matches its checksum, the pages and the tail cover the
+    /// file without gaps, every page in the offset index has a checksum, and the file checksum and
+    /// row count match `meta`.
+    pub(super) fn verify(&self, meta: &FileMeta) -> Result<()> {
+        let corrupt = |at: u64, reason: &str| Err(corrupt(&self.path, at, reason));
+        let mut hash = Xxh3::new();
+        let mut bytes = Vec::new();
+        let mut at = 0;
+        let magic = PageChecksum {
+            offset: 0,
+            len: MAGIC.len() as u32,
+            checksum: xxh3_64(MAGIC),
+        };
+        for page in std::iter::once(&magic).chain(&*self.pages) {
+            if page.offset != at {
+                return corrupt(at, "no page starts at this offset");
+            }
+            bytes.resize(page.len as usize, 0);
+            self.read_at(&mut bytes, at)
+                .map_err(|e| read_error("read", &self.path, at, e))?;
+            if xxh3_64(&bytes) != page.checksum {
+                return corrupt(at, "page checksum mismatch");
+            }
+            hash.update(&bytes);
+            at += u64::from(page.len);
+        }
+        if at.checked_add(meta.tail_bytes) != Some(self.len) {
+            return corrupt(at, "the tail does not start at the end of the last page");
+        }
+        bytes.resize(meta.tail_bytes as usize, 0);
+        self.read_at(&mut bytes, at)
+            .map_err(|e| read_error("read", &self.path, at, e))?;
+        hash.update(&bytes);
+        if hash.digest() != meta.checksum {
+            return corrupt(0, "file checksum mismatch");
+        }
+        let metadata = self.arrow.metadata();
+        for (group, indexes) in metadata
+            .row_groups()
+            .iter()
+            .zip(metadata.offset_index().into_iter().flatten())
+        {
+            for (column, index) in group.columns().iter().zip(indexes) {
+                let (start, first) = (column.byte_range().0, index.page_locations().first());
+                let dictionary = first
+                    .filter(|p| p.offset as u64 != start)
+                    .map(|p| (start, p.offset as u64 - start));
+                let pages = index
+                    .page_locations()
+                    .iter()
+                    .map(|p| (p.offset as u64, p.compressed_page_size as u64));
+                for (offset, len) in dictionary.into_iter().chain(pages) {
+                    if self.find_page(offset, len as usize).is_none() {
+                        return corrupt(
+                            offset,
+                            "the offset index references a page without a checksum",
+                        );
+                    }
+                }
+            }
+        }
+        match self.rows() == meta.rows {
+            true => Ok(()),
+            false => corrupt(
+                self.len,
+                &format!("file has {} rows, expected {}", self.rows(), meta.rows),
+            ),
+        }
+    }
+
+    fn find_page(&self, offset: u64, len: usize) -> Option<PageChecksum> {
+        let found = self.pages.binary_search_by_key(&offset, |page| page.offset);
+        found
+            .ok()
+            .map(|i| self.pages[i])
+            .filter(|page| page.len as usize == len)
+    }
+
+    /// Returns the approximate memory use of the open file in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.arrow.metadata().memory_size() + self.pages.len() * size_of::<PageChecksum>()
+    }
+
+    /// Returns the matching rows, sorted by (series key, time). Columns missing from the file are
+    /// null.
+    ///
+    /// For large rows, batches are smaller than requested, so that each takes at most about 4 MiB
+    /// plus one page per column.
+    pub fn scan(self: &Arc<Self>, request: &ScanRequest) -> Result<BatchIter> {
+        let metadata = self.arrow.metadata();
+        let Some(predicate) = self.pruning_predicate(request)? else {
+            return Ok(Box::new(std::iter::empty()));
+        };
+        let groups = pruning::prune_row_groups(metadata, &predicate);
+        if groups.is_empty() {
+            return Ok(Box::new(std::iter::empty()));
+        }
+        let leaves: Vec<usize> = request
+            .projection
+            .iter()
+            .filter_map(|column| self.leaf_index(*column))
+            .collect();
+        // Columns added after the file was written are all null, but still take memory.
+        let fixed_bytes = (request.projection.len() * VALUE_BYTES) as u64;
+        let min_batch_rows = rows_per_batch(
+            fixed_bytes
+                + leaves
+                    .iter()
+                    .map(|&leaf| self.string_bytes_per_row[leaf])
+                    .sum::<u64>(),
+            request.batch_rows,
+        );
+        if min_batch_rows * BATCH_SHRINK_FACTOR > rows_per_batch(fixed_bytes, request.batch_rows) {
+            return self.decode(
+                request,
+                &predicate,
+                &groups,
+                pruning::prune_pages(metadata, &groups, &predicate),
+                min_batch_rows,
+            );
+        }
+        let mut ranges = Vec::new();
+        for group in groups {
+            let (rows, pages) = (
+                metadata.row_group(group).num_rows() as usize,
+                pruning::prune_pages(metadata, &[group], &predicate),
+            );
+            for range in batch_ranges::split_row_group(
+                metadata,
+                group,
+                &leaves,
+                fixed_bytes,
+                request.batch_rows,
+            ) {
+                let all = RowSelection::from_consecutive_ranges([range.rows].into_iter(), rows);
+                ranges.push((
+                    group,
+                    pages
+                        .as_ref()
+                        .map(|pages| pages.intersection(&all))
+                        .unwrap_or(all),
+                    range.batch_rows,
+                ));
+            }
+        }
+        ranges.retain(|(_, rows, _)| rows.selects_any());
+        let (file, request) = (self.clone(), request.clone());
+        Ok(chain_streams(ranges.into_iter().map(
+            move |(group, rows, batch_rows)| {
+                let predicate = file
+                    .pruning_predicate(&request)?
+                    .expect("the predicate was resolved before");
+                file.decode(&request, &predicate, &[group], Some(rows), batch_rows)
+            },
+        )))
+    }
+
+    fn leaf_index(&self, column: ScanColumn) -> Option<usize> {
+        let id = match column {
+            ScanColumn::Time => None,
+            ScanColumn::Column(id) => Some(id),
+        };
+        self.leaves.iter().position(|leaf| *leaf == id)
+    }
+
+    /// Resolves the request's filters for this file. Returns `None` if a filter requires a tag that
+    /// the file does not have.
+    fn pruning_predicate<'a>(
+        &self,
+        request: &'a ScanRequest,
+    ) -> Result<Option<PruningPredicate<'a>>> {
+        let time_leaf = self
+            .leaf_index(ScanColumn::Time)
+            .ok_or_else(|| corrupt(&self.path, self.len, "the time column is missing"))?;
+        let mut tags = Vec::new();
+        for filter in &request.tags {
+            match self.leaf_index(ScanColumn::Column(filter.column)) {
+                Some(leaf) => tags.push((leaf, filter)),
+                None if filter.values.iter().any(Option::is_none) => {}
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(PruningPredicate {
+            times: request.times.clone(),
+            time_leaf,
+            tags,
+        }))
+    }
+
+    /// Decodes the matching rows of `groups`, restricted to the selection `rows` if given.
+    fn decode(
+        self: &Arc<Self>,
+        request: &ScanRequest,
+        predicate: &PruningPredicate<'_>,
+        groups: &[usize],
+        rows: Option<RowSelection>,
+        batch_rows: usize,
+    ) -> Result<BatchIter> {
+        let leaves: Vec<Option<usize>> = request
+            .projection
+            .iter()
+            .map(|column| self.leaf_index(*column))
+            .collect();
+        let mut projected: Vec<usize> = leaves.iter().copied().flatten().collect();
+        projected.sort_unstable();
+        projected.dedup();
+        let position = |leaf: usize| {
+            projected
+                .binary_search(&leaf)
+                .expect("every leaf of the output is projected")
+        };
+        let sources = leaves.into_iter().map(|leaf| leaf.map(position)).collect();
+
+        let first_error = Arc::new(Mutex::new(None));
+        let reader = VerifyingReader {
+            file: self.clone(),
+            first_error: first_error.clone(),
+            cancelled: request.cancelled.clone(),
+        };
+        let parquet_schema = self.arrow.metadata().file_metadata().schema_descr();
+        let needs_time_filter =
+            self.min_time < *request.times.start() || self.max_time > *request.times.end();
+        let decoded = catch_corruption(&self.path, 0, || {
+            let mut builder =
+                ParquetRecordBatchReaderBuilder::new_with_metadata(reader, self.arrow.clone())
+                    .with_projection(ProjectionMask::leaves(
+                        parquet_schema,
+                        projected.iter().copied(),
+                    ))
+                    .with_batch_size(batch_rows);
+            if let Some(rows) = rows {
+                builder = builder.with_row_selection(rows);
+            }
+            let mut predicates: Vec<Box<dyn ArrowPredicate>> = Vec::new();
+            for (leaf, filter) in &predicate.tags {
+                predicates.push(tag_predicate(
+                    ProjectionMask::leaves(parquet_schema, [*leaf]),
+                    filter,
+                ));
+            }
+            if needs_time_filter {
+                predicates.push(time_predicate(
+                    ProjectionMask::leaves(parquet_schema, [predicate.time_leaf]),
+                    request.times.clone(),
+                ));
+            }
+            if !predicates.is_empty() {
+                builder = builder.with_row_filter(RowFilter::new(predicates));
+            }
+            builder
+                .with_row_groups(groups.to_vec())
+                .build()
+                .map_err(|e| e.to_string())
+        });
+        let decoded = match (decoded, first_error.lock().take()) {
+            (Ok(decoded), _) => decoded,
+            (Err(_), Some(error)) | (Err(error), None) => return Err(error),
+        };
+        let schema = projected_schema(&request.table, &request.projection);
+        let rows = FileRows {
+            file: self.clone(),
+            reader: Some(decoded),
+            first_error,
+            schema,
+            sources,
+        };
+        // A few selected rows retain their entire page, and the decoder references the page once
+        // per run, so memory accounting would count it repeatedly.
+        Ok(if needs_time_filter || !predicate.tags.is_empty() {
+            Box::new(rows.map(|batch| batch.map(compact_batch)))
+        } else {
+            Box::new(rows)
+        })
+    }
+}
+
+fn load_arrow_metadata(
+    metadata: ParquetMetaData,
+) -> std::result::Result<ArrowReaderMetadata, ParquetError> {
+    let metadata = Arc::new(metadata);
+    let options = ArrowReaderOptions::new()
+        .with_skip_arrow_metadata(true)
+        .with_page_index_policy(PageIndexPolicy::Required);
+    let inferred = ArrowReaderMetadata::try_new(metadata.clone(), options.clone())?;
+    // Read strings as views into the decoded pages, the representation used throughout the engine.
+    let fields = inferred
+        .schema()
+        .fields()
+        .iter()
+        .map(|field| match field.data_type() {
+            DataType::Utf8 => Arc::new(field.as_ref().clone().with_data_type(DataType::Utf8View)),
+            _ => field.clone(),
+        });
+    let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
+    ArrowReaderMetadata::try_new(metadata, options.with_schema(schema))
+}
+
+fn time_predicate(
+    mask: ProjectionMask,
+    times: std::ops::RangeInclusive<i64>,
+) -> Box<dyn ArrowPredicate> {
+    Box::new(ArrowPredicateFn::new(mask, move |batch: RecordBatch| {
+        let column = batch
+            .column(0)
+            .as_primitive::<TimestampNanosecondType>()
+            .values();
+        let bits = BooleanBuffer::collect_bool(column.len(), |i| times.contains(&column[i]));
+        Ok(BooleanArray::new(bits, None))
+    }))
+}
+
+fn tag_predicate(mask: ProjectionMask, filter: &TagFilter) -> Box<dyn ArrowPredicate> {
+    let mut values: Vec<Option<String>> = filter.values.clone();
+    values.sort_unstable();
+    values.dedup();
+    Box::new(ArrowPredicateFn::new(mask, move |batch: RecordBatch| {
+        let column = batch.column(0).as_string_view();
+        let mut last: Option<(Option<&str>, bool)> = None;
+        let bits = BooleanBuffer::collect_bool(column.len(), |i| {
+            let value = column.is_valid(i).then(|| column.value(i));
+            // Rows of a series are adjacent, so reuse the previous result instead of searching.
+            match last {
+                Some((seen, matches)) if seen == value => matches,
+                _ => {
+                    let matches = values
+                        .binary_search_by(|v| v.as_deref().cmp(&value))
+                        .is_ok();
+                    last = Some((value, matches));
+                    matches
+                }
+            }
+        });
+        Ok(BooleanArray::new(bits, None))
+    }))
+}
+
+/// Serves complete, checksum-verified pages to the Parquet library.
+#[derive(Clone)]
+struct VerifyingReader {
+    file: Arc<ParquetFile>,
+    /// The first error, preserved because the library converts errors to strings.
+    first_error: Arc<Mutex<Option<Error>>>,
+    /// Cancellation flag. Checked here because the library reads the filter columns while it builds
+    /// the reader.
+    cancelled: Arc<AtomicBool>,
+}
+
+impl VerifyingReader {
+    fn fail(&self, error: Error) -> ParquetError {
+        let message = error.to_string();
+        self.first_error.lock().get_or_insert(error);
+        ParquetError::General(message)
+    }
+}
+
+impl Length for VerifyingReader {
+    fn len(&self) -> u64 {
+        self.file.len
+    }
+}
+
+impl ChunkReader for VerifyingReader {
+    type T = Cursor<Bytes>;
+
+    fn get_read(&self, start: u64) -> std::result::Result<Self::T, ParquetError> {
+        Err(self.fail(corrupt(
+            &self.file.path,
+            start,
+            "the offset index is missing",
+        )))
+    }
+
+    fn get_bytes(&self, start: u64, length: usize) -> std::result::Result<Bytes, ParquetError> {
+        if self.cancelled.load(Ordering::Relaxed) {
+            return Err(self.fail(Error::Closed {
+                resource: format!("a scan of {}", self.file.path.display()),
+            }));
+        }
+        let Some(page) = self.file.find_page(start, length) else {
+            return Err(self.fail(corrupt(
+                &self.file.path,
+                start,
+                format!("no page of {length} bytes starts at this offset"),
+            )));
+        };
+        let mut bytes = vec![0; length];
+        if let Err(error) = self.file.read_at(&mut bytes, start) {
+            return Err(self.fail(read_error("read", &self.file.path, start, error)));
+        }
+        if xxh3_64(&bytes) != page.checksum {
+            return Err(self.fail(corrupt(
+                &self.file.path,
+                start,
+                format!("checksum mismatch in a page of {length} bytes"),
+            )));
+        }
+        Ok(bytes.into())
+    }
+}
+
+/// The batches of one file scan.
+struct FileRows {
+    file: Arc<ParquetFile>,
+    reader: Option<ParquetRecordBatchReader>,
+    first_error: Arc<Mutex<Option<Error>>>,
+    schema: SchemaRef,
+    /// For each output column, its index in the decoded batch, or `None` if it is all null.
+    sources: Vec<Option<usize>>,
+}
+
+impl FileRows {
+    fn project(&self, decoded: RecordBatch) -> std::result::Result<RecordBatch, ArrowError> {
+        let rows = decoded.num_rows();
+        let columns: Vec<ArrayRef> = (self.sources.iter().zip(self.schema.fields()))
+            .map(|(source, field)| match source {
+                Some(i) => decoded.column(*i).clone(),
+                None => new_null_array(field.data_type(), rows),
+            })
+            .collect();
+        RecordBatch::try_new_with_options(
+            self.schema.clone(),
+            columns,
+            &RecordBatchOptions::new().with_row_count(Some(rows)),
+        )
+    }
+}
+
+impl Iterator for FileRows {
+    type Item = Result<RecordBatch>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let reader = self.reader.as_mut()?;
+        let next = catch_corruption(&self.file.path, 0, || {
+            reader.next().transpose().map_err(|e| e.to_string())
+        });
+        let output = match next {
+            Ok(Some(batch)) => self
+                .project(batch)
+                .map_err(|e| corrupt(&self.file.path, 0, e.to_string())),
+            Ok(None) => {
+                self.reader = None;
+                return None;
+            }
+            Err(error) => Err(self.first_error.lock().take().unwrap_or(error)),
+        };
+        if output.is_err() {
+            // End the stream after an error, so that a caller cannot mistake the remaining rows for
+            // a complete result.
+            self.reader = None;
+        }
+        Some(output)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bad_sector_is_corruption_but_fd_exhaustion_is_not() {
+        let convert = |errno: Errno| read_error("read", Path::new("f"), 7, errno.into());
+        assert!(matches!(
+            convert(Errno::IO),
+            Error::Corrupt { offset: 7, .. }
+        ));
+        assert!(matches!(convert(Errno::MFILE), Error::Io { .. }));
+    }
+}
