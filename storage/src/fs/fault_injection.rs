@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::{BLOCK_BYTES, Directory, FileSystem, ReadAt, Segment, WriteFile};
+use super::{Directory, FileSystem, ReadAt, Segment, WriteFile};
 
 /// Sector size in bytes. A power loss keeps or loses each sector atomically.
 const SECTOR_BYTES: usize = 512;
@@ -711,17 +711,8 @@ impl Segment for FaultInjectionSegment {
         if bytes.is_empty() {
             return Ok(());
         }
-        // Zero the rest of the last block, as the `Segment` contract allows.
-        let mut blocks = bytes.to_vec();
-        blocks.resize(
-            (offset + bytes.len())
-                .next_multiple_of(BLOCK_BYTES)
-                .min(self.len as usize)
-                - offset,
-            0,
-        );
         let mut state = self.state.lock();
-        state.write(self.id, offset, &blocks)?;
+        state.write(self.id, offset, bytes)?;
         state
             .files
             .get_mut(&self.id)

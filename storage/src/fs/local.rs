@@ -10,7 +10,7 @@ use rand::TryRngCore;
 use rand::rngs::OsRng;
 use rustix::fs::Advice;
 
-use super::segment_file::LogFile;
+use super::segment_file::MappedSegment;
 use super::{Directory, FileSystem, ReadAt, Segment, WriteFile};
 use crate::{Error, Result};
 
@@ -93,7 +93,7 @@ impl FileSystem for LocalFileSystem {
 
     fn open_segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
         let file = match OpenOptions::new().read(true).write(true).open(path) {
-            Ok(file) => LogFile::new(prepare_existing_segment(file, len)?, len)?,
+            Ok(file) => MappedSegment::open(prepare_existing_segment(file, len)?, len)?,
             Err(e) if e.kind() == io::ErrorKind::NotFound => create_segment(self, path, len)?,
             Err(e) => return Err(e),
         };
@@ -115,18 +115,20 @@ fn prepare_existing_segment(file: File, len: u64) -> io::Result<File> {
             format!("file has {actual_len} bytes, expected {len}"),
         ));
     }
+    // A killed process leaves its unsynced stores as dirty pages, which cannot be dropped.
+    file.sync_data()?;
     rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
     Ok(file)
 }
 
 /// Creates a zero-filled, synced segment. Removes the file on error.
-fn create_segment(disk: &LocalFileSystem, path: &Path, len: u64) -> io::Result<LogFile> {
+fn create_segment(disk: &LocalFileSystem, path: &Path, len: u64) -> io::Result<MappedSegment> {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
         .create_new(true)
         .open(path)?;
-    let written = LogFile::zeroed(file, len).and_then(|file| {
+    let written = MappedSegment::create(file, len).and_then(|file| {
         disk.sync_dir(path.parent().unwrap_or(Path::new(".")))
             .map(|()| file)
     });

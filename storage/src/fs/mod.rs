@@ -3,7 +3,6 @@
 //!
 //! No other module of this crate opens, writes, syncs, renames or removes files directly.
 
-mod aligned_buffer;
 mod fault_injection;
 mod local;
 mod monitored;
@@ -20,8 +19,6 @@ pub use monitored::MonitoredFileSystem;
 
 /// Block size of a [`Segment`] in bytes.
 pub const BLOCK_BYTES: usize = 4096;
-/// Unsynced bytes of a segment above which a write may block on the disk.
-pub(crate) const MAX_WAITING_BYTES: usize = 16 << 20;
 
 /// The file system operations used by the storage engine.
 pub trait FileSystem: Debug + Send + Sync {
@@ -102,11 +99,10 @@ pub trait Segment: Debug + Send + Sync {
     }
     /// Writes `bytes` at `offset`. Only one thread may write at a time.
     ///
-    /// The data is visible to `read` immediately, but is durable only after `sync`. The rest of the
-    /// last block written may be zeroed.
+    /// The data is visible to `read` immediately, but is durable only after `sync`.
     ///
-    /// May block on the disk if the write does not continue the previous one (which may be empty),
-    /// or if a large amount of data is unsynced.
+    /// May block on the disk if the pages are not cached, or if the kernel throttles the writer
+    /// because much data is unsynced. An empty write only starts loading the pages at `offset`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes `offset..offset+len` durable. An error is fatal: the contents on disk are then
     /// unknown.

@@ -1,219 +1,233 @@
-//! A segment of the log as a file of this machine: what is stored waits in memory, and a sync is one `pwrite` past the page cache and an
-//! `fdatasync`.
+//! Memory-mapped WAL segment files.
 //!
-//! It promises what [`Segment`] promises. Every byte of the file was *written* as zero and synced before it is used, so a
-//! store never asks for a block (a full disk is an error at creation), and a sync never has a journal to wait for.
+//! Appends are stored through a shared memory map and made durable by `fdatasync`. Reads use
+//! `pread`, which sees the same page cache. This is the only module of the crate that uses
+//! `unsafe`. Decision 0020 has the measurements behind each step.
 //!
-//! Whole blocks are written: the last one again with each sync until it is full, as the page cache would. Nothing is written by a read
-//! or when it is dropped, for the file may be another log's by then. Why neither a map nor the page cache: `docs/decisions/0004`, `0016`.
+//! # I/O errors and SIGBUS
+//!
+//! A store through a map cannot return an error; the kernel raises SIGBUS instead. Three measures
+//! turn these faults into error values:
+//!
+//! - A segment is zero-filled and synced before use, so a full disk fails its creation.
+//! - Each range is populated (`MADV_POPULATE_WRITE`) before it is stored to. That call fails where
+//!   the store would have raised SIGBUS.
+//! - Nothing reads through the map, so a bad sector fails a `pread`.
+//!
+//! SIGBUS remains possible if a page is written back or evicted between the populate and the store
+//! and cannot be faulted in again, and on kernels older than Linux 5.14, which cannot populate. It
+//! ends the process before the append returns, so the record is never acknowledged.
+
+#![allow(
+    unsafe_code,
+    reason = "mapping a file and unmapping its pages are unsafe operations"
+)]
 
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use memmap2::{Advice, MmapMut, MmapOptions, UncheckedAdvice};
 use parking_lot::Mutex;
-use rustix::fs::{FallocateFlags, OFlags};
+use rustix::fs::{Advice as FileAdvice, FallocateFlags};
 use rustix::io::Errno;
 
-use super::aligned_buffer::Blocks;
-use super::{BLOCK_BYTES, MAX_WAITING_BYTES, Segment};
+use super::{BLOCK_BYTES, Segment};
 
-/// Zeros that are written at once: the syncs of logs, which writers wait for, come between.
-const ZEROS_BYTES: usize = 256 << 10;
-/// Zeros that are synced at once, for the same reason.
-const SYNCED_ZEROS_BYTES: u64 = 2 << 20;
+/// Zero-filling syncs at this interval, so that it does not delay the syncs of active logs.
+const ZERO_FILL_SYNC_BYTES: u64 = 2 << 20;
+/// Minimum span of mapped pages that is unmapped before a sync. For a shorter span, the extra
+/// system call costs more than the TLB flushes that it saves.
+const UNMAP_MIN_BYTES: usize = 32 << 10;
+/// Distance ahead of the last store up to which pages are requested from the disk.
+const PREFETCH_BYTES: usize = 1 << 20;
+/// Size of one prefetch request. The kernel truncates requests to the device's readahead size,
+/// which is 128 KiB by default.
+const PREFETCH_STEP_BYTES: usize = 128 << 10;
 
-/// A file of fixed length without holes.
+/// A memory-mapped file of fixed length without holes.
 #[derive(Debug)]
-pub(super) struct LogFile {
+pub(super) struct MappedSegment {
     file: File,
     len: u64,
-    /// Held, and taken before `end`, while bytes are neither there nor in the file. Tells why some never arrived.
-    writing: Mutex<Option<io::Error>>,
-    end: Mutex<End>,
+    /// Never held during `fdatasync`, so appends continue while a sync is in progress.
+    mapping: Mutex<Mapping>,
 }
 
-/// What was stored last, from the beginning of a block on.
-#[derive(Debug, Default)]
-struct End {
-    start: u64,
-    bytes: Blocks,
-    /// Whether the file lacks some of it.
-    is_waiting: bool,
+/// The memory map and the state of its pages. All ranges are byte offsets in the file.
+#[derive(Debug)]
+struct Mapping {
+    map: MmapMut,
+    /// Pages that were populated since the last sync and accept stores without a page fault.
+    writable: Range<usize>,
+    /// Covers every page that is present in the process's page tables.
+    resident: Range<usize>,
+    /// Pages that were most recently requested from the disk.
+    prefetched: Range<usize>,
 }
 
-impl LogFile {
-    /// Takes a file of this length. It goes through the page cache where that is no whole number of blocks, or its file system can do no other.
-    pub(super) fn new(file: File, len: u64) -> io::Result<LogFile> {
-        let has_such_blocks = rustix::fs::fstatvfs(&file)?.f_bsize <= BLOCK_BYTES as u64;
-        if has_such_blocks
-            && len.is_multiple_of(BLOCK_BYTES as u64)
-            && let Err(error) = rustix::fs::fcntl_setfl(&file, OFlags::DIRECT)
-        {
-            tracing::debug!(%error, "a segment is written through the page cache");
-        }
-        Ok(LogFile {
+impl MappedSegment {
+    /// Maps an existing file of `len` bytes that is open for reading and writing.
+    pub(super) fn open(file: File, len: u64) -> io::Result<MappedSegment> {
+        // A store dirties its whole folio, and the kernel's readahead creates folios of up to
+        // 2 MiB. Disable it for both access paths; `prefetch` reads single pages instead.
+        rustix::fs::fadvise(&file, 0, None, FileAdvice::Random)?;
+        let map_len = usize::try_from(len).map_err(io::Error::other)?;
+        // SAFETY: The data directory is locked against other servers, and the map is only written,
+        // never read. A change to the file by another program therefore cannot invalidate a value
+        // that this process relies on.
+        let map = unsafe { MmapOptions::new().len(map_len).map_mut(&file)? };
+        map.advise(Advice::Random)?;
+        let mapping = Mapping {
+            map,
+            writable: 0..0,
+            resident: 0..0,
+            prefetched: 0..0,
+        };
+        Ok(MappedSegment {
             file,
             len,
-            writing: Mutex::default(),
-            end: Mutex::default(),
+            mapping: Mutex::new(mapping),
         })
     }
 
-    /// Takes an empty file and fills it with so many zeros, durably.
-    pub(super) fn zeroed(file: File, len: u64) -> io::Result<LogFile> {
-        // Asks for the blocks at once: in one piece on the disk, and refused before anything is written when there is no
-        // room. Not every file system can; the zeros below count.
+    /// Durably fills an empty file with `len` zero bytes and maps it.
+    pub(super) fn create(file: File, len: u64) -> io::Result<MappedSegment> {
+        // Preallocation keeps the file contiguous and detects a full disk early. It is optional,
+        // because the writes below allocate the blocks in any case.
         match rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, len) {
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
-            Err(e) => return Err(e.into()),
+            Err(error) => return Err(error.into()),
         }
-        let (new, zeros) = (LogFile::new(file, len)?, Blocks::zeros(ZEROS_BYTES));
-        for at in (0..len).step_by(ZEROS_BYTES) {
-            if at > 0 && at.is_multiple_of(SYNCED_ZEROS_BYTES) {
-                new.file.sync_data()?;
+        // The size of these writes sets the folio size, and so the bytes written per small append.
+        let zeros = [0; BLOCK_BYTES];
+        for offset in (0..len).step_by(BLOCK_BYTES) {
+            if offset > 0 && offset.is_multiple_of(ZERO_FILL_SYNC_BYTES) {
+                file.sync_data()?;
             }
-            new.file
-                .write_all_at(&zeros[..(len - at).min(ZEROS_BYTES as u64) as usize], at)?;
+            file.write_all_at(
+                &zeros[..(len - offset).min(BLOCK_BYTES as u64) as usize],
+                offset,
+            )?;
         }
-        new.file.sync_all()?;
-        Ok(new)
+        file.sync_all()?;
+        MappedSegment::open(file, len)
     }
 
-    fn check(&self, offset: u64, len: u64) -> io::Result<()> {
+    /// Returns the range of `len` bytes at `offset`, or an error if it exceeds the segment.
+    fn checked_range(&self, offset: u64, len: u64) -> io::Result<Range<usize>> {
         match offset.checked_add(len) {
-            Some(end) if end <= self.len => Ok(()),
+            Some(end) if end <= self.len => Ok(offset as usize..end as usize),
             _ => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                format!("{len} bytes at {offset} are outside the segment"),
+                format!("range of {len} bytes at offset {offset} is outside the segment"),
             )),
         }
     }
-
-    /// So many bytes from the beginning of a block on, and those up to the end of their last block or of the file.
-    fn in_whole_blocks(&self, start: u64, bytes: usize) -> usize {
-        (bytes.next_multiple_of(BLOCK_BYTES) as u64).min(self.len - start) as usize
-    }
-
-    /// Gives the file what waits. More may be stored meanwhile.
-    fn write_waiting(&self) -> io::Result<()> {
-        let mut failure = self.writing.lock();
-        still_whole(&failure)?;
-        let Some(End {
-            start, mut bytes, ..
-        }) = self.end.lock().take_waiting()
-        else {
-            return Ok(());
-        };
-        bytes.pad_to(self.in_whole_blocks(start, bytes.len()));
-        *failure = self.file.write_all_at(&bytes, start).err();
-        still_whole(&failure)
-    }
-
-    /// Reads what the file has.
-    fn read_written(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        if !buf.is_empty() {
-            let (start, before) = block_of(offset);
-            let mut blocks = Blocks::zeros(self.in_whole_blocks(start, before + buf.len()));
-            self.file.read_exact_at(&mut blocks, start)?;
-            buf.copy_from_slice(&blocks[before..][..buf.len()]);
-        }
-        Ok(())
-    }
 }
 
-impl Segment for LogFile {
+impl Segment for MappedSegment {
     fn len(&self) -> u64 {
         self.len
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.check(offset, bytes.len() as u64)?;
-        let mut end = self.end.lock();
-        if offset != end.offset() || end.bytes.len() >= MAX_WAITING_BYTES {
-            drop(end);
-            self.write_waiting()?;
-            let (start, before) = block_of(offset);
-            let mut kept = Blocks::zeros(before);
-            self.read_written(start, &mut kept)?;
-            end = self.end.lock();
-            assert!(!end.is_waiting, "one stores at a time");
-            (end.start, end.bytes) = (start, kept);
-        }
-        end.bytes.extend(bytes);
-        end.is_waiting |= !bytes.is_empty();
+        let range = self.checked_range(offset, bytes.len() as u64)?;
+        let mut mapping = self.mapping.lock();
+        mapping.prefetch(&self.file, &range);
+        mapping.populate(&range)?;
+        mapping.map[range].copy_from_slice(bytes);
         Ok(())
     }
 
-    /// Syncs all that was stored.
+    /// Syncs every store so far, including those outside the range.
     fn sync(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.check(offset, len)?;
-        if len == 0 {
+        if self.checked_range(offset, len)?.is_empty() {
             return Ok(());
         }
-        self.write_waiting()?;
-        self.file.sync_data()
+        self.mapping.lock().prepare_sync()?;
+        let result = self.file.sync_data();
+        // Writeback may also have write-protected pages that were populated during the sync.
+        self.mapping.lock().writable = 0..0;
+        result
     }
 
     fn read(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        self.check(offset, buf.len() as u64)?;
-        let (from, to) = {
-            let failure = self.writing.lock();
-            still_whole(&failure)?;
-            let end = self.end.lock();
-            let within = |at: u64| at.saturating_sub(offset).min(buf.len() as u64) as usize;
-            let (from, to) = if end.is_waiting {
-                (within(end.start), within(end.offset()))
-            } else {
-                (0, 0)
-            };
-            if from < to {
-                buf[from..to].copy_from_slice(
-                    &end.bytes[(offset + from as u64 - end.start) as usize..][..to - from],
-                );
+        self.checked_range(offset, buf.len() as u64)?;
+        self.file.read_exact_at(buf, offset)
+    }
+}
+
+impl Mapping {
+    /// Starts asynchronous reads of the pages in and after `range` that are not cached.
+    ///
+    /// A store needs its page in memory. Without this, appends to a reopened or evicted segment
+    /// would wait for the disk once per page.
+    fn prefetch(&mut self, file: &File, range: &Range<usize>) {
+        if !(self.prefetched.start..=self.prefetched.end).contains(&range.start) {
+            self.prefetched.end = range.start - range.start % PREFETCH_STEP_BYTES;
+        }
+        self.prefetched.start = range.start;
+        while self.prefetched.end < (range.end + PREFETCH_BYTES).min(self.map.len()) {
+            let step = NonZeroU64::new(PREFETCH_STEP_BYTES as u64);
+            // This is only a hint. If a page cannot be read, `populate` returns the error.
+            let _ =
+                rustix::fs::fadvise(file, self.prefetched.end as u64, step, FileAdvice::WillNeed);
+            self.prefetched.end += PREFETCH_STEP_BYTES;
+        }
+    }
+
+    /// Makes the pages of `range` writable with one system call instead of one fault per page.
+    fn populate(&mut self, range: &Range<usize>) -> io::Result<()> {
+        if range.is_empty()
+            || (self.writable.start <= range.start && range.end <= self.writable.end)
+        {
+            return Ok(());
+        }
+        let pages = range.start - range.start % BLOCK_BYTES
+            ..range.end.next_multiple_of(BLOCK_BYTES).min(self.map.len());
+        if let Err(error) = self
+            .map
+            .advise_range(Advice::PopulateWrite, pages.start, pages.len())
+        {
+            match Errno::from_io_error(&error) {
+                // The kernel is older than Linux 5.14. The store faults the pages in.
+                Some(Errno::INVAL | Errno::NOSYS) => {}
+                Some(Errno::FAULT) => {
+                    return Err(io::Error::other(
+                        "mapped page is not writable: the disk is full or failing, or the file \
+                         was truncated",
+                    ));
+                }
+                _ => return Err(error),
             }
-            (from, to)
+        }
+        self.resident = match self.resident.is_empty() {
+            true => pages.clone(),
+            false => self.resident.start.min(pages.start)..self.resident.end.max(pages.end),
         };
-        self.read_written(offset, &mut buf[..from])?;
-        self.read_written(offset + to as u64, &mut buf[to..])
-    }
-}
-
-impl End {
-    /// Where it goes on.
-    fn offset(&self) -> u64 {
-        self.start + self.bytes.len() as u64
+        self.writable = pages;
+        Ok(())
     }
 
-    /// All of it, if the file lacks some; what it has of its last block stays, too.
-    fn take_waiting(&mut self) -> Option<End> {
-        self.is_waiting.then(|| {
-            let (start, before) = block_of(self.offset());
-            let mut bytes = Blocks::default();
-            bytes.extend(&self.bytes[self.bytes.len() - before..]);
-            std::mem::replace(
-                self,
-                End {
-                    start,
-                    bytes,
-                    is_waiting: false,
-                },
-            )
-        })
+    /// Unmaps the resident pages with one TLB flush, where writeback would need one per page.
+    ///
+    /// This also keeps the WAL out of the process's resident set size.
+    fn prepare_sync(&mut self) -> io::Result<()> {
+        self.writable = 0..0;
+        if self.resident.len() < UNMAP_MIN_BYTES {
+            return Ok(());
+        }
+        let pages = std::mem::take(&mut self.resident);
+        // SAFETY: On a shared file mapping, `MADV_DONTNEED` does not change the contents: dirty
+        // pages stay dirty in the page cache. `&mut self` excludes other references into the map.
+        unsafe {
+            self.map
+                .unchecked_advise_range(UncheckedAdvice::DontNeed, pages.start, pages.len())
+        }
     }
-}
-
-/// Where the block of an offset begins, and how many of its bytes are before that offset.
-fn block_of(offset: u64) -> (u64, usize) {
-    let before = offset % BLOCK_BYTES as u64;
-    (offset - before, before as usize)
-}
-
-/// A write that failed is told to all who come later: a sync must not succeed because another has met the error.
-fn still_whole(failure: &Option<io::Error>) -> io::Result<()> {
-    failure.as_ref().map_or(Ok(()), |error| {
-        Err(io::Error::new(error.kind(), error.to_string()))
-    })
 }
 
 #[cfg(test)]
@@ -225,15 +239,15 @@ mod tests {
 
     use super::*;
 
-    fn segment(len: usize) -> (LogFile, NamedTempFile) {
+    fn segment(len: usize) -> (MappedSegment, NamedTempFile) {
         let file = NamedTempFile::new().unwrap();
         (
-            LogFile::zeroed(file.reopen().unwrap(), len as u64).unwrap(),
+            MappedSegment::create(file.reopen().unwrap(), len as u64).unwrap(),
             file,
         )
     }
 
-    fn read(segment: &LogFile, start: usize, end: usize) -> Vec<u8> {
+    fn read(segment: &MappedSegment, start: usize, end: usize) -> Vec<u8> {
         let mut bytes = vec![0xee; end - start];
         segment.read(start as u64, &mut bytes).unwrap();
         bytes
@@ -242,35 +256,35 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Of the two lengths the second goes through the page cache.
         #[test]
-        fn what_is_stored_is_read_at_once_and_is_in_the_file_after_a_sync(
-            len in prop::sample::select(vec![8 * BLOCK_BYTES, 30_001]),
-            steps in prop::collection::vec((0..6, prop_oneof![0..9_000usize, Just(BLOCK_BYTES)]), 1..40),
+        fn stores_are_readable_at_once_and_survive_syncs(
+            len in prop::sample::select(vec![32 * BLOCK_BYTES, 100_001]),
+            steps in prop::collection::vec(
+                (0..6, prop_oneof![0..20_000usize, Just(BLOCK_BYTES)]),
+                1..40,
+            ),
         ) {
-            let ((segment, file), mut stored) = (segment(len), Vec::new());
+            let ((segment, file), mut expected, mut end) = (segment(len), vec![0; len], 0usize);
             for (number, (step, bytes)) in steps.into_iter().enumerate() {
-                let end = stored.len();
                 match step {
-                    0 => stored.truncate(end.saturating_sub(bytes)),
-                    1 => {
-                        segment.sync(0, end as u64).unwrap();
-                        let found = std::fs::read(&file).unwrap();
-                        prop_assert!(found.len() == len && found.starts_with(&stored));
-                    }
+                    0 => end = end.saturating_sub(bytes),
+                    1 => segment.sync(0, end as u64).unwrap(),
                     _ => {
-                        stored.extend((0..bytes.min(len - end)).map(|i| (i % 251 + number) as u8));
-                        segment.write_at(end as u64, &stored[end..]).unwrap();
+                        let range = end..(end + bytes).min(len);
+                        range.clone().for_each(|i| expected[i] = (i % 251 + number) as u8);
+                        segment.write_at(end as u64, &expected[range.clone()]).unwrap();
+                        end = range.end;
                     }
                 }
-                let cut = bytes.min(stored.len());
-                prop_assert!([read(&segment, 0, cut), read(&segment, cut, len)].concat().starts_with(&stored));
+                prop_assert!(read(&segment, 0, len) == expected);
             }
+            drop(segment);
+            prop_assert!(std::fs::read(&file).unwrap() == expected);
         }
     }
 
     #[test]
-    fn one_stores_while_another_syncs_and_a_third_reads() {
+    fn stores_syncs_and_reads_run_concurrently() {
         let bytes: Vec<u8> = (0..1usize << 20).map(|i| (i % 251) as u8 + 1).collect();
         let ((segment, file), stored) = (segment(bytes.len()), AtomicUsize::new(0));
         let ends = || {
@@ -280,52 +294,86 @@ mod tests {
         std::thread::scope(|threads| {
             threads.spawn(|| ends().for_each(|end| segment.sync(0, end as u64).unwrap()));
             threads.spawn(|| {
-                ends().for_each(|end| {
-                    assert!(bytes[..end].ends_with(&read(&segment, end.saturating_sub(9_000), end)))
-                })
+                for end in ends() {
+                    let tail = read(&segment, end.saturating_sub(9_000), end);
+                    assert!(bytes[..end].ends_with(&tail));
+                }
             });
-            for piece in bytes.chunks(7) {
+            for chunk in bytes.chunks(7) {
                 segment
-                    .write_at(stored.load(Ordering::Relaxed) as u64, piece)
+                    .write_at(stored.load(Ordering::Relaxed) as u64, chunk)
                     .unwrap();
-                stored.fetch_add(piece.len(), Ordering::Release);
+                stored.fetch_add(chunk.len(), Ordering::Release);
             }
         });
         segment.sync(0, segment.len()).unwrap();
+        // Read from the device, to show that no store was lost when its page was unmapped.
+        drop(segment);
+        rustix::fs::fadvise(file.as_file(), 0, None, FileAdvice::DontNeed).unwrap();
         assert!(std::fs::read(&file).unwrap() == bytes);
     }
 
     #[test]
-    fn no_more_waits_than_the_bound_and_neither_a_read_nor_the_end_writes_it() {
-        let (segment, file) = segment(MAX_WAITING_BYTES + BLOCK_BYTES);
-        segment
-            .write_at(0, &vec![1; MAX_WAITING_BYTES + 1])
-            .unwrap();
-        segment
-            .write_at(MAX_WAITING_BYTES as u64 + 1, &[2])
-            .unwrap();
-        assert_eq!(
-            read(&segment, MAX_WAITING_BYTES - 1, MAX_WAITING_BYTES + 2),
-            [1, 1, 2]
+    fn store_to_a_page_without_backing_is_an_error_instead_of_sigbus() {
+        let (segment, file) = segment(4 * BLOCK_BYTES);
+        if segment
+            .mapping
+            .lock()
+            .map
+            .advise_range(Advice::PopulateWrite, 0, 1)
+            .is_err()
+        {
+            eprintln!("SKIPPED: this kernel does not support MADV_POPULATE_WRITE");
+            return;
+        }
+        file.as_file().set_len(BLOCK_BYTES as u64).unwrap();
+        segment.write_at(0, b"backed").unwrap();
+        assert!(
+            segment
+                .write_at(2 * BLOCK_BYTES as u64, b"not backed")
+                .is_err()
         );
-        drop(segment);
-        assert_eq!(
-            std::fs::read(&file).unwrap()[MAX_WAITING_BYTES - 1..][..3],
-            [1, 1, 0]
-        );
+        assert!(segment.read(2 * BLOCK_BYTES as u64, &mut [0; 8]).is_err());
+    }
+
+    /// Returns the bytes of page cache that the calling thread has dirtied, if the kernel counts them.
+    fn dirtied_bytes() -> Option<u64> {
+        let stats = std::fs::read_to_string("/proc/thread-self/io").ok()?;
+        stats
+            .lines()
+            .find_map(|line| line.strip_prefix("write_bytes: "))?
+            .parse()
+            .ok()
     }
 
     #[test]
-    fn after_a_write_that_failed_no_sync_succeeds() {
-        let (_, file) = segment(2 * BLOCK_BYTES);
-        let read_only = LogFile::new(File::open(&file).unwrap(), 2 * BLOCK_BYTES as u64).unwrap();
-        read_only.write_at(0, b"waits").unwrap();
+    fn small_append_dirties_only_its_own_page_in_new_and_reopened_segments() {
+        const LEN: usize = 4 << 20;
+        const APPENDS: u64 = 32;
+        let bytes_per_append = |segment: MappedSegment| {
+            let before = dirtied_bytes()?;
+            for offset in (0..APPENDS).map(|i| i * (LEN as u64 / APPENDS)) {
+                segment.write_at(offset, &[1; 200]).unwrap();
+                segment.sync(offset, 200).unwrap();
+            }
+            Some((dirtied_bytes()? - before) / APPENDS)
+        };
+        let (new, file) = segment(LEN);
+        let Some(in_new) = bytes_per_append(new).filter(|bytes| *bytes > 0) else {
+            eprintln!("SKIPPED: no I/O accounting for the temporary directory");
+            return;
+        };
+        rustix::fs::fadvise(file.as_file(), 0, None, FileAdvice::DontNeed).unwrap();
+        let reopened = MappedSegment::open(file.reopen().unwrap(), LEN as u64).unwrap();
+        for offset in (0..LEN).step_by(LEN / 16) {
+            read(&reopened, offset, offset + LEN / 16);
+        }
+        let in_reopened = bytes_per_append(reopened).unwrap();
+        // A file system without a journal also charges the inode's block to this thread.
+        let limit = 2 * BLOCK_BYTES as u64;
         assert!(
-            read_only
-                .write_at(BLOCK_BYTES as u64, b"elsewhere")
-                .is_err()
+            in_new <= limit && in_reopened <= limit,
+            "{in_new} and {in_reopened} bytes"
         );
-        assert!(read_only.sync(0, 5).is_err());
-        assert!(read_only.read(0, &mut [0; 5]).is_err());
     }
 }

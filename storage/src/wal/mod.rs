@@ -50,7 +50,7 @@ use bytes::Bytes;
 use model::{LogIndex, Term};
 
 use crate::Result;
-use crate::fs::{BLOCK_BYTES, FileSystem, MAX_WAITING_BYTES};
+use crate::fs::FileSystem;
 
 use recovery::RecoveredWal;
 use syncer::SyncRequest;
@@ -62,6 +62,9 @@ pub use metrics::WalMetrics;
 pub use reader::WalReader;
 pub use segment::FORMAT;
 pub use syncer::{SyncCallback, Syncer};
+
+/// Unsynced bytes from which the kernel may throttle an append until the disk catches up.
+const LARGE_BACKLOG_BYTES: u64 = 16 << 20;
 
 /// A record to append.
 #[derive(Clone, Copy, Debug)]
@@ -171,8 +174,7 @@ impl Wal {
             .iter()
             .map(|new| record::size(new.payload.len()))
             .sum();
-        self.log.tail.lock().unsynced_bytes() + (bytes + BLOCK_BYTES) as u64
-            >= MAX_WAITING_BYTES as u64
+        self.log.tail.lock().unsynced_bytes() + bytes as u64 >= LARGE_BACKLOG_BYTES
     }
 
     /// Syncs the records up to `upto` on a sync thread, then calls `done` on that thread. The

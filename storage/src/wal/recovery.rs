@@ -395,10 +395,9 @@ fn recover_newest_segment(
     let file = fs
         .open_segment(path, len)
         .map_err(|e| Error::io("open", path, e))?;
-    // Opening the segment above dropped stale pages. This handle uses the page cache, because the
-    // scan may make many small reads.
-    let cached = fs.open(path).map_err(|e| Error::io("open", path, e))?;
-    let read = |at, buf: &mut [u8]| cached.read_exact_at(buf, at);
+    // Read through the segment itself: readahead on another handle would create large folios, and
+    // every later append would then write a whole one.
+    let read = |at, buf: &mut [u8]| file.read(at, buf);
     let (header, records, tail) =
         scan_newest_segment(path, number, identity, chain, durable_end, len, &read)?;
     let segment = LogSegment::new(
