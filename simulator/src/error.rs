@@ -29,7 +29,7 @@ pub enum SendError {
         reason: String,
     },
     /// The server's certificate was rejected.
-    #[error("certificate verification failed for {url}: {reason}\n  {hint}")]
+    #[error("could not verify the certificate of {url}: {reason}\n  {hint}")]
     Untrusted {
         /// The server URL.
         url: String,
