@@ -285,7 +285,7 @@ mod tests {
         for line in [
             "# TYPE alluvium_lines_total counter",
             "alluvium_lines_total 3",
-            "# HELP alluvium_build_info The running program.",
+            "# HELP alluvium_build_info Build information.",
             "# TYPE alluvium_build_info gauge",
             "# TYPE alluvium_process_cpu_seconds_total counter",
             "# TYPE alluvium_process_resident_memory_bytes gauge",

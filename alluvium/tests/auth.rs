@@ -288,7 +288,7 @@ fn database_token_cannot_see_other_databases() {
     let has_database_hint = |token| {
         sql("SELECT v FROM n", token)
             .text
-            .contains("database 'other' has one")
+            .contains("database 'other' has a table of that name")
     };
     assert!(has_database_hint(ROOT) && !has_database_hint(&reader));
     for statement in [
@@ -418,13 +418,14 @@ fn forbidden_default_database_hints_at_db_flag() {
     let unnamed = node.run_client(&["sql", "SELECT 1", "--token", &reader]);
     assert!(
         unnamed.stderr.contains(
-            "may not read database 'default' (HTTP 403)\n  here: --db NAME or ALLUVIUM_DB"
+            "may not read database 'default' (HTTP 403)\n  hint: if the token is scoped to \
+             another database, pass --db NAME or set ALLUVIUM_DB"
         ),
         "{unnamed:#?}"
     );
     let named = node.run_client(&["sql", "--db", "other", "SELECT 1", "--token", &reader]);
     assert!(
-        named.stderr.contains("may not read database 'other'") && !named.stderr.contains("here:"),
+        named.stderr.contains("may not read database 'other'") && !named.stderr.contains("hint:"),
         "{named:#?}"
     );
 }
@@ -493,7 +494,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
         rejected.code == 1
             && rejected
                 .stderr
-                .contains("must be an admin of all databases"),
+                .contains("cannot revoke the last admin token for all databases"),
         "{rejected:#?}"
     );
     let secret = token(&node, &["create", "root", "--can", "admin"]).expect_success();
@@ -540,7 +541,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
     let last = token(&node, &["revoke", "root", "--token", secret]);
     assert!(
         last.code == 1
-            && last.stderr.contains("admin of all databases")
+            && last.stderr.contains("last admin token for all databases")
             && !last.stderr.contains("   "),
         "{last:#?}"
     );
@@ -585,14 +586,14 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
         settings.to_str().expect("a UTF-8 path"),
     ]);
     assert!(
-        first.code == 0 && !first.stderr.contains("replaces"),
+        first.code == 0 && !first.stderr.contains("replacing"),
         "{first:#?}"
     );
     let second = reset("root");
     assert!(
         second
             .stderr
-            .contains("this replaces the reset of spare at 20"),
+            .contains("replacing the pending reset of token spare from 20"),
         "{second:#?}"
     );
     let fresh = second.expect_success();
@@ -666,7 +667,7 @@ fn request_is_rejected_if_auth_is_enabled_before_its_body_arrives() {
     token(&node, &["create", "root", "--can", "admin"]).expect_success();
     let response = pending.finish();
     assert!(
-        response.starts_with("HTTP/1.1 401") && response.contains("wants an access token"),
+        response.starts_with("HTTP/1.1 401") && response.contains("authentication required"),
         "{response}"
     );
 }
@@ -693,7 +694,8 @@ fn request_is_rejected_if_token_is_revoked_before_its_body_arrives() {
     token(&node, &["revoke", "leaving", "--token", ROOT]).expect_success();
     for response in pending.map(PendingRequest::finish) {
         assert!(
-            response.starts_with("HTTP/1.1 401") && response.contains("token is unknown"),
+            response.starts_with("HTTP/1.1 401")
+                && response.contains("invalid access token: unknown"),
             "{response}"
         );
     }
@@ -798,7 +800,7 @@ fn unprintable_secret_is_reported_as_lost() {
         result.code == 1
             && result
                 .stderr
-                .contains("token lost is made, but its secret could not be printed"),
+                .contains("token lost was created, but its secret could not be printed"),
         "{result:#?}"
     );
 }
@@ -814,7 +816,8 @@ fn token_for_missing_database_is_created_with_a_warning() {
                 "create", database, "--can", "read", "--db", database, "--token", ROOT,
             ],
         );
-        let warning = format!("there is no database {database} yet; a token is for one database");
+        let warning =
+            format!("database {database} does not exist yet; --db takes a single database name");
         assert!(
             result.code == 0 && result.stderr.contains(&warning) != exists,
             "{result:#?}"
@@ -942,8 +945,8 @@ fn short_configured_secrets_are_accepted_with_one_warning() {
     ];
     let node = RunningNode::start(&dir.path().join("data"), &extra_args);
     for warning in [
-        "the admin token of --admin-token has fewer",
-        &format!("the cluster secret of {file} has fewer"),
+        "the admin token in --admin-token is shorter",
+        &format!("the cluster secret in {file} is shorter"),
     ] {
         assert_eq!(
             node.log.matches(warning).count(),

@@ -148,12 +148,12 @@ fn unusable_certificates_are_reported() {
         (
             fixture_path("node.key"),
             fixture_path("node.key"),
-            "there is none in it",
+            "contains no PEM certificates",
         ),
         (
             fixture_path("node.pem"),
             fixture_path("renewed.key"),
-            "cannot be used",
+            "invalid certificate in",
         ),
     ] {
         let start = [
@@ -262,7 +262,7 @@ fn self_signed_certificate_works_unless_it_is_a_ca() {
         run(&simulate),
     ] {
         assert_eq!(result.code, 3, "{result:#?}");
-        let expected_error = format!("could not trust {}: ", bad.url);
+        let expected_error = format!("certificate of {}: ", bad.url);
         assert!(
             result.stderr.contains(&expected_error)
                 && result.stderr.contains("CaUsedAsEndEntity")
@@ -270,7 +270,7 @@ fn self_signed_certificate_works_unless_it_is_a_ca() {
             "{result:#?}"
         );
         assert!(
-            !result.stderr.contains("is a server running there?"),
+            !result.stderr.contains("start a server with"),
             "{result:#?}"
         );
     }
@@ -329,9 +329,9 @@ fn log_identifies_which_certificate_was_rejected() {
             .arg(dir.path())
             .args(tls_args("renewed", trusted));
         let mut second = RunningNode::spawn(command, dir.path());
-        first.wait_for_log(&format!("{owner} --rpc-tls-cert is refused"));
+        first.wait_for_log(&format!("{owner} --rpc-tls-cert was rejected"));
         if trusted != "authority" {
-            second.wait_for_log("a peer's --rpc-tls-cert is refused");
+            second.wait_for_log("a peer's --rpc-tls-cert was rejected");
         }
     }
 }

@@ -260,7 +260,7 @@ fn write_trace_extends_from_client_to_follower_sync() {
         let is_logged = |line: &str| {
             line.contains(span_prefix)
                 && line.contains(&trace_id_hex())
-                && line.contains("answered")
+                && line.contains("request completed")
         };
         assert!(
             logs.iter().any(|log| log.lines().any(is_logged)),
@@ -348,7 +348,7 @@ fn distributed_query_shares_one_trace() {
     let is_peer_request = |line: &str| {
         line.contains("INFO peer request{")
             && line.contains("/query/v1/run")
-            && line.contains("answered")
+            && line.contains("request completed")
     };
     assert!(
         log.lines()
@@ -410,7 +410,7 @@ fn query_without_traceparent_has_one_trace_id_in_logs_and_spans() {
         let logged_trace_id = |node: RunningNode, path: &str| {
             let (_, log) = node.terminate();
             let line = log.lines().find(|line| {
-                line.contains("DEBUG") && line.contains(path) && line.contains("answered")
+                line.contains("DEBUG") && line.contains(path) && line.contains("request completed")
             });
             line.and_then(|line| line.split_once("trace_id=\""))
                 .unwrap_or_else(|| panic!("{log}"))
@@ -473,7 +473,7 @@ fn unusable_collector_does_not_prevent_startup() {
             "http://127.0.0.1:1",
             good,
             "http/protobuf",
-            Some("over gRPC only, not http/protobuf"),
+            Some("unsupported OTLP protocol http/protobuf: only gRPC"),
         ),
     ] {
         let dir = tempfile::tempdir().expect("a temporary directory");
@@ -481,7 +481,7 @@ fn unusable_collector_does_not_prevent_startup() {
         let warning = node
             .log
             .lines()
-            .find(|line| line.contains("traces are not sent"));
+            .find(|line| line.contains("trace export disabled"));
         assert_eq!(
             warning.is_some(),
             expected_warning.is_some(),
@@ -534,8 +534,9 @@ fn successful_traced_write_is_logged_with_client_trace_id() {
     let lines = rest.lines().map(|line| {
         serde_json::from_str::<serde_json::Value>(line).expect("one JSON object per line")
     });
-    let request_logs: Vec<serde_json::Value> =
-        lines.filter(|line| line["message"] == "answered").collect();
+    let request_logs: Vec<serde_json::Value> = lines
+        .filter(|line| line["message"] == "request completed")
+        .collect();
     // Untraced writes are too frequent to be logged.
     let [line] = &request_logs[..] else {
         panic!("{rest}")

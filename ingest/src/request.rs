@@ -303,13 +303,14 @@ mod tests {
         ] {
             let error = parse_error("/write", query);
             assert!(
-                error.contains("percent-encode its UTF-8"),
+                error.contains("use percent-encoded UTF-8"),
                 "{query}: {error}"
             );
         }
         assert_eq!(
             parse_error("/api/v2/write", "bucket=%zz"),
-            "parameter 'bucket' cannot be '%zz': percent-encode its UTF-8, and a % itself as %25"
+            "invalid value '%zz' for parameter 'bucket': use percent-encoded UTF-8, with a \
+             literal % as %25"
         );
         assert_eq!(parse("/write", "db=%25zz").database, "%zz");
         assert_eq!(parse("/write", "db=a+b%20c%C3%BC").database, "a b c\u{fc}");
@@ -321,12 +322,12 @@ mod tests {
     fn invalid_values_are_named_in_the_error() {
         assert_eq!(
             parse_error("/write", "db=d&precision=d"),
-            "parameter 'precision' cannot be 'd': use ns, us, ms, s, m, h, nanosecond, \
+            "invalid value 'd' for parameter 'precision': use ns, us, ms, s, m, h, nanosecond, \
              microsecond, millisecond, second or auto"
         );
         assert_eq!(
             parse_error("/api/v3/write_lp", "accept_partial=maybe"),
-            "parameter 'accept_partial' cannot be 'maybe': use true or false"
+            "invalid value 'maybe' for parameter 'accept_partial': use true or false"
         );
         assert_eq!(
             parse_error("/write", "db=system"),

@@ -270,8 +270,7 @@ async fn truncated_body_is_retryable_but_malformed_chunks_are_not() {
 async fn non_utf8_charset_is_a_415() {
     let node = TestNode::start().await;
     let response = post(&node, &["Content-Type: text/plain; charset=utf-16"], LINE).await;
-    let expected_message =
-        "a body in the charset 'utf-16' is not read: send line protocol as utf-8";
+    let expected_message = "charset 'utf-16' is not supported: send line protocol as utf-8";
     assert_eq!(
         (response.status, response.error()),
         (

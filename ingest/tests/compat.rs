@@ -284,10 +284,10 @@ async fn retention_period_is_applied_and_unknown_keys_are_rejected() {
     for (rest, expected_error) in [
         (
             "\"retention_period\":\"soon\"",
-            "parameter 'retention_period' cannot be 'soon': write a span of time such as 7d",
+            "invalid value 'soon' for parameter 'retention_period': use a duration such as 7d",
         ),
-        ("\"retention_period\":\"0s\"", "cannot be '0s'"),
-        ("\"retention_period\":\"600y\"", "cannot be '600y'"),
+        ("\"retention_period\":\"0s\"", "invalid value '0s'"),
+        ("\"retention_period\":\"600y\"", "invalid value '600y'"),
         ("\"retention_period\":7", "invalid type: integer `7`"),
         ("\"retention\":\"7d\"", "unknown field `retention`"),
     ] {

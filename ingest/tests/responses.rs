@@ -101,7 +101,7 @@ async fn valid_lines_are_stored_and_invalid_ones_reported() {
         {"line_number": 3, "original_line": "cpu", "error_message": "no field: expected ' field=value' at column 4"},
         {"line_number": 5, "original_line": "cpu,device_id=a v=x 2", "error_message": "invalid field value 'x' at column 19"},
     ]);
-    let message = "2 lines refused, the others are stored; line 3: no field: expected ' field=value' at \
+    let message = "2 lines rejected, the others are stored; line 3: no field: expected ' field=value' at \
          column 4";
     for endpoint in ENDPOINTS {
         let node = TestNode::start().await;
@@ -159,7 +159,7 @@ async fn questdb_error_body_has_exactly_four_keys() {
 #[tokio::test]
 async fn nothing_is_stored_if_no_line_parses() {
     let message =
-        "1 line refused, nothing is stored; line 1: no field: expected ' field=value' at column 4";
+        "1 line rejected, nothing is stored; line 1: no field: expected ' field=value' at column 4";
     for endpoint in ENDPOINTS {
         let node = TestNode::start().await;
         let response = node.write(endpoint, "cpu").await;
@@ -270,8 +270,8 @@ async fn accept_partial_false_is_decided_before_anything_is_stored() {
         )
         .await;
     assert_eq!(response.status, 400);
-    let message = "1 line refused, nothing is stored by this request because of accept_partial=false; line \
-         2: no field: expected ' field=value' at column 4";
+    let message = "1 line rejected, nothing is stored by this request because of accept_partial=false; \
+         line 2: no field: expected ' field=value' at column 4";
     let expected = json!({
         "code": "invalid", "message": message, "error": "parsing failed for write_lp endpoint", "line": 2,
         "data": [{"line_number": 2, "original_line": "cpu", "error_message": "no field: expected ' field=value' at column 4"}],
@@ -312,7 +312,7 @@ async fn first_1000_rejected_lines_are_listed_and_all_are_counted() {
     assert_eq!(error["data"][999]["line_number"], 1_000);
     let message = error["message"].as_str().expect("a message");
     assert!(
-        message.starts_with("1500 lines refused, nothing is stored; line 1: "),
+        message.starts_with("1500 lines rejected, nothing is stored; line 1: "),
         "{message}"
     );
 }
@@ -423,8 +423,8 @@ async fn invalid_parameters_are_named_in_the_error() {
         .write("/api/v2/write?bucket=d&precision=d", "cpu v=1")
         .await;
     assert_eq!(response.status, 400);
-    let expected_message = "parameter 'precision' cannot be 'd': use ns, us, ms, s, m, h, nanosecond, microsecond, \
-         millisecond, second or auto";
+    let expected_message = "invalid value 'd' for parameter 'precision': use ns, us, ms, s, m, h, nanosecond, \
+         microsecond, millisecond, second or auto";
     assert_eq!(
         response.error(),
         json!({"code": "invalid", "message": expected_message, "error": expected_message, "line": 0, "data": []})
@@ -470,8 +470,8 @@ async fn overload_returns_503_with_retry_after() {
         (response.status, response.header("retry-after")),
         (503, Some("1"))
     );
-    let expected_message = "the server is overloaded: 100 bytes are in flight already (setting \
-         max_in_flight_bytes); send the same body again later";
+    let expected_message = "the server is overloaded: the limit of 100 bytes in flight was reached (setting \
+         max_in_flight_bytes); retry the request later";
     assert_eq!(
         response.error(),
         json!({"code": "unavailable", "message": expected_message, "error": expected_message, "line": 0, "data": []})
@@ -564,7 +564,10 @@ async fn full_disk_returns_503_until_space_is_freed_and_reads_continue() {
         .as_str()
         .expect("an error message")
         .to_owned();
-    assert!(message.contains("is full: free some space"), "{message}");
+    assert!(
+        message.contains("disk full while writing") && message.contains(": free some space"),
+        "{message}"
+    );
     assert_eq!(node.rows("d", "cpu").await.len(), stored);
     disk.set_capacity(u64::MAX);
     let next_line = format!("cpu v=1 {}", stored + 1);
@@ -589,7 +592,7 @@ async fn draining_node_rejects_writes_and_is_not_ready() {
         );
         assert_eq!(
             response.error()["message"],
-            "the node is shutting down: send the same request again to another node or later"
+            "the node is shutting down: retry the request later or on another node"
         );
     }
     let ready = node.send("GET /ready", &[], b"").await;

@@ -100,7 +100,7 @@ async fn lines_after_a_truncated_rejection_list_are_unknown() {
         .collect();
     let partial = |rejected: usize| {
         let error = "partial write of line protocol occurred";
-        let message = format!("{rejected} lines refused, the others are stored; line 2: no field");
+        let message = format!("{rejected} lines rejected, the others are stored; line 2: no field");
         (
             StatusCode::BAD_REQUEST,
             format!(

@@ -82,10 +82,10 @@ class DevCluster:
 
     def stop_node(self, node):
         """Stops one node with SIGTERM, as Kubernetes would, and waits until it has exited."""
-        stops_before = sum(f"{node} has stopped" in line for line in list(self.output))
+        stops_before = sum(f"{node} stopped" in line for line in list(self.output))
         os.kill(self.nodes[node]["pid"], signal.SIGTERM)
         deadline = time.monotonic() + TIMEOUT_S
-        while sum(f"{node} has stopped" in line for line in list(self.output)) == stops_before:
+        while sum(f"{node} stopped" in line for line in list(self.output)) == stops_before:
             assert time.monotonic() < deadline, f"{node} did not stop"
             time.sleep(0.01)
 
@@ -147,7 +147,7 @@ class DevCluster:
                 timeout=TIMEOUT_S,
             )
             # Retry on a conflict: the cluster also changes leaders and placement on its own.
-            if "the cluster has changed meanwhile" not in result.stderr:
+            if "cluster state has changed" not in result.stderr:
                 assert result.returncode == 0, result.stderr
                 return result.stderr
 

@@ -285,11 +285,11 @@ def test_stopped_replica_is_reported_until_it_is_rebuilt(cluster):
     cluster.restart(node)
     cluster.wait(
         "the stopped replica is reported",
-        lambda: f"a replica has stopped: {node}: " in status().stderr,
+        lambda: f"replica stopped: {node}: " in status().stderr,
     )
     report = status()
     assert report.returncode == 1, report
-    assert "1 of 4 shards go on without a replica" in report.stderr, report
+    assert "1 of 4 shards have a stopped replica" in report.stderr, report
     ready = cluster.request(node, "/ready")
     assert ready[0] == 503 and "the replica of shard 0 on this node has stopped" in ready[1], ready
     assert 'alluvium_shard_stopped{shard="0"} 1' in cluster.request(node, "/metrics")[1]
@@ -374,7 +374,7 @@ def test_shard_that_permanently_lost_its_quorum_recovers_from_the_remaining_repl
         rejected = subprocess.run(
             [*recover, "--accept-loss", "0"], capture_output=True, text=True, timeout=TIMEOUT_S
         )
-        assert rejected.returncode == 1 and "nothing of it is lost" in rejected.stderr
+        assert rejected.returncode == 1 and "no data is lost" in rejected.stderr
         assert (
             subprocess.run([*recover, "0"], capture_output=True, timeout=TIMEOUT_S).returncode == 2
         )
@@ -408,9 +408,10 @@ def test_shard_that_permanently_lost_its_quorum_recovers_from_the_remaining_repl
                 text=True,
                 timeout=TIMEOUT_S,
             )
-            assert result.returncode == 1 and "shards cannot be written or read" in result.stderr, (
-                result.stdout + result.stderr
-            )
+            assert (
+                result.returncode == 1
+                and "shards are unavailable for writes and reads" in result.stderr
+            ), result.stdout + result.stderr
             rows = [json.loads(line) for line in result.stdout.splitlines()]
             return (
                 {
@@ -423,7 +424,7 @@ def test_shard_that_permanently_lost_its_quorum_recovers_from_the_remaining_repl
 
         cluster.wait("the dead nodes are reported", lambda: report()[0] == dict.fromkeys(dead, 0))
         states = report()[1]
-        assert all("has no majority" in states[shard] for shard in without_quorum), states
+        assert all("no quorum" in states[shard] for shard in without_quorum), states
         for shard in without_quorum:
             result = subprocess.run(
                 [*recover, "--accept-loss", str(shard)],
@@ -435,7 +436,7 @@ def test_shard_that_permanently_lost_its_quorum_recovers_from_the_remaining_repl
             assert (
                 "storage-1" in result.stdout
                 and "storage-2" in result.stdout
-                and "of routing hashes" in result.stdout
+                and "for routing hashes" in result.stdout
             ), result.stdout
         assert cluster.count() == 1000
         write(cluster, "ingest-1", range(1001, 1101))
@@ -464,7 +465,7 @@ def test_shard_that_permanently_lost_its_quorum_recovers_from_the_remaining_repl
         assert rejected.returncode == 1, rejected
         node = cluster.nodes["storage-1"]
         assert (
-            "has given up the node whose data directory this is"
+            "belongs to a node that was removed from the cluster"
             in pathlib.Path(node["log"]).read_text()
         )
         assert cluster.count() == 1100
@@ -503,7 +504,7 @@ def test_nodes_omitted_from_one_start_are_started_by_the_next(tmp_path):
         cluster = DevCluster(tmp_path / "c", *arguments)
         try:
             assert len(cluster.nodes) == nodes
-            assert ("2 of the folder's 3 storage nodes start" in "".join(cluster.output)) == (
+            assert ("starting only 2 of 3 existing storage nodes" in "".join(cluster.output)) == (
                 nodes == 2
             )
             voters = lambda: cluster.status("storage-1")["metadata_voters"] or []

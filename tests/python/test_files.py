@@ -206,7 +206,7 @@ def test_doctor_reports_the_missing_or_corrupt_path(server, tmp_path):
         shutil.copytree(server.data_dir, directory)
         path = corrupt(directory)
         result = server.run("doctor", directory)
-        assert result.returncode == 1 and f"damaged  {path}" in result.stdout, (
+        assert result.returncode == 1 and f"corrupt  {path}" in result.stdout, (
             path,
             result.stdout,
             result.stderr,

@@ -133,12 +133,10 @@ def test_splits_and_moves_under_load_lose_nothing_and_appear_in_system_tables(cl
     reader.start()
     checker.start()
 
-    assert "shard 0 has given a part to shard 2" in cluster.run_cluster_command(
-        "split", "0", "--wait"
-    )
+    assert "shard 0 was split (new shard: 2)" in cluster.run_cluster_command("split", "0", "--wait")
     checker.check("query-2")
     writer.wait_for_progress()
-    assert "shard 1 has given a part to shard 3" in cluster.run_cluster_command(
+    assert "shard 1 was split (new shard: 3)" in cluster.run_cluster_command(
         "split", "1", "--at", str((1 << 64) - (1 << 62)), "--wait"
     )
     checker.check("query-3")
@@ -217,7 +215,10 @@ def test_splits_and_moves_under_load_lose_nothing_and_appear_in_system_tables(cl
     assert devices == {"devices": 97, "n": rows + SystemTableChecker.ROWS}
 
     # Invalid splits are rejected with an explanation.
-    for arguments, message in [(["9"], "no shard 9"), (["0", "--at", "0"], "cannot be split")]:
+    for arguments, message in [
+        (["9"], "shard 9 not found"),
+        (["0", "--at", "0"], "invalid split point"),
+    ]:
         rejected = subprocess.run(
             [cluster.binary, "cluster", "split", *arguments, "--url", cluster.url("query-1")],
             capture_output=True,
@@ -248,9 +249,7 @@ def test_draining_a_node_under_load_removes_its_replicas_and_loses_nothing(clust
         "every shard has a leader", lambda: all(s["leader"] for s in cluster.status()["shards"])
     )
     drained = cluster.status()["shards"][0]["leader"]
-    assert f"{drained} holds nothing any more" in cluster.run_cluster_command(
-        "drain", drained, "--wait"
-    )
+    assert f"{drained} is drained" in cluster.run_cluster_command("drain", drained, "--wait")
     for shard in cluster.status("query-2")["shards"]:
         assert len(shard["placed"]) == 3 and drained not in shard["placed"] + shard["replicas"], (
             shard
@@ -289,7 +288,7 @@ def test_draining_a_node_under_load_removes_its_replicas_and_loses_nothing(clust
     )
     assert (
         rejected.returncode == 1
-        and "would leave 2 storage nodes for shards of 3 replicas" in rejected.stderr
+        and "would leave 2 storage nodes for shards with 3 replicas" in rejected.stderr
     ), rejected.stderr
     assert cluster.find_errors() == []
 
@@ -345,7 +344,7 @@ def test_waiting_drain_command_reports_that_the_drain_was_stopped(tmp_path):
         )
         cluster.run_cluster_command("drain", drained, "--stop")
         stderr = waiter.communicate(timeout=TIMEOUT_S)[1]
-        assert waiter.returncode == 1 and f"the drain of {drained} was stopped" in stderr, stderr
+        assert waiter.returncode == 1 and f"drain of {drained} was cancelled" in stderr, stderr
     finally:
         if waiter:
             waiter.kill()

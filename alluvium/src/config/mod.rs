@@ -351,13 +351,13 @@ mod tests {
         for (args, expected) in [
             (
                 &["--tls-cert", "a.pem"][..],
-                "tls_cert is given without tls_key",
+                "tls_cert is set but tls_key is not",
             ),
             (
                 &["--rpc-ca", "a.pem"],
-                "rpc_ca is given without rpc_tls_cert",
+                "rpc_ca is set but rpc_tls_cert is not",
             ),
-            (&["--roles", "ingest"], "needs join"),
+            (&["--roles", "ingest"], "requires join"),
             (
                 &[
                     "--roles",
@@ -367,13 +367,13 @@ mod tests {
                     "--bootstrap-expect",
                     "1",
                 ],
-                "cannot found a cluster",
+                "cannot bootstrap a cluster",
             ),
-            (&["--bootstrap-expect", "3"], "needs join"),
-            (&["--join", "storage-0"], "'storage-0' is no address"),
+            (&["--bootstrap-expect", "3"], "requires join"),
+            (&["--join", "storage-0"], "invalid address 'storage-0'"),
             (
                 &["--join", "http://storage-0:2559"],
-                "write it like storage-0:2559",
+                "expected HOST:PORT, such as storage-0:2559",
             ),
             (&["--roles", "clerk"], "clerk"),
             (&["--bootstrap-expect", "0"], "bootstrap-expect"),
@@ -440,16 +440,19 @@ mod tests {
         for (invalid, expected) in [
             (
                 "listen = \"nonsense\"",
-                "'nonsense' for '--listen <HOST:PORT>': no address; write it like 127.0.0.1:2558",
+                "'nonsense' for '--listen <HOST:PORT>': expected HOST:PORT, such as 127.0.0.1:2558",
             ),
             ("listen = 1", "'1' for '--listen <HOST:PORT>'"),
             ("listen = \":2558\"", "':2558'"),
             ("listen = \"127.0.0.1:99999\"", "'127.0.0.1:99999'"),
             ("rpc_listen = \"x\"", "--rpc-listen"),
-            ("max_line_bytes = \"9MiB\"", "8MiB at most"),
-            ("max_line_bytes = 0", "1 byte at least"),
-            ("max_body_bytes = \"2GiB\"", "1GiB at most"),
-            ("query_timeout = \"213503982334601d\"", "1000years at most"),
+            ("max_line_bytes = \"9MiB\"", "between 1 byte and 8MiB"),
+            ("max_line_bytes = 0", "must be between 1 byte and"),
+            ("max_body_bytes = \"2GiB\"", "between 1 byte and 1GiB"),
+            (
+                "query_timeout = \"213503982334601d\"",
+                "must be at most 1000years",
+            ),
             ("log = \"[\"", "'[' for '--log <FILTER>'"),
             ("log = \"\"", "'' for '--log <FILTER>'"),
         ] {

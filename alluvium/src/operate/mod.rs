@@ -400,13 +400,13 @@ mod tests {
         assert_eq!(evaluate(&mut status, &["c", "d"]), (a(), String::new()));
         assert_eq!(
             evaluate(&mut status, &["a"]),
-            (None, "has no leader: a does not answer".to_owned())
+            (None, "no leader: a is unresponsive".to_owned())
         );
         assert_eq!(
             evaluate(&mut status, &["b", "c"]),
             (
                 a(),
-                "has no majority: of 3 replicas b c do not answer".to_owned()
+                "no quorum: of 3 replicas, b c are unresponsive".to_owned()
             )
         );
         assert_eq!(evaluate(&mut status, &["a", "b", "c"]).0, None);
@@ -415,7 +415,7 @@ mod tests {
             evaluate(&mut status, &["b"]),
             (
                 a(),
-                "has no majority: of 2 replicas b does not answer".to_owned()
+                "no quorum: of 2 replicas, b is unresponsive".to_owned()
             )
         );
         status.shards[0].leader = None;
@@ -423,12 +423,12 @@ mod tests {
         status.shards[0].unresponsive_leader = None;
         assert_eq!(
             status.unavailable_reason(&status.shards[0]).as_deref(),
-            Some("has no leader")
+            Some("no leader")
         );
         status.shards[0].stopped = Some("b: damaged".to_owned());
         assert_eq!(
             status.unavailable_reason(&status.shards[0]).as_deref(),
-            Some("has no leader; stopped: b: damaged")
+            Some("no leader; stopped: b: damaged")
         );
         status.shards[0].leader = a();
         assert_eq!(
@@ -452,7 +452,7 @@ mod tests {
         status.nodes[1].is_responsive = false;
         assert_eq!(
             status.unavailable_reason(&status.shards[0]).as_deref(),
-            Some("has no majority with room for writes: c: full")
+            Some("no writable quorum: c: full")
         );
     }
 
@@ -470,8 +470,8 @@ mod tests {
             [true, false, false]
         );
         for (shard, to, from, expected) in [
-            (8, "d", None, "no shard 8"),
-            (7, "x", None, "no node 'x'"),
+            (8, "d", None, "shard 8 not found"),
+            (7, "x", None, "node 'x' not found"),
             (7, "d", Some("x"), "not on 'x'"),
             (7, "b", Some("a"), "already"),
         ] {
@@ -492,7 +492,7 @@ mod tests {
             status
                 .plan_move(7, "d", None)
                 .unwrap_err()
-                .contains("keeps no shards")
+                .contains("is not a storage node")
         );
         status.nodes[3] = node("d", "storage", "draining");
         assert!(
@@ -507,7 +507,7 @@ mod tests {
             status
                 .plan_move(7, "d", None)
                 .unwrap_err()
-                .contains("does not answer")
+                .contains("is unresponsive")
         );
     }
 
@@ -567,7 +567,7 @@ mod tests {
             status
                 .check_can_drain("a")
                 .unwrap_err()
-                .contains("keeps no shards")
+                .contains("is not a storage node")
         );
         status.shards[0].placement = vec!["a".to_owned()];
         status.nodes[1..]

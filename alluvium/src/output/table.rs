@@ -525,13 +525,10 @@ mod tests {
                 .map(str::to_owned)
                 .unwrap_or_default()
         };
-        assert_eq!(
-            last(Some(80)),
-            "… 1 more column (--format json prints all): third"
-        );
+        assert_eq!(last(Some(80)), "… 1 more column (use --format json): third");
         assert_eq!(
             last(Some(60)),
-            "… 2 more columns (--format json prints all): first, third"
+            "… 2 more columns (use --format json): first, third"
         );
         assert!(last(None).starts_with('└'));
     }

@@ -43,7 +43,7 @@ fn query_with_untracked_memory_fails_and_node_survives() {
         );
         let result = node.run_client(&["sql", &sql]);
         assert!(
-            result.code == 1 && result.stderr.contains("of 576 MiB at most"),
+            result.code == 1 && result.stderr.contains("the limit is 576 MiB"),
             "{function}: {result:#?}"
         );
         assert!(
@@ -78,7 +78,7 @@ fn function_calls_exceeding_the_limit_in_total_fail() {
         ),
     ]);
     assert!(
-        result.code == 1 && result.stderr.contains("of 576 MiB at most"),
+        result.code == 1 && result.stderr.contains("the limit is 576 MiB"),
         "{result:#?}"
     );
     assert!(
@@ -126,7 +126,7 @@ fn oversized_batch_or_plan_is_rejected_before_exhausting_memory() {
     for (sql, expected_error) in [
         (
             format!("SELECT {fixed} FROM generate_series(1, 8192)"),
-            "of 576 MiB at most",
+            "the limit is 576 MiB",
         ),
         (
             format!(
@@ -139,14 +139,14 @@ fn oversized_batch_or_plan_is_rejected_before_exhausting_memory() {
             format!(
                 "SELECT count(*) FROM generate_series(1, 10) WHERE value::text IN ({constants})"
             ),
-            "of 576 MiB at most",
+            "the limit is 576 MiB",
         ),
         (
             format!(
                 "SELECT max(x) FROM (SELECT first_value(s) OVER (ORDER BY value) AS x FROM \
                  {first_long})"
             ),
-            "of 576 MiB at most",
+            "the limit is 576 MiB",
         ),
     ] {
         let result = node.run_client(&["sql", &sql]);
@@ -178,7 +178,7 @@ fn cube_receives_small_input_batches() {
     );
     let result = node.run_client(&["sql", "--timeout", "5s", &sql]);
     assert!(
-        result.code == 1 && result.stderr.contains("deadline"),
+        result.code == 1 && result.stderr.contains("timed out"),
         "{result:#?}"
     );
     assert!(

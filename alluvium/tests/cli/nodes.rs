@@ -126,7 +126,7 @@ fn doctor_does_not_modify_the_data_directory() {
     assert!(
         run(&["doctor", path])
             .expect_success()
-            .contains("no damage")
+            .contains("no corruption found")
     );
     assert!(!lock.exists());
 }
@@ -182,7 +182,7 @@ fn non_loopback_listen_is_rejected_with_hints() {
         ]);
         assert_eq!(result.code, 2, "{result:#?}");
         assert!(
-            result.stderr.contains("refusing to listen") && result.stderr.contains("ways out"),
+            result.stderr.contains("cannot listen") && result.stderr.contains("hint:"),
             "{result:#?}"
         );
     }
@@ -242,7 +242,10 @@ fn doctor_exits_1_on_corruption_even_with_closed_stdout() {
         .wait_with_output()
         .expect("failed to wait for completion");
     assert!(
-        output.status.code() == Some(1) && output.stderr.starts_with(b"error: 1 damaged"),
+        output.status.code() == Some(1)
+            && output
+                .stderr
+                .starts_with(b"error: corruption found (1 listed"),
         "{output:?}"
     );
 }
@@ -262,12 +265,15 @@ fn invalid_dev_cluster_is_rejected_before_startup() {
         result.code == 2
             && result
                 .stderr
-                .contains("2 storage nodes cannot keep 3 replicas"),
+                .contains("not enough storage nodes (2) for 3 replicas"),
         "{result:#?}"
     );
     let result = run(&[&dev[..], &["--base-port", "65519"]].concat());
     assert!(
-        result.code == 2 && result.stderr.contains("no room for 18 ports: 65518 does"),
+        result.code == 2
+            && result
+                .stderr
+                .contains("too high for 18 consecutive ports; the maximum is 65518"),
         "{result:#?}"
     );
     let result = run(&[&dev[..], &["--restart", "storage-1"]].concat());
@@ -306,7 +312,7 @@ fn node_unreachable_by_peers_fails_at_startup() {
     let first = startup_log
         .find(|line| line.contains("203.0.113.7"))
         .unwrap_or_default();
-    if !first.contains("203.0.113.7:2559 of --join is on another machine") {
+    if !first.contains("203.0.113.7:2559 (--join) is on another host") {
         serve.kill().expect("failed to signal the process");
     }
     assert_eq!(
@@ -342,7 +348,9 @@ fn node_without_join_or_bootstrap_fails_at_startup() {
             .read_line(&mut first)
             .expect("the log is UTF-8");
         // If the check is missing, the node keeps searching and eventually logs a different line.
-        if !first.contains("--join HOST:PORT names one; --bootstrap-expect 1 founds one") {
+        if !first
+            .contains("--join HOST:PORT to join a cluster, --bootstrap-expect 1 to bootstrap one")
+        {
             serve.kill().expect("failed to signal the process");
         }
         assert_eq!(
@@ -464,7 +472,7 @@ fn stopping_node_keeps_serving_remote_queries() {
     let result = query_thread.join().expect("failed to wait for completion");
     assert_eq!(status.code(), Some(0), "{log}");
     assert!(
-        result.stderr.contains("was stopped at its deadline"),
+        result.stderr.contains("query timed out"),
         "{result:#?}\n{log}"
     );
 }
@@ -517,21 +525,20 @@ fn unknown_shard_and_invalid_split_point_are_reported() {
     ] {
         assert_eq!(
             run_failing(arguments),
-            "error: there is no shard 99\n",
+            "error: shard 99 not found\n",
             "{arguments:?}"
         );
     }
     let stderr = run_failing(&["recover", "--accept-loss", "metadata"]);
     assert!(
-        stderr.contains(
-            "1 of the 1 nodes that keep the metadata are in reach: nothing of it is lost"
-        ),
+        stderr
+            .contains("1 of the 1 nodes that hold the metadata are reachable, so no data is lost"),
         "{stderr}"
     );
     let stderr = run_failing(&["split", "1", "--at", "5"]);
     assert!(
         stderr.contains(
-            "shard 1 cannot be split at 5: its routing hashes are 9223372036854775808 to \
+            "invalid split point 5 for shard 1: its routing hashes are 9223372036854775808 to \
              18446744073709551615"
         ),
         "{stderr}"
@@ -545,7 +552,7 @@ fn move_to_current_leader_is_reported_as_no_op() {
     let result = run(&["cluster", "move", "1", "n1", "--url", &node.url]);
     assert_eq!(
         (result.code, result.stderr.as_str()),
-        (0, "n1 leads shard 1 already\n")
+        (0, "n1 is already the leader of shard 1\n")
     );
 }
 

@@ -123,7 +123,7 @@ fn simulation_warns_about_preexisting_rows() {
     let node = RunningNode::start(dir.path(), &[]);
     // The same seed produces the same rows, so verification cannot detect whether the second run
     // stored any.
-    for expected_warning in [None, Some("500 rows were there before this run")] {
+    for expected_warning in [None, Some("500 rows existed before this run")] {
         let result = node.run_client(&["simulate", "--points", "500", "--verify"]);
         assert!(
             result.code == 0
@@ -167,7 +167,9 @@ fn failed_simulation_still_prints_its_summary() {
     let result = node.run_client(&["simulate", "--points", "100", "--token", "wrong"]);
     assert!(
         result.code == 1
-            && result.stdout.starts_with("acknowledged 0 · refused 100 · ")
+            && result
+                .stdout
+                .starts_with("acknowledged 0 · rejected 100 · ")
             && result.stderr.contains("all 100 lines"),
         "{result:#?}"
     );
@@ -181,7 +183,7 @@ fn failed_simulation_still_prints_its_summary() {
     assert!(
         result.code == 1
             && result.stdout.starts_with("acknowledged 100 · ")
-            && result.stderr.contains("reading back failed: 403"),
+            && result.stderr.contains("read-back failed: 403"),
         "{result:#?}"
     );
     let json: serde_json::Value =
@@ -352,7 +354,7 @@ fn environment_variables_of_other_commands_are_ignored() {
         .expect("failed to run the binary");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        output.status.success() && stderr.contains("other.toml is fine"),
+        output.status.success() && stderr.contains("other.toml is valid"),
         "{stderr}"
     );
 }
@@ -465,7 +467,7 @@ fn interrupted_simulation_reports_acknowledged_points() {
         assert!(
             output.status.code() == Some(130)
                 && stderr.contains("acknowledged ")
-                && stderr.contains(" · refused 0 · "),
+                && stderr.contains(" · rejected 0 · "),
             "{stderr}"
         );
         assert!(
@@ -508,7 +510,7 @@ fn start_time_that_overflows_is_a_usage_error() {
                 "simulate", "--start", start, "--points", points, "--out", "-",
             ]);
             assert!(
-                result.code == 2 && result.stderr.contains("let it start earlier"),
+                result.code == 2 && result.stderr.contains("use an earlier start time"),
                 "{result:#?}"
             );
         }
@@ -527,7 +529,7 @@ fn device_count_exceeding_memory_is_a_usage_error() {
         "-",
     ]);
     assert!(
-        result.code == 2 && result.stderr.contains("give fewer --devices"),
+        result.code == 2 && result.stderr.contains("reduce --devices"),
         "{result:#?}"
     );
 }

@@ -48,12 +48,12 @@ fn only_hand_over_documents_url_as_a_specific_node() {
     for (command, targets_one_node) in [("hand-over", true), ("status", false), ("drain", false)] {
         let help = run(&["cluster", command, "-h"]).expect_success();
         assert_eq!(
-            help.contains("node that hands over"),
+            help.contains("node to transfer leadership away from"),
             targets_one_node,
             "{help}"
         );
         assert_eq!(
-            help.contains("Any node of the cluster"),
+            help.contains("any node in the cluster"),
             !targets_one_node,
             "{help}"
         );
@@ -92,7 +92,9 @@ fn unreachable_server_exits_3_with_a_hint() {
         // A server that was never reached is not retried.
         assert!(!result.stderr.contains("tried for"), "{result:#?}");
         assert!(
-            result.stderr.contains("could not reach http://127.0.0.1:1")
+            result
+                .stderr
+                .contains("could not connect to http://127.0.0.1:1")
                 && result.stderr.contains("alluvium serve"),
             "{result:#?}"
         );
@@ -177,7 +179,10 @@ fn config_check_rejects_two_files() {
     for config in [&["--config", "b.toml"][..], &["--config=b.toml"]] {
         let result = run(&[&["config", "check", "a.toml"], config].concat());
         assert!(
-            result.code == 2 && result.stderr.contains("one file is checked at a time"),
+            result.code == 2
+                && result
+                    .stderr
+                    .contains("only one file can be checked at a time"),
             "{result:#?}"
         );
     }
@@ -249,7 +254,7 @@ fn invalid_settings_fail_config_check_and_serve() {
     );
     let result = run(&["serve", "--listen", "nonsense"]);
     assert!(
-        result.code == 2 && result.stderr.contains("write it like 127.0.0.1:2558"),
+        result.code == 2 && result.stderr.contains("such as 127.0.0.1:2558"),
         "{result:#?}"
     );
 }
@@ -260,13 +265,13 @@ fn config_check_validates_like_serve_and_ignores_environment() {
     let (file, data_dir) = (dir.path().join("alluvium.toml"), dir.path().join("data"));
     let path = file.to_str().expect("a UTF-8 path");
     for (contents, expected_error) in [
-        ("admin_token = \"***\"", "nothing but stars"),
+        ("admin_token = \"***\"", "consists only of asterisks"),
         ("admin_token = \"root:0123456789abcdef\"", "':'"),
-        ("listen = \"0.0.0.0:0\"", "refusing to listen"),
-        ("roles = \"storage\"", "belongs into a cluster"),
+        ("listen = \"0.0.0.0:0\"", "cannot listen on"),
+        ("roles = \"storage\"", "must be part of a cluster"),
         (
             "listen = \"127.0.0.1:0\"\nrpc_listen = \"0.0.0.0:0\"\nbootstrap_expect = 1",
-            "for other nodes",
+            "cannot listen for peers",
         ),
     ] {
         std::fs::write(&file, format!("{contents}\ndata_dir = {data_dir:?}\n")).expect("a file");
@@ -275,7 +280,7 @@ fn config_check_validates_like_serve_and_ignores_environment() {
             assert!(
                 result.code == 2
                     && result.stderr.contains(expected_error)
-                    && !result.stderr.contains("token of ALLUVIUM"),
+                    && !result.stderr.contains("token in ALLUVIUM"),
                 "{arguments:?} {contents}: {result:#?}"
             );
         }
@@ -358,11 +363,13 @@ fn errors_print_their_cause_once_in_readable_form() {
         result.code == 3
             && result
                 .stderr
-                .contains("could not reach http://127.0.0.1:1: Connection refused"),
+                .contains("could not connect to http://127.0.0.1:1: Connection refused"),
         "{result:#?}"
     );
     assert!(
-        result.stderr.contains("is a server running there?"),
+        result
+            .stderr
+            .contains("start a server with 'alluvium serve'"),
         "{result:#?}"
     );
 }

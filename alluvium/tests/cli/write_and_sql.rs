@@ -232,7 +232,7 @@ fn query_failing_mid_stream_reports_the_cause() {
     ]);
     assert!(
         result.code == 1
-            && result.stderr.contains("the answer broke off")
+            && result.stderr.contains("response truncated")
             && result.stderr.contains("zero"),
         "{}",
         result.stderr
@@ -266,13 +266,13 @@ fn http_200_from_another_service_is_not_an_acknowledgement() {
     let result = run_with_input(&["write", "--url", &page()], "m v=1 1\n");
     assert!(
         result.code == 1
-            && result.stderr.contains("answers 200 OK")
+            && result.stderr.contains("got 200 OK")
             && !result.stderr.contains("stored 1"),
         "{result:#?}"
     );
     let result = run(&["simulate", "--points", "1", "--url", &page()]);
     assert!(
-        result.code == 1 && result.stderr.contains("first refusal"),
+        result.code == 1 && result.stderr.contains("first rejection"),
         "{result:#?}"
     );
 }
@@ -335,16 +335,13 @@ fn exported_parquet_file_is_not_reported_as_corrupt() {
         stdout.contains(" device_id ") && stdout.contains("times 1970-01-01T00:00:01.500Z .. "),
         "{stdout}"
     );
-    assert!(
-        stdout.contains("carries no checksums of its own"),
-        "{stdout}"
-    );
+    assert!(stdout.contains("no page checksums"), "{stdout}");
     let directory = run(&["inspect", "parquet", data.to_str().expect("a UTF-8 path")]);
     assert!(
         directory.code == 1
             && directory
                 .stderr
-                .contains("is a folder: 'alluvium inspect manifest "),
+                .contains("is a directory; run 'alluvium inspect manifest "),
         "{directory:#?}"
     );
 }
@@ -425,7 +422,7 @@ fn all_rejected_lines_of_a_batch_are_counted() {
     let result = run_with_input(&["write", "--url", &node.url], &lines);
     assert_eq!(result.code, 4, "{result:#?}");
     assert!(
-        result.stderr.contains("stored 1 line ") && result.stderr.contains("refused 1,500 lines"),
+        result.stderr.contains("stored 1 line ") && result.stderr.contains("rejected 1,500 lines"),
         "{}",
         result.stderr
     );
@@ -462,7 +459,7 @@ fn stale_result_reports_its_age() {
     for (flags, reports_age) in [(&["--stale"][..], true), (&[], false)] {
         let result = node.run_client(&[&["sql", "--format", "table", "SELECT 1"], flags].concat());
         assert!(
-            result.code == 0 && result.stderr.contains("up to 0.0 s old") == reports_age,
+            result.code == 0 && result.stderr.contains("up to 0.0 s stale") == reports_age,
             "{result:#?}"
         );
     }
@@ -508,8 +505,8 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
     let data = data.to_str().expect("a UTF-8 path");
     assert_eq!(
         run(&["inspect", "manifest", data, "--format", "json"]).expect_success(),
-        "no files should exist before the first flush",
-        "nothing is in files yet"
+        "[]\n",
+        "no files should exist before the first flush"
     );
     let no_files = run(&["inspect", "manifest", data]).expect_success();
     node.run_client(&["sql", "FLUSH"]).expect_success();
@@ -583,7 +580,7 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
     );
     let columns = run(&["inspect", "parquet", file]);
     assert!(
-        columns.stderr.contains("it is what the manifest names"),
+        columns.stderr.contains("file matches its manifest entry"),
         "{columns:#?}"
     );
     assert!(
@@ -685,7 +682,10 @@ fn inspect_reports_corrupt_or_missing_manifest() {
     std::fs::remove_file(&manifest).expect("failed to remove");
     let without_manifest = inspect(dir.path());
     assert!(
-        without_manifest.code == 1 && without_manifest.stderr.contains("MANIFEST: it is missing"),
+        without_manifest.code == 1
+            && without_manifest
+                .stderr
+                .contains("MANIFEST: manifest is missing"),
         "{without_manifest:#?}"
     );
     std::fs::remove_dir_all(&shard).expect("failed to remove");
@@ -732,7 +732,9 @@ fn binary_formats_accept_only_one_statement() {
             "SELECT 1 AS a; SELECT 2 AS a",
         ]);
         assert!(
-            result.code == 2 && result.stdout.is_empty() && result.stderr.contains("one by one"),
+            result.code == 2
+                && result.stdout.is_empty()
+                && result.stderr.contains("run them separately"),
             "{result:#?}"
         );
     }
@@ -772,7 +774,7 @@ fn interrupted_write_reports_unsent_lines() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(130), "{stderr}");
         assert!(
-            stderr.contains("1 line read and not sent") && stderr.contains("stored 2 lines"),
+            stderr.contains("1 line read but not sent") && stderr.contains("stored 2 lines"),
             "{stderr}"
         );
         drop(input);
@@ -802,7 +804,7 @@ fn write_retries_if_server_disappears_during_first_batch() {
     assert!(
         result
             .stderr
-            .contains("1 line under way when it ended: whether they are stored is not known"),
+            .contains("1 line in flight at exit; outcome unknown"),
         "{result:#?}"
     );
 }
@@ -828,7 +830,7 @@ fn aborted_write_distinguishes_rejected_from_unknown_outcome() {
             "{result:#?}"
         );
         assert_eq!(
-            result.stderr.contains("2 lines under way when it ended"),
+            result.stderr.contains("2 lines in flight at exit"),
             in_flight,
             "{result:#?}"
         );

@@ -171,7 +171,7 @@ async fn disallowed_host_or_origin_error_uses_the_format_of_the_endpoint() {
     let response = server.send_request(&request).await;
     assert!(
         response.starts_with("HTTP/1.1 403 ")
-            && response.contains("Origin 'http://evil.example' is foreign"),
+            && response.contains("Origin 'http://evil.example' is not allowed"),
         "{response}"
     );
 }

@@ -142,7 +142,7 @@ async fn over_connection_limit_probes_succeed_and_writes_get_503() {
     let response = server.send_request(WRITE).await;
     assert!(
         response.starts_with("HTTP/1.1 503 ")
-            && response.contains("4 connections are open already (setting max_connections)"),
+            && response.contains("too many connections: the limit is 4 (setting max_connections)"),
         "{response}"
     );
     assert!(

@@ -110,7 +110,7 @@ mod tests {
         let message = describe_with_hint(&failure);
         assert!(
             message.starts_with(&format!(
-                "{address} refuses this node: the cluster secret differs"
+                "{address} rejected this node: the cluster secret differs"
             )),
             "{message}"
         );

@@ -217,7 +217,11 @@ async fn corrupt_shard_is_isolated_and_reports_the_reason() {
     let status = node.shard_status();
     assert_eq!(status[0].stopped, None);
     assert!(
-        status[1].stopped.as_ref().unwrap().contains("damaged"),
+        status[1]
+            .stopped
+            .as_ref()
+            .unwrap()
+            .contains("corruption in"),
         "{:?}",
         status[1].stopped
     );

@@ -217,10 +217,10 @@ async fn shutdown_completes_accepted_writes_and_rejects_new_ones() {
 #[tokio::test]
 async fn missing_directory_is_reported_and_not_recreated() {
     for (removed_path, remove_replica_list, expected_message) in [
-        ("shards/0", false, "the folder of this shard is gone"),
-        ("shards/0", true, "the folder of this shard is gone"),
-        ("shards/0/wal", false, "the log of this shard is gone"),
-        ("shards/0/wal", true, "the log of this shard is gone"),
+        ("shards/0", false, "shard directory is missing"),
+        ("shards/0", true, "shard directory is missing"),
+        ("shards/0/wal", false, "shard log is missing"),
+        ("shards/0/wal", true, "shard log is missing"),
     ] {
         let disk = FaultInjectionFileSystem::new(7);
         let (node, table) = start_with_table(&disk).await;
@@ -263,7 +263,7 @@ async fn missing_directory_is_reported_and_not_recreated() {
     assert!(
         error
             .to_string()
-            .contains("the metadata (databases, schemas, where shards are) is gone"),
+            .contains("the metadata (databases, schemas, shard placement) is missing"),
         "{error}"
     );
 }
@@ -296,7 +296,7 @@ async fn directory_of_another_shard_is_rejected() {
         panic!("the shard must not serve the rows of another shard")
     };
     assert!(
-        error.to_string().contains("this is the folder of shard 1"),
+        error.to_string().contains("directory belongs to shard 1"),
         "{error}"
     );
     node.shutdown().await;

@@ -149,7 +149,7 @@ async fn node_that_lost_its_metadata_log_does_not_start() {
     assert!(
         error
             .to_string()
-            .contains("the metadata (databases, schemas, where shards are) is gone"),
+            .contains("the metadata (databases, schemas, shard placement) is missing"),
         "{error}"
     );
     cluster.hosts[follower].disk = intact;
@@ -171,7 +171,7 @@ async fn node_names_are_unique_and_a_removed_node_cannot_return() {
     };
     cluster.hosts[3].name = "n2".to_owned();
     let error = start_error(&cluster).await;
-    assert!(error.contains("there is a node n2"), "{error}");
+    assert!(error.contains("node n2 is already running"), "{error}");
     // A node loses its disk and is replaced, and then the old disk reappears.
     cluster.kill(2);
     let old = std::mem::replace(
@@ -184,13 +184,13 @@ async fn node_names_are_unique_and_a_removed_node_cannot_return() {
     cluster.hosts[3].disk = old;
     let error = start_error(&cluster).await;
     assert!(
-        error.contains("has given up the node whose data directory this is"),
+        error.contains("belongs to a node that was removed from the cluster"),
         "{error}"
     );
     cluster.kill(2);
     let error = start_error(&cluster).await;
     assert!(
-        error.contains("has given up the node whose data directory this is"),
+        error.contains("belongs to a node that was removed from the cluster"),
         "{error}"
     );
     let info = cluster.node(0).node(new).expect("node is registered");
@@ -206,9 +206,10 @@ async fn copy_of_a_running_node_does_not_start() {
         panic!("two processes would share one node id")
     };
     assert!(
-        error
-            .to_string()
-            .contains(&format!("runs already, at {}", cluster.hosts[2].address)),
+        error.to_string().contains(&format!(
+            "is already running at {}",
+            cluster.hosts[2].address
+        )),
         "{error}"
     );
     // After a move, the copy is the same node.
@@ -224,9 +225,10 @@ async fn copy_of_a_running_node_does_not_start() {
             panic!("peers would mistake it for the moved node")
         };
         assert!(
-            error
-                .to_string()
-                .contains(&format!("runs already, at {}", cluster.hosts[3].address)),
+            error.to_string().contains(&format!(
+                "is already running at {}",
+                cluster.hosts[3].address
+            )),
             "{error}"
         );
     }
@@ -248,7 +250,7 @@ async fn renamed_node_does_not_replace_a_stopped_node() {
             panic!("n2 would be removed")
         };
         assert!(
-            error.to_string().contains("start it with --node-id n3"),
+            error.to_string().contains("start with --node-id n3"),
             "{error}"
         );
         shutdown_tx.send_replace(true);
@@ -287,9 +289,10 @@ async fn copy_of_a_standalone_node_cannot_join_the_original() {
         panic!("two processes would share one node id")
     };
     assert!(
-        error
-            .to_string()
-            .contains(&format!("runs already, at {}", cluster.hosts[0].address)),
+        error.to_string().contains(&format!(
+            "is already running at {}",
+            cluster.hosts[0].address
+        )),
         "{error}"
     );
 }
@@ -303,7 +306,10 @@ async fn sole_node_is_not_replaced_by_a_node_with_its_name() {
     let Err(error) = Cluster::start(cluster.options(1, None)).await else {
         panic!("startup must fail")
     };
-    assert!(error.to_string().contains("there is a node n1"), "{error}");
+    assert!(
+        error.to_string().contains("node n1 is already running"),
+        "{error}"
+    );
     assert!(!cluster.node(0).nodes()[0].is_removed);
     cluster.create_table().await;
 }
@@ -327,7 +333,7 @@ async fn node_with_join_addresses_of_another_cluster_does_not_start() {
     assert!(
         error
             .to_string()
-            .contains("--join names nodes of another cluster"),
+            .contains("the nodes in --join belong to a different cluster"),
         "{error}"
     );
 }

@@ -198,7 +198,7 @@ async fn all_nodes_report_a_follower_with_a_corrupt_wal() {
         let reason = status.stopped.expect("one replica has stopped");
         assert!(
             reason.starts_with(&format!("{}: ", cluster.hosts[follower].name))
-                && reason.contains("damaged"),
+                && reason.contains("corruption in"),
             "{reason}"
         );
     }

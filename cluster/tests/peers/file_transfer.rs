@@ -312,7 +312,7 @@ async fn files_that_no_quorum_fetched_are_reused_on_retry() {
                 let error = run_job(cluster.node(leader).clone())
                     .await
                     .expect_err("no follower can fetch files");
-                assert!(error.to_string().contains("no majority"), "{error}");
+                assert!(error.to_string().contains("no quorum"), "{error}");
             }
             // A new leader would write its own files.
             if cluster.wait_for_leader(SHARD).await == leader {

@@ -343,7 +343,7 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
         [&cluster.node(full).this_node().name]
     );
     assert!(
-        reports.values().all(|reason| reason.contains("is full")),
+        reports.values().all(|reason| reason.contains("disk full")),
         "{reports:?}"
     );
 

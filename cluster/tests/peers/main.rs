@@ -447,7 +447,7 @@ impl TestCluster {
                 .stopped
         })
         .await;
-        assert!(reason.contains("damaged"), "{reason}");
+        assert!(reason.contains("corruption in"), "{reason}");
         leader
     }
 

@@ -765,7 +765,7 @@ async fn recovery_does_not_remove_a_slow_node() {
     write_points(cluster.node(0), &table, 0, 0..4, &mut Rows::new()).await;
     cluster.drop_status_probes.store(true, Relaxed);
     let error = cluster.node(0).recover_shard(ShardId(0)).await.unwrap_err();
-    assert!(error.to_string().contains("nothing is given up"), "{error}");
+    assert!(error.to_string().contains("no node was removed"), "{error}");
     assert!(cluster.node(0).nodes().iter().all(|node| !node.is_removed));
 }
 

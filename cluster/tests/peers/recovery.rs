@@ -125,7 +125,7 @@ async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
         assert!(
             error
                 .to_string()
-                .contains("has given up the node whose data directory this is"),
+                .contains("belongs to a node that was removed from the cluster"),
             "{error}"
         );
     }
@@ -161,7 +161,7 @@ async fn removed_members_with_their_own_quorum_stop_after_the_partition_heals() 
         let reason = tokio::time::timeout(TIMEOUT, cluster.node(i).wait_for_fatal_error())
             .await
             .expect("the node learns that it was removed");
-        assert!(reason.contains("has given up the node"), "{reason}");
+        assert!(reason.contains("was removed from the cluster"), "{reason}");
     }
     for node in [&survivor, &ingest] {
         node.refresh().await.unwrap();

@@ -460,7 +460,7 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
             status[0]
                 .stopped
                 .as_ref()
-                .is_some_and(|reason| reason.contains("damaged")),
+                .is_some_and(|reason| reason.contains("corruption in")),
             "{status:?}"
         );
         wait_for(

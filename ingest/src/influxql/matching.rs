@@ -202,7 +202,7 @@ mod tests {
     fn invalid_or_oversized_pattern_is_rejected() {
         assert_eq!(
             Pattern::new("a[").unwrap_err(),
-            "the regular expression is wrong: unclosed character class"
+            "invalid regular expression: unclosed character class"
         );
         let error = Pattern::new(r"\w{500}{500}").unwrap_err();
         assert!(error.contains("exceeds size limit"), "{error}");

@@ -222,7 +222,7 @@ fn invalid_or_too_many_patterns_are_rejected() {
     let error = Statement::parse_all("SHOW TAG VALUES WITH KEY =~ /a[/").unwrap_err();
     assert_eq!(
         error,
-        "error parsing query: the regular expression is wrong: unclosed character class"
+        "error parsing query: invalid regular expression: unclosed character class"
     );
     let many = |count| format!("SHOW TAG KEYS FROM {}", vec!["/a/"; count].join(","));
     assert!(Statement::parse_all(&many(MAX_PATTERNS)).is_ok());
@@ -264,7 +264,7 @@ fn unsupported_statements_suggest_sql() {
     }
     assert_eq!(
         Statement::parse_all("CREATE DATABASE \"x"),
-        Err("error parsing query: a \" is not closed".to_owned())
+        Err("error parsing query: missing closing \"".to_owned())
     );
     assert_eq!(Statement::parse_all(" ; "), Ok(Vec::new()));
 }

@@ -318,7 +318,7 @@ fn string_closed_on_a_later_line_reports_consumed_lines() {
     assert!(
         rejected[0]
             .1
-            .ends_with(" (3 lines behind it are part of it and not stored)"),
+            .ends_with(" (it includes 3 following lines, which were not stored)"),
         "{rejected:?}"
     );
 }
@@ -398,37 +398,37 @@ fn invalid_lines_are_rejected_with_exact_reason() {
             "m a,b=1",
             "field 'a' has no value: expected '=' at column 4",
         ),
-        ("m,t=a,t=b f=1", "tag 't' stands twice"),
-        ("m,t=a,t=a f=1", "tag 't' stands twice"),
+        ("m,t=a,t=b f=1", "duplicate tag 't'"),
+        ("m,t=a,t=a f=1", "duplicate tag 't'"),
         (
             "m,t=a t=1",
             "column 't' of table 'm' is type tag, not float",
         ),
         (
             "m,time=a f=1",
-            "'time' is every table's time and cannot be a tag or field",
+            "'time' is reserved for the timestamp and cannot be a tag or field",
         ),
         (
             "m time=1",
-            "'time' is every table's time and cannot be a tag or field",
+            "'time' is reserved for the timestamp and cannot be a tag or field",
         ),
         (
             "m f=\"abc 1",
-            "unfinished string: no closing quote at column 5",
+            "unterminated string: no closing quote at column 5",
         ),
         (
             "m f=\"abc\\\" 1",
-            "unfinished string: no closing quote at column 5",
+            "unterminated string: no closing quote at column 5",
         ),
         (
             "m f=\"abc 1\nm f=2 2\n",
-            "unfinished string (1 line behind it is part of it and not stored): no closing quote \
-             at column 5",
+            "unterminated string (it includes 1 following line, which was not stored): no \
+             closing quote at column 5",
         ),
         (
             "m f=\"a 1\nm f=2 2\n\nm f=3 3",
-            "unfinished string (2 lines behind it are part of it and not stored): no closing \
-             quote at column 5",
+            "unterminated string (it includes 2 following lines, which were not stored): no \
+             closing quote at column 5",
         ),
         (
             "m f=\"a\"b 1",
@@ -498,7 +498,7 @@ fn invalid_utf8_rejects_only_its_line() {
             (2, "invalid UTF-8 at column 5".to_owned()),
             (
                 4,
-                "invalid UTF-8 at column 6 (1 line behind it is part of it and not stored)"
+                "invalid UTF-8 at column 6 (it includes 1 following line, which was not stored)"
                     .to_owned()
             )
         ]
@@ -703,7 +703,7 @@ fn limit_errors_name_their_setting() {
             (
                 7,
                 RejectionKind::Limit,
-                "line of 49 bytes (5 lines behind it are part of it and not stored) is longer \
+                "line of 49 bytes (it includes 5 following lines, which were not stored) is longer \
                  than 40 bytes (setting max_line_bytes)"
             ),
         ]

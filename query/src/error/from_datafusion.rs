@@ -506,10 +506,7 @@ mod tests {
             DataFusionError::ResourcesExhausted("5 B for a".to_owned())
                 .context("Not enough memory to continue"),
         );
-        assert_eq!(
-            e.to_string(),
-            "the query needs more memory than it may have: 5 B for a"
-        );
+        assert_eq!(e.to_string(), "query memory limit exceeded: 5 B for a");
     }
 
     #[test]

@@ -362,7 +362,7 @@ fn out_of_range_timestamp_is_an_error() {
                 .write(&batch.schema(), std::slice::from_ref(&batch))
                 .unwrap_err();
             assert!(
-                e.to_string().contains("no calendar reaches"),
+                e.to_string().contains("date or time that is out of range"),
                 "{format:?}: {e}"
             );
             let in_range = batch.slice(0, 2);

@@ -396,12 +396,7 @@ async fn gzip_is_the_only_supported_request_encoding() {
             415,
             "send gzip or no encoding",
         ),
-        (
-            "gzip",
-            b"SELECT 1".to_vec(),
-            400,
-            "the body could not be read: gzip: ",
-        ),
+        ("gzip", b"SELECT 1".to_vec(), 400, "invalid gzip body: "),
         (
             "gzip",
             bomb,
@@ -616,7 +611,10 @@ async fn invalid_utf8_or_truncated_request_is_rejected() {
             "{description}: {error_body}"
         );
         assert!(
-            error_body["message"].as_str().unwrap().contains("no UTF-8"),
+            error_body["message"]
+                .as_str()
+                .unwrap()
+                .contains("not valid UTF-8"),
             "{description}: {error_body}"
         );
     }
@@ -641,7 +639,7 @@ async fn invalid_utf8_or_truncated_request_is_rejected() {
             error_body["message"]
                 .as_str()
                 .unwrap()
-                .contains("send the same again"),
+                .contains("retry the request"),
             "{uri}: {error_body}"
         );
     }

@@ -470,7 +470,7 @@ async fn oversized_nested_loop_join_exceeds_the_memory_limit() {
             .await
             .unwrap_err();
         assert!(
-            matches!(e, Error::MemoryLimitExceeded { .. }) && e.to_string().contains("join by ="),
+            matches!(e, Error::MemoryLimitExceeded { .. }) && e.to_string().contains("join on ="),
             "{join}: {e}"
         );
     }
@@ -845,7 +845,7 @@ async fn global_regex_search_limits_string_length() {
             .unwrap_err();
         assert!(
             e.to_string()
-                .contains("texts of up to 262144 bytes, and one has 300000"),
+                .contains("strings of up to 262144 bytes, got 300000"),
             "{sql}: {e:?}"
         );
     }

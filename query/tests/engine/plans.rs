@@ -242,7 +242,7 @@ async fn run_aggregation_applies_directly_above_a_scan() {
     ] {
         let plan = explain(&node, &format!("EXPLAIN {sql}")).await;
         assert_eq!(
-            plan.contains(", by stretches"),
+            plan.contains(", by runs"),
             uses_run_aggregate,
             "{sql}\n{plan}"
         );
@@ -588,7 +588,7 @@ async fn last_value_cache_is_used_only_if_older_rows_cannot_matter() {
     ] {
         let plan = explain(&node, &format!("EXPLAIN {sql}")).await;
         assert_eq!(
-            plan.contains("latest row of each series if at hand"),
+            plan.contains("latest row of each series if cached"),
             uses_last_value_cache,
             "{sql}\n{plan}"
         );

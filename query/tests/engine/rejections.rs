@@ -575,7 +575,7 @@ async fn planned_functions_are_distinguished_from_unknown_ones() {
         assert!(matches!(e, Error::NotImplemented { .. }), "{call}: {e}");
         assert_eq!(
             e.to_string(),
-            format!("the function {name} is not available yet")
+            format!("the function {name} is not implemented yet")
         );
     }
     // These function names are not reserved words.
@@ -624,7 +624,7 @@ async fn total_size_of_scalar_subquery_values_is_limited() {
     assert!(
         rejection
             .to_string()
-            .contains("the values of subqueries take more than"),
+            .contains("scalar subquery results take more than"),
         "{rejection}"
     );
     node.cluster.shutdown().await;

@@ -128,7 +128,11 @@ fn inspect_interrupted_truncations(
         drop(wal);
         let disk = crash(disk, failing_io);
         let log = inspect(&disk, Path::new(DIR)).unwrap();
-        let is_torn_slot = |error: &storage::Error| error.to_string().contains("a start mends it");
+        let is_torn_slot = |error: &storage::Error| {
+            error
+                .to_string()
+                .contains("starting the node repairs the slot")
+        };
         assert!(
             log.corruption.as_ref().is_none_or(is_torn_slot),
             "failing at {failing_io}: {:?}",

@@ -759,7 +759,7 @@ mod tests {
         let message = format_metadata_recovery(&recovered, Some("http://s3:2558"));
         assert!(
             message.starts_with(
-                "the metadata: given up on s1, s2\nlost: what was decided after entry 41 of its log"
+                "metadata: removed s1, s2\nlost: any changes committed after log entry 41"
             ),
             "{message}"
         );
@@ -772,14 +772,15 @@ mod tests {
         let message = format_metadata_recovery(&recovered, None);
         assert!(
             message.contains(
-                "start s3, then recover them on its machine:\n  alluvium cluster recover \
+                "start s3, then recover them on its host:\n  alluvium cluster recover \
                  --accept-loss 0\n"
             ),
             "{message}"
         );
         recovered.shards.clear();
         assert!(
-            format_metadata_recovery(&recovered, None).ends_with("it goes on with what s3 has")
+            format_metadata_recovery(&recovered, None)
+                .ends_with("recovered from the replica on s3")
         );
     }
 
@@ -799,14 +800,14 @@ mod tests {
         };
         assert_eq!(
             format_shard_recovery(&recovered),
-            "shard 3: given up on s1, s2\nlost: what came after entry 42 of its log, whose last \
-             write arrived at 2026-05-28T20:26:40.000000007Z, of routing hashes 0000000000000000 \
-             to 7fffffffffffffff\nit goes on with what s3 has"
+            "shard 3: removed s1, s2\nlost: writes after log entry 42 (last write received at \
+             2026-05-28T20:26:40.000000007Z) for routing hashes 0000000000000000 to \
+             7fffffffffffffff\nrecovered from the replica on s3"
         );
         recovered.log_end = None;
         assert!(format_shard_recovery(&recovered).contains(
-            "lost: every row of routing hashes 0000000000000000 to 7fffffffffffffff\nit \
-                     begins empty on s3"
+            "lost: all rows with routing hashes 0000000000000000 to 7fffffffffffffff\nrestarted \
+             empty on s3"
         ));
     }
 }

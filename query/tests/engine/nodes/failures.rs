@@ -535,7 +535,7 @@ async fn one_replica_of_three_serves_stale_and_partial_queries() {
                 .await
                 .err()?;
             (e.kind() == model::ErrorKind::Unavailable
-                && e.to_string().contains("older than max_lag=0.001s allows"))
+                && e.to_string().contains("more than max_lag=0.001s allows"))
             .then_some(())
         };
         test_cluster
@@ -937,7 +937,7 @@ async fn query_on_an_unreachable_node_is_not_reported_as_finished() {
         "{message}"
     );
     assert!(
-        message.contains("node n3, which does not answer"),
+        message.contains("node n3, which is not responding"),
         "{message}"
     );
     assert!(
@@ -1050,7 +1050,8 @@ async fn plan_rejected_by_a_peer_fails_without_waiting() {
         .await
         .unwrap_err();
     assert!(
-        e.to_string().contains("could not read shard") && e.to_string().contains("it answered 404"),
+        e.to_string().contains("could not read shard")
+            && e.to_string().contains("it responded with status 404"),
         "{e}"
     );
     test_cluster.shutdown().await;

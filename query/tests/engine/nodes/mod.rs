@@ -390,7 +390,7 @@ async fn scalar_subquery_with_several_rows_is_an_error() {
                 .await;
             let e = e.unwrap_err();
             assert_eq!(e.kind(), model::ErrorKind::InvalidRequest, "{e:?}");
-            assert!(e.to_string().contains("gives several rows"), "{e}");
+            assert!(e.to_string().contains("returned more than one row"), "{e}");
         }
     }
     test_cluster.shutdown().await;
@@ -606,7 +606,7 @@ async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
         "{analyzed}"
     );
     let forwarded = explain(coordinator, SINGLE_DEVICE_QUERIES[0]).await;
-    assert!(forwarded.contains("sent whole to node n"), "{forwarded}");
+    assert!(forwarded.contains("forwarded to node n"), "{forwarded}");
     let analyzed = coordinator
         .query("EXPLAIN ANALYZE SELECT os, count(*) FROM phone GROUP BY os")
         .await;
