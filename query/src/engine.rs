@@ -426,7 +426,7 @@ impl Engine {
             id,
             schema,
             is_small,
-            receiver: receiver,
+            receiver,
             query_ctx,
             killed,
             started,

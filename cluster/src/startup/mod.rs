@@ -199,7 +199,7 @@ async fn open(mut options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Clu
         syncer,
         metrics,
         local_node,
-        cluster_id: cluster_id,
+        cluster_id,
         peer_handlers: handlers,
         id_generator: Mutex::new(id_generator),
         known_replicas: KnownReplicas::open(disk.clone(), &options.data_dir)?,

@@ -199,7 +199,7 @@ impl TestCluster {
                 http: format!("{}:1", host.name),
                 rpc: host.address.clone(),
                 join: self.hosts.iter().map(|host| host.address.clone()).collect(),
-                bootstrap_expect: bootstrap_expect,
+                bootstrap_expect,
                 replicas: self.replicas,
                 dead_node_timeout: self.dead_node_timeout,
                 retained_log_bytes: self.retained_log_bytes,

@@ -152,7 +152,7 @@ async fn start(
         http: role.to_owned(),
         rpc,
         join: join.to_vec(),
-        bootstrap_expect: bootstrap_expect,
+        bootstrap_expect,
         replicas: None,
         dead_node_timeout: cluster::DEFAULT_DEAD_NODE_TIMEOUT,
         retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,

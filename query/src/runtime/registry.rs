@@ -130,7 +130,7 @@ impl QueryRegistry {
         metrics: Metrics,
     ) -> Arc<QueryRegistry> {
         let state = RegistryState {
-            last_id: last_id,
+            last_id,
             ..RegistryState::default()
         };
         Arc::new(QueryRegistry {

@@ -194,7 +194,7 @@ impl IdempotencyTable {
                 window.push(DedupRecord {
                     producer_id,
                     sequence,
-                    time: time,
+                    time,
                     rows,
                 });
             }

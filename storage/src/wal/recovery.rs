@@ -255,7 +255,7 @@ fn finish_truncation(
     let Some(path) = segments.get(&number).cloned() else {
         return Err(Error::Corrupt {
             path: segment::segment_path(dir, number),
-            offset: offset,
+            offset,
             reason: "the segment that was being truncated is missing".to_owned(),
         });
     };
