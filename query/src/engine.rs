@@ -6,39 +6,34 @@
 //! about one batch of its deadline, a `KILL QUERY` or a client disconnect (see
 //! `crate::cancellation`).
 
-use std::collections::BTreeMap;
-use std::ops::Range;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use cluster::{Access, Clock, Cluster, trace};
+use cluster::{Cluster, trace};
 use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use futures::future::BoxFuture;
-use model::{NodeId, Timestamp};
-use serde::{Deserialize, Serialize};
+use model::Timestamp;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument;
 
 use crate::Result;
-use crate::cancellation::QueryCancellation;
 use crate::distributed::remote_contexts::RemoteContexts;
 use crate::distributed::route_cache::RouteCache;
 use crate::distributed::{self, PeerCapabilities, PeerService, Worker};
 use crate::error::Error;
 use crate::execution::output::ResultHeader;
 use crate::execution::{ExecutionScope, QueryExecution, drive};
+use crate::options::{QueryOptions, RunOptions};
 use crate::plan_cache::PlanCache;
-use crate::result_stream::{
-    AbortOnDrop, RESULT_CHANNEL_CAPACITY, ResultStream, wait_for_cancellation,
-};
+use crate::result_stream::{RESULT_CHANNEL_CAPACITY, ResultStream, wait_for_cancellation};
+use crate::runtime::cancel::{AbandonOnDrop, AbortOnDrop};
 use crate::runtime::memory::pool::QueryMemoryPool;
 use crate::runtime::memory::spill;
 use crate::runtime::metrics::Metrics;
 use crate::runtime::panic_guard::{self, PanicGuard};
-use crate::runtime::registry::{AdmissionRequest, QueryRegistry};
+use crate::runtime::registry::{AdmissionRequest, QueryRegistry, query_id_range};
 use crate::session::SessionCache;
 use crate::statement::parser;
 use crate::system_sources::SystemSources;
@@ -49,137 +44,6 @@ const STACK_BYTES: usize = 32 << 20;
 /// Maximum number of threads for blocking disk reads. Scans queue for them and never hold one while
 /// their consumer is slow.
 const BLOCKING_THREADS: usize = 64;
-
-/// Default maximum staleness of a [`Consistency::Stale`] read.
-pub const DEFAULT_MAX_LAG: Duration = Duration::from_secs(600);
-
-/// Resource limits of the query engine.
-#[derive(Clone)]
-pub struct QueryOptions {
-    /// Memory budget of all queries together, in bytes. Queries that exceed it spill, and then
-    /// fail.
-    pub memory_bytes: usize,
-    /// Directory for spill files. It is emptied when the engine starts.
-    pub spill_dir: PathBuf,
-    /// Maximum total size of the spill files, in bytes.
-    pub spill_bytes: u64,
-    /// Maximum number of spill files. Each holds a file descriptor.
-    pub spill_files: usize,
-    /// Timeout of a query that specifies none. `FLUSH` and `COMPACT` default to `max_timeout`
-    /// instead.
-    pub default_timeout: Duration,
-    /// Maximum timeout that a query may request.
-    pub max_timeout: Duration,
-    /// Maximum number of concurrent queries.
-    pub max_concurrent: usize,
-    /// Maximum number of concurrent queries per token.
-    pub max_concurrent_per_token: usize,
-    /// Maximum length of a statement, in bytes.
-    pub max_sql_bytes: usize,
-    /// Number of compute threads.
-    pub threads: usize,
-    /// The wall clock.
-    pub clock: Clock,
-}
-
-impl QueryOptions {
-    /// Returns moderate default limits for a node that spills into `spill_dir`.
-    pub fn new(spill_dir: PathBuf, clock: Clock) -> QueryOptions {
-        QueryOptions {
-            memory_bytes: 512 << 20,
-            spill_dir,
-            spill_bytes: 10 << 30,
-            spill_files: 256,
-            default_timeout: Duration::from_secs(60),
-            max_timeout: Duration::from_secs(24 * 3_600),
-            max_concurrent: 256,
-            max_concurrent_per_token: 128,
-            max_sql_bytes: 1 << 20,
-            threads: std::thread::available_parallelism().map_or(2, usize::from),
-            clock,
-        }
-    }
-}
-
-/// Enables or disables alluvium's optimizations: pruning, the last-value cache, declared scan
-/// orderings, run aggregates and statistics. Results must be the same either way.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Optimizations {
-    /// Use all optimizations.
-    #[default]
-    On,
-    /// Read and compute everything. Used as the reference in tests.
-    Off,
-}
-
-/// Policy for shards that cannot be read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum PartialResults {
-    /// Fail the query with an error that names the shard.
-    #[default]
-    Reject,
-    /// Omit the shard's rows and report the shard as missing.
-    Allow,
-}
-
-/// The kinds of statement that a request may run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum AccessMode {
-    /// Queries only.
-    ReadOnly,
-    /// Queries, and commands that modify state.
-    #[default]
-    ReadWrite,
-}
-
-/// The value of a `$name` parameter.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Parameter {
-    /// NULL.
-    Null,
-    /// A boolean.
-    Bool(bool),
-    /// A signed integer.
-    Int(i64),
-    /// An unsigned integer that does not fit into `i64`.
-    UInt(u64),
-    /// A float.
-    Float(f64),
-    /// A string. It is parsed as a timestamp when compared with one.
-    Text(String),
-}
-
-/// Per-query options.
-#[derive(Clone, Debug, Default)]
-pub struct RunOptions {
-    /// Timeout, instead of the engine's default.
-    pub timeout: Option<Duration>,
-    /// Values of the `$name` parameters.
-    pub parameters: BTreeMap<String, Parameter>,
-    /// Whether optimizations are enabled.
-    pub optimizations: Optimizations,
-    /// Policy for shards that cannot be read.
-    pub partial: PartialResults,
-    /// Whether commands that modify state are allowed.
-    pub access_mode: AccessMode,
-    /// The client's permissions.
-    pub access: Access,
-    /// Consistency level of the reads.
-    pub consistency: Consistency,
-    /// Maximum staleness of a stale read, instead of [`DEFAULT_MAX_LAG`].
-    pub max_lag: Option<Duration>,
-}
-
-/// Consistency level of a query.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Consistency {
-    /// The result includes every write that was acknowledged before the query arrived.
-    #[default]
-    Linearizable,
-    /// Any replica within the query's staleness limit may be read. The result reports its
-    /// staleness.
-    Stale,
-}
 
 /// The SQL engine. Each node has one.
 pub struct Engine {
@@ -452,24 +316,5 @@ impl Drop for Engine {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
-    }
-}
-
-/// Returns the range of query ids that `node` assigns. Ids are cluster-wide, so that `KILL QUERY`
-/// is unambiguous, except in the rare case that two nodes map to the same range.
-pub(crate) fn query_id_range(node: NodeId) -> Range<u64> {
-    const IDS_PER_NODE: u64 = 1 << 32;
-    const MAX_NODES: u64 = 1 << 20;
-    let start = (node.0 % MAX_NODES) * IDS_PER_NODE;
-    start..start + IDS_PER_NODE
-}
-
-/// Cancels a query when dropped.
-pub(crate) struct AbandonOnDrop(Arc<QueryCancellation>);
-
-impl Drop for AbandonOnDrop {
-    fn drop(&mut self) {
-        // The task is aborted at its next yield. Operators that do not yield poll this flag.
-        self.0.abandon();
     }
 }

@@ -45,7 +45,9 @@ mod expr_util;
 mod formats;
 mod functions;
 mod limits;
+mod names;
 mod optimizer;
+mod options;
 mod plan_cache;
 mod rpc;
 pub mod runtime;
@@ -57,12 +59,13 @@ mod workarounds;
 
 pub use context::Lag;
 pub use distributed::PeerService;
-pub use engine::{
-    AccessMode, Consistency, DEFAULT_MAX_LAG, Engine, Optimizations, Parameter, PartialResults,
-    QueryOptions, RunOptions,
-};
+pub use engine::Engine;
 pub use error::Error;
 pub use formats::Format;
+pub use options::{
+    AccessMode, Consistency, DEFAULT_MAX_LAG, Optimizations, Parameter, PartialResults,
+    QueryOptions, RunOptions,
+};
 pub use result_stream::ResultStream;
 pub use runtime::metrics::Metrics;
 pub use system_sources::{NodeRow, RejectedLineRow, SettingRow, SystemSources};

@@ -8,13 +8,11 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
 use model::ShardId;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
 
 use crate::Result;
-use crate::cancellation::QueryCancellation;
 use crate::context::{Lag, QueryContext};
-use crate::engine::AbandonOnDrop;
 use crate::error::Error;
+use crate::runtime::cancel::{AbandonOnDrop, AbortOnDrop, QueryCancellation};
 
 /// Number of batches buffered for a slow client.
 pub(crate) const RESULT_CHANNEL_CAPACITY: usize = 4;
@@ -29,15 +27,6 @@ pub(crate) enum ResultMessage {
     Rows(RecordBatch),
     End,
     Failed(Error),
-}
-
-/// A task handle that aborts the task when dropped.
-pub(crate) struct AbortOnDrop<T>(pub JoinHandle<T>);
-
-impl<T> Drop for AbortOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 /// The result of one query, as a stream of batches. Dropping it cancels the query.

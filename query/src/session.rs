@@ -24,14 +24,16 @@ use model::Timestamp;
 use parking_lot::Mutex;
 
 use crate::cancellation::{make_cancellable, planner_rules, with_cancellable_window_aggregates};
-use crate::catalog::{CATALOG, CatalogList};
+use crate::catalog::CatalogList;
 use crate::context::QueryContext;
-use crate::engine::{EngineState, Optimizations, QueryOptions};
+use crate::engine::EngineState;
 use crate::functions::call_budget::insert_budget_checks;
 use crate::functions::operators::{LimitOperators, limit_regex_operators};
+use crate::names::CATALOG;
 use crate::optimizer::last_value::LastValuePushdown;
 use crate::optimizer::run_aggregate::RunAggregation;
 use crate::optimizer::time_ordered_limit::TimeOrderedLimit;
+use crate::options::{Optimizations, QueryOptions};
 use crate::runtime::memory::spill;
 use crate::scan::latest::LatestFunction;
 use crate::workarounds::aggregate::string_accumulators::cast_view_arguments;

@@ -14,12 +14,13 @@ use datafusion::physical_plan::joins::{
 use datafusion::physical_plan::unnest::UnnestExec;
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
 
+use super::check_row_size;
 use super::inspect_exec::{
     BatchInspector, PartitionExecution, inspect_inputs, inspect_output, slice_batch,
 };
-use super::{MAX_UNSPLITTABLE_BYTES, check_row_size};
 use crate::arrow_util::row_size::{CopySize, has_copied_columns};
 use crate::error::Error;
+use crate::options::MAX_UNSPLITTABLE_BYTES;
 
 /// Applies the limits if the operator is a join or `UNNEST`.
 pub(crate) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {

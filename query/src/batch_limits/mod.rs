@@ -43,15 +43,11 @@ use crate::arrow_util::row_size::{CopySize, is_copied_type, view_data_bytes};
 use crate::error::Error;
 use crate::runtime::memory::accounting::MemoryAccount;
 
-pub(crate) use crate::arrow_util::compact::compact_batch;
-
 /// Maximum size of a batch between two operators.
 const MAX_BATCH_BYTES: usize = 128 << 20;
 /// Target batch size when a query is retried. It is well below the maximum, because later rows may
 /// be wider.
 const TARGET_BATCH_BYTES: usize = 16 << 20;
-/// Maximum size of operator output that cannot be split into smaller batches.
-pub(crate) const MAX_UNSPLITTABLE_BYTES: usize = 512 << 20;
 /// Maximum size of the rows that are serialized or copied at once.
 const MAX_CHUNK_BYTES: usize = 16 << 20;
 

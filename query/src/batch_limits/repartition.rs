@@ -14,8 +14,8 @@ use datafusion::physical_plan::repartition::RepartitionExec;
 use datafusion::physical_plan::{ExecutionPlan, Partitioning};
 use model::{ColumnKind, ColumnType};
 
-use super::compact_batch;
 use super::inspect_exec::{BatchInspector, PartitionExecution, inspect_output, map_batches};
+use crate::arrow_util::compact::compact_batch;
 use crate::scan::exec::ShardScanExec;
 
 /// Row count up to which a filter coalesces its output. Larger batches pass through unchanged.

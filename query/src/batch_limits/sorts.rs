@@ -14,7 +14,8 @@ use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::sorts::sort_preserving_merge::SortPreservingMergeExec;
 
 use super::inspect_exec::{BatchInspector, PartitionExecution, inspect_inputs};
-use super::{check_row_size, compact_batch, reduced_batch_rows};
+use super::{check_row_size, reduced_batch_rows};
+use crate::arrow_util::compact::compact_batch;
 use crate::arrow_util::row_size::retained_bytes;
 
 /// Number of batches per input that a merge is assumed to hold.

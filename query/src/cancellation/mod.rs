@@ -1,4 +1,5 @@
-//! Query deadlines and cancellation, including for operators that compute without yielding.
+//! Cancellation checks for operators that compute without yielding. The state that they check is in
+//! `runtime::cancel`.
 //!
 //! DataFusion's operators yield between batches, where a query can be dropped. Two cases do not
 //! yield: an operator that produces many batches from one (a join) feeding one that consumes them
@@ -18,13 +19,12 @@ use std::cell::Cell;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Schema};
 use datafusion::common::tree_node::{Transformed, TreeNode};
-use datafusion::common::{DataFusionError, JoinType, Result};
+use datafusion::common::{JoinType, Result};
 use datafusion::logical_expr::ColumnarValue;
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::expressions::lit;
@@ -39,98 +39,14 @@ use datafusion::physical_plan::joins::{
 use datafusion_proto::protobuf::PhysicalExprNode;
 
 use crate::error::Error;
-use crate::runtime::memory::accounting::{self, MemoryAccount};
+use crate::runtime::cancel::QueryCancellation;
 
 pub(crate) use self::window_aggregates::{
     may_filter_by_strings, with_cancellable_window_aggregates,
 };
-pub(crate) use crate::functions::cancellable_window::cancellable_evaluator;
 
 /// Time that a filter may occupy a thread before the thread's other tasks are handed off.
 const HAND_OFF_INTERVAL: Duration = Duration::from_millis(10);
-
-const RUNNING: u8 = 0;
-const KILLED: u8 = 1;
-const ABANDONED: u8 = 2;
-
-/// The deadline and cancellation state of a query. Any thread can check it.
-#[derive(Debug)]
-pub(crate) struct QueryCancellation {
-    id: u64,
-    state: AtomicU8,
-    deadline: Instant,
-    timeout: Duration,
-}
-
-impl QueryCancellation {
-    /// Creates the state for query `id`, with a deadline of `timeout` from now.
-    pub(crate) fn timeout(id: u64, timeout: Duration) -> Arc<QueryCancellation> {
-        Arc::new(QueryCancellation {
-            id,
-            state: AtomicU8::new(RUNNING),
-            deadline: Instant::now() + timeout,
-            timeout,
-        })
-    }
-
-    /// Returns the deadline.
-    pub(crate) fn deadline(&self) -> Instant {
-        self.deadline
-    }
-
-    /// Returns the time until the deadline.
-    pub(crate) fn time_remaining(&self) -> Duration {
-        self.deadline.saturating_duration_since(Instant::now())
-    }
-
-    /// Returns the error for a query that has passed its deadline.
-    pub(crate) fn deadline_error(&self) -> Error {
-        Error::DeadlineExceeded {
-            timeout: self.timeout,
-        }
-    }
-
-    /// Returns the error for a query that was killed.
-    pub(crate) fn killed_error(&self) -> Error {
-        Error::Killed { id: self.id }
-    }
-
-    /// Marks the query as killed.
-    pub(crate) fn kill(&self) {
-        self.state.store(KILLED, Ordering::Relaxed);
-    }
-
-    /// Marks the query as abandoned by its client.
-    pub(crate) fn abandon(&self) {
-        let _ =
-            self.state
-                .compare_exchange(RUNNING, ABANDONED, Ordering::Relaxed, Ordering::Relaxed); // Do not overwrite a kill.
-    }
-
-    /// Fails if the query was killed or abandoned, has passed its deadline, or exceeds the memory
-    /// limit.
-    pub(crate) fn check(&self) -> std::result::Result<(), Error> {
-        match self.state.load(Ordering::Relaxed) {
-            KILLED => Err(self.killed_error()),
-            ABANDONED => Err(Error::Abandoned),
-            _ if Instant::now() >= self.deadline => Err(self.deadline_error()),
-            _ => accounting::check().map_err(|message| Error::MemoryLimitExceeded { message }),
-        }
-    }
-}
-
-/// Checks the query that the current thread works for. For functions and rules, which have no query
-/// context.
-pub(crate) fn check_current() -> Result<()> {
-    MemoryAccount::current()
-        .cancellation()
-        .map_or(Ok(()), QueryCancellation::check)
-        .map_err(|e| match e {
-            // This variant keeps its classification when it is sent to another node.
-            Error::MemoryLimitExceeded { message } => DataFusionError::ResourcesExhausted(message),
-            other => other.into_datafusion(),
-        })
-}
 
 /// Makes the joins of `plan` cancellable.
 pub(crate) fn make_cancellable(

@@ -14,7 +14,7 @@ use datafusion::optimizer::{AnalyzerRule, OptimizerConfig, OptimizerRule};
 use datafusion::physical_optimizer::{PhysicalOptimizerContext, PhysicalOptimizerRule};
 use datafusion::physical_plan::ExecutionPlan;
 
-use super::check_current;
+use crate::runtime::cancel::check_current;
 
 type AnalyzerRuleRef = Arc<dyn AnalyzerRule + Send + Sync>;
 type OptimizerRuleRef = Arc<dyn OptimizerRule + Send + Sync>;

@@ -20,8 +20,9 @@ use datafusion::logical_expr::{
     Signature, WindowFunctionDefinition,
 };
 
-use super::{QueryCancellation, hand_off_other_tasks};
+use super::hand_off_other_tasks;
 use crate::error::Error;
+use crate::runtime::cancel::QueryCancellation;
 use crate::workarounds::window::sliding;
 
 /// Wraps every window aggregate of an optimized plan in a [`CancellableAggregate`]. Window

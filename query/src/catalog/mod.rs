@@ -18,12 +18,8 @@ use model::{Catalog, DatabaseSchema};
 
 use crate::context::QueryContext;
 use crate::engine::EngineState;
+use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES};
 use crate::scan::table_provider::{ScanKind, ShardedTable};
-
-/// Name of the only catalog.
-pub(crate) const CATALOG: &str = "alluvium";
-/// Name of the schema that contains the system tables.
-pub(crate) const SYSTEM: &str = "system";
 
 /// Returns whether queries may name `database`. The default database is always readable, even on a
 /// new node that has not created it yet.
@@ -165,7 +161,7 @@ impl std::fmt::Debug for SystemSchemaProvider {
 #[async_trait]
 impl SchemaProvider for SystemSchemaProvider {
     fn table_names(&self) -> Vec<String> {
-        system::NAMES.iter().map(|n| (*n).to_owned()).collect()
+        SYSTEM_TABLES.iter().map(|n| (*n).to_owned()).collect()
     }
 
     async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
@@ -177,7 +173,7 @@ impl SchemaProvider for SystemSchemaProvider {
     }
 
     fn table_exist(&self, name: &str) -> bool {
-        system::NAMES.contains(&name)
+        SYSTEM_TABLES.contains(&name)
     }
 }
 

@@ -25,32 +25,16 @@ use model::{Catalog, Epoch, NodeId, ShardId, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, SetOnce};
 
-use crate::cancellation::QueryCancellation;
-use crate::distributed::Placement;
-use crate::engine::{Consistency, DEFAULT_MAX_LAG, Optimizations, PartialResults, RunOptions};
+use crate::context::placement::Placement;
 use crate::error::Error;
 use crate::error::wire::WireError;
+use crate::options::{
+    BATCH_ROWS, Consistency, DEFAULT_MAX_LAG, Optimizations, PartialResults, RunOptions,
+};
 use crate::rpc::client;
 use crate::rpc::headers::QueryHeaders;
-use crate::runtime::registry::QueryPermit;
-
-/// Default batch size in rows. It is reduced for very wide rows (see `crate::batch_limits`).
-pub(crate) const BATCH_ROWS: usize = 8_192;
-
-/// Counters of a running query. They are read by its result stream, `system.queries` and the
-/// metrics.
-#[derive(Debug, Default)]
-pub(crate) struct QueryStats {
-    pub rows_scanned: AtomicU64,
-    pub rows_returned: AtomicU64,
-    pub shards: AtomicU64,
-}
-
-impl QueryStats {
-    pub(crate) fn add_rows_scanned(&self, rows: usize) {
-        self.rows_scanned.fetch_add(rows as u64, Ordering::Relaxed);
-    }
-}
+use crate::runtime::cancel::QueryCancellation;
+use crate::runtime::registry::{QueryPermit, QueryStats};
 
 /// Per-attempt parameters of a [`QueryContext`].
 pub(crate) struct ContextParams {

@@ -2,19 +2,13 @@
 //! that planning and execution agree.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{Cluster, NodeState};
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
-use datafusion::physical_plan::ExecutionPlan;
-use datafusion::physical_plan::empty::EmptyExec;
-use datafusion::physical_plan::placeholder_row::PlaceholderRowExec;
 use futures::future::join_all;
 use model::{NodeId, ShardId};
 
-use crate::engine::Consistency;
-use crate::scan::exec::ShardScanExec;
+use crate::options::Consistency;
 
 /// Nodes and shards that failed an earlier attempt and are excluded from the retry.
 #[derive(Clone, Debug, Default)]
@@ -219,31 +213,6 @@ pub(crate) fn choose_stale_replica(
         .filter(usable)
         .find(|node| !is_dead(*node))
         .or(age.map(|_| local_node))
-}
-
-/// Returns the shards that the scans of `plan` read.
-pub(crate) fn scanned_shards(plan: &Arc<dyn ExecutionPlan>) -> BTreeSet<ShardId> {
-    let mut shards = BTreeSet::new();
-    let result = plan.apply(|operator| {
-        if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
-            shards.extend(scan.shards());
-        }
-        Ok(TreeNodeRecursion::Continue)
-    });
-    result.expect("the visitor is infallible");
-    shards
-}
-
-/// Returns whether `plan` reads only from shards, and therefore gives the same result on every
-/// node.
-pub(crate) fn reads_only_shards(plan: &Arc<dyn ExecutionPlan>) -> bool {
-    plan.exists(|operator| {
-        Ok(operator.children().is_empty()
-            && !operator.is::<ShardScanExec>()
-            && !operator.is::<EmptyExec>()
-            && !operator.is::<PlaceholderRowExec>())
-    })
-    .is_ok_and(|has_other_source| !has_other_source)
 }
 
 #[cfg(test)]

@@ -36,9 +36,10 @@ use futures::{TryStreamExt, stream};
 use model::NodeId;
 use parking_lot::Mutex;
 
-use crate::context::{BATCH_ROWS, QueryContext};
+use crate::context::QueryContext;
 use crate::distributed::stage;
 use crate::error::Error;
+use crate::options::BATCH_ROWS;
 use crate::rpc::client;
 use crate::scan::codec::PlanCodec;
 use crate::scan::exec::ShardScanExec;

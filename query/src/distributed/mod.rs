@@ -30,7 +30,6 @@ pub(crate) mod route_cache;
 pub(crate) mod service;
 mod stage;
 
-pub(crate) use crate::context::placement::{Exclusions, ExecutionMode, Placement};
 pub(crate) use channels::fail_on_plan_rejection;
 pub(crate) use datafusion_distributed::Worker;
 pub(crate) use gather_exec::PeerCapabilities;

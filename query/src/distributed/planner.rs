@@ -41,16 +41,18 @@ use http::HeaderMap;
 use model::{NodeId, ShardId};
 
 use crate::context::QueryContext;
-use crate::context::placement;
+use crate::context::placement::ExecutionMode;
 use crate::distributed::channels::{NodeUrlResolver, PeerChannelResolver, worker_url};
-use crate::distributed::{ExecutionMode, gather_exec, stage};
-use crate::engine::{Consistency, EngineState, Optimizations};
+use crate::distributed::{gather_exec, stage};
+use crate::engine::EngineState;
 use crate::error::Error;
 use crate::error::wire::WireError;
+use crate::options::{Consistency, Optimizations};
 use crate::rpc::client::node_label;
 use crate::rpc::headers::QueryHeaders;
 use crate::scan::codec::PlanCodec;
 use crate::scan::exec::{LAG_MS, ROWS_SCANNED, ScanConfig, ShardScanExec};
+use crate::scan::plan_util::scanned_shards;
 
 /// Time to wait for the metrics of other nodes at the end of a query. Stale reads wait longer,
 /// because the metrics carry their staleness.
@@ -138,9 +140,7 @@ async fn choose_transport(
     if query_ctx.optimizations == Optimizations::Off {
         return Ok(staged);
     }
-    let nodes = query_ctx
-        .placement()
-        .nodes_of(&placement::scanned_shards(original));
+    let nodes = query_ctx.placement().nodes_of(&scanned_shards(original));
     match gather_exec::with_one_partition_per_node(&staged, nodes.len())? {
         Some(gathering)
             if purpose == PlanPurpose::Execute
@@ -164,7 +164,7 @@ async fn split_into_stages(
 ) -> std::result::Result<(Arc<dyn ExecutionPlan>, SessionState), Error> {
     let nodes: Arc<[NodeId]> = query_ctx
         .placement()
-        .nodes_of(&placement::scanned_shards(&plan))
+        .nodes_of(&scanned_shards(&plan))
         .into();
     let local_node = query_ctx.placement().local_node();
     let tasks = nodes.len();
@@ -489,7 +489,7 @@ pub(crate) async fn explain_distributed(
         return Ok(local_plan);
     };
     let plan = session.create_physical_plan(&explain.plan).await?;
-    let shards = placement::scanned_shards(&plan);
+    let shards = scanned_shards(&plan);
     query_ctx.resolve_placement(&shards).await;
     let text = match query_ctx.placement().execution_mode(&shards) {
         ExecutionMode::Local => return Ok(local_plan),

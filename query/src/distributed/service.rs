@@ -41,11 +41,10 @@ use crate::Result;
 use crate::context::QueryContext;
 use crate::distributed::channels::COORDINATOR_CHANNEL_PATH;
 use crate::distributed::stage;
-use crate::engine::{AccessMode, Consistency, Engine, EngineState, RunOptions};
+use crate::engine::{Engine, EngineState};
 use crate::error::Error;
 use crate::error::wire::WireError;
-use crate::optimizer::time_ordered_limit::DynamicTimeFilter;
-use crate::result_stream::AbortOnDrop;
+use crate::options::{AccessMode, Consistency, RunOptions};
 use crate::rpc::batch_stream::{self, StreamStats};
 use crate::rpc::client::{
     KILL_PATH, LAG_HEADER, PIN_CONTEXT_PATH, QUERIES_PATH, REJECTED_LINES_PATH,
@@ -53,9 +52,11 @@ use crate::rpc::client::{
     UNKNOWN_PATH_BODY,
 };
 use crate::rpc::headers::QueryHeaders;
+use crate::runtime::cancel::AbortOnDrop;
 use crate::runtime::panic_guard::{self, PanicGuard};
 use crate::scan::codec::{PlanCodec, ScanSpec};
 use crate::scan::exec::{ScanConfig, ShardScanExec};
+use crate::scan::time_filter::DynamicTimeFilter;
 
 /// Path prefix of datafusion-distributed's gRPC service.
 const WORKER_SERVICE_PREFIX: &str = "/worker.WorkerService/";

@@ -13,8 +13,8 @@ use crate::batch_limits;
 use crate::cancellation::with_cancellable_join_filters;
 use crate::context::QueryContext;
 use crate::distributed::allowlist;
-use crate::engine::Optimizations;
 use crate::optimizer::run_aggregate::with_run_aggregates;
+use crate::options::Optimizations;
 use crate::scan::exec::{ScanConfig, ShardScanExec};
 
 /// Returns the plan of task `task_index` of `stage`, whose scans read the shards of that task's

@@ -4,8 +4,7 @@
 use datafusion::common::{Column, SchemaError};
 use model::Catalog;
 
-use crate::catalog::system;
-use crate::catalog::{CATALOG, SYSTEM};
+use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES};
 
 /// Maximum number of names listed in an error.
 const MAX_LISTED: usize = 12;
@@ -27,7 +26,7 @@ pub(super) fn table_not_found(message: &str, catalog: &Catalog) -> Option<String
         .unwrap_or(qualified_name);
     let databases = || catalog.databases.values().rev();
     let hint = if let Some(table) = strip_qualifier(SYSTEM, qualified_name) {
-        suggest_or_list(table, &system::NAMES, "tables")
+        suggest_or_list(table, &SYSTEM_TABLES, "tables")
     } else if let Some((database, table)) = databases()
         .find_map(|database| Some((database, strip_qualifier(&database.name, qualified_name)?)))
     {

@@ -41,25 +41,24 @@ use self::output::{
     CancellableRunner, ContextGuard, PlanOutput, ResultSenders, StartedQuery, log_failure,
 };
 use crate::catalog::{is_catalog_query, is_readable};
-use crate::context::placement::{reads_only_shards, scanned_shards};
-use crate::context::{self, ContextParams, QueryContext};
+use crate::context::placement::{Exclusions, ExecutionMode, Placement};
+use crate::context::{ContextParams, QueryContext};
 use crate::distributed::{
-    Exclusions, ExecutionMode, Placement, PlanPurpose, distribute_plan, explain_distributed,
-    fail_on_plan_rejection,
+    PlanPurpose, distribute_plan, explain_distributed, fail_on_plan_rejection,
 };
-use crate::engine::{
-    AccessMode, Consistency, DEFAULT_MAX_LAG, EngineState, Optimizations, PartialResults,
-    RunOptions,
-};
+use crate::engine::EngineState;
 use crate::error::Error;
+use crate::options::{
+    AccessMode, BATCH_ROWS, Consistency, DEFAULT_MAX_LAG, Optimizations, PartialResults, RunOptions,
+};
 use crate::plan_cache::{Fingerprint, LiteralValues, MAX_CACHED_SQL_BYTES};
 use crate::rpc::client;
 use crate::runtime::memory::accounting::MemoryAccount;
 use crate::runtime::panic_guard::{self, PanicGuard};
 use crate::runtime::registry::QueryPermit;
+use crate::scan::plan_util::{reads_only_shards, scanned_shards};
 use crate::statement::execute::execute_command;
-use crate::statement::parser;
-use crate::statement::parser::Command;
+use crate::statement::parser::{self, Command};
 use crate::{Result, batch_limits, limits};
 
 /// Attempt number for forwarding a statement without planning it, which precedes all regular
@@ -182,12 +181,8 @@ impl QueryExecution {
         {
             return None;
         }
-        let query_ctx = Arc::new(self.new_context(
-            permit,
-            FORWARD_ATTEMPT,
-            &Exclusions::default(),
-            context::BATCH_ROWS,
-        ));
+        let query_ctx =
+            Arc::new(self.new_context(permit, FORWARD_ATTEMPT, &Exclusions::default(), BATCH_ROWS));
         let (guard, runner) = (
             ContextGuard(query_ctx.clone()),
             CancellableRunner(permit.cancellation.clone()),
@@ -327,8 +322,8 @@ impl QueryExecution {
                 name: self.database.to_string(),
             });
         }
-        let has_default_options = query_ctx.optimizations == Optimizations::On
-            && query_ctx.batch_rows == context::BATCH_ROWS;
+        let has_default_options =
+            query_ctx.optimizations == Optimizations::On && query_ctx.batch_rows == BATCH_ROWS;
         let is_cacheable = has_default_options && self.options.parameters.is_empty();
         let fingerprint = is_cacheable
             .then(|| {

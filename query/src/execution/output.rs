@@ -19,11 +19,12 @@ use model::ErrorKind;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Result;
-use crate::cancellation::QueryCancellation;
-use crate::context::{BATCH_ROWS, QueryContext};
+use crate::context::QueryContext;
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
+use crate::options::BATCH_ROWS;
 use crate::result_stream::{ResultMessage, wait_for_cancellation};
+use crate::runtime::cancel::QueryCancellation;
 use crate::runtime::panic_guard::PanicGuard;
 use crate::runtime::registry::QueryPermit;
 

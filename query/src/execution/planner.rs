@@ -20,10 +20,11 @@ use futures::future::try_join_all;
 
 use super::QueryExecution;
 use super::scalar_subqueries::{SubqueryResults, find_scalar_subqueries};
-use crate::context::placement::scanned_shards;
+use crate::context::placement::ExecutionMode;
 use crate::context::{OrderingUse, QueryContext};
-use crate::distributed::{ExecutionMode, collect_remote_stats};
+use crate::distributed::collect_remote_stats;
 use crate::error::Error;
+use crate::scan::plan_util::scanned_shards;
 use crate::sql::dialect::AlluviumDialect;
 use crate::sql::{parameters, read_only};
 use crate::workarounds::name_resolution::natural::NaturalJoinNames;

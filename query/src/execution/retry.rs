@@ -16,11 +16,10 @@ use model::{NodeId, ShardId};
 
 use super::output::{CancellableRunner, ContextGuard, StartedQuery, with_affected_shards};
 use super::{ExecutionScope, FailedAttempt, QueryExecution};
-use crate::context::placement::choose_stale_replica;
-use crate::context::{self, QueryContext};
-use crate::distributed::Exclusions;
-use crate::engine::{Consistency, PartialResults};
+use crate::context::QueryContext;
+use crate::context::placement::{Exclusions, choose_stale_replica};
 use crate::error::Error;
+use crate::options::{BATCH_ROWS, Consistency, PartialResults};
 use crate::runtime::registry::QueryPermit;
 use crate::{Result, batch_limits};
 
@@ -53,7 +52,7 @@ impl QueryExecution {
     ) -> Result<StartedQuery> {
         let runner = CancellableRunner(permit.cancellation.clone());
         let mut exclusions = Exclusions::default();
-        let (mut batch_rows, mut batch_reductions) = (context::BATCH_ROWS, 0);
+        let (mut batch_rows, mut batch_reductions) = (BATCH_ROWS, 0);
         let has_side_effects = AtomicBool::new(false);
         let mut stale_replica = None;
         // Count each kind of failure separately, so that a moved shard does not use up the retries

@@ -15,7 +15,7 @@ use parquet::file::properties::WriterProperties;
 
 use super::{Encoder, encode_error};
 use crate::Result;
-use crate::batch_limits::compact_batch;
+use crate::arrow_util::compact::compact_batch;
 
 /// Maximum rows and bytes of a row group in a result. A row group is buffered until it is written.
 const ROW_GROUP_ROWS: usize = 128 << 10;

@@ -14,10 +14,10 @@ use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{ColumnarValue, Expr, ExprSchemable, LogicalPlan};
 
 use crate::arrow_util::row_size::{is_copied_type, is_view_type, view_data_bytes};
-use crate::batch_limits::MAX_UNSPLITTABLE_BYTES;
-use crate::cancellation;
 use crate::expr_util::rewrite_node_exprs;
 use crate::functions::identity::IdentityFunction;
+use crate::options::MAX_UNSPLITTABLE_BYTES;
+use crate::runtime::cancel::check_current;
 
 /// Maximum number of copying expressions in a plan that needs no checks.
 const MAX_UNCHECKED_COPIES: usize = 4;
@@ -132,7 +132,7 @@ impl IdentityFunction for BudgetCheck {
     const NAME: &str = "alluvium.check_budget";
 
     fn inspect(&self, values: &ColumnarValue) -> Result<()> {
-        cancellation::check_current()?;
+        check_current()?;
         let ColumnarValue::Array(values) = values else {
             return Ok(());
         };

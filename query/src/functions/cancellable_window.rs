@@ -10,7 +10,7 @@ use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::PartitionEvaluator;
 use datafusion::logical_expr::window_state::WindowAggState;
 
-use crate::cancellation::check_current;
+use crate::runtime::cancel::check_current;
 
 /// Bytes of output between two cancellation checks.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;

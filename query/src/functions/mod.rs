@@ -47,7 +47,8 @@ use datafusion::logical_expr::{
 
 use self::operators::CONCAT_NAME;
 use crate::error::Error;
-use crate::{cancellation, workarounds};
+use crate::runtime::cancel::check_current;
+use crate::workarounds;
 
 /// Maximum output size of one call on one batch.
 const MAX_OUTPUT_BYTES: u64 = 64 << 20;
@@ -538,7 +539,7 @@ impl ScalarUDFImpl for LimitedUdf {
 
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         // Many calls can add up within one batch or during constant folding.
-        cancellation::check_current()?;
+        check_current()?;
         let (cost, limit) = self.estimate_cost(&args)?;
         if cost > limit && self.cost_model == CostModel::WorstCaseQuadratic && args.number_rows > 1
         {

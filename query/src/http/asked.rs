@@ -11,8 +11,9 @@ use http::{HeaderMap, Method, StatusCode};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::engine::{AccessMode, Consistency, Engine, Parameter, PartialResults, RunOptions};
+use crate::engine::Engine;
 use crate::formats::{Format, negotiate_format};
+use crate::options::{AccessMode, Consistency, Parameter, PartialResults, RunOptions};
 
 /// The raw parameters of a request, from any of these sources.
 #[derive(Default)]

@@ -18,8 +18,9 @@ use serde_json::json;
 
 use self::asked::{RequestError, SqlParams, decode_utf8, read_body};
 use self::sent::{large_response, small_response};
-use crate::engine::{Engine, RunOptions};
+use crate::engine::Engine;
 use crate::error::Error;
+use crate::options::RunOptions;
 
 const QUERY_ID: HeaderName = HeaderName::from_static("alluvium-query-id");
 /// Status of a killed query. Prometheus uses 499 for cancelled queries, and gRPC gateways use it

@@ -23,7 +23,8 @@ use crate::context::Lag;
 use crate::engine::Engine;
 use crate::error::Error;
 use crate::formats::Encoder;
-use crate::result_stream::{AbortOnDrop, QuerySummary, ResultStream, wait_for_cancellation};
+use crate::result_stream::{QuerySummary, ResultStream, wait_for_cancellation};
+use crate::runtime::cancel::AbortOnDrop;
 
 /// Results up to this size are buffered, so that their statistics can go into headers. Larger
 /// results are streamed.

@@ -19,7 +19,7 @@ use datafusion::sql::sqlparser::ast::{
 use super::{EXPR_NODE_BYTES, MAX_COPIED_BYTES, MAX_RELATIONS, call_order_by, too_large};
 use crate::Result;
 use crate::error::Error;
-use crate::workarounds::name_resolution::using::{table_alias, table_qualifier};
+use crate::sql::ast_util::{table_alias, table_qualifier};
 
 /// Maximum length in bytes of a qualified and quoted table name, a table alias, or a column alias
 /// in the list that follows it.

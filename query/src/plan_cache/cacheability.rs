@@ -15,8 +15,8 @@ use datafusion::physical_plan::sorts::sort::SortExec;
 use model::schema::TIME_COLUMN;
 
 use super::{LiteralValue, LiteralValues};
-use crate::context::placement::scanned_shards;
 use crate::scan::exec::{ShardScanExec, is_dynamic_filter};
+use crate::scan::plan_util::scanned_shards;
 use crate::scan::table_provider::ShardedTable;
 
 /// Maximum total size in bytes of the constants in a cached plan. A short statement can contain

@@ -26,10 +26,10 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use crate::Result;
-use crate::batch_limits::compact_batch;
+use crate::arrow_util::compact::compact_batch;
 use crate::error::Error;
 use crate::error::wire::WireError;
-use crate::result_stream::AbortOnDrop;
+use crate::runtime::cancel::AbortOnDrop;
 
 /// Number of frames buffered for a slow peer. It lets a small response (rows, end of stream,
 /// trailers) go out at once.

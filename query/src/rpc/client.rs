@@ -19,12 +19,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::Result;
 use crate::context::QueryContext;
-use crate::engine::{Parameter, query_id_range};
 use crate::error::Error;
 use crate::error::wire::WireError;
+use crate::options::Parameter;
 use crate::rpc::batch_stream::{self, BatchDecoder, BatchStream};
 use crate::rpc::headers::QueryHeaders;
-use crate::runtime::registry::QueryInfo;
+use crate::runtime::registry::{QueryInfo, query_id_range};
 use crate::scan::codec::ScanSpec;
 use crate::system_sources::RejectedLineRow;
 

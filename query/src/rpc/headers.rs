@@ -9,9 +9,9 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use model::{NodeId, Timestamp};
 
 use crate::Result;
-use crate::context::{self, QueryContext};
-use crate::engine::{Consistency, DEFAULT_MAX_LAG, Optimizations};
+use crate::context::QueryContext;
 use crate::error::Error;
+use crate::options::{self, Consistency, DEFAULT_MAX_LAG, Optimizations};
 
 const QUERY: HeaderName = HeaderName::from_static("alluvium-query");
 const DATABASE: HeaderName = HeaderName::from_static("alluvium-query-database");
@@ -156,7 +156,7 @@ impl QueryHeaders {
             now: Timestamp(number(&NOW)?),
             batch_rows: match headers.contains_key(&BATCH_ROWS) {
                 true => number(&BATCH_ROWS)?.max(1) as usize,
-                false => context::BATCH_ROWS,
+                false => options::BATCH_ROWS,
             },
             pinned_nodes: match headers.contains_key(&PINNED_NODES) {
                 true => text(&PINNED_NODES)?

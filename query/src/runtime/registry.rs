@@ -3,20 +3,20 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cluster::Access;
-use model::Timestamp;
+use model::{NodeId, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::Result;
-use crate::cancellation::QueryCancellation;
-use crate::context::QueryStats;
 use crate::error::Error;
+use crate::runtime::cancel::QueryCancellation;
 use crate::runtime::metrics::Metrics;
 
 /// Number of finished queries that are retained.
@@ -25,6 +25,30 @@ const HISTORY_LEN: usize = 100;
 const RESERVED_SLOTS: usize = 8;
 /// Maximum number of bytes retained of a query's text and of its error.
 const MAX_RETAINED_TEXT_BYTES: usize = 4_096;
+
+/// Returns the range of query ids that `node` assigns. Ids are cluster-wide, so that `KILL QUERY`
+/// is unambiguous, except in the rare case that two nodes map to the same range.
+pub(crate) fn query_id_range(node: NodeId) -> Range<u64> {
+    const IDS_PER_NODE: u64 = 1 << 32;
+    const MAX_NODES: u64 = 1 << 20;
+    let start = (node.0 % MAX_NODES) * IDS_PER_NODE;
+    start..start + IDS_PER_NODE
+}
+
+/// Counters of a running query. They are read by its result stream, `system.queries` and the
+/// metrics.
+#[derive(Debug, Default)]
+pub(crate) struct QueryStats {
+    pub rows_scanned: AtomicU64,
+    pub rows_returned: AtomicU64,
+    pub shards: AtomicU64,
+}
+
+impl QueryStats {
+    pub(crate) fn add_rows_scanned(&self, rows: usize) {
+        self.rows_scanned.fetch_add(rows as u64, Ordering::Relaxed);
+    }
+}
 
 /// The running and recently finished queries of this node.
 pub(crate) struct QueryRegistry {

@@ -30,9 +30,9 @@ use storage::{ScanColumn, ScanRequest, TagFilter};
 
 use crate::context::QueryContext;
 use crate::error::Error;
-use crate::optimizer::time_ordered_limit::DynamicTimeFilter;
 use crate::scan::exec::{ScanConfig, ShardScanExec};
 use crate::scan::table_provider::{ScanKind, projected_schema};
+use crate::scan::time_filter::DynamicTimeFilter;
 use crate::workarounds::reset_properties::ResetPropertiesExec;
 
 /// Wire format of a scan, without its dynamic filters.

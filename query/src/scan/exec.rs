@@ -42,12 +42,12 @@ use storage::scan::ScanDirection;
 use storage::{ScanColumn, ScanRequest};
 
 use crate::context::{OrderingUse, QueryContext};
-use crate::engine::{Optimizations, PartialResults};
 use crate::error::Error;
-use crate::optimizer::time_ordered_limit::DynamicTimeFilter;
+use crate::options::{Optimizations, PartialResults};
 use crate::rpc::client;
 use crate::scan::codec::ScanSpec;
 use crate::scan::table_provider::ScanKind;
+use crate::scan::time_filter::DynamicTimeFilter;
 
 use super::local::LocalScan;
 

@@ -16,8 +16,8 @@ use storage::scan::BatchIter;
 use storage::{ReadView, ScanColumn, ScanRequest, compact_batch};
 
 use crate::context::QueryContext;
-use crate::engine::Optimizations;
 use crate::error::Error;
+use crate::options::Optimizations;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// The `latest` table function.

@@ -24,14 +24,14 @@ use storage::{ReadView, ScanRequest};
 use tokio::task::JoinHandle;
 
 use super::exec::OutputLimiter;
-use crate::context::{BATCH_ROWS, QueryContext};
-use crate::engine::Optimizations;
+use crate::context::QueryContext;
 use crate::error::Error;
-use crate::optimizer::time_ordered_limit::DynamicTimeFilter;
+use crate::options::{BATCH_ROWS, Optimizations};
 use crate::runtime::memory::accounting::MemoryAccount;
 use crate::runtime::memory::pool::resize_when_free;
 use crate::scan::latest;
 use crate::scan::table_provider::ScanKind;
+use crate::scan::time_filter::DynamicTimeFilter;
 
 /// Number of batches read per pull on a blocking thread. The first pull reads only one, to keep
 /// short queries fast.

@@ -4,5 +4,7 @@ pub(crate) mod codec;
 pub(crate) mod exec;
 pub(crate) mod latest;
 mod local;
+pub(crate) mod plan_util;
 pub(crate) mod pruning;
 pub(crate) mod table_provider;
+pub(crate) mod time_filter;

@@ -17,7 +17,7 @@ use storage::scan::arrow_schema;
 use storage::{ScanColumn, ScanRequest};
 
 use crate::context::QueryContext;
-use crate::engine::Optimizations;
+use crate::options::Optimizations;
 use crate::scan::exec::ShardScanExec;
 use crate::scan::pruning::{self, ScanBounds};
 

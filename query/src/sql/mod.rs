@@ -1,5 +1,6 @@
 //! SQL text and syntax trees: the dialect, parameters and the read-only check.
 
+pub(crate) mod ast_util;
 pub(crate) mod dialect;
 pub(crate) mod parameters;
 pub(crate) mod read_only;

@@ -13,9 +13,9 @@ use datafusion::sql::sqlparser::ast::{
 };
 
 use crate::Result;
-use crate::engine::Parameter;
 use crate::error::Error;
-use crate::workarounds::function_call;
+use crate::options::Parameter;
+use crate::sql::ast_util::function_call;
 
 /// Replaces each parameter with its value. String values may total `max_bytes`, counting every
 /// occurrence.

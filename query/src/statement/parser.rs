@@ -20,9 +20,9 @@ use model::Catalog;
 use model::schema::DEFAULT_DATABASE;
 
 use crate::Result;
-use crate::catalog::system;
-use crate::catalog::{SYSTEM, is_readable};
+use crate::catalog::is_readable;
 use crate::error::{Error, SqlPosition};
+use crate::names::{SYSTEM, SYSTEM_TABLES};
 use crate::sql::read_only::not_allowed_error;
 
 /// A table name, optionally qualified with a database other than the request's.
@@ -82,7 +82,7 @@ impl ShowTarget {
     pub(crate) fn ensure_exists(&self, catalog: &Catalog) -> Result<()> {
         let ShowTarget { database, table } = self;
         let has_table = |table: &str| match database.as_str() {
-            SYSTEM => system::NAMES.contains(&table),
+            SYSTEM => SYSTEM_TABLES.contains(&table),
             INFORMATION_SCHEMA => INFORMATION_SCHEMA_TABLES.contains(&table),
             _ => catalog
                 .database(database)

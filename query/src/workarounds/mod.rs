@@ -45,9 +45,6 @@ use datafusion::logical_expr::expr::{Between, InList};
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
 use datafusion::optimizer::{Analyzer, AnalyzerRule, OptimizerRule};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
-use datafusion::sql::sqlparser::ast::{
-    self, FunctionArg, FunctionArgExpr, FunctionArgumentList, FunctionArguments, Ident, ObjectName,
-};
 
 /// Registers the replacement and helper functions of the workarounds.
 pub(crate) fn register(session: &mut SessionState) {
@@ -167,25 +164,4 @@ fn comparison_operands(sub_expr: &mut Expr) -> Vec<&mut Expr> {
 /// Returns whether a row passes the `FILTER` clause of an aggregate.
 fn passes_filter(filter: Option<&BooleanArray>, row: usize) -> bool {
     filter.is_none_or(|filter| filter.is_valid(row) && filter.value(row))
-}
-
-/// Builds the AST of a function call with two arguments.
-pub(crate) fn function_call(name: &str, values: [ast::Expr; 2]) -> ast::Expr {
-    let args = values
-        .map(|value| FunctionArg::Unnamed(FunctionArgExpr::Expr(value)))
-        .into();
-    ast::Expr::Function(ast::Function {
-        name: ObjectName::from(Ident::new(name)),
-        uses_odbc_syntax: false,
-        parameters: FunctionArguments::None,
-        args: FunctionArguments::List(FunctionArgumentList {
-            duplicate_treatment: None,
-            args,
-            clauses: Vec::new(),
-        }),
-        filter: None,
-        null_treatment: None,
-        over: None,
-        within_group: Vec::new(),
-    })
 }

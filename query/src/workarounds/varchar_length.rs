@@ -12,7 +12,7 @@ use datafusion::sql::sqlparser::ast::{
     CharacterLength, DataType, Expr, Statement, Value, VisitMut, VisitorMut,
 };
 
-use super::function_call;
+use crate::sql::ast_util::function_call;
 
 /// Wraps each cast to a length-limited string type in `left`.
 pub(crate) fn truncate_varchar_casts(statement: &mut Statement) {

@@ -17,26 +17,13 @@ use datafusion::common::{DataFusionError, Result};
 use futures::future::join_all;
 
 use crate::context::QueryContext;
-use crate::engine::{EngineState, PartialResults};
+use crate::engine::EngineState;
 use crate::error::Error;
+use crate::options::PartialResults;
 use crate::rpc::client;
 use crate::runtime::registry::QueryInfo;
 use crate::system_sources::NodeRow;
 
-/// Names of all system tables.
-pub(crate) const NAMES: [&str; 11] = [
-    "nodes",
-    "shards",
-    "files",
-    "databases",
-    "tables",
-    "columns",
-    "queries",
-    "moves",
-    "refused_lines",
-    "settings",
-    "devices",
-];
 /// The system tables whose rows are derived from the catalog.
 pub(crate) const CATALOG_TABLES: [&str; 4] = ["databases", "tables", "columns", "devices"];
 

@@ -22,8 +22,8 @@ use datafusion::execution::memory_pool::{MemoryLimit, MemoryPool};
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::{StreamExt, future, stream};
 
-use crate::cancellation::QueryCancellation;
 use crate::error::Error;
+use crate::runtime::cancel::QueryCancellation;
 
 /// Maximum number of open accounts.
 const SLOTS: usize = 1 << 14;

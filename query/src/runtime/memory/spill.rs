@@ -14,7 +14,7 @@ use datafusion::execution::{SpillFile, TempFileFactory};
 use parking_lot::Mutex;
 use storage::fs::{FileSystem, LocalFileSystem};
 
-use crate::engine::QueryOptions;
+use crate::options::QueryOptions;
 
 /// Maximum number of spill files merged at once. Without a limit, each partition's merge takes all
 /// available memory and leaves none for the final merge.

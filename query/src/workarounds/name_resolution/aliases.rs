@@ -27,7 +27,7 @@ use datafusion::sql::sqlparser::ast::{
     TableAlias, TableFactor, TableWithJoins, Value, VisitMut, VisitorMut, visit_expressions,
 };
 
-use super::using::table_qualifier;
+use crate::sql::ast_util::table_qualifier;
 
 /// Rewrites the statement so that shadowed names are unambiguous.
 pub(crate) fn resolve_shadowed_names(statement: &mut Statement, session: &SessionState) {

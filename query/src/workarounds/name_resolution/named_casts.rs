@@ -12,7 +12,7 @@ use datafusion::sql::sqlparser::ast::{
     self, CastKind, Expr, Statement, Value, VisitMut, VisitorMut,
 };
 
-use crate::workarounds::function_call;
+use crate::sql::ast_util::function_call;
 
 /// Whether a statement was refused because two of its columns have one name.
 pub(crate) fn may_help(e: &DataFusionError) -> bool {

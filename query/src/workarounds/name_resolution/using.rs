@@ -18,13 +18,13 @@ use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
     ExcludeSelectItem, Expr, Ident, Join, JoinConstraint, JoinOperator, ObjectName, Query, Select,
-    SelectItem, SelectItemQualifiedWildcardKind, SetExpr, Statement, TableAlias, TableFactor,
-    TableWithJoins, VisitMut, VisitorMut, WildcardAdditionalOptions,
+    SelectItem, SelectItemQualifiedWildcardKind, SetExpr, Statement, TableFactor, TableWithJoins,
+    VisitMut, VisitorMut, WildcardAdditionalOptions,
 };
 
 use crate::Result;
 use crate::error::Error;
-use crate::workarounds::function_call;
+use crate::sql::ast_util::{function_call, table_qualifier};
 
 /// Expands `*` and qualifies join columns. Returns an error for a name that would resolve to the
 /// wrong side.
@@ -215,32 +215,6 @@ fn common_using_columns(tables: &[TableWithJoins]) -> Vec<(String, Expr)> {
                 .map(|qualified| (name, qualified))
         })
         .collect()
-}
-
-/// Returns the qualifier of a table's columns, or `None` if they have no common qualifier.
-pub(crate) fn table_qualifier(table: &TableFactor) -> Option<ObjectName> {
-    match table {
-        _ if let Some(alias) = table_alias(table) => Some(ObjectName::from(alias.name.clone())),
-        TableFactor::Table {
-            name, args: None, ..
-        } => Some(name.clone()),
-        // This is the name that DataFusion gives a table function.
-        TableFactor::Table { name, .. } => Some(ObjectName::from(Ident::new(format!("{name}()")))),
-        _ => None,
-    }
-}
-
-/// Returns the alias of a table in `FROM`, including any column aliases.
-pub(crate) fn table_alias(table: &TableFactor) -> Option<&TableAlias> {
-    use TableFactor::{Derived, Function, NestedJoin, Table, UNNEST};
-    match table {
-        Table { alias, .. }
-        | Derived { alias, .. }
-        | NestedJoin { alias, .. }
-        | UNNEST { alias, .. }
-        | Function { alias, .. } => alias.as_ref(),
-        _ => None,
-    }
 }
 
 /// Describes the columns that `*` expands to over a set of joined tables.

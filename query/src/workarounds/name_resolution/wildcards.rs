@@ -9,7 +9,7 @@ use datafusion::sql::sqlparser::ast::{
     TableWithJoins, VisitMut, VisitorMut,
 };
 
-use super::using::table_qualifier;
+use crate::sql::ast_util::table_qualifier;
 
 /// Writes the name of FROM before each `*` whose name fits one table only.
 pub(crate) fn write_out(statement: &mut Statement) {

@@ -24,7 +24,7 @@ use datafusion::logical_expr::{
 };
 use datafusion::physical_plan::PhysicalExpr;
 
-use crate::cancellation::cancellable_evaluator;
+use crate::functions::cancellable_window::cancellable_evaluator;
 
 /// Replaces DataFusion's versions of these window functions.
 pub(crate) fn register(session: &mut SessionState) {

@@ -1,0 +1,20 @@
+//! Names of the catalog, the system schema and the system tables.
+
+/// Name of the only catalog.
+pub(crate) const CATALOG: &str = "alluvium";
+/// Name of the schema that contains the system tables.
+pub(crate) const SYSTEM: &str = "system";
+/// Names of all system tables.
+pub(crate) const SYSTEM_TABLES: [&str; 11] = [
+    "nodes",
+    "shards",
+    "files",
+    "databases",
+    "tables",
+    "columns",
+    "queries",
+    "moves",
+    "refused_lines",
+    "settings",
+    "devices",
+];

@@ -1,0 +1,143 @@
+//! Options of the engine and of one query, and the size limits that several layers share.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cluster::{Access, Clock};
+use serde::{Deserialize, Serialize};
+
+/// Default maximum staleness of a [`Consistency::Stale`] read.
+pub const DEFAULT_MAX_LAG: Duration = Duration::from_secs(600);
+/// Default batch size in rows. It is reduced for very wide rows (see `crate::batch_limits`).
+pub(crate) const BATCH_ROWS: usize = 8_192;
+/// Maximum size of operator output that cannot be split into smaller batches.
+pub(crate) const MAX_UNSPLITTABLE_BYTES: usize = 512 << 20;
+
+/// Resource limits of the query engine.
+#[derive(Clone)]
+pub struct QueryOptions {
+    /// Memory budget of all queries together, in bytes. Queries that exceed it spill, and then
+    /// fail.
+    pub memory_bytes: usize,
+    /// Directory for spill files. It is emptied when the engine starts.
+    pub spill_dir: PathBuf,
+    /// Maximum total size of the spill files, in bytes.
+    pub spill_bytes: u64,
+    /// Maximum number of spill files. Each holds a file descriptor.
+    pub spill_files: usize,
+    /// Timeout of a query that specifies none. `FLUSH` and `COMPACT` default to `max_timeout`
+    /// instead.
+    pub default_timeout: Duration,
+    /// Maximum timeout that a query may request.
+    pub max_timeout: Duration,
+    /// Maximum number of concurrent queries.
+    pub max_concurrent: usize,
+    /// Maximum number of concurrent queries per token.
+    pub max_concurrent_per_token: usize,
+    /// Maximum length of a statement, in bytes.
+    pub max_sql_bytes: usize,
+    /// Number of compute threads.
+    pub threads: usize,
+    /// The wall clock.
+    pub clock: Clock,
+}
+
+impl QueryOptions {
+    /// Returns moderate default limits for a node that spills into `spill_dir`.
+    pub fn new(spill_dir: PathBuf, clock: Clock) -> QueryOptions {
+        QueryOptions {
+            memory_bytes: 512 << 20,
+            spill_dir,
+            spill_bytes: 10 << 30,
+            spill_files: 256,
+            default_timeout: Duration::from_secs(60),
+            max_timeout: Duration::from_secs(24 * 3_600),
+            max_concurrent: 256,
+            max_concurrent_per_token: 128,
+            max_sql_bytes: 1 << 20,
+            threads: std::thread::available_parallelism().map_or(2, usize::from),
+            clock,
+        }
+    }
+}
+
+/// Enables or disables alluvium's optimizations: pruning, the last-value cache, declared scan
+/// orderings, run aggregates and statistics. Results must be the same either way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Optimizations {
+    /// Use all optimizations.
+    #[default]
+    On,
+    /// Read and compute everything. Used as the reference in tests.
+    Off,
+}
+
+/// Policy for shards that cannot be read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PartialResults {
+    /// Fail the query with an error that names the shard.
+    #[default]
+    Reject,
+    /// Omit the shard's rows and report the shard as missing.
+    Allow,
+}
+
+/// The kinds of statement that a request may run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AccessMode {
+    /// Queries only.
+    ReadOnly,
+    /// Queries, and commands that modify state.
+    #[default]
+    ReadWrite,
+}
+
+/// The value of a `$name` parameter.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Parameter {
+    /// NULL.
+    Null,
+    /// A boolean.
+    Bool(bool),
+    /// A signed integer.
+    Int(i64),
+    /// An unsigned integer that does not fit into `i64`.
+    UInt(u64),
+    /// A float.
+    Float(f64),
+    /// A string. It is parsed as a timestamp when compared with one.
+    Text(String),
+}
+
+/// Per-query options.
+#[derive(Clone, Debug, Default)]
+pub struct RunOptions {
+    /// Timeout, instead of the engine's default.
+    pub timeout: Option<Duration>,
+    /// Values of the `$name` parameters.
+    pub parameters: BTreeMap<String, Parameter>,
+    /// Whether optimizations are enabled.
+    pub optimizations: Optimizations,
+    /// Policy for shards that cannot be read.
+    pub partial: PartialResults,
+    /// Whether commands that modify state are allowed.
+    pub access_mode: AccessMode,
+    /// The client's permissions.
+    pub access: Access,
+    /// Consistency level of the reads.
+    pub consistency: Consistency,
+    /// Maximum staleness of a stale read, instead of [`DEFAULT_MAX_LAG`].
+    pub max_lag: Option<Duration>,
+}
+
+/// Consistency level of a query.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Consistency {
+    /// The result includes every write that was acknowledged before the query arrived.
+    #[default]
+    Linearizable,
+    /// Any replica within the query's staleness limit may be read. The result reports its
+    /// staleness.
+    Stale,
+}
