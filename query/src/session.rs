@@ -206,6 +206,8 @@ impl SessionCache {
             )))
             .build();
         functions::register(&mut state);
+        workarounds::register(&mut state);
+        functions::apply_limits(&mut state);
         state.register_udtf("latest", Arc::new(LatestFunction));
         state
     }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use cluster::{Access, Cluster, LinearizableRead, ShardMap, trace};
+use cluster::{Access, Cluster, LinearizableRead, ShardMap};
 use datafusion::common::DataFusionError;
 use datafusion::execution::config::SessionConfig;
 use http::{HeaderValue, Response};
@@ -31,10 +31,8 @@ use crate::error::wire::WireError;
 use crate::options::{
     BATCH_ROWS, Consistency, DEFAULT_MAX_LAG, Optimizations, PartialResults, RunOptions,
 };
-use crate::rpc::client;
-use crate::rpc::headers::QueryHeaders;
 use crate::runtime::cancel::QueryCancellation;
-use crate::runtime::registry::{QueryPermit, QueryStats};
+use crate::runtime::registry::QueryStats;
 
 /// Per-attempt parameters of a [`QueryContext`].
 pub(crate) struct ContextParams {
@@ -48,6 +46,10 @@ pub(crate) struct ContextParams {
     pub shard_map: Arc<ShardMap>,
     /// Batch size in rows.
     pub batch_rows: usize,
+    pub stats: Arc<QueryStats>,
+    pub cancellation: Arc<QueryCancellation>,
+    /// The query's `traceparent`.
+    pub trace: Option<HeaderValue>,
 }
 
 /// The way in which a query benefits from input that is ordered by a column.
@@ -138,7 +140,6 @@ impl QueryContext {
         cluster: Arc<Cluster>,
         params: ContextParams,
         options: &RunOptions,
-        permit: &QueryPermit,
     ) -> QueryContext {
         let only_database = options.access.only_database().cloned();
         let mut catalog = cluster.catalog();
@@ -166,10 +167,10 @@ impl QueryContext {
             partial: options.partial,
             consistency: options.consistency,
             max_lag: options.max_lag.unwrap_or(DEFAULT_MAX_LAG),
-            stats: permit.stats.clone(),
-            cancellation: permit.cancellation.clone(),
+            stats: params.stats,
+            cancellation: params.cancellation,
             attempt_id: params.attempt_id,
-            trace: trace::current(),
+            trace: params.trace,
             now: params.now,
             batch_rows: params.batch_rows,
             declares_order: AtomicBool::new(true),
@@ -189,36 +190,15 @@ impl QueryContext {
 
     /// Creates the context of a query that another node coordinates. Its plans name the shards to
     /// read here.
-    pub(crate) fn new_remote(cluster: Arc<Cluster>, query_headers: &QueryHeaders) -> QueryContext {
+    pub(crate) fn new_remote(
+        cluster: Arc<Cluster>,
+        params: ContextParams,
+        options: &RunOptions,
+    ) -> QueryContext {
         QueryContext {
-            catalog: cluster.catalog(),
-            shard_map: cluster.shard_map(),
-            only_database: None,
-            access: Access::Everything,
-            database: query_headers.database.clone(),
-            optimizations: query_headers.optimizations,
-            partial: PartialResults::Reject,
-            consistency: query_headers.consistency,
-            max_lag: query_headers.max_lag,
-            stats: Arc::default(),
-            cancellation: QueryCancellation::timeout(0, query_headers.time_remaining),
-            attempt_id: query_headers.attempt_id.clone(),
-            trace: query_headers.trace.clone(),
-            now: query_headers.now,
-            batch_rows: query_headers.batch_rows,
-            declares_order: AtomicBool::new(true),
-            ordering_uses: Mutex::default(),
-            placement: ArcSwap::from_pointee(Placement::empty(cluster.node_id())),
-            cluster,
             is_remote: true,
             users: AtomicUsize::new(0),
-            plan_rejection: SetOnce::new(),
-            shard_reads: Mutex::default(),
-            remote_pins: Mutex::default(),
-            shards_read: Mutex::default(),
-            missing: Mutex::default(),
-            lag: AtomicU64::new(0),
-            pending_lag_reports: AtomicUsize::new(0),
+            ..QueryContext::new(cluster, params, options)
         }
     }
 
@@ -347,15 +327,12 @@ impl QueryContext {
         Ok(read)
     }
 
-    /// Makes `node` keep its read views until this attempt ends.
-    pub(crate) async fn pin_remote(&self, node: NodeId) -> Result<(), Error> {
-        let cell = self.remote_pins.lock().entry(node).or_default().clone();
-        cell.get_or_try_init(|| client::pin_context(self, node))
-            .await
-            .map(|_| ())
+    /// Returns the slot for the open response that pins this attempt's read views on `node`.
+    pub(crate) fn remote_pin(&self, node: NodeId) -> Arc<OnceCell<Response<Incoming>>> {
+        self.remote_pins.lock().entry(node).or_default().clone()
     }
 
-    /// Returns the nodes that are [pinned](QueryContext::pin_remote).
+    /// Returns the nodes that are [pinned](QueryContext::remote_pin).
     pub(crate) fn pinned_nodes(&self) -> Vec<NodeId> {
         self.remote_pins
             .lock()

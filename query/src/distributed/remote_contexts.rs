@@ -65,10 +65,7 @@ impl RemoteContexts {
                 limit: MAX_CONTEXTS,
             });
         }
-        let query_ctx = Arc::new(QueryContext::new_remote(
-            engine.cluster.clone(),
-            &query_headers,
-        ));
+        let query_ctx = Arc::new(query_headers.to_context(&engine.cluster));
         contexts.insert(query_headers.attempt_id, Arc::downgrade(&query_ctx));
         Ok(query_ctx)
     }

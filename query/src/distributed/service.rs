@@ -44,7 +44,7 @@ use crate::distributed::stage;
 use crate::engine::{Engine, EngineState};
 use crate::error::Error;
 use crate::error::wire::WireError;
-use crate::options::{AccessMode, Consistency, RunOptions};
+use crate::options::{Consistency, RunOptions};
 use crate::rpc::batch_stream::{self, StreamStats};
 use crate::rpc::client::{
     KILL_PATH, LAG_HEADER, PIN_CONTEXT_PATH, QUERIES_PATH, REJECTED_LINES_PATH,
@@ -254,13 +254,8 @@ impl PeerService {
             .wait_for_catalog(&self.inner().cluster)
             .await?;
         let options = RunOptions {
-            timeout: Some(query_headers.time_remaining),
             parameters: statement.parameters,
-            optimizations: query_headers.optimizations,
-            consistency: query_headers.consistency,
-            max_lag: Some(query_headers.max_lag),
-            access_mode: AccessMode::ReadOnly,
-            ..RunOptions::default()
+            ..query_headers.run_options()
         };
         let results = self
             .engine

@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cluster::Permission;
 use cluster::rpc::ConnectionClass;
+use cluster::{Permission, trace};
 use datafusion::arrow::array::{RecordBatch, StringArray};
 use datafusion::arrow::datatypes::{DataType, Field, Schema};
 use datafusion::common::DataFusionError;
@@ -235,8 +235,11 @@ impl QueryExecution {
             ),
             shard_map: cluster.shard_map(),
             batch_rows,
+            stats: permit.stats.clone(),
+            cancellation: permit.cancellation.clone(),
+            trace: trace::current(),
         };
-        QueryContext::new(cluster.clone(), params, &self.options, permit)
+        QueryContext::new(cluster.clone(), params, &self.options)
     }
 
     /// Runs one attempt: checks the limits, then executes a command or plans and starts a query.

@@ -24,6 +24,7 @@ use crate::context::placement::ExecutionMode;
 use crate::context::{OrderingUse, QueryContext};
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
+use crate::rpc::client;
 use crate::scan::plan_util::scanned_shards;
 use crate::sql::dialect::AlluviumDialect;
 use crate::sql::{parameters, read_only};
@@ -158,7 +159,7 @@ impl QueryExecution {
                 .nodes_of(&shards)
                 .into_iter()
                 .filter(|node| *node != placement.local_node());
-            try_join_all(others.map(|node| query_ctx.pin_remote(node))).await?;
+            try_join_all(others.map(|node| client::pin_context(query_ctx, node))).await?;
         }
         let mut output = self
             .run_plan(
@@ -307,5 +308,69 @@ fn sql_statement(statement: &mut Statement) -> Option<&mut ast::Statement> {
         Statement::Statement(ast) => Some(ast.as_mut()),
         Statement::Explain(explain) => sql_statement(&mut explain.statement),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relations_are_counted_in_from_lists() {
+        let tables = |n: usize| {
+            (0..n)
+                .map(|i| format!("t a{i}"))
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
+        let session = datafusion::prelude::SessionContext::new().state();
+        for many in [
+            format!("SELECT 1 FROM {}", tables(200)),
+            format!(
+                "SELECT 1 FROM {} (SELECT 1) x, {}",
+                "(SELECT 1) x, ".repeat(60),
+                tables(60)
+            ),
+            format!(
+                "SELECT 1 FROM t CROSS JOIN t{}",
+                ", t JOIN t ON a = b".repeat(60)
+            ),
+            format!(
+                "SELECT * FROM {}",
+                (0..40)
+                    .map(|i| format!("(SELECT 1 FROM {}) b{i}", tables(4)))
+                    .collect::<Vec<_>>()
+                    .join(", ")
+            ),
+            format!("SELECT 1 FROM t JOIN t b ON where, {}", tables(200)),
+        ] {
+            assert!(
+                matches!(parse(&session, &many), Err(Error::TooLarge { .. })),
+                "{many}"
+            );
+        }
+        let columns = (0..500)
+            .map(|i| format!("c{i}"))
+            .collect::<Vec<_>>()
+            .join(", ");
+        for few in [
+            format!(
+                "SELECT {columns} FROM {} WHERE x IN ({columns}) GROUP BY {columns} ORDER BY \
+                 {columns}",
+                tables(90)
+            ),
+            format!("SELECT a IS NOT DISTINCT FROM b, {columns} FROM t"),
+            format!("SELECT extract(year FROM time), {columns} FROM t"),
+            format!("SELECT * FROM (VALUES (1){})", ", (2)".repeat(500)),
+            format!("SELECT 1 FROM t UNION SELECT {columns} FROM t"),
+            ["SELECT 1 FROM t WHERE a = 1 AND b = 2 AND c = 3 AND d = 4 AND e = 5 AND f = 6 \
+                 AND g = 7 AND h = 8"; 90]
+                .join(" UNION ALL "),
+        ] {
+            let tokens = limits::tokenize(&few, 1 << 20);
+            assert!(!matches!(tokens, Err(Error::TooLarge { .. })), "{few}");
+            let parsed = parse(&session, &few);
+            assert!(!matches!(parsed, Err(Error::TooLarge { .. })), "{few}");
+        }
     }
 }

@@ -48,7 +48,6 @@ use datafusion::logical_expr::{
 use self::operators::CONCAT_NAME;
 use crate::error::Error;
 use crate::runtime::cancel::check_current;
-use crate::workarounds;
 
 /// Maximum output size of one call on one batch.
 const MAX_OUTPUT_BYTES: u64 = 64 << 20;
@@ -82,14 +81,17 @@ const REMOVED_FUNCTIONS: [&str; 5] = [
     "arrays_zip",
 ];
 
-/// Registers alluvium's functions, and removes or limits DataFusion's.
+/// Registers alluvium's functions.
 pub(crate) fn register(session: &mut SessionState) {
     time_bucket::register(session);
     casts::register(session);
     operators::register(session);
     percentiles::register(session);
     call_budget::register(session);
-    workarounds::register(session);
+}
+
+/// Removes or limits the functions whose cost is unbounded. Call it after all are registered.
+pub(crate) fn apply_limits(session: &mut SessionState) {
     for name in REMOVED_FUNCTIONS {
         session
             .deregister_udf(name)

@@ -630,13 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn relations_are_counted_in_joins_unions_and_lists() {
-        let tables = |n: usize| {
-            (0..n)
-                .map(|i| format!("t a{i}"))
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
+    fn relations_are_counted_in_joins_and_unions() {
         for many in [
             format!("SELECT 1 FROM t{}", " JOIN t ON a IN (1, 2)".repeat(200)),
             format!("SELECT 1{}", " MINUS SELECT 1".repeat(200)),
@@ -646,57 +640,6 @@ mod tests {
             ),
         ] {
             assert!(is_rejected(&many), "{many}");
-        }
-        let session = datafusion::prelude::SessionContext::new().state();
-        for many in [
-            format!("SELECT 1 FROM {}", tables(200)),
-            format!(
-                "SELECT 1 FROM {} (SELECT 1) x, {}",
-                "(SELECT 1) x, ".repeat(60),
-                tables(60)
-            ),
-            format!(
-                "SELECT 1 FROM t CROSS JOIN t{}",
-                ", t JOIN t ON a = b".repeat(60)
-            ),
-            format!(
-                "SELECT * FROM {}",
-                (0..40)
-                    .map(|i| format!("(SELECT 1 FROM {}) b{i}", tables(4)))
-                    .collect::<Vec<_>>()
-                    .join(", ")
-            ),
-            format!("SELECT 1 FROM t JOIN t b ON where, {}", tables(200)),
-        ] {
-            assert!(
-                matches!(
-                    crate::execution::planner::parse(&session, &many),
-                    Err(Error::TooLarge { .. })
-                ),
-                "{many}"
-            );
-        }
-        let columns = (0..500)
-            .map(|i| format!("c{i}"))
-            .collect::<Vec<_>>()
-            .join(", ");
-        for few in [
-            format!(
-                "SELECT {columns} FROM {} WHERE x IN ({columns}) GROUP BY {columns} ORDER BY \
-                 {columns}",
-                tables(90)
-            ),
-            format!("SELECT a IS NOT DISTINCT FROM b, {columns} FROM t"),
-            format!("SELECT extract(year FROM time), {columns} FROM t"),
-            format!("SELECT * FROM (VALUES (1){})", ", (2)".repeat(500)),
-            format!("SELECT 1 FROM t UNION SELECT {columns} FROM t"),
-            ["SELECT 1 FROM t WHERE a = 1 AND b = 2 AND c = 3 AND d = 4 AND e = 5 AND f = 6 \
-                 AND g = 7 AND h = 8"; 90]
-                .join(" UNION ALL "),
-        ] {
-            assert!(!is_rejected(&few), "{few}");
-            let parsed = crate::execution::planner::parse(&session, &few);
-            assert!(!matches!(parsed, Err(Error::TooLarge { .. })), "{few}");
         }
     }
 

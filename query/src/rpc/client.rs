@@ -25,7 +25,6 @@ use crate::options::Parameter;
 use crate::rpc::batch_stream::{self, BatchDecoder, BatchStream};
 use crate::rpc::headers::QueryHeaders;
 use crate::runtime::registry::{QueryInfo, query_id_range};
-use crate::scan::codec::ScanSpec;
 use crate::system_sources::RejectedLineRow;
 
 /// Runs a statement and returns its rows.
@@ -144,37 +143,30 @@ async fn post(
     }
 }
 
-/// Pins the query's read views on `node` until the returned response is dropped.
-pub(crate) async fn pin_context(
-    query_ctx: &QueryContext,
-    node: NodeId,
-) -> Result<Response<Incoming>> {
-    post(
-        query_ctx,
-        node,
-        ConnectionClass::Plans,
-        PIN_CONTEXT_PATH,
-        Bytes::new(),
-    )
-    .await
+/// Makes `node` keep the attempt's read views until the attempt ends.
+pub(crate) async fn pin_context(query_ctx: &QueryContext, node: NodeId) -> Result<()> {
+    let pin = query_ctx.remote_pin(node);
+    let open = || {
+        post(
+            query_ctx,
+            node,
+            ConnectionClass::Plans,
+            PIN_CONTEXT_PATH,
+            Bytes::new(),
+        )
+    };
+    pin.get_or_try_init(open).await?;
+    Ok(())
 }
 
-/// Scans one shard on `node`.
+/// Scans one shard on `node`. `spec` is the serialized scan.
 pub(crate) async fn scan_shard(
     query_ctx: Arc<QueryContext>,
     node: NodeId,
-    spec: ScanSpec,
+    spec: Bytes,
 ) -> Result<BatchStream> {
-    query_ctx.pin_remote(node).await?;
-    let spec = serde_json::to_vec(&spec).expect("writing to memory");
-    let response = post(
-        &query_ctx,
-        node,
-        ConnectionClass::Plans,
-        SCAN_PATH,
-        spec.into(),
-    )
-    .await?;
+    pin_context(&query_ctx, node).await?;
+    let response = post(&query_ctx, node, ConnectionClass::Plans, SCAN_PATH, spec).await?;
     let lag_ms = numeric_header(&response, &LAG_HEADER);
     let decoder = BatchDecoder::new(
         node,

@@ -9,9 +9,11 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use model::{NodeId, Timestamp};
 
 use crate::Result;
-use crate::context::QueryContext;
+use crate::context::placement::Placement;
+use crate::context::{ContextParams, QueryContext};
 use crate::error::Error;
-use crate::options::{self, Consistency, DEFAULT_MAX_LAG, Optimizations};
+use crate::options::{self, AccessMode, Consistency, DEFAULT_MAX_LAG, Optimizations, RunOptions};
+use crate::runtime::cancel::QueryCancellation;
 
 const QUERY: HeaderName = HeaderName::from_static("alluvium-query");
 const DATABASE: HeaderName = HeaderName::from_static("alluvium-query-database");
@@ -170,6 +172,35 @@ impl QueryHeaders {
                 false => Vec::new(),
             },
         })
+    }
+
+    /// Returns the options with which a remote node works on the query. The coordinator has already
+    /// checked the client's permissions.
+    pub(crate) fn run_options(&self) -> RunOptions {
+        RunOptions {
+            timeout: Some(self.time_remaining),
+            optimizations: self.optimizations,
+            consistency: self.consistency,
+            max_lag: Some(self.max_lag),
+            access_mode: AccessMode::ReadOnly,
+            ..RunOptions::default()
+        }
+    }
+
+    /// Creates the query's context on a remote node.
+    pub(crate) fn to_context(&self, cluster: &Arc<Cluster>) -> QueryContext {
+        let params = ContextParams {
+            database: self.database.clone(),
+            attempt_id: self.attempt_id.clone(),
+            now: self.now,
+            placement: Placement::empty(cluster.node_id()),
+            shard_map: cluster.shard_map(),
+            batch_rows: self.batch_rows,
+            stats: Arc::default(),
+            cancellation: QueryCancellation::timeout(0, self.time_remaining),
+            trace: self.trace.clone(),
+        };
+        QueryContext::new_remote(cluster.clone(), params, &self.run_options())
     }
 
     /// Waits until the local catalog is at least as recent as the one that the query was planned

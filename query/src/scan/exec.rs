@@ -528,7 +528,8 @@ async fn scan_remote(
     limiter: OutputLimiter,
 ) -> Result<BoxStream<'static, Result<RecordBatch>>> {
     let error_ctx = query_ctx.clone();
-    let rows = client::scan_shard(query_ctx.clone(), node, spec)
+    let spec = serde_json::to_vec(&spec).expect("writing to memory");
+    let rows = client::scan_shard(query_ctx.clone(), node, spec.into())
         .await
         .map_err(|e| error_ctx.wrap_error(e))?;
     query_ctx.record_shard_read(shard);
