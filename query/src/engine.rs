@@ -19,12 +19,12 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument;
 
 use crate::Result;
-use crate::distributed::remote_contexts::RemoteContexts;
+use crate::catalog::system::SystemTables;
 use crate::distributed::route_cache::RouteCache;
-use crate::distributed::{self, PeerCapabilities, PeerService, Worker};
+use crate::distributed::{DistributedRuntime, PeerService, StatementRunner};
 use crate::error::Error;
 use crate::execution::output::ResultHeader;
-use crate::execution::{ExecutionScope, QueryExecution, drive};
+use crate::execution::{ExecutionScope, Executor, QueryExecution, drive};
 use crate::options::{QueryOptions, RunOptions};
 use crate::plan_cache::PlanCache;
 use crate::result_stream::{RESULT_CHANNEL_CAPACITY, ResultStream, wait_for_cancellation};
@@ -47,25 +47,9 @@ const BLOCKING_THREADS: usize = 64;
 
 /// The SQL engine. Each node has one.
 pub struct Engine {
-    inner: Arc<EngineState>,
+    executor: Arc<Executor>,
+    /// `None` only while the engine is dropped.
     runtime: Option<Runtime>,
-}
-
-pub(crate) struct EngineState {
-    pub cluster: Arc<Cluster>,
-    pub options: QueryOptions,
-    pub sources: SystemSources,
-    pub registry: Arc<QueryRegistry>,
-    pub sessions: SessionCache,
-    pub plan_cache: PlanCache,
-    pub route_cache: RouteCache,
-    /// Tracks which peers support single-request tasks.
-    pub peer_capabilities: PeerCapabilities,
-    pub metrics: Metrics,
-    /// Contexts of the query attempts that have tasks on this node.
-    pub remote_contexts: RemoteContexts,
-    /// Runs the stages of distributed plans.
-    pub worker: Worker,
 }
 
 impl Engine {
@@ -113,33 +97,39 @@ impl Engine {
         let last_id = cluster
             .peers()
             .map_or(0, |_| query_id_range(cluster.node_id()).start);
-        let inner = Arc::new_cyclic(|engine| EngineState {
-            worker: distributed::new_worker(engine.clone(), env.clone()),
-            sessions: SessionCache::new(env, &options),
-            registry: QueryRegistry::new(
-                last_id,
-                options.max_concurrent,
-                options.max_concurrent_per_token,
-                metrics.clone(),
-            ),
-            plan_cache: PlanCache::default(),
-            route_cache: RouteCache::default(),
-            peer_capabilities: PeerCapabilities::default(),
-            remote_contexts: RemoteContexts::default(),
+        let registry = QueryRegistry::new(
+            last_id,
+            options.max_concurrent,
+            options.max_concurrent_per_token,
+            metrics.clone(),
+        );
+        let system_tables = SystemTables {
+            cluster: cluster.clone(),
+            registry: registry.clone(),
+            sources: Arc::new(sources),
+        };
+        let sessions = Arc::new(SessionCache::new(env.clone(), &options));
+        let distributed = DistributedRuntime::new(cluster.clone(), sessions.clone(), env);
+        let executor = Executor {
             cluster,
             options,
-            sources,
             metrics,
-        });
+            registry,
+            sessions,
+            system_tables: Arc::new(system_tables),
+            distributed: Arc::new(distributed),
+            plan_cache: PlanCache::default(),
+            route_cache: RouteCache::default(),
+        };
         Ok(Arc::new(Engine {
-            inner,
+            executor: Arc::new(executor),
             runtime: Some(runtime),
         }))
     }
 
     /// Returns the metrics of all queries.
     pub fn metrics(&self) -> &Metrics {
-        &self.inner.metrics
+        &self.executor.metrics
     }
 
     /// Returns the handle of the query runtime.
@@ -153,7 +143,7 @@ impl Engine {
     /// Returns the maximum statement length in bytes, so that protocol handlers can limit what they
     /// read.
     pub fn max_sql_bytes(&self) -> usize {
-        self.inner.options.max_sql_bytes
+        self.executor.options.max_sql_bytes
     }
 
     /// Runs one statement, on this node and on any others that it needs. Returns once the first
@@ -175,21 +165,9 @@ impl Engine {
             database,
             sql,
             options,
-            (self.inner.options.clock)(),
+            (self.executor.options.clock)(),
             ExecutionScope::Cluster,
         ))
-    }
-
-    /// Runs a statement that another node forwarded because all of its shards are on this node.
-    pub(crate) async fn run_forwarded(
-        &self,
-        database: &str,
-        sql: &str,
-        options: RunOptions,
-        now: Timestamp,
-    ) -> Result<ResultStream> {
-        self.start(database, sql, options, now, ExecutionScope::Local)
-            .await
     }
 
     async fn start(
@@ -200,12 +178,12 @@ impl Engine {
         now: Timestamp,
         execution_scope: ExecutionScope,
     ) -> Result<ResultStream> {
-        let engine = self.inner.clone();
+        let executor = self.executor.clone();
         let started = Instant::now();
         let timeout = match options.timeout {
-            Some(requested) => requested.min(engine.options.max_timeout),
-            None if parser::is_maintenance(sql) => engine.options.max_timeout,
-            None => engine.options.default_timeout,
+            Some(requested) => requested.min(executor.options.max_timeout),
+            None if parser::is_maintenance(sql) => executor.options.max_timeout,
+            None => executor.options.default_timeout,
         };
         let request = AdmissionRequest {
             database,
@@ -215,8 +193,8 @@ impl Engine {
             timeout,
             is_query_management: parser::is_query_management(sql),
         };
-        let mut permit = engine.registry.admit(request).inspect_err(|_| {
-            self.inner.metrics.rejected.inc();
+        let mut permit = executor.registry.admit(request).inspect_err(|_| {
+            self.executor.metrics.rejected.inc();
         })?;
         let (id, cancellation, mut killed) = (
             permit.id,
@@ -225,7 +203,7 @@ impl Engine {
         );
         let abandon_guard = AbandonOnDrop(cancellation.clone());
         let execution = QueryExecution {
-            engine,
+            executor,
             database: database.into(),
             sql: sql.to_owned(),
             options,
@@ -302,11 +280,25 @@ impl Engine {
 
     /// Returns the service that handles query RPCs from other nodes.
     pub fn peer_service(self: &Arc<Engine>) -> PeerService {
-        PeerService::new(self.clone())
+        PeerService::new(
+            self.clone(),
+            self.handle().clone(),
+            self.executor.distributed.clone(),
+            self.executor.registry.clone(),
+            self.executor.system_tables.sources.clone(),
+        )
     }
+}
 
-    pub(crate) fn inner(&self) -> &Arc<EngineState> {
-        &self.inner
+impl StatementRunner for Engine {
+    fn run_forwarded<'a>(
+        &'a self,
+        database: &'a str,
+        sql: &'a str,
+        options: RunOptions,
+        now: Timestamp,
+    ) -> BoxFuture<'a, Result<ResultStream>> {
+        Box::pin(self.start(database, sql, options, now, ExecutionScope::Local))
     }
 }
 

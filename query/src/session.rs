@@ -20,13 +20,12 @@ use datafusion::logical_expr::LogicalPlan;
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_planner::{DefaultPhysicalPlanner, PhysicalPlanner};
-use model::Timestamp;
 use parking_lot::Mutex;
 
 use crate::cancellation::{make_cancellable, planner_rules, with_cancellable_window_aggregates};
 use crate::catalog::CatalogList;
+use crate::catalog::system::SystemTables;
 use crate::context::QueryContext;
-use crate::engine::EngineState;
 use crate::functions::call_budget::insert_budget_checks;
 use crate::functions::operators::{LimitOperators, limit_regex_operators};
 use crate::names::CATALOG;
@@ -90,17 +89,16 @@ impl SessionCache {
     pub(crate) fn session(
         &self,
         query_ctx: &Arc<QueryContext>,
-        engine: &Arc<EngineState>,
-        now: Timestamp,
+        system_tables: &Arc<SystemTables>,
     ) -> SessionState {
         let mut state = self.base_session(&query_ctx.database, query_ctx.optimizations);
         query_ctx.attach_to(state.config_mut());
         state.register_catalog_list(Arc::new(CatalogList {
             query_ctx: query_ctx.clone(),
-            engine: engine.clone(),
+            system_tables: system_tables.clone(),
         }));
         state.execution_props_mut().query_execution_start_time =
-            Some(DateTime::from_timestamp_nanos(now.0));
+            Some(DateTime::from_timestamp_nanos(query_ctx.now.0));
         state
     }
 

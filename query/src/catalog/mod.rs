@@ -16,8 +16,8 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use model::schema::DEFAULT_DATABASE;
 use model::{Catalog, DatabaseSchema};
 
+use self::system::SystemTables;
 use crate::context::QueryContext;
-use crate::engine::EngineState;
 use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES};
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
@@ -55,7 +55,7 @@ pub(crate) fn is_catalog_query(tokens: &[TokenWithSpan], database: &str) -> bool
 /// The catalog list, which contains a single catalog.
 pub(crate) struct CatalogList {
     pub query_ctx: Arc<QueryContext>,
-    pub engine: Arc<EngineState>,
+    pub system_tables: Arc<SystemTables>,
 }
 
 impl std::fmt::Debug for CatalogList {
@@ -81,7 +81,7 @@ impl CatalogProviderList for CatalogList {
         (name == CATALOG).then(|| {
             Arc::new(DatabaseCatalog {
                 query_ctx: self.query_ctx.clone(),
-                engine: self.engine.clone(),
+                system_tables: self.system_tables.clone(),
             }) as Arc<dyn CatalogProvider>
         })
     }
@@ -89,7 +89,7 @@ impl CatalogProviderList for CatalogList {
 
 struct DatabaseCatalog {
     query_ctx: Arc<QueryContext>,
-    engine: Arc<EngineState>,
+    system_tables: Arc<SystemTables>,
 }
 
 impl std::fmt::Debug for DatabaseCatalog {
@@ -113,7 +113,7 @@ impl CatalogProvider for DatabaseCatalog {
         if name == SYSTEM {
             return Some(Arc::new(SystemSchemaProvider {
                 query_ctx: self.query_ctx.clone(),
-                engine: self.engine.clone(),
+                system_tables: self.system_tables.clone(),
             }));
         }
         let database = self.query_ctx.catalog.database(name)?.clone();
@@ -149,7 +149,7 @@ impl SchemaProvider for DatabaseSchemaProvider {
 
 struct SystemSchemaProvider {
     query_ctx: Arc<QueryContext>,
-    engine: Arc<EngineState>,
+    system_tables: Arc<SystemTables>,
 }
 
 impl std::fmt::Debug for SystemSchemaProvider {
@@ -165,7 +165,7 @@ impl SchemaProvider for SystemSchemaProvider {
     }
 
     async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
-        system::table(name, &self.query_ctx, &self.engine).await
+        self.system_tables.table(name, &self.query_ctx).await
     }
 
     async fn table_type(&self, name: &str) -> Result<Option<TableType>> {

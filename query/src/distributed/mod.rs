@@ -1,4 +1,4 @@
-//! Distributed query execution. This is the only module that depends on datafusion-distributed.
+//! Distributed query execution. It is built on datafusion-distributed.
 //!
 //! A query is first planned as if on a single node. If this node leads every shard that the plan
 //! scans, the plan runs locally. If one other node leads them all, the statement is forwarded to
@@ -24,16 +24,52 @@
 mod allowlist;
 mod channels;
 mod gather_exec;
-pub(crate) mod planner;
-pub(crate) mod remote_contexts;
+mod planner;
+mod remote_contexts;
 pub(crate) mod route_cache;
-pub(crate) mod service;
+mod service;
 mod stage;
 
+use std::sync::Arc;
+
+use cluster::Cluster;
+use datafusion::execution::runtime_env::RuntimeEnv;
+use datafusion_distributed::Worker;
+
+use self::gather_exec::PeerCapabilities;
+use self::remote_contexts::RemoteContexts;
+use crate::session::SessionCache;
+
 pub(crate) use channels::fail_on_plan_rejection;
-pub(crate) use datafusion_distributed::Worker;
-pub(crate) use gather_exec::PeerCapabilities;
-pub(crate) use planner::{
-    PlanPurpose, collect_remote_stats, distribute_plan, explain_distributed, new_worker,
-};
+pub(crate) use planner::{PlanPurpose, collect_remote_stats, distribute_plan, explain_distributed};
 pub use service::PeerService;
+pub(crate) use service::StatementRunner;
+
+/// This node's state for distributed plans, both as a coordinator and as a worker.
+pub(crate) struct DistributedRuntime {
+    cluster: Arc<Cluster>,
+    sessions: Arc<SessionCache>,
+    /// Contexts of the query attempts that have tasks on this node.
+    remote_contexts: Arc<RemoteContexts>,
+    peer_capabilities: PeerCapabilities,
+    /// Runs the stages of multi-stage plans.
+    worker: Worker,
+}
+
+impl DistributedRuntime {
+    /// Creates the state. Stages run with the memory pool and spill directory of `env`.
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        sessions: Arc<SessionCache>,
+        env: Arc<RuntimeEnv>,
+    ) -> DistributedRuntime {
+        let remote_contexts = Arc::new(RemoteContexts::new(cluster.clone()));
+        DistributedRuntime {
+            worker: planner::new_worker(remote_contexts.clone(), sessions.clone(), env),
+            peer_capabilities: PeerCapabilities::default(),
+            cluster,
+            sessions,
+            remote_contexts,
+        }
+    }
+}

@@ -6,8 +6,8 @@
 //! number of tasks, its scans read remotely. The nodes come from the query's placement, which is
 //! the same during planning and execution.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -43,8 +43,8 @@ use model::{NodeId, ShardId};
 use crate::context::QueryContext;
 use crate::context::placement::ExecutionMode;
 use crate::distributed::channels::{NodeUrlResolver, PeerChannelResolver, worker_url};
-use crate::distributed::{gather_exec, stage};
-use crate::engine::EngineState;
+use crate::distributed::remote_contexts::RemoteContexts;
+use crate::distributed::{DistributedRuntime, gather_exec, stage};
 use crate::error::Error;
 use crate::error::wire::WireError;
 use crate::options::{Consistency, Optimizations};
@@ -53,6 +53,7 @@ use crate::rpc::headers::QueryHeaders;
 use crate::scan::codec::PlanCodec;
 use crate::scan::exec::{LAG_MS, ROWS_SCANNED, ScanConfig, ShardScanExec};
 use crate::scan::plan_util::scanned_shards;
+use crate::session::SessionCache;
 
 /// Time to wait for the metrics of other nodes at the end of a query. Stale reads wait longer,
 /// because the metrics carry their staleness.
@@ -82,7 +83,7 @@ pub(crate) enum PlanPurpose {
 ///
 /// `logical` is the plan's source, if it may be planned again without scan orderings.
 pub(crate) async fn distribute_plan(
-    engine: &EngineState,
+    runtime: &DistributedRuntime,
     query_ctx: &Arc<QueryContext>,
     session: SessionState,
     plan: Arc<dyn ExecutionPlan>,
@@ -90,14 +91,14 @@ pub(crate) async fn distribute_plan(
     purpose: PlanPurpose,
 ) -> std::result::Result<(Arc<dyn ExecutionPlan>, SessionState), Error> {
     let (staged, state) =
-        split_into_stages(engine, query_ctx, session.clone(), plan.clone()).await?;
+        split_into_stages(runtime, query_ctx, session.clone(), plan.clone()).await?;
     let mut validation =
         ensure_serializable(&staged, &state).and_then(|()| ensure_no_remote_windows(&staged));
     if validation.is_ok() {
         match (ensure_no_ordered_shuffle(&staged), logical) {
             (Ok(()), _) => {
                 return Ok((
-                    choose_transport(engine, query_ctx, staged, &plan, purpose).await?,
+                    choose_transport(runtime, query_ctx, staged, &plan, purpose).await?,
                     state,
                 ));
             }
@@ -109,13 +110,14 @@ pub(crate) async fn distribute_plan(
                 let unordered = session.create_physical_plan(logical).await;
                 query_ctx.declares_order.store(declared, Ordering::Relaxed);
                 let (staged, state) =
-                    self::split_into_stages(engine, query_ctx, session.clone(), unordered?).await?;
+                    self::split_into_stages(runtime, query_ctx, session.clone(), unordered?)
+                        .await?;
                 validation = ensure_serializable(&staged, &state)
                     .and_then(|()| ensure_no_remote_windows(&staged))
                     .and_then(|()| ensure_no_ordered_shuffle(&staged));
                 if validation.is_ok() {
                     return Ok((
-                        choose_transport(engine, query_ctx, staged, &plan, purpose).await?,
+                        choose_transport(runtime, query_ctx, staged, &plan, purpose).await?,
                         state,
                     ));
                 }
@@ -131,7 +133,7 @@ pub(crate) async fn distribute_plan(
 /// Uses the single-request fast path for `staged`, the staged form of `original`, if the plan and
 /// the peers allow it.
 async fn choose_transport(
-    engine: &EngineState,
+    runtime: &DistributedRuntime,
     query_ctx: &Arc<QueryContext>,
     staged: Arc<dyn ExecutionPlan>,
     original: &Arc<dyn ExecutionPlan>,
@@ -144,7 +146,7 @@ async fn choose_transport(
     match gather_exec::with_one_partition_per_node(&staged, nodes.len())? {
         Some(gathering)
             if purpose == PlanPurpose::Execute
-                && engine
+                && runtime
                     .peer_capabilities
                     .all_support_tasks(query_ctx, &nodes)
                     .await =>
@@ -157,7 +159,7 @@ async fn choose_transport(
 
 /// Splits `plan` into stages and returns it with the session to run it in.
 async fn split_into_stages(
-    engine: &EngineState,
+    runtime: &DistributedRuntime,
     query_ctx: &Arc<QueryContext>,
     mut session: SessionState,
     plan: Arc<dyn ExecutionPlan>,
@@ -196,7 +198,7 @@ async fn split_into_stages(
             )))
         }
     };
-    let local = engine
+    let local = runtime
         .worker
         .to_local_worker_context(worker_url(local_node));
     // No functions are registered, because that takes longer than splitting the plan.
@@ -226,7 +228,7 @@ async fn split_into_stages(
             planning.with_distributed_cardinality_effect_task_scale_factor(tasks.max(1) as f64)?;
     }
     let planning = planning.build();
-    engine.remote_contexts.register_local(query_ctx);
+    runtime.remote_contexts.register_local(query_ctx);
     // The planner ignores the logical plan and returns the prebuilt physical plan.
     let logical = LogicalPlanBuilder::empty(false).build()?;
     let staged = planning
@@ -420,26 +422,27 @@ impl QueryPlanner for PrebuiltPlanner {
 
 /// Creates the worker that runs stages for other nodes. Plans are decoded in their query's context
 /// and checked against the operator allowlist.
-pub(crate) fn new_worker(engine: Weak<EngineState>, env: Arc<RuntimeEnv>) -> Worker {
+pub(super) fn new_worker(
+    remote_contexts: Arc<RemoteContexts>,
+    sessions: Arc<SessionCache>,
+    env: Arc<RuntimeEnv>,
+) -> Worker {
     let pool = env.memory_pool.clone();
     let session = move |mut context: WorkerQueryContext| {
-        let (engine, pool) = (engine.clone(), pool.clone());
+        let (remote_contexts, sessions) = (remote_contexts.clone(), sessions.clone());
+        let pool = pool.clone();
         async move {
-            let engine = engine
-                .upgrade()
-                .ok_or_else(|| Error::ShuttingDown.into_datafusion())?;
             let to_wire_error =
                 |e: Error| DataFusionError::Execution(WireError::from_error(&e).encode());
             let query_headers =
                 QueryHeaders::from_headers(&context.headers).map_err(to_wire_error)?;
-            let query_ctx = engine
-                .remote_contexts
-                .get_or_create(&engine, query_headers)
+            let query_ctx = remote_contexts
+                .get_or_create(query_headers)
                 .await
                 .map_err(to_wire_error)?;
             let config = context.builder.config().take().unwrap_or_default();
             remote_session(
-                engine.sessions.stage_session(config),
+                sessions.stage_session(config),
                 &query_ctx,
                 &context.headers,
                 pool,
@@ -479,7 +482,7 @@ fn remote_session(
 /// Replaces the physical plan in an `EXPLAIN` result with the plan as it would run across the
 /// cluster.
 pub(crate) async fn explain_distributed(
-    engine: &EngineState,
+    runtime: &DistributedRuntime,
     query_ctx: &Arc<QueryContext>,
     session: &SessionState,
     explain: &Explain,
@@ -502,7 +505,7 @@ pub(crate) async fn explain_distributed(
         }
         ExecutionMode::Distributed => {
             let (plan, _) = distribute_plan(
-                engine,
+                runtime,
                 query_ctx,
                 session.clone(),
                 plan,

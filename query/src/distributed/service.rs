@@ -32,7 +32,9 @@ use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::body::{Frame, Incoming};
+use model::Timestamp;
 use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 use tracing::Instrument;
@@ -40,11 +42,12 @@ use tracing::Instrument;
 use crate::Result;
 use crate::context::QueryContext;
 use crate::distributed::channels::COORDINATOR_CHANNEL_PATH;
-use crate::distributed::stage;
-use crate::engine::{Engine, EngineState};
+use crate::distributed::remote_contexts::RemoteContexts;
+use crate::distributed::{DistributedRuntime, stage};
 use crate::error::Error;
 use crate::error::wire::WireError;
 use crate::options::{Consistency, RunOptions};
+use crate::result_stream::ResultStream;
 use crate::rpc::batch_stream::{self, StreamStats};
 use crate::rpc::client::{
     KILL_PATH, LAG_HEADER, PIN_CONTEXT_PATH, QUERIES_PATH, REJECTED_LINES_PATH,
@@ -54,9 +57,11 @@ use crate::rpc::client::{
 use crate::rpc::headers::QueryHeaders;
 use crate::runtime::cancel::AbortOnDrop;
 use crate::runtime::panic_guard::{self, PanicGuard};
+use crate::runtime::registry::QueryRegistry;
 use crate::scan::codec::{PlanCodec, ScanSpec};
 use crate::scan::exec::{ScanConfig, ShardScanExec};
 use crate::scan::time_filter::DynamicTimeFilter;
+use crate::system_sources::SystemSources;
 
 /// Path prefix of datafusion-distributed's gRPC service.
 const WORKER_SERVICE_PREFIX: &str = "/worker.WorkerService/";
@@ -67,10 +72,27 @@ const MAX_BODY_BYTES: usize = 64 << 20;
 type WorkerService =
     BoxCloneSyncService<Request<Incoming>, Response<tonic::body::Body>, Infallible>;
 
+/// Runs whole statements for [`PeerService`]. The query path is a layer above this module.
+pub(crate) trait StatementRunner: Send + Sync {
+    /// Runs a statement that another node forwarded because all of its shards are on this node.
+    fn run_forwarded<'a>(
+        &'a self,
+        database: &'a str,
+        sql: &'a str,
+        options: RunOptions,
+        now: Timestamp,
+    ) -> BoxFuture<'a, Result<ResultStream>>;
+}
+
 /// Handles query RPCs from other nodes. Cheap to clone.
 #[derive(Clone)]
 pub struct PeerService {
-    engine: Arc<Engine>,
+    /// Owns the runtime behind `runtime`, and so keeps it running.
+    runner: Arc<dyn StatementRunner>,
+    runtime: Handle,
+    distributed: Arc<DistributedRuntime>,
+    registry: Arc<QueryRegistry>,
+    sources: Arc<SystemSources>,
     worker_service: WorkerService,
 }
 
@@ -81,10 +103,21 @@ impl fmt::Debug for PeerService {
 }
 
 impl PeerService {
-    pub(crate) fn new(engine: Arc<Engine>) -> PeerService {
-        let worker = engine.inner().worker.clone();
+    /// Creates the service. Queries execute on `runtime`.
+    pub(crate) fn new(
+        runner: Arc<dyn StatementRunner>,
+        runtime: Handle,
+        distributed: Arc<DistributedRuntime>,
+        registry: Arc<QueryRegistry>,
+        sources: Arc<SystemSources>,
+    ) -> PeerService {
+        let worker = distributed.worker.clone();
         PeerService {
-            engine,
+            runner,
+            runtime,
+            distributed,
+            registry,
+            sources,
             worker_service: BoxCloneSyncService::new(worker.into_worker_server()),
         }
     }
@@ -104,7 +137,7 @@ impl PeerService {
         match request.uri().path() {
             QUERIES_PATH => {
                 return Response::new(full_body(
-                    serde_json::to_vec(&self.inner().registry.list()).expect("writing to memory"),
+                    serde_json::to_vec(&self.registry.list()).expect("writing to memory"),
                 ));
             }
             SUPPORTS_TASKS_PATH => return Response::new(full_body("")),
@@ -134,14 +167,10 @@ impl PeerService {
         };
         // Run the handler on the query runtime, so that the tasks it spawns run there too. It is
         // aborted if the peer disconnects.
-        let mut handler = AbortOnDrop(self.engine.handle().spawn(handler.in_current_span()));
+        let mut handler = AbortOnDrop(self.runtime.spawn(handler.in_current_span()));
         (&mut handler.0)
             .await
             .unwrap_or_else(|_| error_response(&Error::ShuttingDown))
-    }
-
-    fn inner(&self) -> &Arc<EngineState> {
-        self.engine.inner()
     }
 
     async fn handle_stage(&self, request: Request<Incoming>) -> Response<PeerBody> {
@@ -173,14 +202,13 @@ impl PeerService {
     }
 
     async fn attach_context(&self, headers: &HeaderMap) -> Result<RemoteContextGuard> {
-        let query_ctx = self
-            .inner()
-            .remote_contexts
-            .get_or_create(self.inner(), QueryHeaders::from_headers(headers)?)
+        let contexts = self.distributed.remote_contexts.clone();
+        let query_ctx = contexts
+            .get_or_create(QueryHeaders::from_headers(headers)?)
             .await?;
         query_ctx.add_user();
         Ok(RemoteContextGuard {
-            engine: self.inner().clone(),
+            contexts,
             query_ctx,
         })
     }
@@ -199,7 +227,7 @@ impl PeerService {
                 let guard = self.attach_context(&request_parts.headers).await?;
                 panic_guard::with_query_key(
                     guard.query_ctx.attempt_id.clone(),
-                    self.task(guard, read_bytes(body).await?),
+                    self.handle_task(guard, read_bytes(body).await?),
                 )
                 .await
             }
@@ -228,7 +256,7 @@ impl PeerService {
     async fn handle_kill(&self, id: Incoming) -> Result<Response<PeerBody>> {
         let id: u64 = read_json(id).await?;
         Ok(Response::new(full_body(
-            if self.inner().registry.kill(id).is_ok() {
+            if self.registry.kill(id).is_ok() {
                 "killed"
             } else {
                 ""
@@ -238,7 +266,7 @@ impl PeerService {
 
     async fn handle_rejected_lines(&self, limit: Incoming) -> Result<Response<PeerBody>> {
         let limit: usize = read_json(limit).await?;
-        let lines = (self.inner().sources.rejected_lines)();
+        let lines = (self.sources.rejected_lines)();
         Ok(Response::new(full_body(
             serde_json::to_vec(&lines[lines.len().saturating_sub(limit)..])
                 .expect("writing to memory"),
@@ -251,14 +279,14 @@ impl PeerService {
         statement: RunRequest,
     ) -> Result<Response<PeerBody>> {
         query_headers
-            .wait_for_catalog(&self.inner().cluster)
+            .wait_for_catalog(&self.distributed.cluster)
             .await?;
         let options = RunOptions {
             parameters: statement.parameters,
             ..query_headers.run_options()
         };
         let results = self
-            .engine
+            .runner
             .run_forwarded(
                 &query_headers.database,
                 &statement.sql,
@@ -271,21 +299,21 @@ impl PeerService {
         let batches = futures::stream::unfold(results, async |mut results| {
             results.next().await.map(|batch| (batch, results))
         });
-        batch_stream::response_body(
-            self.engine.handle(),
-            &schema,
-            Box::pin(batches),
-            1,
-            move || stream_stats(&query_ctx),
-        )
+        batch_stream::response_body(&self.runtime, &schema, Box::pin(batches), 1, move || {
+            stream_stats(&query_ctx)
+        })
         .await
         .map(Response::new)
     }
 
-    async fn task(&self, guard: RemoteContextGuard, task: Bytes) -> Result<Response<PeerBody>> {
+    async fn handle_task(
+        &self,
+        guard: RemoteContextGuard,
+        task: Bytes,
+    ) -> Result<Response<PeerBody>> {
         let query_ctx = guard.query_ctx.clone();
         let panic_guard = PanicGuard::new(Some(query_ctx.attempt_id.clone()));
-        let context = self.inner().sessions.task_context(&query_ctx);
+        let context = self.distributed.sessions.task_context(&query_ctx);
         let task = PlanCodec {
             query_ctx: query_ctx.clone(),
         }
@@ -315,7 +343,7 @@ impl PeerService {
         let final_stats = move || task_stats(&guard.query_ctx);
         let mut response = Response::new(
             batch_stream::response_body(
-                self.engine.handle(),
+                &self.runtime,
                 &task.schema(),
                 rows,
                 stage::input_partition_count(&task),
@@ -341,7 +369,7 @@ impl PeerService {
         spec: ScanSpec,
     ) -> Result<Response<PeerBody>> {
         let scan_config = spec.resolve(&guard.query_ctx, DynamicTimeFilter::default())?;
-        let local_node = self.inner().cluster.node_id();
+        let local_node = self.distributed.cluster.node_id();
         if let Some((shard, node)) = scan_config
             .nodes
             .iter()
@@ -356,12 +384,17 @@ impl PeerService {
             acquire_read_views(&guard.query_ctx, &scan_config).await?;
         }
         let lag_ms = guard.query_ctx.lag_ms();
-        let scan = ShardScanExec::new(scan_config, self.inner().cluster.clone());
+        let scan = ShardScanExec::new(scan_config, self.distributed.cluster.clone());
         let schema = scan.config().schema.clone();
-        let rows = scan.execute(0, self.inner().sessions.execution_context(&guard.query_ctx))?;
+        let rows = scan.execute(
+            0,
+            self.distributed
+                .sessions
+                .execution_context(&guard.query_ctx),
+        )?;
         let final_stats = move || stream_stats(&guard.query_ctx);
         let mut response = Response::new(batch_stream::streaming_body(
-            self.engine.handle(),
+            &self.runtime,
             &schema,
             Box::pin(rows.map_err(Error::from)),
             final_stats,
@@ -395,14 +428,14 @@ fn stream_stats(query_ctx: &QueryContext) -> StreamStats {
 /// Keeps a query's context on this node alive for one peer request. Dropping the last guard ends
 /// the query here.
 struct RemoteContextGuard {
-    engine: Arc<EngineState>,
+    contexts: Arc<RemoteContexts>,
     query_ctx: Arc<QueryContext>,
 }
 
 impl Drop for RemoteContextGuard {
     fn drop(&mut self) {
         if self.query_ctx.remove_user() {
-            self.engine.remote_contexts.finish(&self.query_ctx);
+            self.contexts.finish(&self.query_ctx);
         }
     }
 }

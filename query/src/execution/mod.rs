@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::rpc::ConnectionClass;
-use cluster::{Permission, trace};
+use cluster::{Cluster, Permission, trace};
 use datafusion::arrow::array::{RecordBatch, StringArray};
 use datafusion::arrow::datatypes::{DataType, Field, Schema};
 use datafusion::common::DataFusionError;
@@ -40,23 +40,27 @@ use model::{NodeId, ShardId, Timestamp};
 use self::output::{
     CancellableRunner, ContextGuard, PlanOutput, ResultSenders, StartedQuery, log_failure,
 };
+use crate::catalog::system::SystemTables;
 use crate::catalog::{is_catalog_query, is_readable};
 use crate::context::placement::{Exclusions, ExecutionMode, Placement};
 use crate::context::{ContextParams, QueryContext};
+use crate::distributed::route_cache::RouteCache;
 use crate::distributed::{
-    PlanPurpose, distribute_plan, explain_distributed, fail_on_plan_rejection,
+    DistributedRuntime, PlanPurpose, distribute_plan, explain_distributed, fail_on_plan_rejection,
 };
-use crate::engine::EngineState;
 use crate::error::Error;
 use crate::options::{
-    AccessMode, BATCH_ROWS, Consistency, DEFAULT_MAX_LAG, Optimizations, PartialResults, RunOptions,
+    AccessMode, BATCH_ROWS, Consistency, DEFAULT_MAX_LAG, Optimizations, PartialResults,
+    QueryOptions, RunOptions,
 };
-use crate::plan_cache::{Fingerprint, LiteralValues, MAX_CACHED_SQL_BYTES};
+use crate::plan_cache::{Fingerprint, LiteralValues, MAX_CACHED_SQL_BYTES, PlanCache};
 use crate::rpc::client;
 use crate::runtime::memory::accounting::MemoryAccount;
+use crate::runtime::metrics::Metrics;
 use crate::runtime::panic_guard::{self, PanicGuard};
-use crate::runtime::registry::QueryPermit;
+use crate::runtime::registry::{QueryPermit, QueryRegistry};
 use crate::scan::plan_util::{reads_only_shards, scanned_shards};
+use crate::session::SessionCache;
 use crate::statement::execute::execute_command;
 use crate::statement::parser::{self, Command};
 use crate::{Result, batch_limits, limits};
@@ -74,9 +78,22 @@ pub(crate) enum ExecutionScope {
     Local,
 }
 
+/// Executes statements. It owns the state that the queries of this node share.
+pub(crate) struct Executor {
+    pub cluster: Arc<Cluster>,
+    pub options: QueryOptions,
+    pub metrics: Metrics,
+    pub registry: Arc<QueryRegistry>,
+    pub sessions: Arc<SessionCache>,
+    pub system_tables: Arc<SystemTables>,
+    pub distributed: Arc<DistributedRuntime>,
+    pub plan_cache: PlanCache,
+    pub route_cache: RouteCache,
+}
+
 /// One statement being executed.
 pub(crate) struct QueryExecution {
-    pub engine: Arc<EngineState>,
+    pub executor: Arc<Executor>,
     pub database: Arc<str>,
     pub sql: String,
     pub options: RunOptions,
@@ -119,18 +136,19 @@ async fn drive_inner(
     panic_guard: PanicGuard,
 ) {
     // Planning folds constants, which may be large, so it is charged too.
-    let started =
-        match MemoryAccount::current_or_new(execution.engine.sessions.pool(), &permit.cancellation)
-        {
-            Ok(account) => {
-                account
-                    .charge_future(pin!(
-                        execution.start_with_retries(previous_failure, &mut permit)
-                    ))
-                    .await
-            }
-            Err(e) => Err(e),
-        };
+    let started = match MemoryAccount::current_or_new(
+        execution.executor.sessions.pool(),
+        &permit.cancellation,
+    ) {
+        Ok(account) => {
+            account
+                .charge_future(pin!(
+                    execution.start_with_retries(previous_failure, &mut permit)
+                ))
+                .await
+        }
+        Err(e) => Err(e),
+    };
     match started {
         Ok(started_query) => {
             started_query
@@ -161,11 +179,11 @@ impl QueryExecution {
         if self.execution_scope != ExecutionScope::Cluster
             || self.sql.len() > MAX_CACHED_SQL_BYTES
             || !has_default_options
-            || self.engine.route_cache.is_empty()
+            || self.executor.route_cache.is_empty()
         {
             return None;
         }
-        let tokens = limits::tokenize(&self.sql, self.engine.options.max_sql_bytes).ok()?;
+        let tokens = limits::tokenize(&self.sql, self.executor.options.max_sql_bytes).ok()?;
         let access = &self.options.access;
         let (fingerprint, values) = Fingerprint::from_statement(
             &self.database,
@@ -174,7 +192,7 @@ impl QueryExecution {
             &self.sql,
             self.now,
         )?;
-        if !self.engine.route_cache.contains(&fingerprint)
+        if !self.executor.route_cache.contains(&fingerprint)
             || access
                 .check(Permission::Read, Some(&self.database))
                 .is_err()
@@ -211,7 +229,7 @@ impl QueryExecution {
         exclusions: &Exclusions,
         batch_rows: usize,
     ) -> QueryContext {
-        let cluster = &self.engine.cluster;
+        let cluster = &self.executor.cluster;
         let max_lag = match self.execution_scope {
             ExecutionScope::Cluster => self.options.max_lag.unwrap_or(DEFAULT_MAX_LAG),
             // The coordinator chose this node. If its replica is too stale, the read reports that.
@@ -242,6 +260,13 @@ impl QueryExecution {
         QueryContext::new(cluster.clone(), params, &self.options)
     }
 
+    /// Creates the DataFusion session for one attempt.
+    fn new_session(&self, query_ctx: &Arc<QueryContext>) -> SessionState {
+        self.executor
+            .sessions
+            .session(query_ctx, &self.executor.system_tables)
+    }
+
     /// Runs one attempt: checks the limits, then executes a command or plans and starts a query.
     ///
     /// A command sets `has_side_effects`, which prevents a retry, because it may have been partly
@@ -251,7 +276,7 @@ impl QueryExecution {
         query_ctx: &Arc<QueryContext>,
         has_side_effects: &AtomicBool,
     ) -> Result<PlanOutput> {
-        let tokens = limits::tokenize(&self.sql, self.engine.options.max_sql_bytes)
+        let tokens = limits::tokenize(&self.sql, self.executor.options.max_sql_bytes)
             .inspect_err(|_| self.count_rejection())?;
         self.dispatch_statement(query_ctx, &tokens, has_side_effects)
             .await
@@ -259,7 +284,7 @@ impl QueryExecution {
     }
 
     fn count_rejection(&self) {
-        self.engine.metrics.rejected.inc();
+        self.executor.metrics.rejected.inc();
     }
 
     async fn dispatch_statement(
@@ -280,7 +305,7 @@ impl QueryExecution {
                     Box::pin(self.ensure_fresh_catalog(query_ctx)).await?;
                     target.ensure_exists(&query_ctx.catalog)?;
                 }
-                let tokens = limits::tokenize(&sql, self.engine.options.max_sql_bytes)?;
+                let tokens = limits::tokenize(&sql, self.executor.options.max_sql_bytes)?;
                 self.execute(query_ctx, &sql, &tokens).await
             }
             Some(command) if self.options.access_mode == AccessMode::ReadOnly => {
@@ -300,7 +325,8 @@ impl QueryExecution {
                         command,
                         &self.database,
                         access.only_database(),
-                        &self.engine,
+                        &self.executor.cluster,
+                        &self.executor.registry,
                     ))
                     .await?,
                 )
@@ -343,32 +369,33 @@ impl QueryExecution {
         let mut has_inlined_subqueries = false;
         let mut logical_plan = None;
         let cached = fingerprint.as_ref().and_then(|(fingerprint, values)| {
-            self.engine.plan_cache.get(query_ctx, fingerprint, values)
+            self.executor.plan_cache.get(query_ctx, fingerprint, values)
         });
         let (plan, session) = match cached {
             Some(plan) => {
-                self.engine.metrics.plan_cache_hits.inc();
+                self.executor.metrics.plan_cache_hits.inc();
                 (plan, None)
             }
             None => {
-                let session = self
-                    .engine
-                    .sessions
-                    .session(query_ctx, &self.engine, self.now);
+                let session = self.new_session(query_ctx);
                 let (logical, plan, inlined) =
                     Box::pin(self.plan(query_ctx, &session, sql)).await?;
                 // A plan with inlined subquery results is only valid for this attempt.
                 has_inlined_subqueries = inlined;
                 if let Some((fingerprint, values)) = fingerprint.filter(|_| !has_inlined_subqueries)
                 {
-                    self.engine
-                        .plan_cache
-                        .insert(query_ctx, fingerprint, values, &logical, &plan);
+                    self.executor.plan_cache.insert(
+                        query_ctx,
+                        fingerprint,
+                        values,
+                        &logical,
+                        &plan,
+                    );
                 }
                 let plan = match &logical {
                     LogicalPlan::Explain(explain) if !query_ctx.placement().is_standalone() => {
                         Box::pin(explain_distributed(
-                            &self.engine,
+                            &self.executor.distributed,
                             query_ctx,
                             &session,
                             explain,
@@ -398,7 +425,7 @@ impl QueryExecution {
                 .first()
                 .copied()
                 .filter(|_| should_forward && shards.len() == 1);
-            self.engine
+            self.executor
                 .route_cache
                 .record(query_ctx, fingerprint, &values, single_shard);
         }
@@ -455,13 +482,9 @@ impl QueryExecution {
     ) -> Result<PlanOutput> {
         match mode {
             ExecutionMode::Distributed => {
-                let session = session.unwrap_or_else(|| {
-                    self.engine
-                        .sessions
-                        .session(query_ctx, &self.engine, self.now)
-                });
+                let session = session.unwrap_or_else(|| self.new_session(query_ctx));
                 let (plan, session) = Box::pin(distribute_plan(
-                    &self.engine,
+                    &self.executor.distributed,
                     query_ctx,
                     session,
                     plan,
@@ -491,7 +514,7 @@ impl QueryExecution {
             ExecutionMode::Local | ExecutionMode::Forward(_) => {
                 // A cached plan already contains its functions.
                 let context = session.map_or_else(
-                    || self.engine.sessions.execution_context(query_ctx),
+                    || self.executor.sessions.execution_context(query_ctx),
                     |session| session.task_ctx(),
                 );
                 let plan = batch_limits::apply_batch_limits(
@@ -513,7 +536,7 @@ impl QueryExecution {
         values: &LiteralValues,
     ) -> Result<Option<NodeId>> {
         let Some(shard) = self
-            .engine
+            .executor
             .route_cache
             .predict_shard(query_ctx, fingerprint, values)
         else {

@@ -106,7 +106,7 @@ impl QueryExecution {
             parameters::bind_parameters(
                 ast,
                 &self.options.parameters,
-                self.engine.options.max_sql_bytes,
+                self.executor.options.max_sql_bytes,
             )?;
             limits::expr_expansion::check(ast)?;
             limits::name_expansion::check(ast)?;

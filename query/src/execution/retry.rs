@@ -127,7 +127,7 @@ impl QueryExecution {
                 ));
             }
             tracing::info!(error = %e, "retrying query");
-            self.engine.metrics.retries.inc();
+            self.executor.metrics.retries.inc();
         }
         unreachable!("the retry loop only exits by returning")
     }
@@ -143,7 +143,7 @@ impl QueryExecution {
         e: &Error,
         exclusions: &mut Exclusions,
     ) -> Result<bool> {
-        let cluster = &self.engine.cluster;
+        let cluster = &self.executor.cluster;
         Ok(match e {
             Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => {
                 cluster.refresh().await.is_ok()
@@ -262,7 +262,7 @@ impl QueryExecution {
         lost_node: Option<NodeId>,
         deadline: Instant,
     ) -> bool {
-        let cluster = &self.engine.cluster;
+        let cluster = &self.executor.cluster;
         let all_have_leaders = async {
             for &shard in shards {
                 loop {

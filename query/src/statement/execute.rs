@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use cluster::Cluster;
 use model::schema::DEFAULT_DATABASE;
 use model::{DatabaseSchema, TableId};
 
 use super::parser::{Command, TableName};
 use crate::Result;
-use crate::engine::EngineState;
 use crate::error::Error;
 use crate::rpc::client;
+use crate::runtime::registry::QueryRegistry;
 
 /// Executes `command` and returns a short status message. `only_database` is set if the client's
 /// token is restricted to one database.
@@ -17,18 +18,18 @@ pub(crate) async fn execute_command(
     command: Command,
     database: &str,
     only_database: Option<&Arc<str>>,
-    engine: &EngineState,
+    cluster: &Arc<Cluster>,
+    registry: &QueryRegistry,
 ) -> Result<String> {
-    let cluster = &engine.cluster;
     match command {
         Command::Flush { table } => {
-            for table in resolve_tables(engine, database, only_database, table.as_ref()).await? {
+            for table in resolve_tables(cluster, database, only_database, table.as_ref()).await? {
                 cluster.flush(table).await?;
             }
             Ok("flushed".to_owned())
         }
         Command::Compact { table } => {
-            for table in resolve_tables(engine, database, only_database, table.as_ref()).await? {
+            for table in resolve_tables(cluster, database, only_database, table.as_ref()).await? {
                 cluster.compact(table).await?;
             }
             Ok("compacted".to_owned())
@@ -62,7 +63,7 @@ pub(crate) async fn execute_command(
             }
         }
         Command::DropDatabase { name, if_exists } => {
-            match find_database(engine, &name).await {
+            match find_database(cluster, &name).await {
                 Err(Error::DatabaseNotFound { .. }) if if_exists => {
                     return Ok(format!("database {name} does not exist"));
                 }
@@ -73,7 +74,7 @@ pub(crate) async fn execute_command(
         }
         Command::DropTable { name, if_exists } => {
             let table_database = name.database.as_deref().unwrap_or(database);
-            match find_table(engine, database, &name).await {
+            match find_table(cluster, database, &name).await {
                 Err(Error::Sql { .. } | Error::DatabaseNotFound { .. }) if if_exists => {
                     return Ok(format!("table {} does not exist", name.table));
                 }
@@ -86,12 +87,12 @@ pub(crate) async fn execute_command(
             database,
             retention_ns,
         } => {
-            find_database(engine, &database).await?;
+            find_database(cluster, &database).await?;
             cluster.set_retention(&database, retention_ns).await?;
             Ok(format!("set retention of database {database}"))
         }
         Command::KillQuery { id } => {
-            if engine.registry.kill(id).is_err() {
+            if registry.kill(id).is_err() {
                 client::kill_query(cluster, id).await?;
             }
             Ok(format!("killed query {id}"))
@@ -103,24 +104,24 @@ pub(crate) async fn execute_command(
 /// Resolves the target of `FLUSH` or `COMPACT`: the named table, or else all tables that the client
 /// may access. `None` stands for all tables.
 async fn resolve_tables(
-    engine: &EngineState,
+    cluster: &Cluster,
     database: &str,
     only_database: Option<&Arc<str>>,
     table_name: Option<&TableName>,
 ) -> Result<Vec<Option<TableId>>> {
     // Another node may just have created a table, or dropped and re-created one.
-    engine.cluster.refresh().await?;
+    cluster.refresh().await?;
     Ok(match (table_name, only_database) {
-        (Some(table), _) => vec![Some(find_table(engine, database, table).await?)],
+        (Some(table), _) => vec![Some(find_table(cluster, database, table).await?)],
         (None, None) => {
             // As for queries, the default database is valid even if a new node has not created it
             // yet.
             if database != DEFAULT_DATABASE {
-                find_database(engine, database).await?;
+                find_database(cluster, database).await?;
             }
             vec![None]
         }
-        (None, Some(only_database)) => find_database(engine, only_database)
+        (None, Some(only_database)) => find_database(cluster, only_database)
             .await?
             .tables
             .values()
@@ -131,12 +132,11 @@ async fn resolve_tables(
 
 /// Looks up a database. Refreshes the catalog on a miss, because another node may just have created
 /// it.
-async fn find_database(engine: &EngineState, name: &str) -> Result<Arc<DatabaseSchema>> {
-    if engine.cluster.catalog().database(name).is_none() && engine.cluster.peers().is_some() {
-        engine.cluster.refresh().await?;
+async fn find_database(cluster: &Cluster, name: &str) -> Result<Arc<DatabaseSchema>> {
+    if cluster.catalog().database(name).is_none() && cluster.peers().is_some() {
+        cluster.refresh().await?;
     }
-    engine
-        .cluster
+    cluster
         .catalog()
         .database(name)
         .cloned()
@@ -146,11 +146,11 @@ async fn find_database(engine: &EngineState, name: &str) -> Result<Arc<DatabaseS
 }
 
 /// Looks up a table. Refreshes the catalog on a miss.
-async fn find_table(engine: &EngineState, database: &str, name: &TableName) -> Result<TableId> {
-    let mut database = find_database(engine, name.database.as_deref().unwrap_or(database)).await?;
-    if !database.tables.contains_key(&*name.table) && engine.cluster.peers().is_some() {
-        engine.cluster.refresh().await?;
-        database = find_database(engine, &database.name).await?;
+async fn find_table(cluster: &Cluster, database: &str, name: &TableName) -> Result<TableId> {
+    let mut database = find_database(cluster, name.database.as_deref().unwrap_or(database)).await?;
+    if !database.tables.contains_key(&*name.table) && cluster.peers().is_some() {
+        cluster.refresh().await?;
+        database = find_database(cluster, &database.name).await?;
     }
     match database.tables.get(&*name.table) {
         Some(table) => Ok(table.id),

@@ -9,7 +9,7 @@ mod schemas;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cluster::{NodeInfo, NodeState};
+use cluster::{Cluster, NodeInfo, NodeState};
 use datafusion::arrow::array::{ArrayRef, RecordBatch};
 use datafusion::arrow::datatypes::{Field, Schema};
 use datafusion::catalog::{MemTable, TableProvider};
@@ -17,161 +17,167 @@ use datafusion::common::{DataFusionError, Result};
 use futures::future::join_all;
 
 use crate::context::QueryContext;
-use crate::engine::EngineState;
 use crate::error::Error;
 use crate::options::PartialResults;
 use crate::rpc::client;
-use crate::runtime::registry::QueryInfo;
-use crate::system_sources::NodeRow;
+use crate::runtime::registry::{QueryInfo, QueryRegistry};
+use crate::system_sources::{NodeRow, SystemSources};
 
 /// The system tables whose rows are derived from the catalog.
 pub(crate) const CATALOG_TABLES: [&str; 4] = ["databases", "tables", "columns", "devices"];
 
-/// Returns the system table called `name`, if there is one.
-pub(crate) async fn table(
-    name: &str,
-    query_ctx: &QueryContext,
-    engine: &EngineState,
-) -> Result<Option<Arc<dyn TableProvider>>> {
-    let columns = match name {
-        "nodes" => schemas::nodes(&node_rows(engine).await),
-        "shards" => {
-            let (nodes, (mut shards, _)) =
-                futures::join!(node_rows(engine), engine.cluster.cluster_shard_stats());
-            // Followers keep reporting a dead leader until they elect a new one.
-            let is_unreachable = |leader: &String| {
-                nodes
-                    .iter()
-                    .any(|node| node.node_id == *leader && matches!(&*node.state, "down" | "gone"))
-            };
-            shards.iter_mut().for_each(|shard| {
-                shard.leader = shard.leader.take().filter(|leader| !is_unreachable(leader))
-            });
-            schemas::shards(&shards)
-        }
-        "files" => {
-            let (shards, mut files) = engine
-                .cluster
-                .cluster_file_stats()
-                .await
-                .map_err(|e| Error::from(e).into_datafusion())?;
-            // No replica reported on these shards, so the listing would be incomplete.
-            for unreported in shards.iter().filter(|shard| shard.applied.is_none()) {
-                let shard = unreported.shard;
-                let error = match (query_ctx.partial, unreported.stopped.clone()) {
-                    (PartialResults::Allow, _) => {
-                        query_ctx
-                            .skip_shard(shard)
-                            .map_err(Error::into_datafusion)?;
-                        continue;
-                    }
-                    (PartialResults::Reject, Some(reason)) => cluster::Error::Stopped {
-                        group: format!("shard {shard}"),
-                        reason,
-                    },
-                    (PartialResults::Reject, None) => cluster::Error::NoLeader { shard },
-                };
-                return Err(Error::from(error).into_datafusion());
-            }
-            files.retain(|(_, file)| {
-                query_ctx.only_database.is_none() || query_ctx.catalog.table(file.table).is_some()
-            });
-            schemas::files(&files, &query_ctx.catalog)
-        }
-        "databases" => schemas::databases(&query_ctx.catalog),
-        "tables" => schemas::tables(&query_ctx.catalog),
-        "columns" => schemas::columns(&query_ctx.catalog),
-        "queries" => {
-            let mut queries = vec![(
-                engine.cluster.this_node().name.clone(),
-                engine.registry.list(),
-            )];
-            queries.extend(client::list_queries(&engine.cluster).await);
-            // A restricted token sees only the text of its own queries, because other queries may
-            // name other databases.
-            let redact = |query: QueryInfo| match query_ctx.only_database.is_none()
-                || query.was_issued_by(&query_ctx.access)
-            {
-                true => query,
-                false => query.redacted(),
-            };
-            for (_, queries) in &mut queries {
-                let visible = std::mem::take(queries)
-                    .into_iter()
-                    .filter(|query| query_ctx.can_see(&query.database));
-                *queries = visible.map(redact).collect();
-            }
-            schemas::queries(&queries)
-        }
-        "moves" => {
-            // Refresh, so that recently committed operations are listed.
-            if engine.cluster.refresh().await.is_err() {
-                tracing::info!("metadata group has no leader; listing cached moves");
-            }
-            let node_name = |node| {
-                engine
-                    .cluster
-                    .node(node)
-                    .map_or_else(|| node.to_string(), |info| info.name)
-            };
-            schemas::moves(&engine.cluster.operations(), node_name)
-        }
-        "refused_lines" => {
-            let mut lines = (engine.sources.rejected_lines)();
-            lines.extend(client::list_rejected_lines(&engine.cluster).await);
-            lines.retain(|line| query_ctx.can_see(&line.database));
-            lines.sort_by_key(|line| line.time);
-            schemas::rejected_lines(&lines)
-        }
-        // Settings are node-wide, so restricted tokens see none.
-        "settings" if query_ctx.only_database.is_some() => schemas::settings(&[]),
-        "settings" => schemas::settings(&(engine.sources.settings)()),
-        "devices" => return devices::view(query_ctx).map(Some),
-        "ledger" => {
-            return Err(Error::NotImplemented {
-                feature: "the table system.ledger".to_owned(),
-            }
-            .into_datafusion());
-        }
-        _ => return Ok(None),
-    };
-    to_mem_table(columns).map(|t| Some(Arc::new(t) as Arc<dyn TableProvider>))
+/// Computes the rows of the system tables.
+pub(crate) struct SystemTables {
+    pub cluster: Arc<Cluster>,
+    pub registry: Arc<QueryRegistry>,
+    pub sources: Arc<SystemSources>,
 }
 
-/// Returns the local node's own description and the cluster's description of the others. All states
-/// come from the cluster; `down` means that the node does not respond.
-async fn node_rows(engine: &EngineState) -> Vec<NodeRow> {
-    let me = engine.cluster.node_id();
-    let with_states = without_replaced_nodes(engine.cluster.nodes())
-        .into_iter()
-        .map(|node| async move {
-            let state = match node.state {
-                NodeState::Gone => "gone",
-                _ if !engine.cluster.is_alive(node.id).await => "down",
-                NodeState::Draining => "draining",
-                NodeState::Active => "ready",
-            };
-            (node, state.to_owned())
-        });
-    let (own, others): (Vec<_>, Vec<_>) = join_all(with_states)
-        .await
-        .into_iter()
-        .partition(|(node, _)| node.id == me);
-    let mut nodes = (engine.sources.nodes)();
-    for (this, (_, state)) in nodes.iter_mut().zip(own) {
-        this.state = state;
+impl SystemTables {
+    /// Returns the system table called `name`, if there is one.
+    pub(super) async fn table(
+        &self,
+        name: &str,
+        query_ctx: &QueryContext,
+    ) -> Result<Option<Arc<dyn TableProvider>>> {
+        let columns = match name {
+            "nodes" => schemas::nodes(&self.node_rows().await),
+            "shards" => {
+                let (nodes, (mut shards, _)) =
+                    futures::join!(self.node_rows(), self.cluster.cluster_shard_stats());
+                // Followers keep reporting a dead leader until they elect a new one.
+                let is_unreachable = |leader: &String| {
+                    nodes.iter().any(|node| {
+                        node.node_id == *leader && matches!(&*node.state, "down" | "gone")
+                    })
+                };
+                shards.iter_mut().for_each(|shard| {
+                    shard.leader = shard.leader.take().filter(|leader| !is_unreachable(leader))
+                });
+                schemas::shards(&shards)
+            }
+            "files" => {
+                let (shards, mut files) = self
+                    .cluster
+                    .cluster_file_stats()
+                    .await
+                    .map_err(|e| Error::from(e).into_datafusion())?;
+                // No replica reported on these shards, so the listing would be incomplete.
+                for unreported in shards.iter().filter(|shard| shard.applied.is_none()) {
+                    let shard = unreported.shard;
+                    let error = match (query_ctx.partial, unreported.stopped.clone()) {
+                        (PartialResults::Allow, _) => {
+                            query_ctx
+                                .skip_shard(shard)
+                                .map_err(Error::into_datafusion)?;
+                            continue;
+                        }
+                        (PartialResults::Reject, Some(reason)) => cluster::Error::Stopped {
+                            group: format!("shard {shard}"),
+                            reason,
+                        },
+                        (PartialResults::Reject, None) => cluster::Error::NoLeader { shard },
+                    };
+                    return Err(Error::from(error).into_datafusion());
+                }
+                files.retain(|(_, file)| {
+                    query_ctx.only_database.is_none()
+                        || query_ctx.catalog.table(file.table).is_some()
+                });
+                schemas::files(&files, &query_ctx.catalog)
+            }
+            "databases" => schemas::databases(&query_ctx.catalog),
+            "tables" => schemas::tables(&query_ctx.catalog),
+            "columns" => schemas::columns(&query_ctx.catalog),
+            "queries" => {
+                let mut queries =
+                    vec![(self.cluster.this_node().name.clone(), self.registry.list())];
+                queries.extend(client::list_queries(&self.cluster).await);
+                // A restricted token sees only the text of its own queries, because other queries may
+                // name other databases.
+                let redact = |query: QueryInfo| match query_ctx.only_database.is_none()
+                    || query.was_issued_by(&query_ctx.access)
+                {
+                    true => query,
+                    false => query.redacted(),
+                };
+                for (_, queries) in &mut queries {
+                    let visible = std::mem::take(queries)
+                        .into_iter()
+                        .filter(|query| query_ctx.can_see(&query.database));
+                    *queries = visible.map(redact).collect();
+                }
+                schemas::queries(&queries)
+            }
+            "moves" => {
+                // Refresh, so that recently committed operations are listed.
+                if self.cluster.refresh().await.is_err() {
+                    tracing::info!("metadata group has no leader; listing cached moves");
+                }
+                let node_name = |node| {
+                    self.cluster
+                        .node(node)
+                        .map_or_else(|| node.to_string(), |info| info.name)
+                };
+                schemas::moves(&self.cluster.operations(), node_name)
+            }
+            "refused_lines" => {
+                let mut lines = (self.sources.rejected_lines)();
+                lines.extend(client::list_rejected_lines(&self.cluster).await);
+                lines.retain(|line| query_ctx.can_see(&line.database));
+                lines.sort_by_key(|line| line.time);
+                schemas::rejected_lines(&lines)
+            }
+            // Settings are node-wide, so restricted tokens see none.
+            "settings" if query_ctx.only_database.is_some() => schemas::settings(&[]),
+            "settings" => schemas::settings(&(self.sources.settings)()),
+            "devices" => return devices::view(query_ctx).map(Some),
+            "ledger" => {
+                return Err(Error::NotImplemented {
+                    feature: "the table system.ledger".to_owned(),
+                }
+                .into_datafusion());
+            }
+            _ => return Ok(None),
+        };
+        to_mem_table(columns).map(|t| Some(Arc::new(t) as Arc<dyn TableProvider>))
     }
-    nodes.extend(others.into_iter().map(|(node, state)| NodeRow {
-        node_id: node.name,
-        roles: node.roles.to_string(),
-        http: node.http,
-        rpc: Some(node.rpc).filter(|rpc| !rpc.is_empty()),
-        version: node.version,
-        state,
-        started: node.started,
-    }));
-    nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
-    nodes
+
+    /// Returns the local node's own description and the cluster's description of the others. All states
+    /// come from the cluster; `down` means that the node does not respond.
+    async fn node_rows(&self) -> Vec<NodeRow> {
+        let me = self.cluster.node_id();
+        let with_states = without_replaced_nodes(self.cluster.nodes())
+            .into_iter()
+            .map(|node| async move {
+                let state = match node.state {
+                    NodeState::Gone => "gone",
+                    _ if !self.cluster.is_alive(node.id).await => "down",
+                    NodeState::Draining => "draining",
+                    NodeState::Active => "ready",
+                };
+                (node, state.to_owned())
+            });
+        let (own, others): (Vec<_>, Vec<_>) = join_all(with_states)
+            .await
+            .into_iter()
+            .partition(|(node, _)| node.id == me);
+        let mut nodes = (self.sources.nodes)();
+        for (this, (_, state)) in nodes.iter_mut().zip(own) {
+            this.state = state;
+        }
+        nodes.extend(others.into_iter().map(|(node, state)| NodeRow {
+            node_id: node.name,
+            roles: node.roles.to_string(),
+            http: node.http,
+            rpc: Some(node.rpc).filter(|rpc| !rpc.is_empty()),
+            version: node.version,
+            state,
+            started: node.started,
+        }));
+        nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
+        nodes
+    }
 }
 
 /// Omits removed nodes whose name has been reused, for example by a replacement with an empty disk.
