@@ -1,5 +1,5 @@
-//! The query engine: its runtime, its options and its limits on memory, disk, time and concurrency.
-//! The query path is in `crate::execution`.
+//! The crate's entry point. [`Engine`] owns the query runtime and wires the parts together. The
+//! query path is in `crate::execution`.
 //!
 //! Queries run on a dedicated runtime, so that Raft and heartbeats never queue behind them. Its
 //! threads have large stacks, because planning recurses over the statement. A query stops within
@@ -7,35 +7,29 @@
 //! `crate::cancellation`).
 
 use std::sync::Arc;
-use std::time::Instant;
 
-use cluster::{Cluster, trace};
+use cluster::Cluster;
 use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use futures::future::BoxFuture;
 use model::Timestamp;
 use tokio::runtime::{Handle, Runtime};
-use tokio::sync::{mpsc, oneshot};
-use tracing::Instrument;
 
 use crate::Result;
 use crate::catalog::system::SystemTables;
 use crate::distributed::route_cache::RouteCache;
 use crate::distributed::{DistributedRuntime, PeerService, StatementRunner};
 use crate::error::Error;
-use crate::execution::output::ResultHeader;
-use crate::execution::{ExecutionScope, Executor, QueryExecution, drive};
+use crate::execution::{ExecutionScope, Executor, QueryRequest};
 use crate::options::{QueryOptions, RunOptions};
 use crate::plan_cache::PlanCache;
-use crate::result_stream::{RESULT_CHANNEL_CAPACITY, ResultStream, wait_for_cancellation};
-use crate::runtime::cancel::{AbandonOnDrop, AbortOnDrop};
+use crate::result_stream::ResultStream;
 use crate::runtime::memory::pool::QueryMemoryPool;
 use crate::runtime::memory::spill;
 use crate::runtime::metrics::Metrics;
-use crate::runtime::panic_guard::{self, PanicGuard};
-use crate::runtime::registry::{AdmissionRequest, QueryRegistry, query_id_range};
+use crate::runtime::panic_guard;
+use crate::runtime::registry::{QueryRegistry, query_id_range};
 use crate::session::SessionCache;
-use crate::statement::parser;
 use crate::system_sources::SystemSources;
 
 /// Stack size of query threads. Planning recurses over the statement; anything that `limits`
@@ -159,123 +153,16 @@ impl Engine {
         sql: &'a str,
         options: RunOptions,
     ) -> BoxFuture<'a, Result<ResultStream>> {
+        let request = QueryRequest {
+            database,
+            sql,
+            options,
+            now: (self.executor.options.clock)(),
+            scope: ExecutionScope::Cluster,
+        };
         // Boxed rather than an `async fn`, which every crate that awaits it would compile again,
         // together with the whole planner.
-        Box::pin(self.start(
-            database,
-            sql,
-            options,
-            (self.executor.options.clock)(),
-            ExecutionScope::Cluster,
-        ))
-    }
-
-    async fn start(
-        &self,
-        database: &str,
-        sql: &str,
-        options: RunOptions,
-        now: Timestamp,
-        execution_scope: ExecutionScope,
-    ) -> Result<ResultStream> {
-        let executor = self.executor.clone();
-        let started = Instant::now();
-        let timeout = match options.timeout {
-            Some(requested) => requested.min(executor.options.max_timeout),
-            None if parser::is_maintenance(sql) => executor.options.max_timeout,
-            None => executor.options.default_timeout,
-        };
-        let request = AdmissionRequest {
-            database,
-            sql,
-            access: &options.access,
-            started: now,
-            timeout,
-            is_query_management: parser::is_query_management(sql),
-        };
-        let mut permit = executor.registry.admit(request).inspect_err(|_| {
-            self.executor.metrics.rejected.inc();
-        })?;
-        let (id, cancellation, mut killed) = (
-            permit.id,
-            permit.cancellation.clone(),
-            permit.killed.clone(),
-        );
-        let abandon_guard = AbandonOnDrop(cancellation.clone());
-        let execution = QueryExecution {
-            executor,
-            database: database.into(),
-            sql: sql.to_owned(),
-            options,
-            now,
-            execution_scope,
-            has_refreshed: false.into(),
-        };
-        let (sender, receiver) = mpsc::channel(RESULT_CHANNEL_CAPACITY);
-        let (header_sender, header_receiver) = oneshot::channel();
-        let span = tracing::info_span!("query", id, database);
-        // Boxed to keep the request's task small.
-        let driver =
-            match Box::pin(execution.try_forward(&mut permit).instrument(span.clone())).await {
-                Some(Ok(started_query)) if started_query.is_small() => {
-                    Box::pin(
-                        started_query
-                            .send_results(permit, (header_sender, sender), PanicGuard::new(None))
-                            .instrument(span),
-                    )
-                    .await;
-                    None
-                }
-                Some(Ok(started_query)) => {
-                    let query_key = panic_guard::next_query_key();
-                    let streaming = started_query
-                        .send_results(
-                            permit,
-                            (header_sender, sender),
-                            PanicGuard::new(Some(query_key.clone())),
-                        )
-                        .instrument(span);
-                    Some(AbortOnDrop(
-                        self.handle()
-                            .spawn(panic_guard::with_query_key(query_key, streaming)),
-                    ))
-                }
-                forward_failure => {
-                    let driving = drive(
-                        execution,
-                        forward_failure.and_then(Result::err),
-                        permit,
-                        (header_sender, sender),
-                    )
-                    .instrument(span);
-                    Some(AbortOnDrop(
-                        self.handle()
-                            .spawn(trace::with_trace(trace::current(), driving)),
-                    ))
-                }
-            };
-        let header = tokio::select! {
-            biased;
-            header = header_receiver => header.unwrap_or_else(|_| Err(Error::Internal { message: "the query ended without a result".to_owned() }))?,
-            e = wait_for_cancellation(&cancellation, &mut killed) => return Err(e),
-        };
-        let ResultHeader {
-            schema,
-            query_ctx,
-            is_small,
-        } = header;
-        Ok(ResultStream {
-            id,
-            schema,
-            is_small,
-            receiver,
-            query_ctx,
-            killed,
-            started,
-            finished: false,
-            _abandon_guard: abandon_guard,
-            _driver: driver,
-        })
+        Box::pin(self.executor.run(request, self.handle()))
     }
 
     /// Returns the service that handles query RPCs from other nodes.
@@ -298,7 +185,14 @@ impl StatementRunner for Engine {
         options: RunOptions,
         now: Timestamp,
     ) -> BoxFuture<'a, Result<ResultStream>> {
-        Box::pin(self.start(database, sql, options, now, ExecutionScope::Local))
+        let request = QueryRequest {
+            database,
+            sql,
+            options,
+            now,
+            scope: ExecutionScope::Local,
+        };
+        Box::pin(self.executor.run(request, self.handle()))
     }
 }
 

@@ -1,32 +1,37 @@
 //! SQL query engine: DataFusion on top of the shards' read views.
 //!
 //! This crate knows nothing about ingestion or Raft, and it is the only one that depends on
-//! DataFusion. [`Engine::run`] admits a statement. `execution` then checks the limits, runs it as a
+//! DataFusion. [`Engine::run`] passes a statement to `execution`, which admits it, runs it as a
 //! command or plans it as a query, and streams the result.
+//!
+//! The modules are layered: each imports only modules that are listed below it.
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `engine` | entry point, runtime, and limits on memory, disk, time and concurrency |
-//! | `execution` | the query path of one statement, including retries |
-//! | `result_stream` | the result as the client receives it |
-//! | `distributed`, `rpc` | execution across nodes |
-//! | `sql` | dialect, parameters and the read-only check |
-//! | `limits` | size and complexity limits, checked before planning |
-//! | `statement` | `FLUSH`, `CREATE DATABASE` and other administrative statements |
-//! | `session`, `catalog` | DataFusion configuration, catalog providers and system tables |
-//! | `context` | state shared by all scans of one query |
-//! | `scan` | table provider, pruning, the shard scan operator and `latest()` |
-//! | `optimizer` | time-ordered limits, last-value aggregates and run aggregates |
-//! | `plan_cache` | cached plans for single-device queries |
-//! | `functions` | the available SQL functions and their limits |
-//! | `workarounds` | fixes for cases in which DataFusion deviates from SQL semantics |
-//! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
-//! | `cancellation` | deadlines and cancellation, including operators that do not yield |
-//! | `runtime` | memory pool and accounting, query registry, panic detection and metrics |
-//! | `system_sources` | data that other crates provide for the system tables |
 //! | `formats` | JSON, CSV, Arrow, Parquet and table encoders |
+//! | `engine` | entry point: owns the query runtime and wires the parts together |
+//! | `execution` | the query path of one statement, including retries |
+//! | `distributed` | plans that run on several nodes, and the server side of the query RPCs |
+//! | `session` | DataFusion configuration |
+//! | `plan_cache` | cached plans for single-device queries |
+//! | `statement` | `FLUSH`, `CREATE DATABASE` and other administrative statements |
+//! | `catalog` | catalog providers and system tables |
+//! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
+//! | `optimizer` | time-ordered limits, last-value aggregates and run aggregates |
+//! | `scan` | table provider, pruning, the shard scan operator and `latest()` |
+//! | `cancellation` | cancellation checks in operators and rules that do not yield |
+//! | `workarounds` | fixes for cases in which DataFusion deviates from SQL semantics |
+//! | `functions` | the available SQL functions and their limits |
+//! | `limits` | size and complexity limits, checked before planning |
+//! | `sql` | dialect, parameters, the read-only check and syntax tree helpers |
+//! | `result_stream` | the result as the client receives it |
+//! | `rpc` | client side and wire formats of the query RPCs |
+//! | `context` | state shared by all scans of one query, and the placement of its shards |
+//! | `runtime` | cancellation state, memory accounting, query registry, panics and metrics |
+//! | `error` | the error type, its hints and its wire form |
+//! | `options`, `names` | engine and query options; names of the catalog and the system tables |
+//! | `system_sources` | data that other crates provide for the system tables |
 //! | `expr_util`, `arrow_util` | helpers for expressions and Arrow arrays |
-//! | `error` | the error type and its hints |
 
 pub mod engine;
 pub mod error;

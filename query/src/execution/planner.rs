@@ -1,4 +1,4 @@
-//! Turns SQL text into a physical plan.
+//! Turns SQL text into a physical plan, unless the plan cache has one.
 //!
 //! Uncorrelated scalar subqueries are evaluated first and replaced by their values.
 
@@ -15,6 +15,7 @@ use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::sql::parser::{DFParserBuilder, Statement};
 use datafusion::sql::sqlparser::ast;
+use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 
@@ -22,8 +23,10 @@ use super::QueryExecution;
 use super::scalar_subqueries::{SubqueryResults, find_scalar_subqueries};
 use crate::context::placement::ExecutionMode;
 use crate::context::{OrderingUse, QueryContext};
-use crate::distributed::collect_remote_stats;
+use crate::distributed::{collect_remote_stats, explain_distributed};
 use crate::error::Error;
+use crate::options::{BATCH_ROWS, Optimizations};
+use crate::plan_cache::{Fingerprint, LiteralValues};
 use crate::rpc::client;
 use crate::scan::plan_util::scanned_shards;
 use crate::sql::dialect::AlluviumDialect;
@@ -36,10 +39,91 @@ use crate::workarounds::window::named_windows;
 use crate::workarounds::{unsupported_syntax, varchar_length};
 use crate::{Result, limits};
 
+/// The key of a statement in the plan cache and the route cache.
+pub(super) type CacheKey = (Fingerprint, LiteralValues);
+
+/// A query that is ready to run.
+pub(super) struct PlannedQuery {
+    pub physical: Arc<dyn ExecutionPlan>,
+    /// The source of `physical`; `None` for a cached plan.
+    pub logical: Option<LogicalPlan>,
+    /// The session that planned the query; `None` for a cached plan.
+    pub session: Option<SessionState>,
+    /// Whether the plan contains subquery results, and so is only valid for this attempt.
+    pub has_inlined_subqueries: bool,
+}
+
 impl QueryExecution {
+    /// Returns the statement's cache key, or `None` if it cannot be cached.
+    pub(super) fn cache_key(
+        &self,
+        query_ctx: &QueryContext,
+        sql: &str,
+        tokens: &[TokenWithSpan],
+    ) -> Option<CacheKey> {
+        let has_default_options = query_ctx.optimizations == Optimizations::On
+            && query_ctx.batch_rows == BATCH_ROWS
+            && self.options.parameters.is_empty();
+        if !has_default_options {
+            return None;
+        }
+        let only_database = query_ctx.only_database.as_ref();
+        Fingerprint::from_statement(&query_ctx.database, only_database, tokens, sql, self.now)
+    }
+
+    /// Takes the query's plan from the cache, or else plans the query and offers it to the cache.
+    pub(super) async fn plan_query(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        sql: &str,
+        cache_key: Option<&CacheKey>,
+    ) -> Result<PlannedQuery> {
+        let cache = &self.executor.plan_cache;
+        if let Some(physical) =
+            cache_key.and_then(|(fingerprint, values)| cache.get(query_ctx, fingerprint, values))
+        {
+            self.executor.metrics.plan_cache_hits.inc();
+            return Ok(PlannedQuery {
+                physical,
+                logical: None,
+                session: None,
+                has_inlined_subqueries: false,
+            });
+        }
+        let session = self.new_session(query_ctx);
+        let (logical, mut physical, has_inlined_subqueries) =
+            Box::pin(self.plan(query_ctx, &session, sql)).await?;
+        if let Some((fingerprint, values)) = cache_key.filter(|_| !has_inlined_subqueries).cloned()
+        {
+            cache.insert(query_ctx, fingerprint, values, &logical, &physical);
+        }
+        if let LogicalPlan::Explain(explain) = &logical
+            && !query_ctx.placement().is_standalone()
+        {
+            let runtime = &self.executor.distributed;
+            physical = Box::pin(explain_distributed(
+                runtime, query_ctx, &session, explain, physical,
+            ))
+            .await?;
+        }
+        Ok(PlannedQuery {
+            physical,
+            logical: Some(logical),
+            session: Some(session),
+            has_inlined_subqueries,
+        })
+    }
+
+    /// Creates the DataFusion session for one attempt.
+    pub(super) fn new_session(&self, query_ctx: &Arc<QueryContext>) -> SessionState {
+        self.executor
+            .sessions
+            .session(query_ctx, &self.executor.system_tables)
+    }
+
     /// Returns the logical and the physical plan of a statement, and whether subquery results were
     /// inlined into them.
-    pub(crate) async fn plan(
+    async fn plan(
         &self,
         query_ctx: &Arc<QueryContext>,
         session: &SessionState,
@@ -271,7 +355,7 @@ fn ensure_no_stray_work_table(plan: &LogicalPlan) -> Result<()> {
 
 /// Parses `sql`, which must be exactly one statement, and applies the AST-level limits and
 /// rewrites.
-pub(crate) fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
+fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
     let mut statements = DFParserBuilder::new(sql)
         .with_dialect(&AlluviumDialect::default())
         .with_recursion_limit(session.config_options().sql_parser.recursion_limit.get())

@@ -45,7 +45,7 @@ const MAX_LEADER_POLL_INTERVAL: Duration = Duration::from_millis(320);
 
 impl QueryExecution {
     /// Runs attempts until one produces its first rows, or until a failure is not retryable.
-    pub(crate) async fn start_with_retries(
+    pub(super) async fn start_with_retries(
         &self,
         mut previous_failure: Option<FailedAttempt>,
         permit: &mut QueryPermit,

@@ -1,11 +1,13 @@
 //! Scan of one local shard.
 //!
-//! The shard's read view is acquired when the plan runs and is shared by all scans of the query
-//! ([`QueryContext`]). The storage iterator blocks on disk I/O, so it is pulled on blocking
-//! threads, a few batches at a time and at most one pull ahead of the consumer. No thread is held
-//! while the consumer is slow, and dropping the stream stops the work after the current page. A
-//! time-ordered scan does not read ahead, because its consumer may already have all the rows that
-//! it needs.
+//! All scans of a query share one read view per shard ([`QueryContext`]). Planning usually
+//! acquires it, to estimate row counts. Otherwise execution does: for a cached plan, for a plan
+//! from another node, and with optimizations off.
+//!
+//! The storage iterator blocks on disk I/O, so it is pulled on blocking threads, a few batches at a
+//! time and at most one pull ahead of the consumer. No thread is held while the consumer is slow,
+//! and dropping the stream stops the work after the current page. A time-ordered scan does not read
+//! ahead, because its consumer may already have all the rows that it needs.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;

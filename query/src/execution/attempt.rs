@@ -1,0 +1,275 @@
+//! One attempt of a statement, from its text to a stream of rows.
+//!
+//! [`QueryExecution::start_attempt`] separates commands from queries, and
+//! [`QueryExecution::start_query`] takes a query through its stages.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use cluster::rpc::ConnectionClass;
+use cluster::{Permission, trace};
+use datafusion::arrow::array::{RecordBatch, StringArray};
+use datafusion::arrow::datatypes::{DataType, Field, Schema};
+use datafusion::common::DataFusionError;
+use datafusion::execution::SendableRecordBatchStream;
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
+use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
+use futures::stream;
+use model::{NodeId, ShardId};
+
+use super::output::PlanOutput;
+use super::planner::{CacheKey, PlannedQuery};
+use super::{ExecutionScope, QueryExecution};
+use crate::catalog::{is_catalog_query, is_readable};
+use crate::context::placement::{Exclusions, ExecutionMode, Placement};
+use crate::context::{ContextParams, QueryContext};
+use crate::error::Error;
+use crate::options::{AccessMode, Consistency, DEFAULT_MAX_LAG, PartialResults};
+use crate::runtime::registry::QueryPermit;
+use crate::scan::plan_util::{reads_only_shards, scanned_shards};
+use crate::statement::execute::execute_command;
+use crate::statement::parser::{self, Command};
+use crate::{Result, limits};
+
+impl QueryExecution {
+    /// Creates the context for one attempt.
+    pub(super) fn new_context(
+        &self,
+        permit: &QueryPermit,
+        attempt: u32,
+        exclusions: &Exclusions,
+        batch_rows: usize,
+    ) -> QueryContext {
+        let cluster = &self.executor.cluster;
+        let max_lag = match self.execution_scope {
+            ExecutionScope::Cluster => self.options.max_lag.unwrap_or(DEFAULT_MAX_LAG),
+            // The coordinator chose this node. If its replica is too stale, the read reports that.
+            ExecutionScope::Local => Duration::MAX,
+        };
+        let params = ContextParams {
+            database: self.database.clone(),
+            attempt_id: format!(
+                "{}-{}-{}-{attempt}",
+                cluster.node_id(),
+                cluster.this_node().incarnation,
+                permit.id
+            )
+            .into(),
+            now: self.now,
+            placement: Placement::from_cluster(
+                cluster,
+                self.options.consistency,
+                max_lag,
+                exclusions,
+            ),
+            shard_map: cluster.shard_map(),
+            batch_rows,
+            stats: permit.stats.clone(),
+            cancellation: permit.cancellation.clone(),
+            trace: trace::current(),
+        };
+        QueryContext::new(cluster.clone(), params, &self.options)
+    }
+
+    /// Runs one attempt: checks the limits, then executes a command or plans and starts a query.
+    ///
+    /// A command sets `has_side_effects`, which prevents a retry, because it may have been partly
+    /// applied.
+    pub(super) async fn start_attempt(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        has_side_effects: &AtomicBool,
+    ) -> Result<PlanOutput> {
+        let tokens = limits::tokenize(&self.sql, self.executor.options.max_sql_bytes)
+            .inspect_err(|_| self.count_rejection())?;
+        self.start_statement(query_ctx, &tokens, has_side_effects)
+            .await
+            .map_err(|e| e.with_hint(&tokens, &query_ctx.catalog))
+    }
+
+    fn count_rejection(&self) {
+        self.executor.metrics.rejected.inc();
+    }
+
+    /// Checks the client's permission, and starts the statement as a query or as a command.
+    async fn start_statement(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        tokens: &[TokenWithSpan],
+        has_side_effects: &AtomicBool,
+    ) -> Result<PlanOutput> {
+        let access = &self.options.access;
+        match parser::parse(tokens, &self.database).inspect_err(|_| self.count_rejection())? {
+            None => {
+                access.check(Permission::Read, Some(&self.database))?;
+                self.start_query(query_ctx, &self.sql, tokens).await
+            }
+            Some(Command::Show { sql, target }) => {
+                access.check(Permission::Read, Some(&self.database))?;
+                if let Some(target) = target {
+                    Box::pin(self.ensure_fresh_catalog(query_ctx)).await?;
+                    target.ensure_exists(&query_ctx.catalog)?;
+                }
+                let tokens = limits::tokenize(&sql, self.executor.options.max_sql_bytes)?;
+                self.start_query(query_ctx, &sql, &tokens).await
+            }
+            Some(command) => Box::pin(self.run_command(command, has_side_effects)).await,
+        }
+    }
+
+    /// Executes an administrative statement, if the request and the client's token allow it.
+    async fn run_command(
+        &self,
+        command: Command,
+        has_side_effects: &AtomicBool,
+    ) -> Result<PlanOutput> {
+        if self.options.access_mode == AccessMode::ReadOnly {
+            return Err(Error::ReadOnly {
+                statement: command.name().to_owned(),
+            });
+        }
+        let access = &self.options.access;
+        let only_database = access.only_database();
+        let (permission, database) =
+            command.required_permission(&self.database, only_database.map(|name| &**name));
+        access.check(permission, database)?;
+        has_side_effects.store(true, Ordering::Relaxed);
+        let (cluster, registry) = (&self.executor.cluster, &self.executor.registry);
+        let message =
+            execute_command(command, &self.database, only_database, cluster, registry).await?;
+        command_result(message).map(PlanOutput::from)
+    }
+
+    /// Plans a query, chooses where to run it and starts it.
+    async fn start_query(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        sql: &str,
+        tokens: &[TokenWithSpan],
+    ) -> Result<PlanOutput> {
+        self.check_catalog(query_ctx, tokens).await?;
+        let cache_key = self.cache_key(query_ctx, sql, tokens);
+        let plan = self.plan_query(query_ctx, sql, cache_key.as_ref()).await?;
+        let shards = scanned_shards(&plan.physical);
+        let mode = self.execution_mode(query_ctx, &shards).await?;
+        let target = forward_target(query_ctx, &plan, mode);
+        self.record_route(query_ctx, cache_key, &shards, target.is_some());
+        match target {
+            Some(node) => {
+                self.forward_statement(query_ctx, node, ConnectionClass::Plans, sql)
+                    .await
+            }
+            None => {
+                let logical = plan.logical.as_ref();
+                self.run_plan(
+                    query_ctx,
+                    plan.session,
+                    plan.physical,
+                    logical,
+                    &shards,
+                    mode,
+                )
+                .await
+            }
+        }
+    }
+
+    /// Checks that the database exists, and that the catalog is current if the query may read
+    /// nothing else.
+    async fn check_catalog(
+        &self,
+        query_ctx: &QueryContext,
+        tokens: &[TokenWithSpan],
+    ) -> Result<()> {
+        if is_catalog_query(tokens, &self.database) {
+            Box::pin(self.ensure_fresh_catalog(query_ctx)).await?;
+        }
+        match is_readable(&query_ctx.catalog, &self.database) {
+            true => Ok(()),
+            false => Err(Error::DatabaseNotFound {
+                name: self.database.to_string(),
+            }),
+        }
+    }
+
+    /// Fails with a retryable error if the attempt's catalog is missing changes that were committed
+    /// before the statement arrived.
+    async fn ensure_fresh_catalog(&self, query_ctx: &QueryContext) -> Result<()> {
+        if query_ctx.consistency == Consistency::Stale || self.has_refreshed.load(Ordering::Relaxed)
+        {
+            return Ok(());
+        }
+        let unavailable = |e| Error::Unavailable {
+            reason: format!("{e}; use consistency=stale to list this node's cached catalog"),
+        };
+        query_ctx.cluster.refresh().await.map_err(unavailable)?;
+        self.has_refreshed.store(true, Ordering::Relaxed);
+        match query_ctx.cluster.catalog().version > query_ctx.catalog.version {
+            true => Err(Error::StaleSchema {
+                message:
+                    "the catalog has newer tables or columns than the statement was planned with"
+                        .to_owned(),
+            }),
+            false => Ok(()),
+        }
+    }
+
+    /// Records in the route cache whether the statement is forwarded for a single shard.
+    fn record_route(
+        &self,
+        query_ctx: &QueryContext,
+        cache_key: Option<CacheKey>,
+        shards: &BTreeSet<ShardId>,
+        is_forwarded: bool,
+    ) {
+        if self.execution_scope == ExecutionScope::Cluster
+            && query_ctx.partial == PartialResults::Reject
+            && let Some((fingerprint, values)) = cache_key
+        {
+            let shard = shards
+                .first()
+                .copied()
+                .filter(|_| is_forwarded && shards.len() == 1);
+            self.executor
+                .route_cache
+                .record(query_ctx, fingerprint, &values, shard);
+        }
+    }
+}
+
+/// Returns the node to forward the whole statement to, if it would compute the same result.
+fn forward_target(
+    query_ctx: &QueryContext,
+    plan: &PlannedQuery,
+    mode: ExecutionMode,
+) -> Option<NodeId> {
+    let ExecutionMode::Forward(node) = mode else {
+        return None;
+    };
+    // That node would not know that shards may be skipped, or that the token is restricted.
+    let is_equivalent = query_ctx.partial == PartialResults::Reject
+        && query_ctx.only_database.is_none()
+        && !plan.has_inlined_subqueries
+        && reads_only_shards(&plan.physical);
+    is_equivalent.then_some(node)
+}
+
+/// Returns the result of a command: one row with its status message.
+fn command_result(message: String) -> Result<SendableRecordBatchStream> {
+    let schema = Arc::new(Schema::new(vec![Field::new(
+        "result",
+        DataType::Utf8,
+        false,
+    )]));
+    let row = RecordBatch::try_new(
+        schema.clone(),
+        vec![Arc::new(StringArray::from(vec![message]))],
+    )
+    .map_err(DataFusionError::from)?;
+    Ok(Box::pin(RecordBatchStreamAdapter::new(
+        schema,
+        stream::iter([Ok(row)]),
+    )))
+}
