@@ -5,11 +5,11 @@
 //! crate and of other nodes in its own.
 
 use arrow::error::ArrowError;
-use datafusion::common::DataFusionError;
+use datafusion::common::{DataFusionError, SchemaError};
 use model::ErrorKind;
 
 use super::wire::WireError;
-use super::{Error, SqlPosition, hints, suggestions};
+use super::{Error, SqlErrorCause, SqlPosition, hints, suggestions};
 
 /// Planned functions that are not implemented yet. DataFusion knows none of them.
 const PLANNED_FUNCTIONS: [&str; 7] = [
@@ -93,7 +93,11 @@ impl From<DataFusionError> for Error {
                 };
             }
         }
-        let position = error_position(&e);
+        let sql_error = |message: String| Error::Sql {
+            position: error_position(&e),
+            cause: sql_error_cause(e.find_root(), &message),
+            message,
+        };
         if is_spill_full(&e) {
             return Error::MemoryLimitExceeded {
                 message:
@@ -108,20 +112,15 @@ impl From<DataFusionError> for Error {
                 .lines()
                 .find_map(|line| line.strip_prefix("error: "))
                 .unwrap_or("syntax error");
-            return Error::Sql {
-                message: format!("invalid regular expression: {reason}"),
-                position,
-            };
+            return sql_error(format!("invalid regular expression: {reason}"));
         }
         if ["CompiledTooBig", "Compiled regex exceeds size limit"]
             .iter()
             .any(|pattern| e.to_string().contains(pattern))
         {
-            return Error::Sql {
-                message: "the regular expression is too large: reduce its repetition counts"
-                    .to_owned(),
-                position,
-            };
+            return sql_error(
+                "the regular expression is too large: reduce its repetition counts".to_owned(),
+            );
         }
         match e.find_root() {
             DataFusionError::ResourcesExhausted(message) => Error::MemoryLimitExceeded {
@@ -133,20 +132,14 @@ impl From<DataFusionError> for Error {
             | DataFusionError::Execution(message)
                 if let Some(reworded) = hints::reword(message) =>
             {
-                Error::Sql {
-                    message: first_line(&reworded),
-                    position,
-                }
+                sql_error(first_line(&reworded))
             }
             DataFusionError::Internal(message)
                 if USER_ERROR_MESSAGES
                     .iter()
                     .any(|pattern| message.contains(pattern)) =>
             {
-                Error::Sql {
-                    message: first_line(message),
-                    position,
-                }
+                sql_error(first_line(message))
             }
             DataFusionError::Internal(message) => Error::Internal {
                 message: first_line(message),
@@ -186,38 +179,45 @@ impl From<DataFusionError> for Error {
                 )
             }
             // DataFusion prints the parser's message in `Debug` format, with nested quotes.
-            DataFusionError::SQL(source, _) => Error::Sql {
-                message: first_line(&source.to_string()),
-                position,
-            },
+            DataFusionError::SQL(source, _) => sql_error(first_line(&source.to_string())),
             DataFusionError::SchemaError(source, _)
                 if let Some(reworded) = suggestions::column_error(source) =>
             {
-                Error::Sql {
-                    message: first_line(&reworded),
-                    position,
-                }
+                sql_error(first_line(&reworded))
             }
             DataFusionError::Plan(message)
                 if let Some(reworded) = suggestions::unknown_function(message) =>
             {
-                Error::Sql {
-                    message: first_line(&reworded),
-                    position,
-                }
+                sql_error(first_line(&reworded))
             }
-            DataFusionError::Plan(message) | DataFusionError::Execution(message) => Error::Sql {
-                message: first_line(message),
-                position,
-            },
+            DataFusionError::Plan(message) | DataFusionError::Execution(message) => {
+                sql_error(first_line(message))
+            }
             DataFusionError::ExecutionJoin(source) => Error::Internal {
                 message: source.to_string(),
             },
-            root => Error::Sql {
-                message: first_line(&root.strip_backtrace()),
-                position,
-            },
+            root => sql_error(first_line(&root.strip_backtrace())),
         }
+    }
+}
+
+/// Classifies a mistake in the statement. `message` is the first line of the error `root`.
+///
+/// DataFusion reports a missing table and the end of the input only as text.
+fn sql_error_cause(root: &DataFusionError, message: &str) -> SqlErrorCause {
+    let missing_table = || message.strip_prefix("table '")?.strip_suffix("' not found");
+    match root {
+        DataFusionError::SQL(..) if message.ends_with("found: EOF") => SqlErrorCause::UnexpectedEnd,
+        DataFusionError::SQL(..) => SqlErrorCause::Syntax,
+        DataFusionError::SchemaError(source, _)
+            if let SchemaError::FieldNotFound { field, .. } = source.as_ref() =>
+        {
+            SqlErrorCause::ColumnNotFound(field.flat_name())
+        }
+        DataFusionError::Plan(_) if let Some(name) = missing_table() => {
+            SqlErrorCause::TableNotFound(name.to_owned())
+        }
+        _ => SqlErrorCause::Other,
     }
 }
 
@@ -288,28 +288,30 @@ impl Error {
     // keeps the message and the kind.
     fn duplicate(&self) -> Error {
         match self {
-            Error::Sql { message, position } => Error::Sql {
+            Error::Sql {
+                message,
+                position,
+                cause,
+            } => Error::Sql {
                 message: message.clone(),
                 position: *position,
+                cause: cause.clone(),
             },
             Error::TooLarge {
-                description: what,
+                description,
                 limit,
                 setting,
             } => Error::TooLarge {
-                description: what.clone(),
+                description: description.clone(),
                 limit: *limit,
                 setting,
             },
-            Error::NotAllowed {
-                statement: what,
-                hint: instead,
-            } => Error::NotAllowed {
-                statement: what.clone(),
-                hint: instead.clone(),
+            Error::NotAllowed { statement, hint } => Error::NotAllowed {
+                statement: statement.clone(),
+                hint: hint.clone(),
             },
-            Error::NotImplemented { feature: what } => Error::NotImplemented {
-                feature: what.clone(),
+            Error::NotImplemented { feature } => Error::NotImplemented {
+                feature: feature.clone(),
             },
             Error::DatabaseNotFound { name } => Error::DatabaseNotFound { name: name.clone() },
             Error::TooManyQueries { limit } => Error::TooManyQueries { limit: *limit },
@@ -332,11 +334,11 @@ impl Error {
             Error::Corruption {
                 shard,
                 reason,
-                is_repairing: is_repaired,
+                is_repairing,
             } => Error::Corruption {
                 shard: *shard,
                 reason: reason.clone(),
-                is_repairing: *is_repaired,
+                is_repairing: *is_repairing,
             },
             Error::Cluster(
                 cluster::Error::NotLeader { shard, .. } | cluster::Error::NoLeader { shard },
@@ -360,9 +362,7 @@ impl Error {
             Error::RemoteCancelled { reason } => Error::RemoteCancelled {
                 reason: reason.clone(),
             },
-            Error::DeadlineExceeded { timeout: after } => {
-                Error::DeadlineExceeded { timeout: *after }
-            }
+            Error::DeadlineExceeded { timeout } => Error::DeadlineExceeded { timeout: *timeout },
             Error::Killed { id } => Error::Killed { id: *id },
             other if other.kind() == ErrorKind::Unavailable => Error::Unavailable {
                 reason: other.to_string(),
@@ -445,6 +445,15 @@ mod tests {
             })
         );
         assert_eq!(parse_position("no place here"), None);
+    }
+
+    #[test]
+    fn missing_names_are_recognized_by_their_cause_and_not_their_text() {
+        let message = "table 'alluvium.d.t' not found";
+        assert!(Error::from(DataFusionError::Plan(message.to_owned())).is_not_found());
+        assert!(Error::from(Error::table_not_found("d", "t").into_datafusion()).is_not_found());
+        let cast = ArrowError::CastError(format!("Cannot cast string {message}"));
+        assert!(!Error::from(DataFusionError::from(cast)).is_not_found());
     }
 
     #[test]

@@ -5,6 +5,8 @@
 
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
+use super::SqlErrorCause;
+
 /// InfluxQL duration units and their SQL names.
 const UNITS: [(&str, &str); 6] = [
     ("ms", "millisecond"),
@@ -15,11 +17,11 @@ const UNITS: [(&str, &str); 6] = [
     ("w", "week"),
 ];
 
-/// Returns a hint to append to the error `message` if `tokens` contain InfluxQL or Flux syntax that
-/// explains it.
-pub(super) fn hint(message: &str, tokens: &[TokenWithSpan]) -> Option<String> {
+/// Returns a hint to append to the error message if `tokens` contain InfluxQL or Flux syntax that
+/// explains `cause`.
+pub(super) fn hint(cause: &SqlErrorCause, tokens: &[TokenWithSpan]) -> Option<String> {
     let tokens: Vec<&Token> = tokens.iter().map(|token| &token.token).collect();
-    let is_parse_error = message.starts_with("sql parser error");
+    let is_parse_error = matches!(cause, SqlErrorCause::Syntax | SqlErrorCause::UnexpectedEnd);
     statement_hint(&tokens).map(str::to_owned).or_else(|| {
         (0..tokens.len()).find_map(|index| match tokens[index..] {
             [previous, time, Token::LParen, ..]
@@ -48,7 +50,7 @@ pub(super) fn hint(message: &str, tokens: &[TokenWithSpan]) -> Option<String> {
             }
             [Token::Eq | Token::Neq, Token::Word(word), ..]
                 if word.quote_style == Some('"')
-                    && message.starts_with(&format!("column '{}' not found", word.value)) =>
+                    && *cause == SqlErrorCause::ColumnNotFound(word.value.clone()) =>
             {
                 Some("use single quotes for strings and double quotes for identifiers".to_owned())
             }

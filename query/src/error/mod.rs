@@ -11,6 +11,7 @@ use std::time::Duration;
 use datafusion::common::DataFusionError;
 use datafusion::sql::sqlparser::tokenizer::{Location, TokenWithSpan};
 use model::{Catalog, ErrorKind, NodeId, ShardId};
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// A position in the SQL text. Lines and columns start at 1.
@@ -20,6 +21,22 @@ pub struct SqlPosition {
     pub line: u64,
     /// Column number, in characters.
     pub column: u64,
+}
+
+/// The kind of mistake behind an [`Error::Sql`]. It selects hints and retries.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SqlErrorCause {
+    /// The SQL parser rejected the statement.
+    Syntax,
+    /// The SQL parser reached the end of an incomplete statement.
+    UnexpectedEnd,
+    /// No table has this qualified name.
+    TableNotFound(String),
+    /// No column has this name.
+    ColumnNotFound(String),
+    /// Any other mistake.
+    Other,
 }
 
 /// A query error. [`kind`](Error::kind) classifies it for the caller.
@@ -33,6 +50,8 @@ pub enum Error {
         message: String,
         /// Position in the SQL text, if known.
         position: Option<SqlPosition>,
+        /// The kind of mistake.
+        cause: SqlErrorCause,
     },
     /// The statement exceeds a size or complexity limit.
     #[error("{description}, the limit is {limit}{setting}")]
@@ -273,70 +292,79 @@ impl Error {
 
     /// Returns whether the error is about a missing database, table or column.
     pub(crate) fn is_not_found(&self) -> bool {
-        match self {
-            Error::DatabaseNotFound { .. } => true,
-            Error::Sql { message, .. } => {
-                message.contains("' not found") || message.contains("No field named")
-            }
-            _ => false,
-        }
+        use SqlErrorCause::{ColumnNotFound, TableNotFound};
+        matches!(
+            self,
+            Error::DatabaseNotFound { .. }
+                | Error::Sql {
+                    cause: TableNotFound(_) | ColumnNotFound(_),
+                    ..
+                }
+        )
     }
 
     /// Creates an [`Error::Sql`] without a position.
     pub(crate) fn sql(message: impl Into<String>) -> Error {
-        Error::Sql {
-            message: message.into(),
-            position: None,
-        }
+        Error::sql_with_position(message, None)
     }
 
     /// Creates an [`Error::Sql`] at `location`.
     pub(crate) fn sql_at(message: impl Into<String>, location: Location) -> Error {
+        let Location { line, column } = location;
+        Error::sql_with_position(message, Some(SqlPosition { line, column }))
+    }
+
+    /// Creates an [`Error::Sql`] with an optional position.
+    pub(crate) fn sql_with_position(
+        message: impl Into<String>,
+        position: Option<SqlPosition>,
+    ) -> Error {
         Error::Sql {
             message: message.into(),
-            position: Some(SqlPosition {
-                line: location.line,
-                column: location.column,
-            }),
+            position,
+            cause: SqlErrorCause::Other,
+        }
+    }
+
+    /// Creates the [`Error::Sql`] for a missing table.
+    pub(crate) fn table_not_found(database: &str, table: &str) -> Error {
+        let name = format!("{database}.{table}");
+        Error::Sql {
+            message: format!("table '{name}' not found"),
+            position: None,
+            cause: SqlErrorCause::TableNotFound(name),
         }
     }
 
     /// Adds the position to an unexpected-end-of-input error, for which the parser reports none.
-    pub(crate) fn with_eof_position(self, sql: &str) -> Error {
-        match self {
-            Error::Sql {
-                message,
-                position: None,
-            } if message.ends_with("found: EOF") => {
-                let sql = sql.trim_end();
-                let last_line = sql.rsplit('\n').next().unwrap_or_default();
-                let position = SqlPosition {
-                    line: 1 + sql.matches('\n').count() as u64,
-                    column: 1 + last_line.chars().count() as u64,
-                };
-                Error::Sql {
-                    message,
-                    position: Some(position),
-                }
-            }
-            other => other,
+    pub(crate) fn with_eof_position(mut self, sql: &str) -> Error {
+        if let Error::Sql {
+            position,
+            cause: SqlErrorCause::UnexpectedEnd,
+            ..
+        } = &mut self
+        {
+            let sql = sql.trim_end();
+            let last_line = sql.rsplit('\n').next().unwrap_or_default();
+            position.get_or_insert(SqlPosition {
+                line: 1 + sql.matches('\n').count() as u64,
+                column: 1 + last_line.chars().count() as u64,
+            });
         }
+        self
     }
 
     /// Adds a hint, derived from the statement's `tokens` or from the `catalog` as the client may
     /// see it.
-    pub(crate) fn with_hint(self, tokens: &[TokenWithSpan], catalog: &Catalog) -> Error {
-        let Error::Sql { message, position } = self else {
-            return self;
-        };
-        let append_hint =
-            || influxql_hints::hint(&message, tokens).map(|hint| format!("{message} ({hint})"));
-        Error::Sql {
-            message: suggestions::table_not_found(&message, catalog)
-                .or_else(append_hint)
-                .unwrap_or(message),
-            position,
+    pub(crate) fn with_hint(mut self, tokens: &[TokenWithSpan], catalog: &Catalog) -> Error {
+        if let Error::Sql { message, cause, .. } = &mut self {
+            if let SqlErrorCause::TableNotFound(name) = cause {
+                *message = suggestions::table_not_found(name, catalog);
+            } else if let Some(hint) = influxql_hints::hint(cause, tokens) {
+                *message = format!("{message} ({hint})");
+            }
         }
+        self
     }
 
     /// Wraps the error in a [`DataFusionError`]. The [`From`] conversion unwraps it again.

@@ -12,12 +12,9 @@ const MAX_LISTED: usize = 12;
 /// Maximum edit distance of a suggestion (insertions, deletions, substitutions and transpositions).
 const MAX_EDIT_DISTANCE: usize = 2;
 
-/// Extends a table-not-found `message` with a suggestion. `catalog` must contain only what the
+/// Returns the message for a missing table, with a suggestion. `catalog` must contain only what the
 /// client may see.
-pub(super) fn table_not_found(message: &str, catalog: &Catalog) -> Option<String> {
-    let qualified_name = message
-        .strip_prefix("table '")?
-        .strip_suffix("' not found")?;
+pub(super) fn table_not_found(qualified_name: &str, catalog: &Catalog) -> String {
     let strip_qualifier =
         |database: &str, name| str::strip_prefix(name, database)?.strip_prefix('.');
     // Names may contain dots, and DataFusion prefixes them with the catalog name.
@@ -34,11 +31,12 @@ pub(super) fn table_not_found(message: &str, catalog: &Catalog) -> Option<String
         suggest_other_database(table, catalog)
             .unwrap_or_else(|| suggest_or_list(table, &tables, "tables"))
     } else {
-        suggest_other_database(qualified_name.rsplit('.').next()?, catalog).unwrap_or_else(|| {
+        let table = qualified_name.rsplit('.').next().unwrap_or_default();
+        suggest_other_database(table, catalog).unwrap_or_else(|| {
             "use SHOW DATABASES and SHOW TABLES to list the available names".to_owned()
         })
     };
-    Some(format!("table '{qualified_name}' not found: {hint}"))
+    format!("table '{qualified_name}' not found: {hint}")
 }
 
 fn suggest_other_database(table: &str, catalog: &Catalog) -> Option<String> {

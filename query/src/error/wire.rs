@@ -7,7 +7,7 @@
 use model::{ErrorKind, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 
-use super::Error;
+use super::{Error, SqlErrorCause};
 
 /// Prefix of the encoded JSON.
 const MARKER: &str = "alluvium-told-";
@@ -31,6 +31,7 @@ pub(crate) struct WireError {
     /// Id of a killed query. Older versions treat the error as a generic cancellation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     killed: Option<u64>,
+    cause: Option<SqlErrorCause>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,6 +136,10 @@ impl WireError {
             row_bytes,
             max_queries,
             killed,
+            cause: match e {
+                Error::Sql { cause, .. } => Some(cause.clone()),
+                _ => None,
+            },
         }
     }
 
@@ -142,7 +147,11 @@ impl WireError {
     pub(crate) fn into_error(self) -> Error {
         let message = self.message;
         match self.kind {
-            WireErrorKind::InvalidRequest => Error::sql(message),
+            WireErrorKind::InvalidRequest => Error::Sql {
+                message,
+                position: None,
+                cause: self.cause.unwrap_or(SqlErrorCause::Other),
+            },
             WireErrorKind::DatabaseNotFound => Error::DatabaseNotFound { name: message },
             WireErrorKind::MemoryLimitExceeded => match self.row_bytes {
                 Some(row_bytes) => Error::RowTooWide { row_bytes },

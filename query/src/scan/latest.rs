@@ -39,9 +39,7 @@ impl TableFunctionImpl for LatestFunction {
             .database(database)
             .and_then(|d| Some((d, d.tables.get(&*name.name)?)));
         let Some((database, table)) = lookup else {
-            return Err(
-                Error::sql(format!("table '{database}.{}' not found", name.name)).into_datafusion(),
-            );
+            return Err(Error::table_not_found(database, &name.name).into_datafusion());
         };
         Ok(Arc::new(ShardedTable::new(
             database.clone(),

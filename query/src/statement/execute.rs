@@ -75,7 +75,7 @@ pub(crate) async fn execute_command(
         Command::DropTable { name, if_exists } => {
             let table_database = name.database.as_deref().unwrap_or(database);
             match find_table(cluster, database, &name).await {
-                Err(Error::Sql { .. } | Error::DatabaseNotFound { .. }) if if_exists => {
+                Err(e) if if_exists && e.is_not_found() => {
                     return Ok(format!("table {} does not exist", name.table));
                 }
                 lookup => lookup?,
@@ -154,9 +154,6 @@ async fn find_table(cluster: &Cluster, database: &str, name: &TableName) -> Resu
     }
     match database.tables.get(&*name.table) {
         Some(table) => Ok(table.id),
-        None => Err(Error::sql(format!(
-            "table '{}.{}' not found",
-            database.name, name.table
-        ))),
+        None => Err(Error::table_not_found(&database.name, &name.table)),
     }
 }

@@ -91,7 +91,7 @@ impl ShowTarget {
         if let Some(table) = table
             && !has_table(table)
         {
-            return Err(Error::sql(format!("table '{database}.{table}' not found")));
+            return Err(Error::table_not_found(database, table));
         }
         match is_readable(catalog, database) {
             true => Ok(()),
@@ -532,10 +532,7 @@ impl TokenCursor<'_> {
             line: at.line,
             column: at.column,
         });
-        Error::Sql {
-            message: format!("expected {expected}, found {found}"),
-            position,
-        }
+        Error::sql_with_position(format!("expected {expected}, found {found}"), position)
     }
 }
 

@@ -26,6 +26,27 @@ use crate::system_sources::{NodeRow, SystemSources};
 /// The system tables whose rows are derived from the catalog.
 pub(crate) const CATALOG_TABLES: [&str; 4] = ["databases", "tables", "columns", "devices"];
 
+/// The state of a node as `system.nodes` shows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NodeStatus {
+    Ready,
+    Draining,
+    /// The node is a member, but does not respond.
+    Down,
+    Gone,
+}
+
+impl NodeStatus {
+    fn as_str(self) -> &'static str {
+        match self {
+            NodeStatus::Ready => "ready",
+            NodeStatus::Draining => "draining",
+            NodeStatus::Down => "down",
+            NodeStatus::Gone => "gone",
+        }
+    }
+}
+
 /// Computes the rows of the system tables.
 pub(crate) struct SystemTables {
     pub cluster: Arc<Cluster>,
@@ -44,11 +65,12 @@ impl SystemTables {
             "nodes" => schemas::nodes(&self.node_rows().await),
             "shards" => {
                 let (nodes, (mut shards, _)) =
-                    futures::join!(self.node_rows(), self.cluster.cluster_shard_stats());
+                    futures::join!(self.node_statuses(), self.cluster.cluster_shard_stats());
                 // Followers keep reporting a dead leader until they elect a new one.
                 let is_unreachable = |leader: &String| {
-                    nodes.iter().any(|node| {
-                        node.node_id == *leader && matches!(&*node.state, "down" | "gone")
+                    nodes.iter().any(|(node, status)| {
+                        node.name == *leader
+                            && matches!(status, NodeStatus::Down | NodeStatus::Gone)
                     })
                 };
                 shards.iter_mut().for_each(|shard| {
@@ -93,8 +115,8 @@ impl SystemTables {
                 let mut queries =
                     vec![(self.cluster.this_node().name.clone(), self.registry.list())];
                 queries.extend(client::list_queries(&self.cluster).await);
-                // A restricted token sees only the text of its own queries, because other queries may
-                // name other databases.
+                // A restricted token sees only the text of its own queries, because other queries
+                // may name other databases.
                 let redact = |query: QueryInfo| match query_ctx.only_database.is_none()
                     || query.was_issued_by(&query_ctx.access)
                 {
@@ -143,36 +165,41 @@ impl SystemTables {
         to_mem_table(columns).map(|t| Some(Arc::new(t) as Arc<dyn TableProvider>))
     }
 
-    /// Returns the local node's own description and the cluster's description of the others. All states
-    /// come from the cluster; `down` means that the node does not respond.
+    /// Returns the nodes of the cluster, each with its status.
+    async fn node_statuses(&self) -> Vec<(NodeInfo, NodeStatus)> {
+        let nodes = without_replaced_nodes(self.cluster.nodes());
+        join_all(nodes.into_iter().map(|node| async move {
+            let status = match node.state {
+                NodeState::Gone => NodeStatus::Gone,
+                _ if !self.cluster.is_alive(node.id).await => NodeStatus::Down,
+                NodeState::Draining => NodeStatus::Draining,
+                NodeState::Active => NodeStatus::Ready,
+            };
+            (node, status)
+        }))
+        .await
+    }
+
+    /// Returns the local node's own description and the cluster's description of the others. All
+    /// states come from the cluster.
     async fn node_rows(&self) -> Vec<NodeRow> {
         let me = self.cluster.node_id();
-        let with_states = without_replaced_nodes(self.cluster.nodes())
-            .into_iter()
-            .map(|node| async move {
-                let state = match node.state {
-                    NodeState::Gone => "gone",
-                    _ if !self.cluster.is_alive(node.id).await => "down",
-                    NodeState::Draining => "draining",
-                    NodeState::Active => "ready",
-                };
-                (node, state.to_owned())
-            });
-        let (own, others): (Vec<_>, Vec<_>) = join_all(with_states)
+        let (own, others): (Vec<_>, Vec<_>) = self
+            .node_statuses()
             .await
             .into_iter()
             .partition(|(node, _)| node.id == me);
         let mut nodes = (self.sources.nodes)();
-        for (this, (_, state)) in nodes.iter_mut().zip(own) {
-            this.state = state;
+        for (this, (_, status)) in nodes.iter_mut().zip(own) {
+            this.state = status.as_str().to_owned();
         }
-        nodes.extend(others.into_iter().map(|(node, state)| NodeRow {
+        nodes.extend(others.into_iter().map(|(node, status)| NodeRow {
             node_id: node.name,
             roles: node.roles.to_string(),
             http: node.http,
             rpc: Some(node.rpc).filter(|rpc| !rpc.is_empty()),
             version: node.version,
-            state,
+            state: status.as_str().to_owned(),
             started: node.started,
         }));
         nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
