@@ -993,7 +993,7 @@ fn peer_routes_are_not_served_on_the_client_port() {
         "/peer/v1/status",
         "/query/v1/run",
         "/query/v1/task",
-        "/query/v1/runs-tasks",
+        "/query/v1/pin",
         "/query/v1/scan",
         "/query/v1/kill",
         "/worker.WorkerService/CoordinatorChannel",

@@ -9,7 +9,6 @@
 //! A node releases its read views when its response ends. Therefore no other part of the plan may
 //! read a shard, and no part may run twice (docs/rules.md#9).
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -31,10 +30,8 @@ use datafusion_distributed::{
     DistributedExec, DistributedLeafExec, NetworkBoundary, NetworkBoundaryExt, NetworkCoalesceExec,
     NetworkShuffleExec, Stage,
 };
-use futures::future::join_all;
 use futures::{TryStreamExt, stream};
 use model::NodeId;
-use parking_lot::Mutex;
 
 use crate::context::QueryContext;
 use crate::distributed::stage;
@@ -45,46 +42,6 @@ use crate::scan::codec::PlanCodec;
 use crate::scan::exec::ShardScanExec;
 
 type Plan = Arc<dyn ExecutionPlan>;
-
-/// Caches whether each peer supports single-request tasks, per incarnation. Older versions do not,
-/// which matters during a rolling upgrade.
-#[derive(Debug, Default)]
-pub(crate) struct PeerCapabilities(Mutex<HashMap<NodeId, (u64, bool)>>);
-
-impl PeerCapabilities {
-    /// Returns whether all `nodes` support single-request tasks. A node is probed once per
-    /// incarnation; one that does not respond counts as unsupported.
-    pub(crate) async fn all_support_tasks(
-        &self,
-        query_ctx: &QueryContext,
-        nodes: &[NodeId],
-    ) -> bool {
-        let others = nodes
-            .iter()
-            .filter(|node| **node != query_ctx.placement().local_node());
-        join_all(others.map(|node| self.supports_tasks(query_ctx, *node)))
-            .await
-            .into_iter()
-            .all(|supported| supported == Some(true))
-    }
-
-    async fn supports_tasks(&self, query_ctx: &QueryContext, node: NodeId) -> Option<bool> {
-        let incarnation = query_ctx.cluster.node(node)?.incarnation;
-        if let Some((_, supported)) = self
-            .0
-            .lock()
-            .get(&node)
-            .filter(|(probed_incarnation, _)| *probed_incarnation == incarnation)
-        {
-            return Some(*supported);
-        }
-        let supported = client::supports_tasks(query_ctx, node).await?;
-        let mut cache = self.0.lock();
-        cache.retain(|node, _| query_ctx.cluster.node(*node).is_some());
-        cache.insert(node, (incarnation, supported));
-        Some(supported)
-    }
-}
 
 /// Rewrites a staged plan so that each node sends exactly one partition. Shuffles are replaced by a
 /// repartition on the coordinator.
@@ -279,7 +236,8 @@ impl ExecutionPlan for GatherExec {
                 stage::prepare(task.clone(), &query_ctx, context.memory_pool())?.execute(0, context)
             }
             GatherTask::Remote(node, task) => {
-                let rows = stream::once(client::task(query_ctx, *node, task.clone())).try_flatten();
+                let rows =
+                    stream::once(client::run_task(query_ctx, *node, task.clone())).try_flatten();
                 Ok(Box::pin(RecordBatchStreamAdapter::new(
                     self.schema(),
                     rows.map_err(Error::into_datafusion),

@@ -36,7 +36,6 @@ use cluster::Cluster;
 use datafusion::execution::runtime_env::RuntimeEnv;
 use datafusion_distributed::Worker;
 
-use self::gather_exec::PeerCapabilities;
 use self::remote_contexts::RemoteContexts;
 use crate::session::SessionCache;
 
@@ -51,7 +50,6 @@ pub(crate) struct DistributedRuntime {
     sessions: Arc<SessionCache>,
     /// Contexts of the query attempts that have tasks on this node.
     remote_contexts: Arc<RemoteContexts>,
-    peer_capabilities: PeerCapabilities,
     /// Runs the stages of multi-stage plans.
     worker: Worker,
 }
@@ -66,7 +64,6 @@ impl DistributedRuntime {
         let remote_contexts = Arc::new(RemoteContexts::new(cluster.clone()));
         DistributedRuntime {
             worker: planner::new_worker(remote_contexts.clone(), sessions.clone(), env),
-            peer_capabilities: PeerCapabilities::default(),
             cluster,
             sessions,
             remote_contexts,

@@ -97,10 +97,7 @@ pub(crate) async fn distribute_plan(
     if validation.is_ok() {
         match (ensure_no_ordered_shuffle(&staged), logical) {
             (Ok(()), _) => {
-                return Ok((
-                    choose_transport(runtime, query_ctx, staged, &plan, purpose).await?,
-                    state,
-                ));
+                return Ok((choose_transport(query_ctx, staged, &plan, purpose)?, state));
             }
             (Err(e), None) => validation = Err(e),
             (Err(_), Some(logical)) => {
@@ -116,10 +113,7 @@ pub(crate) async fn distribute_plan(
                     .and_then(|()| ensure_no_remote_windows(&staged))
                     .and_then(|()| ensure_no_ordered_shuffle(&staged));
                 if validation.is_ok() {
-                    return Ok((
-                        choose_transport(runtime, query_ctx, staged, &plan, purpose).await?,
-                        state,
-                    ));
+                    return Ok((choose_transport(query_ctx, staged, &plan, purpose)?, state));
                 }
             }
         }
@@ -130,10 +124,9 @@ pub(crate) async fn distribute_plan(
     Ok((plan, session))
 }
 
-/// Uses the single-request fast path for `staged`, the staged form of `original`, if the plan and
-/// the peers allow it.
-async fn choose_transport(
-    runtime: &DistributedRuntime,
+/// Uses the single-request fast path for `staged`, the staged form of `original`, if it has the
+/// right shape.
+fn choose_transport(
     query_ctx: &Arc<QueryContext>,
     staged: Arc<dyn ExecutionPlan>,
     original: &Arc<dyn ExecutionPlan>,
@@ -144,13 +137,7 @@ async fn choose_transport(
     }
     let nodes = query_ctx.placement().nodes_of(&scanned_shards(original));
     match gather_exec::with_one_partition_per_node(&staged, nodes.len())? {
-        Some(gathering)
-            if purpose == PlanPurpose::Execute
-                && runtime
-                    .peer_capabilities
-                    .all_support_tasks(query_ctx, &nodes)
-                    .await =>
-        {
+        Some(gathering) if purpose == PlanPurpose::Execute => {
             gather_exec::with_gather_exec(gathering, &nodes, query_ctx)
         }
         gathering => Ok(gathering.unwrap_or(staged)),

@@ -2,15 +2,14 @@
 //! caller.
 //!
 //! ```text
-//! POST /query/v1/run         a statement          -> its rows
-//! POST /query/v1/task        a task of a stage    -> its rows
-//! POST /query/v1/runs-tasks                       -> empty; unknown to older versions
-//! POST /query/v1/scan        a scan of one shard  -> its rows
-//! POST /query/v1/visit                            -> empty; open until the query ends
-//! POST /query/v1/queries                          -> running and recent queries
-//! POST /query/v1/kill        a query id           -> `killed`, or empty
-//! POST /query/v1/refused     a maximum count      -> most recently rejected lines
-//! POST /worker.WorkerService/…                       plan stages (gRPC)
+//! POST /query/v1/run             a statement          -> its rows
+//! POST /query/v1/task            a task of a stage    -> its rows
+//! POST /query/v1/scan            a scan of one shard  -> its rows
+//! POST /query/v1/pin                                  -> empty; open until the query ends
+//! POST /query/v1/queries                              -> running and recent queries
+//! POST /query/v1/kill            a query id           -> whether it was running
+//! POST /query/v1/rejected-lines  a maximum count      -> most recently rejected lines
+//! POST /worker.WorkerService/…                           plan stages (gRPC)
 //! ```
 //!
 //! Query execution runs on the query runtime, so it never delays the heartbeats that share this
@@ -33,6 +32,7 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::body::{Frame, Incoming};
 use model::Timestamp;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tower::ServiceExt;
@@ -51,8 +51,7 @@ use crate::result_stream::ResultStream;
 use crate::rpc::batch_stream::{self, StreamStats};
 use crate::rpc::client::{
     KILL_PATH, LAG_HEADER, PIN_CONTEXT_PATH, QUERIES_PATH, REJECTED_LINES_PATH,
-    ROWS_SCANNED_HEADER, RUN_PATH, RunRequest, SCAN_PATH, SUPPORTS_TASKS_PATH, TASK_PATH,
-    UNKNOWN_PATH_BODY,
+    ROWS_SCANNED_HEADER, RUN_PATH, RunRequest, SCAN_PATH, TASK_PATH,
 };
 use crate::rpc::headers::QueryHeaders;
 use crate::runtime::cancel::AbortOnDrop;
@@ -135,12 +134,7 @@ impl PeerService {
 
     async fn route(&self, request: Request<Incoming>) -> Response<PeerBody> {
         match request.uri().path() {
-            QUERIES_PATH => {
-                return Response::new(full_body(
-                    serde_json::to_vec(&self.registry.list()).expect("writing to memory"),
-                ));
-            }
-            SUPPORTS_TASKS_PATH => return Response::new(full_body("")),
+            QUERIES_PATH => return json_response(&self.registry.list()),
             KILL_PATH => {
                 return self
                     .handle_kill(request.into_body())
@@ -248,29 +242,20 @@ impl PeerService {
             }
             _ => Ok(Response::builder()
                 .status(StatusCode::NOT_FOUND)
-                .body(full_body(UNKNOWN_PATH_BODY))
+                .body(full_body("unknown query RPC"))
                 .expect("status and body are valid")),
         }
     }
 
     async fn handle_kill(&self, id: Incoming) -> Result<Response<PeerBody>> {
         let id: u64 = read_json(id).await?;
-        Ok(Response::new(full_body(
-            if self.registry.kill(id).is_ok() {
-                "killed"
-            } else {
-                ""
-            },
-        )))
+        Ok(json_response(&self.registry.kill(id).is_ok()))
     }
 
     async fn handle_rejected_lines(&self, limit: Incoming) -> Result<Response<PeerBody>> {
         let limit: usize = read_json(limit).await?;
         let lines = (self.sources.rejected_lines)();
-        Ok(Response::new(full_body(
-            serde_json::to_vec(&lines[lines.len().saturating_sub(limit)..])
-                .expect("writing to memory"),
-        )))
+        Ok(json_response(&lines[lines.len().saturating_sub(limit)..]))
     }
 
     async fn handle_run(
@@ -477,10 +462,14 @@ fn invalid_request(reason: &dyn fmt::Display) -> Error {
     }
 }
 
+fn json_response(value: &(impl Serialize + ?Sized)) -> Response<PeerBody> {
+    Response::new(full_body(
+        serde_json::to_vec(value).expect("writing to memory"),
+    ))
+}
+
 fn error_response(e: &Error) -> Response<PeerBody> {
-    let body = serde_json::to_vec(&WireError::from_error(e)).expect("writing to memory");
-    Response::builder()
-        .status(StatusCode::SERVICE_UNAVAILABLE)
-        .body(full_body(body))
-        .expect("status and body are valid")
+    let mut response = json_response(&WireError::from_error(e));
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response
 }

@@ -10,191 +10,106 @@ use serde::{Deserialize, Serialize};
 use super::{Error, SqlErrorCause};
 
 /// Prefix of the encoded JSON.
-const MARKER: &str = "alluvium-told-";
+const MARKER: &str = "alluvium-error-";
 
-/// The serializable form of an [`Error`].
+/// The serializable form of an [`Error`]. Errors that the coordinator treats alike share a variant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WireError {
-    kind: WireErrorKind,
-    message: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    shard: Option<ShardId>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    node: Option<NodeId>,
-    /// Row size, for a memory error that smaller batches may resolve.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    row_bytes: Option<u64>,
-    /// The concurrency limit that was reached. Older versions treat the error as a generic
-    /// retryable one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    max_queries: Option<usize>,
-    /// Id of a killed query. Older versions treat the error as a generic cancellation.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    killed: Option<u64>,
-    cause: Option<SqlErrorCause>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum WireErrorKind {
-    InvalidRequest,
-    DatabaseNotFound,
-    MemoryLimitExceeded,
-    Unavailable,
-    Internal,
-    /// The shard is not served by the expected node.
-    ShardMoved,
-    /// The shard's range differs from the one that the query was planned with.
-    RangeChanged,
-    /// The query was planned with an older schema than the data has.
-    StaleSchema,
-    /// The replica is staler than the query allows.
-    ReplicaTooStale,
-    /// A node became unreachable.
-    NodeLost,
-    Cancelled,
+pub(crate) enum WireError {
+    InvalidRequest(String, SqlErrorCause),
+    DatabaseNotFound(String),
+    MemoryLimitExceeded(String),
+    RowTooWide(u64),
+    TooManyQueries(usize),
+    Killed(u64),
+    Cancelled(String),
+    ShardMoved(ShardId, String),
+    RangeChanged(ShardId),
+    ReplicaTooStale(ShardId, String),
+    StaleSchema(String),
+    NodeLost(Option<NodeId>, String),
+    Corruption {
+        shard: ShardId,
+        reason: String,
+        is_repairing: bool,
+    },
+    Unavailable(String),
+    Internal(String),
 }
 
 impl WireError {
     /// Converts an error to its wire form.
     pub(crate) fn from_error(e: &Error) -> WireError {
-        let (kind, shard) = match e {
-            Error::DatabaseNotFound { .. } => (WireErrorKind::DatabaseNotFound, None),
-            Error::MemoryLimitExceeded { .. } | Error::RowTooWide { .. } => {
-                (WireErrorKind::MemoryLimitExceeded, None)
-            }
-            Error::DeadlineExceeded { .. } | Error::Killed { .. } => {
-                (WireErrorKind::Cancelled, None)
-            }
-            Error::ShardMoved { shard, .. } => (WireErrorKind::ShardMoved, Some(*shard)),
-            Error::Cluster(
+        let message = e.to_string();
+        match e {
+            Error::Sql { cause, .. } => Self::InvalidRequest(message, cause.clone()),
+            Error::DatabaseNotFound { name } => Self::DatabaseNotFound(name.clone()),
+            Error::MemoryLimitExceeded { message } => Self::MemoryLimitExceeded(message.clone()),
+            Error::RowTooWide { row_bytes } => Self::RowTooWide(*row_bytes),
+            Error::TooManyQueries { limit } => Self::TooManyQueries(*limit),
+            Error::Killed { id } => Self::Killed(*id),
+            Error::DeadlineExceeded { .. } => Self::Cancelled(message),
+            Error::ShardMoved { shard, .. }
+            | Error::Cluster(
                 cluster::Error::NotLeader { shard, .. } | cluster::Error::NoLeader { shard },
-            ) => (WireErrorKind::ShardMoved, Some(*shard)),
-            Error::Cluster(cluster::Error::RangeChanged { shard }) => {
-                (WireErrorKind::RangeChanged, Some(*shard))
-            }
-            Error::ReplicaTooStale { shard, .. } => (WireErrorKind::ReplicaTooStale, Some(*shard)),
-            // Older versions treat these as generic errors of the same kind.
-            Error::Corruption {
-                shard,
-                is_repairing: true,
-                ..
-            } => (WireErrorKind::Unavailable, Some(*shard)),
-            Error::Corruption {
-                shard,
-                is_repairing: false,
-                ..
-            } => (WireErrorKind::Internal, Some(*shard)),
+            ) => Self::ShardMoved(*shard, message),
+            Error::Cluster(cluster::Error::RangeChanged { shard }) => Self::RangeChanged(*shard),
+            Error::ReplicaTooStale { shard, .. } => Self::ReplicaTooStale(*shard, message),
             Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => {
-                (WireErrorKind::StaleSchema, None)
+                Self::StaleSchema(message)
             }
+            Error::NodeLost { node, .. } => Self::NodeLost(*node, message),
             // To the coordinator, a node that shuts down is a lost node. So is one that considers
             // the coordinator disconnected.
-            Error::NodeLost { .. } | Error::Abandoned | Error::ShuttingDown => {
-                (WireErrorKind::NodeLost, None)
-            }
-            other => match other.kind() {
-                ErrorKind::InvalidRequest => (WireErrorKind::InvalidRequest, None),
-                ErrorKind::Unavailable => (WireErrorKind::Unavailable, None),
-                ErrorKind::Internal => (WireErrorKind::Internal, None),
+            Error::Abandoned | Error::ShuttingDown => Self::NodeLost(None, message),
+            Error::Corruption {
+                shard,
+                reason,
+                is_repairing,
+            } => Self::Corruption {
+                shard: *shard,
+                reason: reason.clone(),
+                is_repairing: *is_repairing,
             },
-        };
-        let message = match e {
-            Error::DatabaseNotFound { name } => name.clone(),
-            Error::MemoryLimitExceeded { message }
-            | Error::Internal { message }
-            | Error::Corruption {
-                reason: message, ..
-            } => message.clone(),
-            other => other.to_string(),
-        };
-        let node = if let Error::NodeLost { node, .. } = e {
-            *node
-        } else {
-            None
-        };
-        let row_bytes = if let Error::RowTooWide { row_bytes } = e {
-            Some(*row_bytes)
-        } else {
-            None
-        };
-        let max_queries = if let Error::TooManyQueries { limit } = e {
-            Some(*limit)
-        } else {
-            None
-        };
-        let killed = if let Error::Killed { id } = e {
-            Some(*id)
-        } else {
-            None
-        };
-        WireError {
-            kind,
-            message,
-            shard,
-            node,
-            row_bytes,
-            max_queries,
-            killed,
-            cause: match e {
-                Error::Sql { cause, .. } => Some(cause.clone()),
-                _ => None,
+            Error::Internal { message } => Self::Internal(message.clone()),
+            _ => match e.kind() {
+                ErrorKind::InvalidRequest => Self::InvalidRequest(message, SqlErrorCause::Other),
+                ErrorKind::Unavailable => Self::Unavailable(message),
+                ErrorKind::Internal => Self::Internal(message),
             },
         }
     }
 
     /// Converts back to an [`Error`] on the receiving node.
     pub(crate) fn into_error(self) -> Error {
-        let message = self.message;
-        match self.kind {
-            WireErrorKind::InvalidRequest => Error::Sql {
+        match self {
+            Self::InvalidRequest(message, cause) => Error::Sql {
                 message,
                 position: None,
-                cause: self.cause.unwrap_or(SqlErrorCause::Other),
+                cause,
             },
-            WireErrorKind::DatabaseNotFound => Error::DatabaseNotFound { name: message },
-            WireErrorKind::MemoryLimitExceeded => match self.row_bytes {
-                Some(row_bytes) => Error::RowTooWide { row_bytes },
-                None => Error::MemoryLimitExceeded { message },
+            Self::DatabaseNotFound(name) => Error::DatabaseNotFound { name },
+            Self::MemoryLimitExceeded(message) => Error::MemoryLimitExceeded { message },
+            Self::RowTooWide(row_bytes) => Error::RowTooWide { row_bytes },
+            Self::TooManyQueries(limit) => Error::TooManyQueries { limit },
+            Self::Killed(id) => Error::Killed { id },
+            Self::Cancelled(reason) => Error::RemoteCancelled { reason },
+            Self::ShardMoved(shard, reason) => Error::ShardMoved { shard, reason },
+            Self::RangeChanged(shard) => cluster::Error::RangeChanged { shard }.into(),
+            Self::ReplicaTooStale(shard, reason) => Error::ReplicaTooStale { shard, reason },
+            Self::StaleSchema(message) => Error::StaleSchema { message },
+            Self::NodeLost(node, reason) => Error::NodeLost { node, reason },
+            Self::Corruption {
+                shard,
+                reason,
+                is_repairing,
+            } => Error::Corruption {
+                shard,
+                reason,
+                is_repairing,
             },
-            WireErrorKind::Unavailable => match (self.shard, self.max_queries) {
-                (Some(shard), _) => Error::Corruption {
-                    shard,
-                    reason: message,
-                    is_repairing: true,
-                },
-                (None, Some(limit)) => Error::TooManyQueries { limit },
-                (None, None) => Error::Unavailable { reason: message },
-            },
-            WireErrorKind::Internal => match self.shard {
-                Some(shard) => Error::Corruption {
-                    shard,
-                    reason: message,
-                    is_repairing: false,
-                },
-                None => Error::Internal { message },
-            },
-            WireErrorKind::ShardMoved => Error::ShardMoved {
-                shard: self.shard.unwrap_or(ShardId(0)),
-                reason: message,
-            },
-            WireErrorKind::ReplicaTooStale => Error::ReplicaTooStale {
-                shard: self.shard.unwrap_or(ShardId(0)),
-                reason: message,
-            },
-            WireErrorKind::RangeChanged => cluster::Error::RangeChanged {
-                shard: self.shard.unwrap_or(ShardId(0)),
-            }
-            .into(),
-            WireErrorKind::StaleSchema => Error::StaleSchema { message },
-            WireErrorKind::NodeLost => Error::NodeLost {
-                node: self.node,
-                reason: message,
-            },
-            WireErrorKind::Cancelled => match self.killed {
-                Some(id) => Error::Killed { id },
-                None => Error::RemoteCancelled { reason: message },
-            },
+            Self::Unavailable(reason) => Error::Unavailable { reason },
+            Self::Internal(message) => Error::Internal { message },
         }
     }
 
@@ -246,6 +161,7 @@ mod tests {
                 reason: "node s1 was lost".to_owned(),
             },
             Error::sql("no such column"),
+            Error::table_not_found("d", "t"),
             Error::RowTooWide { row_bytes: 160_000 },
             Error::Unavailable {
                 reason: "full".to_owned(),

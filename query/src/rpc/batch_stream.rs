@@ -37,8 +37,8 @@ const FRAME_CHANNEL_CAPACITY: usize = 3;
 /// Smaller responses are sent uncompressed, because compression would cost more than it saves.
 const COMPRESSION_THRESHOLD_BYTES: usize = 64 << 10;
 
-const STATS_TRAILER: HeaderName = HeaderName::from_static("alluvium-end");
-const ERROR_TRAILER: HeaderName = HeaderName::from_static("alluvium-told");
+const STATS_TRAILER: HeaderName = HeaderName::from_static("alluvium-stats");
+const ERROR_TRAILER: HeaderName = HeaderName::from_static("alluvium-error");
 
 /// Statistics sent in the trailers of a successful response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -31,8 +31,6 @@ use crate::system_sources::RejectedLineRow;
 pub(crate) const RUN_PATH: &str = "/query/v1/run";
 /// Runs one task of a stage and returns its rows.
 pub(crate) const TASK_PATH: &str = "/query/v1/task";
-/// Capability probe. Returns an empty 200 response if the node supports [`TASK_PATH`].
-pub(crate) const SUPPORTS_TASKS_PATH: &str = "/query/v1/runs-tasks";
 /// Scans one shard and returns its rows.
 pub(crate) const SCAN_PATH: &str = "/query/v1/scan";
 /// Response header of a scan or task: staleness of the rows in milliseconds. It is a header because
@@ -41,24 +39,18 @@ pub(crate) const LAG_HEADER: HeaderName = HeaderName::from_static("alluvium-lag-
 /// Response header of a task: the number of rows scanned before the headers were sent.
 pub(crate) const ROWS_SCANNED_HEADER: HeaderName = HeaderName::from_static("alluvium-rows-scanned");
 /// Pins a query's read views for as long as the empty response body stays open.
-pub(crate) const PIN_CONTEXT_PATH: &str = "/query/v1/visit";
+pub(crate) const PIN_CONTEXT_PATH: &str = "/query/v1/pin";
 /// Lists the queries of a node.
 pub(crate) const QUERIES_PATH: &str = "/query/v1/queries";
-/// Kills a query.
+/// Kills a query, and returns whether it was running.
 pub(crate) const KILL_PATH: &str = "/query/v1/kill";
 /// Returns the lines that a node rejected most recently, up to a requested count.
-pub(crate) const REJECTED_LINES_PATH: &str = "/query/v1/refused";
-
-/// Response body for an unknown path. It is part of the protocol: [`supports_tasks`] compares it.
-pub(crate) const UNKNOWN_PATH_BODY: &str = "queries are not asked that";
+pub(crate) const REJECTED_LINES_PATH: &str = "/query/v1/rejected-lines";
 
 /// Maximum number of rejected lines requested from all other nodes together.
 const MAX_REJECTED_LINES: usize = 10_000;
 /// Timeout for listing the queries or rejected lines of a node.
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout of the capability probe. If it expires, the query uses datafusion-distributed's
-/// channels, which detect a failed node.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of a response body that does not carry rows.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
@@ -88,7 +80,8 @@ pub(crate) fn node_lost_error(
     }
 }
 
-async fn send(
+/// Sends a request on behalf of a query, and converts an error response into an [`Error`].
+async fn post(
     query_ctx: &QueryContext,
     node: NodeId,
     class: ConnectionClass,
@@ -103,21 +96,10 @@ async fn send(
         .body(full_body(body))
         .expect("RPC paths are valid URIs");
     *request.headers_mut() = QueryHeaders::from_context(query_ctx).to_headers();
-    peers
+    let response = peers
         .send(node, class, request)
         .await
-        .map_err(|e| node_lost_error(&query_ctx.cluster, node, &e))
-}
-
-/// Like [`send`], but converts an error response into an [`Error`].
-async fn post(
-    query_ctx: &QueryContext,
-    node: NodeId,
-    class: ConnectionClass,
-    path: &str,
-    body: Bytes,
-) -> Result<Response<Incoming>> {
-    let response = send(query_ctx, node, class, path, body).await?;
+        .map_err(|e| node_lost_error(&query_ctx.cluster, node, &e))?;
     if response.status() == StatusCode::OK {
         return Ok(response);
     }
@@ -167,55 +149,17 @@ pub(crate) async fn scan_shard(
 ) -> Result<BatchStream> {
     pin_context(&query_ctx, node).await?;
     let response = post(&query_ctx, node, ConnectionClass::Plans, SCAN_PATH, spec).await?;
-    let lag_ms = numeric_header(&response, &LAG_HEADER);
+    query_ctx.record_lag(numeric_header(&response, &LAG_HEADER));
     let decoder = BatchDecoder::new(
         node,
         node_label(&query_ctx.cluster, node),
         response.into_body(),
     );
-    match lag_ms {
-        Some(_) => query_ctx.record_lag(lag_ms),
-        // Older versions report staleness only in the trailers.
-        None => query_ctx.expect_remote_lag(),
-    }
-    let on_end = move |on_end: &batch_stream::StreamStats| {
-        if lag_ms.is_none() {
-            query_ctx.record_remote_lag(on_end.lag_ms);
-        }
-    };
-    Ok(batch_stream::into_stream(decoder, Arc::new(on_end)))
-}
-
-/// Returns whether `node` supports [`TASK_PATH`], or `None` if the probe is inconclusive or times
-/// out.
-pub(crate) async fn supports_tasks(query_ctx: &QueryContext, node: NodeId) -> Option<bool> {
-    let probe = async {
-        let response = send(
-            query_ctx,
-            node,
-            ConnectionClass::Plans,
-            SUPPORTS_TASKS_PATH,
-            Bytes::new(),
-        )
-        .await
-        .ok()?;
-        if response.status() == StatusCode::OK {
-            return Some(true);
-        }
-        // A node that is starting up does not serve this path either, but responds with a different
-        // body.
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
-            .collect()
-            .await
-            .ok()?
-            .to_bytes();
-        (body == UNKNOWN_PATH_BODY).then_some(false)
-    };
-    tokio::time::timeout(PROBE_TIMEOUT, probe).await.ok()?
+    Ok(batch_stream::into_stream(decoder, Arc::new(|_| {})))
 }
 
 /// Runs a serialized task on `node`.
-pub(crate) async fn task(
+pub(crate) async fn run_task(
     query_ctx: Arc<QueryContext>,
     node: NodeId,
     task: Bytes,
@@ -355,7 +299,9 @@ pub(crate) async fn kill_query(cluster: &Cluster, id: u64) -> Result<()> {
     .await
     {
         match response {
-            Some(response) if response == "killed" => return Ok(()),
+            Some(response) if matches!(serde_json::from_slice(&response), Ok(true)) => {
+                return Ok(());
+            }
             Some(_) => {}
             None => unresponsive_node = Some(node),
         }

@@ -12,19 +12,19 @@ use crate::Result;
 use crate::context::placement::Placement;
 use crate::context::{ContextParams, QueryContext};
 use crate::error::Error;
-use crate::options::{self, AccessMode, Consistency, DEFAULT_MAX_LAG, Optimizations, RunOptions};
+use crate::options::{AccessMode, Consistency, Optimizations, RunOptions};
 use crate::runtime::cancel::QueryCancellation;
 
 const QUERY: HeaderName = HeaderName::from_static("alluvium-query");
 const DATABASE: HeaderName = HeaderName::from_static("alluvium-query-database");
-const OPTIMIZATIONS: HeaderName = HeaderName::from_static("alluvium-query-shortcuts");
+const OPTIMIZATIONS: HeaderName = HeaderName::from_static("alluvium-query-optimizations");
 const CONSISTENCY: HeaderName = HeaderName::from_static("alluvium-query-consistency");
 const MAX_LAG: HeaderName = HeaderName::from_static("alluvium-query-max-lag-ms");
-const TIME_REMAINING: HeaderName = HeaderName::from_static("alluvium-query-left-ms");
+const TIME_REMAINING: HeaderName = HeaderName::from_static("alluvium-query-timeout-ms");
 const CATALOG: HeaderName = HeaderName::from_static("alluvium-query-catalog");
 const NOW: HeaderName = HeaderName::from_static("alluvium-query-now");
 const BATCH_ROWS: HeaderName = HeaderName::from_static("alluvium-query-batch-rows");
-const PINNED_NODES: HeaderName = HeaderName::from_static("alluvium-query-visited");
+const PINNED_NODES: HeaderName = HeaderName::from_static("alluvium-query-pinned-nodes");
 
 /// Extra time added to the deadline on nodes other than the coordinator.
 const DEADLINE_GRACE: Duration = Duration::from_millis(500);
@@ -148,18 +148,11 @@ impl QueryHeaders {
             } else {
                 Consistency::Linearizable
             },
-            // Older versions do not send this header.
-            max_lag: match headers.contains_key(&MAX_LAG) {
-                true => Duration::from_millis(number(&MAX_LAG)?.unsigned_abs()),
-                false => DEFAULT_MAX_LAG,
-            },
+            max_lag: Duration::from_millis(number(&MAX_LAG)?.unsigned_abs()),
             time_remaining: Duration::from_millis(number(&TIME_REMAINING)?.unsigned_abs()),
             catalog_version: number(&CATALOG)?.unsigned_abs(),
             now: Timestamp(number(&NOW)?),
-            batch_rows: match headers.contains_key(&BATCH_ROWS) {
-                true => number(&BATCH_ROWS)?.max(1) as usize,
-                false => options::BATCH_ROWS,
-            },
+            batch_rows: number(&BATCH_ROWS)?.max(1) as usize,
             pinned_nodes: match headers.contains_key(&PINNED_NODES) {
                 true => text(&PINNED_NODES)?
                     .split('.')

@@ -101,11 +101,9 @@ pub(crate) struct QueryInfo {
     pub rows_scanned: u64,
     pub shards: u64,
     pub error: Option<String>,
-    /// Name of the client's token. Not sent by older versions.
-    #[serde(default)]
+    /// Name of the client's token.
     pub token: Option<String>,
-    /// Creation time of that token. Not sent by older versions.
-    #[serde(default)]
+    /// Creation time of that token.
     pub token_created: Option<Timestamp>,
 }
 

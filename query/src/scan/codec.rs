@@ -45,8 +45,6 @@ pub(crate) struct ScanSpec {
     /// Number of tags in the planner's schema. The tags determine the row order.
     tag_columns: usize,
     latest: bool,
-    /// Not sent by older versions. A node that ignores it returns all rows, which is also correct.
-    #[serde(default)]
     at_least_latest: bool,
     /// Projected columns; `None` is the time column.
     columns: Vec<Option<ColumnId>>,
@@ -54,8 +52,7 @@ pub(crate) struct ScanSpec {
     tags: Vec<(ColumnId, Vec<Option<String>>)>,
     batch_rows: usize,
     shards: Vec<ShardId>,
-    /// Range version of each shard at planning time. Not sent by older versions.
-    #[serde(default)]
+    /// Range version of each shard at planning time.
     versions: BTreeMap<ShardId, Epoch>,
     partitions: usize,
     nodes: BTreeMap<ShardId, NodeId>,

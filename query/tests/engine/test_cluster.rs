@@ -192,7 +192,7 @@ impl TestCluster {
         std::mem::take(&mut self.interceptor.paths.lock())
     }
 
-    /// Makes all nodes treat `path` as unknown, as an older version would.
+    /// Makes all nodes treat `path` as unknown.
     pub(crate) fn disable_path(&self, path: &'static str) {
         self.interceptor
             .disabled_path

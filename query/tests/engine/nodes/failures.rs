@@ -958,18 +958,20 @@ async fn lost_remote_context_is_not_recreated() {
     let test_cluster = TestCluster::start(&["storage", "query"], 1, 1).await;
     let storage = test_cluster.node(0).cluster.node_id();
     let open_context = async |is_reopen: bool| {
-        let mut request = http::Request::post("/query/v1/visit").header("alluvium-query", "run-1");
+        let mut request = http::Request::post("/query/v1/pin").header("alluvium-query", "run-1");
         let headers = [
             ("database", "default"),
-            ("shortcuts", "on"),
+            ("optimizations", "on"),
             ("consistency", "linearizable"),
-            ("left-ms", "60000"),
+            ("max-lag-ms", "60000"),
+            ("timeout-ms", "60000"),
+            ("batch-rows", "8192"),
             ("catalog", "0"),
             ("now", "0"),
         ];
         for (name, value) in headers
             .into_iter()
-            .chain(is_reopen.then_some(("visited", &*storage.0.to_string())))
+            .chain(is_reopen.then_some(("pinned-nodes", &*storage.0.to_string())))
         {
             request = request.header(format!("alluvium-query-{name}"), value);
         }

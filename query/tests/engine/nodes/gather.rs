@@ -3,7 +3,6 @@
 use super::*;
 
 const TASK: &str = "/query/v1/task";
-const RUNS_TASKS: &str = "/query/v1/runs-tasks";
 const BY_OS: &str = "SELECT os, count(*) AS n FROM phone GROUP BY os ORDER BY os";
 
 async fn start_two_storage_nodes_and_coordinator() -> TestCluster {
@@ -18,10 +17,7 @@ async fn start_two_storage_nodes_and_coordinator() -> TestCluster {
                 .all(|path| path == TASK)
         };
         test_cluster
-            .wait_until(
-                "the capabilities of the peers are known",
-                uses_task_requests,
-            )
+            .wait_until("the query needs only task requests", uses_task_requests)
             .await;
     }
     test_cluster
@@ -85,35 +81,5 @@ async fn plan_that_scans_a_node_twice_uses_channels() {
             "{sql}: {paths:?}"
         );
     }
-    test_cluster.shutdown().await;
-}
-
-/// Capabilities are checked before execution: a node with local shards could otherwise return rows
-/// before a peer rejects the request.
-#[tokio::test(flavor = "multi_thread")]
-async fn older_peers_are_queried_with_the_older_protocol() {
-    let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
-    populate(test_cluster.node(2)).await;
-    test_cluster.disable_path(RUNS_TASKS);
-    for node in [0, 2] {
-        assert_eq!(
-            test_cluster
-                .node(node)
-                .query("SELECT steps FROM phone")
-                .await
-                .lines()
-                .count(),
-            601
-        );
-        assert_eq!(
-            test_cluster.node(node).query(BY_OS).await,
-            "os,n\na,300\nb,300\n"
-        );
-    }
-    let paths = test_cluster.take_request_paths();
-    assert!(
-        paths.iter().any(|path| path == RUNS_TASKS) && !paths.iter().any(|path| path == TASK),
-        "{paths:?}"
-    );
     test_cluster.shutdown().await;
 }
