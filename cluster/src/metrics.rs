@@ -65,24 +65,24 @@ impl Metrics {
         self.logs.register(registry);
         let r = registry;
         r.register(
-            "alluvium_group_parts",
+            "alluvium_group_commit_writes",
             "Shard writes committed together in one log entry",
             self.group_writes.clone(),
         );
         r.register_with_unit(
-            "alluvium_group",
+            "alluvium_group_commit_size",
             "Size of log entries that contain writes",
             Unit::Bytes,
             self.group_bytes.clone(),
         );
         r.register_with_unit(
-            "alluvium_propose",
+            "alluvium_proposal_duration",
             "Time from a write's arrival at its shard until it is applied",
             Unit::Seconds,
             self.propose_seconds.clone(),
         );
         r.register_with_unit(
-            "alluvium_waiting",
+            "alluvium_write_queue",
             "Size of writes that are queued or not yet applied",
             Unit::Bytes,
             self.waiting_bytes.clone(),
@@ -99,7 +99,7 @@ impl Metrics {
             self.memtable_bytes.clone(),
         );
         r.register(
-            "alluvium_writes_refused",
+            "alluvium_writes_rejected",
             "Writes rejected because a queue or memory limit was reached",
             self.writes_rejected.clone(),
         );
@@ -109,7 +109,7 @@ impl Metrics {
             self.applied_rows.clone(),
         );
         r.register_with_unit(
-            "alluvium_flush",
+            "alluvium_flush_duration",
             "Duration of memtable flushes",
             Unit::Seconds,
             self.flush_seconds.clone(),
@@ -130,7 +130,7 @@ impl Metrics {
             self.flush_failures.clone(),
         );
         r.register_with_unit(
-            "alluvium_compaction",
+            "alluvium_compaction_duration",
             "Duration of compactions",
             Unit::Seconds,
             self.compaction_seconds.clone(),
@@ -151,7 +151,7 @@ impl Metrics {
             self.compaction_failures.clone(),
         );
         r.register(
-            "alluvium_damaged_files",
+            "alluvium_corrupt_files",
             "Corrupt files that have not been repaired yet",
             self.corrupt_files.clone(),
         );
@@ -168,7 +168,7 @@ impl Metrics {
         let help =
             "Age of the oldest in-flight disk write or sync (not reported by standalone nodes)";
         r.register_with_unit(
-            "alluvium_disk_waited",
+            "alluvium_disk_oldest_io_age",
             help,
             Unit::Seconds,
             self.disk_stall_seconds.clone(),

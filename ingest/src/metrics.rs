@@ -51,7 +51,7 @@ impl Metrics {
             self.lines.clone(),
         );
         registry.register(
-            "alluvium_ingest_refused_lines",
+            "alluvium_ingest_rejected_lines",
             "Lines permanently rejected as invalid",
             self.rejected_lines.clone(),
         );
@@ -74,7 +74,7 @@ impl Metrics {
             self.write_seconds.clone(),
         );
         registry.register(
-            "alluvium_ingest_bundle_bodies",
+            "alluvium_ingest_coalesced_requests",
             "Number of request bodies per coalesced write",
             self.coalesced_bodies.clone(),
         );

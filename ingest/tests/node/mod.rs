@@ -225,8 +225,9 @@ impl TestNode {
 
     /// Returns the number of coalesced writes and the total number of bodies in them.
     pub(crate) fn coalescing_counts(&self) -> [usize; 2] {
-        ["count", "sum"]
-            .map(|suffix| self.metric_value(&format!("alluvium_ingest_bundle_bodies_{suffix}")))
+        ["count", "sum"].map(|suffix| {
+            self.metric_value(&format!("alluvium_ingest_coalesced_requests_{suffix}"))
+        })
     }
 
     /// Returns the number of rows applied by this node's shards, including duplicates.

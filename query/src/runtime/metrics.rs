@@ -62,7 +62,7 @@ impl Metrics {
             self.failed.clone(),
         );
         registry.register(
-            "alluvium_queries_refused",
+            "alluvium_queries_rejected",
             "Queries rejected before execution",
             self.rejected.clone(),
         );
@@ -72,17 +72,17 @@ impl Metrics {
             self.rows_scanned.clone(),
         );
         registry.register(
-            "alluvium_query_rows_answered",
+            "alluvium_query_rows_returned",
             "Rows that queries returned",
             self.rows_returned.clone(),
         );
         registry.register(
-            "alluvium_queries_begun_anew",
+            "alluvium_query_retries",
             "Query retries after a lost node, a moved shard or a schema change",
             self.retries.clone(),
         );
         registry.register(
-            "alluvium_query_plans_reused",
+            "alluvium_query_plan_cache_hits",
             "Queries served from the plan cache",
             self.plan_cache_hits.clone(),
         );
@@ -98,7 +98,7 @@ impl Collector for MemoryUsageCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
         let gauge = ConstGauge::new(crate::runtime::memory::accounting::total_used_bytes() as i64);
         gauge.encode(encoder.encode_descriptor(
-            "alluvium_query_held_bytes",
+            "alluvium_query_memory_used_bytes",
             "Memory in use by running queries",
             None,
             gauge.metric_type(),

@@ -341,7 +341,7 @@ fn plan_cache_hits(node: &TestNode) -> u64 {
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
     let line = text
         .lines()
-        .find(|l| l.starts_with("alluvium_query_plans_reused_total "))
+        .find(|l| l.starts_with("alluvium_query_plan_cache_hits_total "))
         .unwrap();
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }

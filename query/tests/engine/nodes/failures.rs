@@ -34,7 +34,7 @@ async fn partially_executed_command_is_not_retried() {
         "{e:?}"
     );
     assert_eq!(
-        metric_value(test_cluster.node(3), "alluvium_queries_begun_anew_total"),
+        metric_value(test_cluster.node(3), "alluvium_query_retries_total"),
         0
     );
     test_cluster.shutdown().await;
@@ -60,7 +60,7 @@ async fn lost_leader_causes_a_retry_and_loses_no_rows() {
         .await
         .unwrap();
     assert!(
-        metric_value(test_cluster.node(3), "alluvium_queries_begun_anew_total") > 0,
+        metric_value(test_cluster.node(3), "alluvium_query_retries_total") > 0,
         "the first attempt should go to the killed leader"
     );
     assert_eq!(result, expected);
@@ -103,10 +103,8 @@ async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
                 .map(|(i, sql)| test_cluster.node(*i).query(sql)),
         )
     };
-    let retry_counts = || {
-        queries
-            .map(|(i, _)| metric_value(test_cluster.node(i), "alluvium_queries_begun_anew_total"))
-    };
+    let retry_counts =
+        || queries.map(|(i, _)| metric_value(test_cluster.node(i), "alluvium_query_retries_total"));
 
     let cluster = &test_cluster.node(3).cluster;
     let database = cluster.catalog().database("default").unwrap().id;
@@ -220,7 +218,7 @@ async fn forwarded_statement_times_out_and_retries_like_any_other() {
         );
     }
     assert!(
-        metric_value(test_cluster.node(3), "alluvium_queries_begun_anew_total") > 0,
+        metric_value(test_cluster.node(3), "alluvium_query_retries_total") > 0,
         "the first attempt should go to the killed leader"
     );
     test_cluster.shutdown().await;

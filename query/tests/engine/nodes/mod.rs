@@ -785,9 +785,9 @@ async fn query_planned_with_a_stale_schema_is_replanned() {
         );
         // Write rows with a schema version that is committed only after a query on them has been
         // rejected.
-        let before = metric_value(coordinator, "alluvium_queries_begun_anew_total");
+        let before = metric_value(coordinator, "alluvium_query_retries_total");
         let was_retried =
-            || async { metric_value(coordinator, "alluvium_queries_begun_anew_total") > before };
+            || async { metric_value(coordinator, "alluvium_query_retries_total") > before };
         test_cluster
             .node(0)
             .write_with_newer_schema(&format!("{table},device_id=c1 v=2 1"), 1)
