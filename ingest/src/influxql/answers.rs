@@ -266,7 +266,7 @@ impl<'a> ShowExecutor<'a> {
     fn charge_rows(&mut self, rows: usize) -> Result<(), String> {
         self.remaining_rows = self.remaining_rows.checked_sub(rows).ok_or_else(|| {
             format!(
-                "the result would have more than {MAX_RESULT_ROWS} rows (limit max_shown_rows, \
+                "the result would have more than {MAX_RESULT_ROWS} rows (limit max_result_rows, \
                  fixed): add FROM or LIMIT, send fewer statements at a time, or use SQL"
             )
         })?;

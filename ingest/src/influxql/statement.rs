@@ -86,7 +86,7 @@ impl Statement {
             > MAX_PATTERNS
         {
             return Err(format!(
-                "the query has more than {MAX_PATTERNS} regular expressions (limit max_patterns, \
+                "the query has more than {MAX_PATTERNS} regular expressions (limit max_regexes, \
                  fixed): send fewer at a time"
             ));
         }

@@ -232,7 +232,7 @@ fn invalid_or_too_many_patterns_are_rejected() {
     ] {
         let error = Statement::parse_all(&too_many).unwrap_err();
         assert!(
-            error.contains("more than 20 regular expressions (limit max_patterns, fixed)"),
+            error.contains("more than 20 regular expressions (limit max_regexes, fixed)"),
             "{error}"
         );
     }
@@ -470,7 +470,7 @@ async fn tag_value_queries_respect_limit_and_row_budget() {
     ] {
         let error = values(&["host"], limit, offset).await.unwrap_err();
         assert!(
-            error.contains("max_shown_rows")
+            error.contains("max_result_rows")
                 && error.contains("SELECT DISTINCT \"host\" FROM \"cpu\""),
             "{error}"
         );
@@ -501,7 +501,7 @@ async fn row_budget_is_shared_by_all_statements() {
     assert!(show(ShowKind::FieldKeys).await.is_ok() && show(ShowKind::TagKeys).await.is_ok());
     let error = show(ShowKind::FieldKeys).await.unwrap_err();
     assert!(
-        error.contains("more than 100000 rows (limit max_shown_rows, fixed)"),
+        error.contains("more than 100000 rows (limit max_result_rows, fixed)"),
         "{error}"
     );
 }
