@@ -3,7 +3,7 @@
 
     tests/python/measure_leaders.py
         50 kills, 10 hangs, 10 leadership transfers, one rolling restart of all nine nodes
-    tests/python/measure_leaders.py --kills 5 --hangs 0 --hand-overs 0 --rolling 0
+    tests/python/measure_leaders.py --kills 5 --hangs 0 --transfers 0 --rolling 0
 
 The script starts `alluvium cluster dev` with one shard led by each storage node. Each shard has
 three clients: one writes a line at a time, one queries a device's rows, and one runs the same query
@@ -150,8 +150,8 @@ class Benchmark:
     """A cluster and the clients that measure it."""
 
     def __init__(self, directory, args):
-        self.cluster = DevCluster(directory, "--shards", SHARDS, binary=args.program)
-        self.binary = args.program
+        self.cluster = DevCluster(directory, "--shards", SHARDS, binary=args.binary)
+        self.binary = args.binary
         self.rng = random.Random(args.seed)
         self.stats = LatencyStats()
         self.cluster.request_until(
@@ -316,7 +316,7 @@ def main():
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--program",
+        "--binary",
         default=BINARY,
         help="alluvium binary to run [default: $ALLUVIUM, else %(default)s]",
     )
@@ -328,7 +328,7 @@ def main():
     )
     parser.add_argument("--kills", type=int, default=50)
     parser.add_argument("--hangs", type=int, default=10)
-    parser.add_argument("--hand-overs", type=int, default=10)
+    parser.add_argument("--transfers", type=int, default=10)
     parser.add_argument(
         "--rolling", type=int, default=1, help="rolling restarts [default: %(default)s]"
     )
@@ -348,7 +348,7 @@ def main():
             benchmark.kill_leader()
         for _ in range(args.hangs):
             benchmark.hang_leader()
-        for _ in range(args.hand_overs):
+        for _ in range(args.transfers):
             benchmark.transfer_leadership()
         for _ in range(args.rolling):
             benchmark.rolling_restart()

@@ -76,7 +76,7 @@ def main():
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--program",
+        "--binary",
         default=BINARY,
         help="alluvium binary to run [default: $ALLUVIUM, else %(default)s]",
     )
@@ -89,9 +89,9 @@ def main():
     )
     args = parser.parse_args()
     directory = pathlib.Path(tempfile.mkdtemp(prefix="alluvium-queries-"))
-    os.environ["ALLUVIUM"] = args.program
-    standalone = Server(directory / "alone", "--shards", args.shards, binary=args.program)
-    cluster = DevCluster(directory / "cluster", "--shards", args.shards, binary=args.program)
+    os.environ["ALLUVIUM"] = args.binary
+    standalone = Server(directory / "alone", "--shards", args.shards, binary=args.binary)
+    cluster = DevCluster(directory / "cluster", "--shards", args.shards, binary=args.binary)
     try:
         for urls in (
             standalone.url,
@@ -99,7 +99,7 @@ def main():
         ):
             subprocess.run(
                 [
-                    args.program,
+                    args.binary,
                     "simulate",
                     "--url",
                     urls,

@@ -83,7 +83,7 @@ def main():
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--program",
+        "--binary",
         default=BINARY,
         help="alluvium binary to run [default: $ALLUVIUM, else %(default)s]",
     )
@@ -113,7 +113,7 @@ def main():
             1,
             "--query",
             1,
-            binary=args.program,
+            binary=args.binary,
         )
         try:
             idle_usage[shards] = measure_idle(cluster, args.seconds)
@@ -127,7 +127,7 @@ def main():
             )
             if shards == 1:
                 leader, write_cost = measure_writes(
-                    cluster, args.program, args.points, idle_usage[shards]
+                    cluster, args.binary, args.points, idle_usage[shards]
                 )
             assert cluster.stop() == 0
         finally:

@@ -53,7 +53,7 @@ def parse_args():
     )
     add = parser.add_argument
     add(
-        "--program",
+        "--binary",
         default=BINARY,
         help="alluvium binary to run [default: $ALLUVIUM, else %(default)s]",
     )
@@ -125,7 +125,7 @@ def parse_args():
         help="flush threshold, small to force many flushes and compactions [default: %(default)s]",
     )
     add(
-        "--folder",
+        "--dir",
         type=pathlib.Path,
         help="data directory, which must not exist yet [default: a temporary directory]",
     )
@@ -205,7 +205,7 @@ class Operator(threading.Thread):
 
     def run_command(self, operation, *arguments):
         url = self.cluster.url(self.rng.choice(self.cluster.nodes_with_role("query")))
-        argv = [self.args.program, "cluster", operation, *map(str, arguments), "--url", url]
+        argv = [self.args.binary, "cluster", operation, *map(str, arguments), "--url", url]
         try:
             code = subprocess.run(argv, capture_output=True, timeout=TIMEOUT_S).returncode
         except subprocess.TimeoutExpired:
@@ -257,14 +257,14 @@ def torture(args, directory):
         args.storage,
         "--replicas",
         args.replicas,
-        binary=args.program,
+        binary=args.binary,
     )
     errors = []
     try:
         report = directory / "report.json"
         urls = ",".join(cluster.url(node) for node in cluster.nodes_with_role("ingest"))
         simulate = [
-            args.program,
+            args.binary,
             "simulate",
             "--url",
             urls,
@@ -359,7 +359,7 @@ def torture(args, directory):
     errors += [f"{node}: {line}" for node, line in cluster.find_errors()]
     for node in cluster.nodes_with_role("storage"):
         doctor = subprocess.run(
-            [args.program, "doctor", cluster.nodes[node]["data_dir"]],
+            [args.binary, "doctor", cluster.nodes[node]["data_dir"]],
             capture_output=True,
             text=True,
         )
@@ -372,9 +372,7 @@ def torture(args, directory):
 
 def main():
     args = parse_args()
-    directory = (
-        args.folder or pathlib.Path(tempfile.mkdtemp(prefix="alluvium-torture-")) / "cluster"
-    )
+    directory = args.dir or pathlib.Path(tempfile.mkdtemp(prefix="alluvium-torture-")) / "cluster"
     print(f"seed {args.seed}, in {directory}", flush=True)
     errors = torture(args, directory)
     for error in errors:
@@ -382,7 +380,7 @@ def main():
     if errors:
         print(f"failed with --seed {args.seed}; data and logs are in {directory}")
         sys.exit(1)
-    shutil.rmtree(directory if args.folder else directory.parent)
+    shutil.rmtree(directory if args.dir else directory.parent)
     print("passed")
 
 
