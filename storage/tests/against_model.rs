@@ -64,23 +64,23 @@ struct Harness {
     splits: u32,
     sequence: u64,
     next_table: u32,
-    last_rows_bytes: usize,
+    last_cache_bytes: usize,
     /// Number of queries run, and how many of them the last-value cache could serve.
     queries: usize,
     cache_hits: usize,
 }
 
-fn open(dir: &tempfile::TempDir, last_rows_bytes: usize) -> Shard {
-    open_as(dir, last_rows_bytes, ReplicaId(7))
+fn open(dir: &tempfile::TempDir, last_cache_bytes: usize) -> Shard {
+    open_as(dir, last_cache_bytes, ReplicaId(7))
 }
 
-fn open_as(dir: &tempfile::TempDir, last_rows_bytes: usize, replica: ReplicaId) -> Shard {
+fn open_as(dir: &tempfile::TempDir, last_cache_bytes: usize, replica: ReplicaId) -> Shard {
     let options = ShardOptions {
         fs: Arc::new(LocalFileSystem),
         dir: dir.path().join("shard"),
         shard: ShardId(0),
         replica,
-        last_cache_bytes: last_rows_bytes,
+        last_cache_bytes,
         compaction_budget: Default::default(),
     };
     Shard::open(options).unwrap()
@@ -131,9 +131,9 @@ impl Harness {
         let dir = tempfile::tempdir().unwrap();
         let mut rng = StdRng::seed_from_u64(seed);
         // Vary the last-value cache size: disabled, too small for all series, or ample.
-        let last_rows_bytes = *[0, 4_000, 1 << 20].choose(&mut rng).unwrap();
+        let last_cache_bytes = *[0, 4_000, 1 << 20].choose(&mut rng).unwrap();
         Harness {
-            shard: open(&dir, last_rows_bytes),
+            shard: open(&dir, last_cache_bytes),
             dir,
             catalog: initial_catalog(),
             log: Vec::new(),
@@ -144,7 +144,7 @@ impl Harness {
             splits: 0,
             sequence: 0,
             next_table: 3,
-            last_rows_bytes,
+            last_cache_bytes,
             queries: 0,
             cache_hits: 0,
             rng,
@@ -399,7 +399,7 @@ impl Harness {
     fn reopen(&mut self) {
         // Read views do not survive a restart, so nothing pins their files.
         self.open_views.clear();
-        self.shard = open(&self.dir, self.last_rows_bytes);
+        self.shard = open(&self.dir, self.last_cache_bytes);
         let first = self.shard.flushed().0.map_or(0, |(_, index)| index.0 + 1);
         for index in first..self.log.len() as u64 {
             self.shard
@@ -477,7 +477,7 @@ impl Harness {
                 b"members".to_vec(),
             )
             .unwrap();
-        let child = open_as(&dir, self.last_rows_bytes, ReplicaId(8));
+        let child = open_as(&dir, self.last_cache_bytes, ReplicaId(8));
         assert_eq!(
             child.flushed(),
             (Some((Term(0), index)), b"members".to_vec())

@@ -3,6 +3,9 @@
 //! Each field defines a flag, an environment variable (its `env` attribute) and a key in
 //! `alluvium.toml` (its name). The doc comments are used as `--help` text and as the comments in
 //! `alluvium config default`.
+//!
+//! To rename a setting, keep its old flag as an `alias`. The old key and environment variable then
+//! keep working too, and none of the three is listed anywhere.
 
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -272,12 +275,13 @@ pub struct Settings {
     /// Maximum total size of queued writes per shard; further writes return 503
     #[arg(
         long,
-        env = "ALLUVIUM_MAX_WAITING_BYTES",
+        env = "ALLUVIUM_MAX_QUEUED_BYTES",
+        alias = "max-waiting-bytes",
         value_name = "BYTES",
         default_value = "64MiB",
         help_heading = "Writes"
     )]
-    pub max_waiting_bytes: ByteCount,
+    pub max_queued_bytes: ByteCount,
 
     /// Memtable size at which a shard is flushed to Parquet files
     #[arg(
@@ -300,12 +304,13 @@ pub struct Settings {
     /// Memory limit per shard for the last-value cache, which holds the latest row of each series
     #[arg(
         long,
-        env = "ALLUVIUM_LAST_ROWS_BYTES",
+        env = "ALLUVIUM_LAST_CACHE_BYTES",
+        alias = "last-rows-bytes",
         value_name = "BYTES",
         default_value = "64MiB",
         help_heading = "Storage"
     )]
-    pub last_rows_bytes: ByteCount,
+    pub last_cache_bytes: ByteCount,
 
     /// Memory limit for all queries combined; beyond it, queries spill to disk or fail with 507.
     /// Allocations that cannot spill may use the same amount again (at least 512MiB)

@@ -330,8 +330,8 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         seed: seed(),
         flush_bytes: settings.flush_bytes.0 as usize,
         memtable_bytes: settings.memtable_bytes.0,
-        last_cache_bytes: settings.last_rows_bytes.0 as usize,
-        max_waiting_bytes: settings.max_waiting_bytes.0 as usize,
+        last_cache_bytes: settings.last_cache_bytes.0 as usize,
+        max_waiting_bytes: settings.max_queued_bytes.0 as usize,
         peers: None,
     }
 }

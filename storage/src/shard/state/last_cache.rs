@@ -111,7 +111,7 @@ impl ShardState {
     fn exclude_from_cache(&mut self, table: TableId) {
         self.uncached_tables.entry(table).or_insert_with(|| {
             tracing::info!(%table, "table excluded from last-value cache: loading is too slow or exceeds \
-                 last_rows_bytes; latest() will scan its files");
+                 last_cache_bytes; latest() will scan its files");
             0
         });
     }
