@@ -198,7 +198,9 @@ class Nemesis:
         )
 
     def transfer_leadership(self):
-        return self.submit_request("storage", "/cluster/v1/hand_over", {"timeout_ms": 2_000})
+        return self.submit_request(
+            "storage", "/cluster/v1/transfer_leadership", {"timeout_ms": 2_000}
+        )
 
     def change_schema(self):
         table, nodes = (

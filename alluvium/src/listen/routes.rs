@@ -38,14 +38,23 @@ pub static ROUTES: [(&str, AuthRequirement); 21] = [
     ("/cluster/v1/move", AuthRequirement::GlobalAdmin),
     ("/cluster/v1/split", AuthRequirement::GlobalAdmin),
     ("/cluster/v1/drain", AuthRequirement::GlobalAdmin),
-    ("/cluster/v1/hand_over", AuthRequirement::GlobalAdmin),
+    (
+        "/cluster/v1/transfer_leadership",
+        AuthRequirement::GlobalAdmin,
+    ),
     ("/cluster/v1/recover", AuthRequirement::GlobalAdmin),
     ("/", AuthRequirement::Public),
     (FLIGHT_PATH_PREFIX, AuthRequirement::Public),
 ];
 
+/// Former paths of renamed routes, as (alias, route). An alias shares the authentication
+/// requirement and the metrics of its route. The router must serve both paths.
+const ALIASES: [(&str, &str); 1] = [("/cluster/v1/hand_over", "/cluster/v1/transfer_leadership")];
+
 /// Returns the index in [`ROUTES`] of the route that serves `path`.
 pub fn find(path: &str) -> Option<usize> {
+    let renamed = ALIASES.iter().find(|(alias, _)| *alias == path);
+    let path = renamed.map_or(path, |(_, route)| *route);
     ROUTES.iter().position(|(listed, _)| {
         *listed == path || *listed == FLIGHT_PATH_PREFIX && path.starts_with(FLIGHT_PATH_PREFIX)
     })

@@ -5,7 +5,7 @@
 //! GET  status
 //! POST move       {"shard": 3, "to": "storage-2", "from": "storage-1"?}
 //! POST drain      {"node": "storage-3", "stop": false}
-//! POST hand_over  {"timeout_ms": 60000}
+//! POST transfer_leadership {"timeout_ms": 60000}
 //! POST split      {"shard": 3, "at": "9223372036854775808"?}
 //! POST recover    {"shard": 3, "accept_loss": true} or {"metadata": true, "accept_loss": true}
 //! ```
@@ -46,6 +46,7 @@ pub fn router(cluster: Arc<Cluster>, http: String) -> Router {
         )
         .route("/cluster/v1/move", post(move_shard))
         .route("/cluster/v1/drain", post(drain))
+        .route("/cluster/v1/transfer_leadership", post(transfer_leadership))
         .route("/cluster/v1/hand_over", post(transfer_leadership))
         .route("/cluster/v1/split", post(split))
         .route("/cluster/v1/recover", post(recover))
