@@ -158,11 +158,12 @@ impl SqlParams {
             })?),
         };
         let partial = match self.partial.as_deref() {
-            None | Some("refuse") => PartialResults::Reject,
+            // `refuse` is the former name.
+            None | Some("reject" | "refuse") => PartialResults::Reject,
             Some("allow") => PartialResults::Allow,
             Some(other) => {
                 return Err(bad_request(format!(
-                    "invalid partial={other}: expected allow or refuse"
+                    "invalid partial={other}: expected allow or reject"
                 )));
             }
         };

@@ -450,6 +450,23 @@ async fn small_response_reports_stats_in_headers() {
     node.cluster.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn partial_accepts_reject_and_its_old_name() {
+    let (node, router) = start_node().await;
+    for (value, expected) in [
+        ("reject", StatusCode::OK),
+        ("refuse", StatusCode::OK),
+        ("deny", StatusCode::BAD_REQUEST),
+    ] {
+        let request = Request::builder()
+            .method("POST")
+            .uri(format!("/sql?partial={value}"));
+        let (status, _, _) = send(&router, request, "SELECT * FROM phone").await;
+        assert_eq!(status, expected, "{value}");
+    }
+    node.cluster.shutdown().await;
+}
+
 /// Returns the raw HTTP response received over a real connection.
 async fn raw_response(node: &TestNode, sql: &str, format: &str) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
