@@ -298,7 +298,7 @@ fn database_token_cannot_see_other_databases() {
         "SELECT * FROM system.columns",
         "SELECT * FROM system.files",
         "SELECT database FROM system.queries",
-        "SELECT * FROM system.refused_lines",
+        "SELECT * FROM system.rejected_lines",
         "SELECT * FROM system.settings",
         "SELECT table_schema FROM information_schema.tables",
         "SHOW DATABASES",
@@ -457,8 +457,9 @@ fn every_error_includes_the_request_id() {
             "{method} {path}: {body}"
         );
         if path.contains("write") {
-            let sql =
-                format!("SELECT original_line FROM system.refused_lines WHERE request_id = '{id}'");
+            let sql = format!(
+                "SELECT original_line FROM system.rejected_lines WHERE request_id = '{id}'"
+            );
             assert_eq!(
                 node.run_client(&["sql", &sql, "--token", ROOT])
                     .expect_success(),

@@ -7,7 +7,7 @@
 //! | [`line_protocol`] | parses text into batches and reports rejected lines |
 //! | [`admission`] | limits the bytes in flight and rejects the excess immediately |
 //! | `timestamps` | assigns timestamps to points that have none |
-//! | `rejected_lines` | recently rejected lines, for `system.refused_lines` |
+//! | `rejected_lines` | recently rejected lines, for `system.rejected_lines` |
 //! | [`error`], [`metrics`] | request-level errors; Prometheus metrics |
 //!
 //! This crate does not depend on the file layout or on the query engine.

@@ -1,4 +1,4 @@
-//! In-memory ring buffer of recently rejected lines, exposed as `system.refused_lines`.
+//! In-memory ring buffer of recently rejected lines, exposed as `system.rejected_lines`.
 //!
 //! Clients see their rejected lines in the response. This buffer lets operators see which errors
 //! devices keep making. Both the number of lines and their length are bounded, and nothing survives

@@ -1,4 +1,4 @@
-//! Request ids, which appear in `X-Request-Id`, error bodies, logs and `system.refused_lines`.
+//! Request ids, which appear in `X-Request-Id`, error bodies, logs and `system.rejected_lines`.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct SystemSources {
     /// Returns the rows of `system.settings`.
     pub settings: Box<dyn Fn() -> Vec<SettingRow> + Send + Sync>,
-    /// Returns this node's rows of `system.refused_lines`, oldest first.
+    /// Returns this node's rows of `system.rejected_lines`, oldest first.
     pub rejected_lines: Box<dyn Fn() -> Vec<RejectedLineRow> + Send + Sync>,
     /// Returns this node's row of `system.nodes`.
     pub nodes: Box<dyn Fn() -> Vec<NodeRow> + Send + Sync>,
@@ -26,7 +26,7 @@ pub struct SettingRow {
     pub origin: String,
 }
 
-/// One row of `system.refused_lines`.
+/// One row of `system.rejected_lines`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RejectedLineRow {
     /// Time of the rejection.

@@ -123,7 +123,9 @@ def test_query_node_lists_the_rejected_lines_of_all_ingest_nodes(cluster):
         cluster.request_until(
             lambda a: a[0] == 400, node, "/write?db=default", f"m,device_id=d v=1 1\nbad-at-{node}"
         )
-    rejected_sql = "SELECT DISTINCT original_line, line_number FROM system.refused_lines ORDER BY 1"
+    rejected_sql = (
+        "SELECT DISTINCT original_line, line_number FROM system.rejected_lines ORDER BY 1"
+    )
     expected = [
         {"original_line": f"bad-at-{node}", "line_number": 2}
         for node in cluster.nodes_with_role("ingest")

@@ -18,7 +18,7 @@ use model::{Catalog, DatabaseSchema};
 
 use self::system::SystemTables;
 use crate::context::QueryContext;
-use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES};
+use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES, resolve_system_table};
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// Returns whether queries may name `database`. The default database is always readable, even on a
@@ -173,7 +173,7 @@ impl SchemaProvider for SystemSchemaProvider {
     }
 
     fn table_exist(&self, name: &str) -> bool {
-        SYSTEM_TABLES.contains(&name)
+        resolve_system_table(name).is_some()
     }
 }
 

@@ -22,7 +22,7 @@ use model::schema::DEFAULT_DATABASE;
 use crate::Result;
 use crate::catalog::is_readable;
 use crate::error::{Error, SqlPosition};
-use crate::names::{SYSTEM, SYSTEM_TABLES};
+use crate::names::{SYSTEM, resolve_system_table};
 use crate::sql::read_only::not_allowed_error;
 
 /// A table name, optionally qualified with a database other than the request's.
@@ -82,7 +82,7 @@ impl ShowTarget {
     pub(crate) fn ensure_exists(&self, catalog: &Catalog) -> Result<()> {
         let ShowTarget { database, table } = self;
         let has_table = |table: &str| match database.as_str() {
-            SYSTEM => SYSTEM_TABLES.contains(&table),
+            SYSTEM => resolve_system_table(table).is_some(),
             INFORMATION_SCHEMA => INFORMATION_SCHEMA_TABLES.contains(&table),
             _ => catalog
                 .database(database)

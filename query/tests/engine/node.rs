@@ -39,7 +39,7 @@ pub(crate) struct TestNode {
     pub(crate) engine: Arc<Engine>,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) now: Arc<AtomicI64>,
-    /// The next query that reads `system.refused_lines` takes this receiver and blocks its thread
+    /// The next query that reads `system.rejected_lines` takes this receiver and blocks its thread
     /// until the sender is dropped.
     pub(crate) blocker: Arc<Mutex<Option<Receiver<()>>>>,
     producer_id: u128,

@@ -18,6 +18,7 @@ use futures::future::join_all;
 
 use crate::context::QueryContext;
 use crate::error::Error;
+use crate::names::resolve_system_table;
 use crate::options::PartialResults;
 use crate::rpc::client;
 use crate::runtime::registry::{QueryInfo, QueryRegistry};
@@ -61,7 +62,7 @@ impl SystemTables {
         name: &str,
         query_ctx: &QueryContext,
     ) -> Result<Option<Arc<dyn TableProvider>>> {
-        let columns = match name {
+        let columns = match resolve_system_table(name).unwrap_or(name) {
             "nodes" => schemas::nodes(&self.node_rows().await),
             "shards" => {
                 let (nodes, (mut shards, _)) =
@@ -143,7 +144,7 @@ impl SystemTables {
                 };
                 schemas::moves(&self.cluster.operations(), node_name)
             }
-            "refused_lines" => {
+            "rejected_lines" => {
                 let mut lines = (self.sources.rejected_lines)();
                 lines.extend(client::list_rejected_lines(&self.cluster).await);
                 lines.retain(|line| query_ctx.can_see(&line.database));

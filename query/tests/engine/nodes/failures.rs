@@ -76,13 +76,13 @@ async fn lost_leader_causes_a_retry_and_loses_no_rows() {
 }
 
 /// A query takes the shard map and placement before it resolves its tables. One that reads
-/// `system.refused_lines` can be blocked at that point.
+/// `system.rejected_lines` can be blocked at that point.
 #[tokio::test(flavor = "multi_thread")]
 async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
     let test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query", "query"], 4, 1).await;
     populate(test_cluster.node(3)).await;
-    let blocking_predicate = "(SELECT count(*) FROM system.refused_lines) = 1";
+    let blocking_predicate = "(SELECT count(*) FROM system.rejected_lines) = 1";
     let all_devices_sql = format!(
         "SELECT os, count(*) AS n, sum(steps) AS s FROM phone WHERE {blocking_predicate} GROUP \
          BY os ORDER BY os"
@@ -851,7 +851,7 @@ async fn busy_node_still_lists_and_kills_its_queries() {
         async move {
             test_cluster
                 .node(1)
-                .try_query("SELECT * FROM system.refused_lines", RunOptions::default())
+                .try_query("SELECT * FROM system.rejected_lines", RunOptions::default())
                 .await
         }
     });
@@ -861,7 +861,7 @@ async fn busy_node_still_lists_and_kills_its_queries() {
         })
         .await;
     let lookup_sql =
-        "SELECT query_id FROM system.queries WHERE sql = 'SELECT * FROM system.refused_lines'";
+        "SELECT query_id FROM system.queries WHERE sql = 'SELECT * FROM system.rejected_lines'";
     let started = Instant::now();
     let id = loop {
         match test_cluster
@@ -887,7 +887,8 @@ async fn busy_node_still_lists_and_kills_its_queries() {
         Err(Error::Killed { .. })
     ));
     drop(sender);
-    let state = "SELECT state FROM system.queries WHERE sql = 'SELECT * FROM system.refused_lines'";
+    let state =
+        "SELECT state FROM system.queries WHERE sql = 'SELECT * FROM system.rejected_lines'";
     test_cluster
         .wait_until("the query has ended", || async {
             test_cluster.node(0).query(state).await == "state\nkilled\n"
