@@ -30,7 +30,7 @@ use crate::plan_cache::{Fingerprint, LiteralValues};
 use crate::rpc::client;
 use crate::scan::plan_util::scanned_shards;
 use crate::sql::dialect::AlluviumDialect;
-use crate::sql::{parameters, read_only};
+use crate::sql::{function_aliases, parameters, read_only};
 use crate::workarounds::name_resolution::natural::NaturalJoinNames;
 use crate::workarounds::name_resolution::{aliases, named_casts, using, wildcards};
 use crate::workarounds::numeric::floats;
@@ -366,6 +366,7 @@ fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
         (Some(mut statement), true) => {
             if let Some(ast) = sql_statement(&mut statement) {
                 limits::check_lists(ast)?;
+                function_aliases::resolve(ast);
                 varchar_length::truncate_varchar_casts(ast);
                 floats::widen_float_casts(ast);
                 unsupported_syntax::ensure_supported(ast, session)?;

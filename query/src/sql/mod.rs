@@ -2,5 +2,6 @@
 
 pub(crate) mod ast_util;
 pub(crate) mod dialect;
+pub(crate) mod function_aliases;
 pub(crate) mod parameters;
 pub(crate) mod read_only;

@@ -174,9 +174,9 @@ impl IntervalProductUdf {
 impl ScalarUDFImpl for IntervalProductUdf {
     fn name(&self) -> &str {
         if self.is_division {
-            "span_divided"
+            "interval_div"
         } else {
-            "span_times"
+            "interval_mul"
         }
     }
 

@@ -1,0 +1,29 @@
+//! Former names of renamed SQL functions.
+//!
+//! They are resolved in the syntax tree, because DataFusion's own aliases would be listed by
+//! `SHOW FUNCTIONS` and `information_schema`.
+
+use std::ops::ControlFlow;
+
+use datafusion::sql::sqlparser::ast::{Expr, ObjectNamePart, Statement, visit_expressions_mut};
+
+/// Pairs of (alias, function).
+const ALIASES: [(&str, &str); 2] = [
+    ("span_times", "interval_mul"),
+    ("span_divided", "interval_div"),
+];
+
+/// Replaces each call of an alias with a call of its function.
+pub(crate) fn resolve(statement: &mut Statement) {
+    let _ = visit_expressions_mut(statement, |expr| {
+        if let Expr::Function(call) = expr
+            && let [ObjectNamePart::Identifier(name)] = &mut call.name.0[..]
+            && let Some((_, function)) = ALIASES
+                .iter()
+                .find(|(alias, _)| name.value.eq_ignore_ascii_case(alias))
+        {
+            name.value = (*function).to_owned();
+        }
+        ControlFlow::<()>::Continue(())
+    });
+}
