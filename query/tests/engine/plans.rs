@@ -62,6 +62,23 @@ async fn explain_shows_shards_nodes_and_pruning() {
     node.cluster.shutdown().await;
 }
 
+/// Grafana writes such patterns for a variable with several values.
+#[tokio::test(flavor = "multi_thread")]
+async fn pattern_with_escaped_alternatives_prunes() {
+    let node = populated_node().await;
+    node.write(
+        "phone,device_id=a.b,os=a v=1 1\nphone,device_id=axb,os=a v=2 1\n\
+         phone,device_id=c,os=a v=3 1\nphone,device_id=cc,os=a v=4 1",
+    )
+    .await;
+    let sql = r"SELECT device_id FROM phone WHERE device_id ~ '^(a\.b|c)$' ORDER BY device_id";
+    assert_eq!(node.query(sql).await, "device_id\na.b\nc\n");
+    let plan = explain(&node, &format!("EXPLAIN {sql}")).await;
+    assert!(plan.contains("device_id in ('a.b', 'c')"), "{plan}");
+    assert!(!plan.contains("(3 of 3 shards"), "{plan}");
+    node.cluster.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn grouping_by_series_and_bucket_uses_the_scan_order() {
     let node = populated_node().await;

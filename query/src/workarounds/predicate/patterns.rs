@@ -6,7 +6,8 @@
 //! `SELECT p FROM (VALUES ('C:\T'), ('C:T')) t(p) WHERE p ~ 'C:\\T'`
 //!
 //! Stock DataFusion returns 'C:T' instead of the row with the backslash. Prefixing the pattern with
-//! an empty group disables the rewrite.
+//! an empty group disables the rewrite. Other patterns keep it, because it turns
+//! `device_id ~ '^(a\.b|c)$'` into equalities, which prune.
 
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
@@ -15,6 +16,9 @@ use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator};
 use datafusion::optimizer::AnalyzerRule;
 
 use crate::expr_util::rewrite_all_exprs;
+
+/// Escape sequences that can stand for a literal backslash.
+const BACKSLASH_ESCAPES: [&str; 4] = [r"\\", r"\x", r"\u", r"\U"];
 
 /// Analyzer rule that protects the affected patterns. Runs before type coercion, which wraps
 /// patterns in casts.
@@ -56,7 +60,7 @@ fn prefix_empty_group(pattern: &mut Expr) -> bool {
     else {
         return false;
     };
-    let is_needed = text.contains('\\') || text == ".*";
+    let is_needed = text == ".*" || BACKSLASH_ESCAPES.iter().any(|escape| text.contains(escape));
     if is_needed {
         text.insert_str(0, "()");
     }
