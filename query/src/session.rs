@@ -174,11 +174,15 @@ impl SessionCache {
         options.optimizer.enable_window_limits = false;
         // No scan uses this filter, and once populated it cannot be decoded on another node.
         options.optimizer.enable_join_dynamic_filter_pushdown = false;
+        // Top-k aggregation mishandles NaN, withholds groups from window functions, matches columns
+        // by name and allocates ten times the limit. `RunAggregation` applies instead.
+        options.optimizer.enable_topk_aggregation = false;
+        // `SELECT DISTINCT … LIMIT 2` fails if a later rule finds that its input is ordered.
+        options.optimizer.enable_distinct_aggregation_soft_limit = false;
         spill::configure(options, self.memory_bytes);
         if optimizations == Optimizations::Off {
             options.optimizer.enable_dynamic_filter_pushdown = false;
             options.optimizer.enable_sort_pushdown = false;
-            options.optimizer.enable_topk_aggregation = false;
             options.optimizer.repartition_aggregations = false;
         }
         let mut state = SessionStateBuilder::new()

@@ -20,26 +20,23 @@
 //! - `replace_distinct_aggregate`, `eliminate_join`, `eliminate_duplicated_expr` and
 //!   `optimize_projections` rely on invalid keys (see `functional_deps`).
 //! - `eliminate_group_by_constant` turns `GROUP BY time, time::date` into two columns with the same
-//!   name.
+//!   name. It stays for other keys, because a constant key such as `'cpu' AS metric` doubles the
+//!   cost of grouping.
 //! - `propagate_empty_relation` selects the columns of the last remaining `UNION` input by
-//!   unqualified name, which a filter above can confuse with those of another table.
+//!   unqualified name, which a filter above can confuse with those of another table. It is removed.
 //! - `FilterPushdown` matches columns by name and confuses the `time` columns of different tables.
 //!   It is removed.
-//! - `LimitAggregation` cannot find NaN among its groups and lets it replace any other value,
-//!   allocates ten times the limit, withholds groups from a window function, and matches columns by
-//!   name.
 //! - `ProjectionPushdown` evaluates `a / b` below the filter `b > 0`.
 //! - `LimitPushdown` turns a sort into a top-k sort, which keeps its rows in memory and cannot
 //!   spill.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{JoinSide, NullEquality, Result};
 use datafusion::logical_expr::utils::split_conjunction;
-use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan, Projection};
+use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{Optimizer, OptimizerConfig, OptimizerRule};
 use datafusion::physical_expr::PhysicalExpr;
@@ -47,14 +44,13 @@ use datafusion::physical_expr::expressions::{CaseExpr, Column, Literal};
 use datafusion::physical_expr::utils::collect_columns;
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_optimizer::optimizer::PhysicalOptimizer;
-use datafusion::physical_plan::aggregates::AggregateExec;
 use datafusion::physical_plan::empty::EmptyExec;
 use datafusion::physical_plan::filter::FilterExec;
 use datafusion::physical_plan::joins::NestedLoopJoinExec;
 use datafusion::physical_plan::joins::utils::JoinFilter;
 use datafusion::physical_plan::limit::LocalLimitExec;
 use datafusion::physical_plan::projection::{
-    ProjectionExec, ProjectionExpr, remove_unnecessary_projections, try_embed_projection,
+    ProjectionExec, remove_unnecessary_projections, try_embed_projection,
 };
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::{
@@ -65,19 +61,18 @@ use datafusion::physical_plan::{
 use super::functional_deps;
 use super::name_resolution::duplicate_columns;
 use super::predicate::{commuted_comparison, in_list, short_circuit};
-use super::window::window_limits::window_exprs;
 
 /// Maximum limit of a top-k sort. Larger limits use a full sort, which can spill.
 const MAX_TOP_K_ROWS: usize = 1_000_000;
-/// Maximum limit of a top-k aggregation. Larger limits keep all groups, subject to the memory pool.
-const MAX_TOP_K_GROUPS: usize = 10_000;
 
 pub(super) type LogicalRule = Arc<dyn OptimizerRule + Send + Sync>;
 type PhysicalRule = Arc<dyn PhysicalOptimizerRule + Send + Sync>;
 
-/// Returns DataFusion's logical optimizer rules, with the faulty ones wrapped.
+/// Returns DataFusion's logical optimizer rules, with the faulty ones wrapped or removed.
 pub(crate) fn optimizer_rules() -> Vec<LogicalRule> {
     let mut rules = Optimizer::new().rules;
+    // `WHERE false` still scans nothing: `eliminate_filter` replaces its input.
+    rules.retain(|rule| rule.name() != "propagate_empty_relation");
     let wrappers = [
         (
             "simplify_expressions",
@@ -119,7 +114,6 @@ pub(crate) fn optimizer_rules() -> Vec<LogicalRule> {
             functional_deps::rewrite_without_dependencies,
         ),
         ("eliminate_group_by_constant", eliminate_group_by_constant),
-        ("propagate_empty_relation", propagate_empty_relation),
     ];
     for (name, wrapper) in wrappers {
         let rule = rules
@@ -142,7 +136,6 @@ pub(crate) fn physical_rules() -> Vec<PhysicalRule> {
     rules.retain(|rule| rule.name() != "FilterPushdown");
     for rule in &mut rules {
         let wrapper: PhysicalRule = match rule.name() {
-            "LimitAggregation" => Arc::new(SafeLimitAggregation { rule: rule.clone() }),
             "ProjectionPushdown" => Arc::new(SafeProjectionPushdown { rule: rule.clone() }),
             "LimitPushdown" => Arc::new(SafeLimitPushdown { rule: rule.clone() }),
             _ => continue,
@@ -274,38 +267,6 @@ fn eliminate_group_by_constant(
     }
 }
 
-/// Replaces a `UNION` that has one non-empty input with that input, matching columns by position.
-fn propagate_empty_relation(
-    rule: &LogicalRule,
-    plan: LogicalPlan,
-    config: &dyn OptimizerConfig,
-) -> Result<Transformed<LogicalPlan>> {
-    let LogicalPlan::Union(union) = &plan else {
-        return rule.rewrite(plan, config);
-    };
-    let may_have_rows = |input: &&Arc<LogicalPlan>| !matches!(input.as_ref(), LogicalPlan::EmptyRelation(empty) if !empty.produce_one_row);
-    let [input] = union
-        .inputs
-        .iter()
-        .filter(may_have_rows)
-        .collect::<Vec<_>>()[..]
-    else {
-        return rule.rewrite(plan, config);
-    };
-    if *input.schema() == union.schema {
-        return rule.rewrite(plan, config);
-    }
-    let columns = input.schema().iter().zip(union.schema.iter());
-    let columns = columns
-        .map(|(column, (table, field))| {
-            Expr::from(column).alias_qualified(table.cloned(), field.name())
-        })
-        .collect();
-    Ok(Transformed::yes(LogicalPlan::Projection(
-        Projection::try_new_with_schema(columns, input.clone(), union.schema.clone())?,
-    )))
-}
-
 /// Reorders fallible terms in the whole plan, because the rule does its own traversal.
 fn eliminate_common_subexpressions(
     rule: &LogicalRule,
@@ -313,89 +274,6 @@ fn eliminate_common_subexpressions(
     config: &dyn OptimizerConfig,
 ) -> Result<Transformed<LogicalPlan>> {
     short_circuit::move_fallible_terms_last(plan)?.transform_data(|plan| rule.rewrite(plan, config))
-}
-
-/// Wraps `LimitAggregation`. Applies it only if the limit is small, no float is involved, and the
-/// groups reach the sort unchanged.
-#[derive(Debug)]
-struct SafeLimitAggregation {
-    rule: PhysicalRule,
-}
-
-impl PhysicalOptimizerRule for SafeLimitAggregation {
-    fn name(&self) -> &str {
-        self.rule.name()
-    }
-
-    fn schema_check(&self) -> bool {
-        self.rule.schema_check()
-    }
-
-    fn optimize(
-        &self,
-        plan: Arc<dyn ExecutionPlan>,
-        config: &ConfigOptions,
-    ) -> Result<Arc<dyn ExecutionPlan>> {
-        let is_unsafe = plan.exists(|operator| {
-            if let Some(sort) = operator.downcast_ref::<SortExec>() {
-                return Ok(sort.fetch().is_some_and(|groups| groups > MAX_TOP_K_GROUPS));
-            }
-            if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
-                return Ok(shadows_input_column(projection));
-            }
-            let Some(aggregate) = operator.downcast_ref::<AggregateExec>() else {
-                return Ok(!window_exprs(operator).is_empty());
-            };
-            let schema = aggregate.input_schema();
-            let groups = aggregate
-                .group_expr()
-                .expr()
-                .iter()
-                .filter_map(|(group, _)| group.data_type(&schema).ok());
-            let min_max_type = aggregate
-                .get_minmax_desc()
-                .map(|(value, _)| value.data_type().clone());
-            Ok(groups
-                .chain(min_max_type)
-                .any(|data_type| data_type.is_floating()))
-        })?;
-        if is_unsafe {
-            Ok(plan)
-        } else {
-            self.rule.optimize(plan, config)
-        }
-    }
-}
-
-/// Returns whether a projection reuses the name of a different column below it, as in
-/// `100 - v AS v`.
-fn shadows_input_column(projection: &ProjectionExec) -> bool {
-    let is_new = |projected: &&ProjectionExpr| {
-        projected
-            .expr
-            .downcast_ref::<Column>()
-            .is_none_or(|column| column.name() != projected.alias)
-    };
-    let names: HashSet<&str> = projection
-        .expr()
-        .iter()
-        .filter(is_new)
-        .map(|projected| projected.alias.as_str())
-        .collect();
-    let mut below = projection.input();
-    // The rule does not look below an aggregate.
-    while !below
-        .schema()
-        .fields()
-        .iter()
-        .any(|field| names.contains(field.name().as_str()))
-    {
-        match below.children()[..] {
-            [input] if !below.is::<AggregateExec>() => below = input,
-            _ => return false,
-        }
-    }
-    true
 }
 
 /// Wraps `ProjectionPushdown`. Keeps computing projections above filters and limits.

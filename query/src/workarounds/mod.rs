@@ -135,7 +135,6 @@ pub(crate) fn physical_rules() -> Vec<Arc<dyn PhysicalOptimizerRule + Send + Syn
     rules.insert(0, Arc::new(window::window_limits::KeepLimitAboveWindow));
     rules.insert(0, Arc::new(reset_properties::ResetProperties));
     rules.push(Arc::new(window::null_keys::BufferNullableRangeWindows));
-    rules.push(Arc::new(ordering::distinct_limits::DistinctLimits));
     rules
 }
 

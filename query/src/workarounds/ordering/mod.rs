@@ -12,7 +12,6 @@
 //! | `offset_sort` | `OFFSET` in a subquery skips the wrong rows |
 
 pub(crate) mod computed_keys;
-pub(crate) mod distinct_limits;
 pub(crate) mod duplicate_keys;
 pub(crate) mod invalid_orderings;
 pub(crate) mod merge_keys;

@@ -59,7 +59,7 @@ impl PhysicalOptimizerRule for KeepLimitAboveWindow {
 }
 
 /// Returns the window expressions that an operator computes.
-pub(crate) fn window_exprs(operator: &Arc<dyn ExecutionPlan>) -> &[Arc<dyn WindowExpr>] {
+fn window_exprs(operator: &Arc<dyn ExecutionPlan>) -> &[Arc<dyn WindowExpr>] {
     let bounded = operator
         .downcast_ref::<BoundedWindowAggExec>()
         .map(BoundedWindowAggExec::window_expr);
