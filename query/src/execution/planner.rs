@@ -32,11 +32,11 @@ use crate::scan::plan_util::scanned_shards;
 use crate::sql::dialect::AlluviumDialect;
 use crate::sql::{function_aliases, parameters, read_only};
 use crate::workarounds::name_resolution::natural::NaturalJoinNames;
-use crate::workarounds::name_resolution::{aliases, named_casts, using, wildcards};
+use crate::workarounds::name_resolution::{aliases, using};
 use crate::workarounds::numeric::floats;
 use crate::workarounds::subquery::{correlated_limit, not_in};
+use crate::workarounds::unsupported_syntax;
 use crate::workarounds::window::named_windows;
-use crate::workarounds::{unsupported_syntax, varchar_length};
 use crate::{Result, limits};
 
 /// The key of a statement in the plan cache and the route cache.
@@ -153,32 +153,9 @@ impl QueryExecution {
         let names = sql_statement(&mut statement)
             .map(|ast| NaturalJoinNames::collect(ast))
             .unwrap_or_default();
-        let plan = self.plan_statement(session, statement, sql).await?;
+        let plan = session.statement_to_plan(statement).await?;
         names.check(&plan)?;
         Ok(plan)
-    }
-
-    /// Plans `statement`, the parsed form of `sql`. If column names collide, tries again with
-    /// aliased casts.
-    async fn plan_statement(
-        &self,
-        session: &SessionState,
-        statement: Statement,
-        sql: &str,
-    ) -> Result<LogicalPlan> {
-        let error = match session.statement_to_plan(statement).await {
-            Err(e) if named_casts::may_help(&e) => e,
-            result => return Ok(result?),
-        };
-        let mut statement = self.parse_and_bind(session, sql)?;
-        if !sql_statement(&mut statement).is_some_and(named_casts::write_out) {
-            return Err(error.into());
-        }
-        // If that fails too, report the error for the statement as it was written.
-        Ok(session
-            .statement_to_plan(statement)
-            .await
-            .map_err(|_| error)?)
     }
 
     /// Parses `sql` and binds its parameters.
@@ -367,13 +344,11 @@ fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
             if let Some(ast) = sql_statement(&mut statement) {
                 limits::check_lists(ast)?;
                 function_aliases::resolve(ast);
-                varchar_length::truncate_varchar_casts(ast);
                 floats::widen_float_casts(ast);
                 unsupported_syntax::ensure_supported(ast, session)?;
                 named_windows::inline_named_windows(ast)?;
                 limits::expr_expansion::check(ast)?;
                 limits::name_expansion::check(ast)?;
-                wildcards::write_out(ast);
                 using::resolve_join_columns(ast)?;
                 aliases::resolve_shadowed_names(ast, session);
             }

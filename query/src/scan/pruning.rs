@@ -248,11 +248,6 @@ fn comparison_bounds(
         // here.
         return (op == Operator::Eq).then(|| ScanBounds::from_time_range(1, 0));
     }
-    let column = if op == Operator::Eq {
-        strip_truncation(column, value)
-    } else {
-        column
-    };
     if let Some(column) = as_tag_column(column, table) {
         return match op {
             Operator::Eq => Some(ScanBounds::from_tag_values(
@@ -275,21 +270,6 @@ fn comparison_bounds(
         Operator::Lt | Operator::LtEq => ScanBounds::from_time_range(i64::MIN.into(), last),
         _ => return None,
     })
-}
-
-/// Unwraps `left(tag, n)`, which `tag::VARCHAR(n)` becomes, if `value` is shorter than `n`: a
-/// matching tag cannot have been truncated.
-fn strip_truncation<'a>(expr: &'a Expr, value: &ScalarValue) -> &'a Expr {
-    if let Expr::ScalarFunction(call) = expr
-        && call.name() == "left"
-        && let [inner, length] = call.args.as_slice()
-        && let Some(ScalarValue::Int64(Some(length))) = as_literal(length)
-        && let Some(compared_text) = as_string(value)
-        && usize::try_from(*length).is_ok_and(|length| compared_text.chars().count() < length)
-    {
-        return strip_truncation(inner, value);
-    }
-    expr
 }
 
 /// Returns the tag that `expr` refers to, ignoring casts between string types.
@@ -378,7 +358,6 @@ fn is_utc(zone: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use datafusion::arrow::datatypes::DataType;
-    use datafusion::functions::unicode::expr_fn::left;
     use datafusion::logical_expr::{cast, col, in_list, lit};
     use model::schema::NewColumn;
     use model::{ColumnType, DatabaseId, TableId};
@@ -545,12 +524,6 @@ mod tests {
                 cast(col("device_id"), DataType::Utf8).eq(lit("a")),
                 some(&["a"]),
             ),
-            (
-                left(cast(col("device_id"), DataType::Utf8), lit(2_i64)).eq(lit("a")),
-                some(&["a"]),
-            ),
-            (left(col("device_id"), lit(1_i64)).eq(lit("a")), None),
-            (left(col("device_id"), lit(-1_i64)).eq(lit("a")), None),
             (col("v").eq(lit(1.0)), None),
         ] {
             assert_eq!(devices(filter.clone()), values, "{filter}");

@@ -13,7 +13,7 @@
 //!
 //! | Module | Problem |
 //! |---|---|
-//! | `unsupported_syntax`, `varchar_length` | Clauses and `VARCHAR` lengths are silently ignored |
+//! | `unsupported_syntax` | Clauses and `VARCHAR` lengths are silently ignored |
 //! | `table_functions` | Analyzer rules never see the arguments of table functions |
 //! | `reset_properties` | Properties that do not hold above an outer join, union or `ROLLUP` |
 //! | `functional_deps` | Keys that are no longer unique after `unnest` or a join |
@@ -25,7 +25,6 @@ pub(crate) mod functional_deps;
 pub(crate) mod reset_properties;
 pub(crate) mod table_functions;
 pub(crate) mod unsupported_syntax;
-pub(crate) mod varchar_length;
 
 pub(crate) mod aggregate;
 mod disabled_rules;
@@ -75,7 +74,6 @@ pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
         Arc::new(ordering::duplicate_keys::DeduplicateSortKeys),
         Arc::new(predicate::patterns::ProtectRegexPatterns),
         Arc::new(window::ranges::RewriteRangeFrames),
-        Arc::new(numeric::logarithms::ExactLogarithms),
     ];
     rules.extend(Analyzer::new().rules);
     rules.push(Arc::new(functional_deps::RemoveInvalidKeys));
@@ -107,7 +105,6 @@ pub(crate) fn optimizer_rules() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
     rules.push(Arc::new(ordering::ordering_barrier::HideManyToOne));
     rules.push(Arc::new(numeric::negative_zero::ExpandInListZeros));
     rules.push(Arc::new(numeric::negative_zero::NormalizeDistinctZeros));
-    rules.push(Arc::new(ordering::computed_keys::ComputedKeys));
     rules.push(Arc::new(ordering::duplicate_keys::DeduplicateSortKeys));
     rules
 }

@@ -13,7 +13,5 @@
 
 pub(crate) mod aliases;
 pub(crate) mod duplicate_columns;
-pub(crate) mod named_casts;
 pub(crate) mod natural;
 pub(crate) mod using;
-pub(crate) mod wildcards;

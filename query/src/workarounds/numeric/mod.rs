@@ -10,11 +10,9 @@
 //! | `checked_arithmetic` | Integer `+`, `-` and `*` wrap on overflow |
 //! | `floats` | `FLOAT` has only 32 bits |
 //! | `canonical_nan`, `negative_zero` | The sign of NaN and of zero affects comparisons |
-//! | `logarithms` | `log` is inexact at powers of the base |
 
 pub(crate) mod canonical_nan;
 pub(crate) mod checked_arithmetic;
 pub(crate) mod decimals;
 pub(crate) mod floats;
-pub(crate) mod logarithms;
 pub(crate) mod negative_zero;

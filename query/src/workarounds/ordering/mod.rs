@@ -11,7 +11,6 @@
 //! | `duplicate_keys` | Duplicate or irrelevant sort keys in aggregates |
 //! | `offset_sort` | `OFFSET` in a subquery skips the wrong rows |
 
-pub(crate) mod computed_keys;
 pub(crate) mod duplicate_keys;
 pub(crate) mod invalid_orderings;
 pub(crate) mod merge_keys;
