@@ -12,6 +12,7 @@
 //! | `variance`, `exact_percentiles` | Precision of variance, correlation, regression, percentiles |
 //! | `distinct_accumulators` | `bit_xor`, `array_agg` and `string_agg` with `DISTINCT` |
 //! | `count_distinct`, `string_accumulators` | Unreported memory for strings in many groups |
+//! | `ordered_array_agg` | Quadratic memory for an ordered `array_agg` of lists or structs |
 
 pub(crate) mod checked_sum;
 pub(crate) mod count_distinct;

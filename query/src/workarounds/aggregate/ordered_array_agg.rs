@@ -1,8 +1,14 @@
-//! `array_agg([lat, lon] ORDER BY time)`: a list of lists or structs, in an order.
+//! Ordered `array_agg` of lists and structs, such as `array_agg([lat, lon] ORDER BY time)`.
 //!
-//! DataFusion keeps such values one by one, and where it puts partial lists together it counts for each the memory of all
-//! (datafusion-functions-aggregate 55.2, `OrderSensitiveArrayAggAccumulator::merge_batch`): ten thousand are over the bound. Here they are kept
-//! as the columns that they came in, and sorted once.
+//! DataFusion 55.2 stores each value as a scalar (datafusion-functions-aggregate,
+//! `OrderSensitiveArrayAggAccumulator`). When it merges partial results, it counts the memory of
+//! all values once per value, so ten thousand exceed the memory limit. If the values contain string
+//! views, it really uses quadratic time and memory:
+//!
+//! `SELECT array_agg({d: arrow_cast(lpad(value::TEXT, 30), 'Utf8View')} ORDER BY -value) FROM
+//! range(4000)`
+//!
+//! Stock DataFusion needs over a gigabyte. Here the values stay in arrays and are sorted once.
 
 use std::sync::Arc;
 
@@ -19,17 +25,18 @@ use datafusion::logical_expr::Accumulator;
 use datafusion::logical_expr::function::AccumulatorArgs;
 use datafusion::physical_expr::PhysicalSortExpr;
 
-/// What makes the list of this call of `array_agg`, if it is such a one.
+/// Returns the accumulator for an ordered `array_agg` with nested values or sort keys, or `None`
+/// for any other call.
 pub(super) fn accumulator(args: &AccumulatorArgs<'_>) -> Result<Option<Box<dyn Accumulator>>> {
     if args.is_distinct || args.order_bys.is_empty() {
         return Ok(None);
     }
-    let kind = args.expr_fields[0].data_type().clone();
-    // Named as in the state that DataFusion plans for.
-    let key_field = |by: &PhysicalSortExpr| {
+    let data_type = args.expr_fields[0].data_type().clone();
+    // The names must match the state schema that DataFusion plans with.
+    let key_field = |key: &PhysicalSortExpr| {
         Ok(Field::new(
-            by.expr.to_string(),
-            by.expr.data_type(args.schema)?,
+            key.expr.to_string(),
+            key.expr.data_type(args.schema)?,
             true,
         ))
     };
@@ -38,34 +45,34 @@ pub(super) fn accumulator(args: &AccumulatorArgs<'_>) -> Result<Option<Box<dyn A
         .iter()
         .map(key_field)
         .collect::<Result<Fields>>()?;
-    if !kind.is_nested() && !key_fields.iter().any(|field| field.data_type().is_nested()) {
+    if !data_type.is_nested() && !key_fields.iter().any(|field| field.data_type().is_nested()) {
         return Ok(None);
     }
-    Ok(Some(Box::new(OrderedList {
-        values: Pieces::of(kind),
-        keys: Pieces::of(DataType::Struct(key_fields.clone())),
+    Ok(Some(Box::new(OrderedArrayAgg {
+        values: ChunkedColumn::new(data_type),
+        keys: ChunkedColumn::new(DataType::Struct(key_fields.clone())),
         key_fields,
-        order: args.order_bys.iter().map(|by| by.options).collect(),
+        order: args.order_bys.iter().map(|key| key.options).collect(),
         is_reversed: args.is_reversed,
         ignores_nulls: args.ignore_nulls,
     })))
 }
 
 #[derive(Debug)]
-struct OrderedList {
-    values: Pieces,
-    /// What each value is ordered by: structs of `key_fields`.
-    keys: Pieces,
+struct OrderedArrayAgg {
+    values: ChunkedColumn,
+    /// The sort keys of each value, as structs of `key_fields`.
+    keys: ChunkedColumn,
     key_fields: Fields,
     order: Vec<SortOptions>,
-    /// Whether `order` is the opposite of what was asked for.
+    /// Whether `order` is the reverse of the requested order.
     is_reversed: bool,
     ignores_nulls: bool,
 }
 
-impl OrderedList {
-    /// The places of these keys, in the order that was asked for.
-    fn places(&self, keys: &ArrayRef) -> Result<UInt64Array> {
+impl OrderedArrayAgg {
+    /// Returns the indices that sort `keys` in the requested order.
+    fn sort_indices(&self, keys: &ArrayRef) -> Result<UInt64Array> {
         let columns = keys.as_struct().columns().iter().zip(&self.order);
         let columns: Vec<_> = columns
             .map(|(values, options)| SortColumn {
@@ -74,16 +81,16 @@ impl OrderedList {
             })
             .collect();
         let comparator = LexicographicalComparator::try_new(&columns)?;
-        let mut places: Vec<u64> = (0..keys.len() as u64).collect();
-        places.sort_by(|a, b| comparator.compare(*a as usize, *b as usize));
+        let mut indices: Vec<u64> = (0..keys.len() as u64).collect();
+        indices.sort_by(|a, b| comparator.compare(*a as usize, *b as usize));
         if self.is_reversed {
-            places.reverse();
+            indices.reverse();
         }
-        Ok(places.into())
+        Ok(indices.into())
     }
 }
 
-impl Accumulator for OrderedList {
+impl Accumulator for OrderedArrayAgg {
     fn update_batch(&mut self, columns: &[ArrayRef]) -> Result<()> {
         let Some((values, keys)) = columns.split_first() else {
             return Ok(());
@@ -93,15 +100,15 @@ impl Accumulator for OrderedList {
             keys.to_vec(),
             None,
         )?);
-        let wanted = self
+        let non_null = self
             .ignores_nulls
             .then(|| is_not_null(values))
             .transpose()?;
-        for (pieces, piece) in [(&mut self.values, values), (&mut self.keys, &keys)] {
-            pieces.push(
-                wanted
+        for (column, chunk) in [(&mut self.values, values), (&mut self.keys, &keys)] {
+            column.push(
+                non_null
                     .as_ref()
-                    .map_or_else(|| Ok(piece.clone()), |wanted| filter(piece, wanted))?,
+                    .map_or_else(|| Ok(chunk.clone()), |non_null| filter(chunk, non_null))?,
             )?;
         }
         Ok(())
@@ -120,28 +127,28 @@ impl Accumulator for OrderedList {
         Ok(())
     }
 
-    /// In order, as a node of an older version expects it.
+    /// Returns the values and keys sorted, like DataFusion's accumulator.
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
-        let keys = self.keys.whole()?;
-        let places = self.places(&keys)?;
-        [self.values.whole()?, keys]
+        let keys = self.keys.concatenated()?;
+        let indices = self.sort_indices(&keys)?;
+        [self.values.concatenated()?, keys]
             .iter()
-            .map(|column| Ok(list_of(take(column, &places, None)?)))
+            .map(|column| Ok(list_scalar(take(column, &indices, None)?)))
             .collect()
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        let values = self.values.whole()?;
+        let values = self.values.concatenated()?;
         if values.is_empty() {
             return Ok(ScalarValue::new_null_list(
-                self.values.kind.clone(),
+                self.values.data_type.clone(),
                 true,
                 1,
             ));
         }
-        Ok(list_of(take(
+        Ok(list_scalar(take(
             &values,
-            &self.places(&self.keys.whole()?)?,
+            &self.sort_indices(&self.keys.concatenated()?)?,
             None,
         )?))
     }
@@ -151,47 +158,48 @@ impl Accumulator for OrderedList {
     }
 }
 
-/// A column, as it came.
+/// A column that is stored as the chunks in which it arrived.
 #[derive(Debug)]
-struct Pieces {
-    kind: DataType,
-    all: Vec<ArrayRef>,
+struct ChunkedColumn {
+    data_type: DataType,
+    chunks: Vec<ArrayRef>,
     bytes: usize,
 }
 
-impl Pieces {
-    fn of(kind: DataType) -> Pieces {
-        Pieces {
-            kind,
-            all: Vec::new(),
+impl ChunkedColumn {
+    fn new(data_type: DataType) -> ChunkedColumn {
+        ChunkedColumn {
+            data_type,
+            chunks: Vec::new(),
             bytes: 0,
         }
     }
 
-    fn push(&mut self, piece: ArrayRef) -> Result<()> {
-        if !piece.is_empty() {
-            // A copy: the piece is part of a batch with the rows of other groups, and would keep all of it.
-            let piece = list_of(piece)
+    fn push(&mut self, chunk: ArrayRef) -> Result<()> {
+        if !chunk.is_empty() {
+            // Copy the chunk, which would otherwise retain its whole batch, with the rows of other
+            // groups.
+            let chunk = list_scalar(chunk)
                 .compacted()
                 .to_array()?
                 .as_list::<i32>()
                 .value(0);
-            self.bytes += size_of::<ArrayRef>() + piece.get_array_memory_size();
-            self.all.push(piece);
+            self.bytes += size_of::<ArrayRef>() + chunk.get_array_memory_size();
+            self.chunks.push(chunk);
         }
         Ok(())
     }
 
-    fn whole(&self) -> Result<ArrayRef> {
-        if self.all.is_empty() {
-            return Ok(new_empty_array(&self.kind));
+    fn concatenated(&self) -> Result<ArrayRef> {
+        if self.chunks.is_empty() {
+            return Ok(new_empty_array(&self.data_type));
         }
         Ok(concat(
-            &self.all.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
+            &self.chunks.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
         )?)
     }
 }
 
-fn list_of(values: ArrayRef) -> ScalarValue {
+fn list_scalar(values: ArrayRef) -> ScalarValue {
     SingleRowListArrayBuilder::new(values).build_list_scalar()
 }

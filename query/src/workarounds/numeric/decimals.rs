@@ -1,7 +1,12 @@
-//! A decimal beside a float is compared as a float.
+//! Compares a decimal with a float as floats.
 //!
-//! DataFusion makes a decimal of the float, which has no room for 1e300. And what it calls a decimal may be nobody's wish: an unsigned
-//! number times 2 is one.
+//! DataFusion 55.2 casts the float to a decimal, which rounds it to 15 decimal places and fails for
+//! large values. This affects queries that mention no decimal, because an unsigned integer times 2
+//! is one:
+//!
+//! `SELECT u * 2 = 1e-20 FROM (VALUES (0::BIGINT UNSIGNED)) t(u)`
+//!
+//! Stock DataFusion returns true.
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
@@ -13,7 +18,7 @@ use datafusion::optimizer::AnalyzerRule;
 use crate::expr_util::rewrite_all_exprs_with_schema;
 use crate::workarounds::comparison_operands;
 
-/// The rule; for plans whose types are not agreed on yet.
+/// Analyzer rule that casts such decimals to floats. Runs before type coercion.
 #[derive(Debug)]
 pub(crate) struct DecimalsAsFloats;
 
@@ -23,22 +28,22 @@ impl AnalyzerRule for DecimalsAsFloats {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        rewrite_all_exprs_with_schema(plan, |part, schema| Ok(as_floats(part, schema)))
+        rewrite_all_exprs_with_schema(plan, |expr, schema| Ok(cast_decimal_operands(expr, schema)))
     }
 }
 
-fn as_floats(mut part: Expr, schema: &DFSchema) -> Transformed<Expr> {
+fn cast_decimal_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
     let (mut decimals, mut has_floats) = (Vec::new(), false);
-    for value in comparison_operands(&mut part) {
+    for value in comparison_operands(&mut expr) {
         match value.get_type(schema) {
-            Ok(kind) if kind.is_decimal() => decimals.push(value),
-            Ok(kind) => has_floats |= kind.is_floating(),
+            Ok(data_type) if data_type.is_decimal() => decimals.push(value),
+            Ok(data_type) => has_floats |= data_type.is_floating(),
             Err(_) => {}
         }
     }
-    let changes = has_floats && !decimals.is_empty();
-    for value in decimals.into_iter().filter(|_| changes) {
+    let is_changed = has_floats && !decimals.is_empty();
+    for value in decimals.into_iter().filter(|_| is_changed) {
         *value = cast(std::mem::take(value), DataType::Float64);
     }
-    Transformed::new_transformed(part, changes)
+    Transformed::new_transformed(expr, is_changed)
 }

@@ -10,6 +10,7 @@
 //! | `checked_arithmetic` | Integer `+`, `-` and `*` wrap on overflow |
 //! | `floats` | `FLOAT` has only 32 bits |
 //! | `canonical_nan`, `negative_zero` | The sign of NaN and of zero affects comparisons |
+//! | `decimals` | A float is rounded when it is compared with a decimal |
 
 pub(crate) mod canonical_nan;
 pub(crate) mod checked_arithmetic;

@@ -1,4 +1,11 @@
-//! `bool_and`, `bool_or`, `bit_and`, `bit_or`, `bit_xor`. A truth is one bit.
+//! Sliding `bool_and`, `bool_or`, `bit_and`, `bit_or` and `bit_xor`. A boolean counts as one bit.
+//!
+//! DataFusion 55.2 rejects the first four over a sliding frame. Its `bit_xor` does not become NULL
+//! again when the last value leaves the frame:
+//!
+//! `SELECT bit_xor(x) OVER (ROWS 1 PRECEDING) FROM (VALUES (1), (NULL), (NULL)) t(x)`
+//!
+//! Stock DataFusion returns 0 for the last row instead of NULL.
 
 use datafusion::arrow::array::{ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
@@ -7,7 +14,7 @@ use datafusion::common::{Result, ScalarValue};
 
 use super::PartialAggregate;
 
-/// Of some numbers: the bits that are set in all, in any, in an odd number of them.
+/// The bits that are set in all values, in any value, and in an odd number of values.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bits {
     all: u64,
@@ -16,22 +23,22 @@ pub(super) struct Bits {
 }
 
 impl PartialAggregate for Bits {
-    fn for_each_row(values: &[ArrayRef], mut each: impl FnMut(Bits)) -> Result<()> {
-        let of = |bits: u64| {
-            each(Bits {
+    fn for_each_row(values: &[ArrayRef], mut callback: impl FnMut(Bits)) -> Result<()> {
+        let emit = |bits: u64| {
+            callback(Bits {
                 all: bits,
                 any: bits,
                 odd: bits,
             })
         };
         match values[0].as_primitive_opt::<UInt64Type>() {
-            Some(unsigned) => unsigned.iter().flatten().for_each(of),
+            Some(unsigned) => unsigned.iter().flatten().for_each(emit),
             None => cast(&values[0], &DataType::Int64)?
                 .as_primitive::<Int64Type>()
                 .iter()
                 .flatten()
                 .map(i64::cast_unsigned)
-                .for_each(of),
+                .for_each(emit),
         }
         Ok(())
     }
@@ -45,8 +52,8 @@ impl PartialAggregate for Bits {
     }
 }
 
-/// The value of the function of this name, if it is one of these.
-pub(super) fn named(function: &str) -> Option<fn(Bits) -> u64> {
+/// Returns the function that computes the result of the named aggregate, if it is one of these.
+pub(super) fn finalizer_by_name(function: &str) -> Option<fn(Bits) -> u64> {
     match function {
         "bool_and" | "bit_and" => Some(|bits| bits.all),
         "bool_or" | "bit_or" => Some(|bits| bits.any),
@@ -55,11 +62,11 @@ pub(super) fn named(function: &str) -> Option<fn(Bits) -> u64> {
     }
 }
 
-/// Such a value in the type that the numbers had.
-pub(super) fn as_value(bits: Option<u64>, kind: &DataType) -> Result<ScalarValue> {
-    match kind {
+/// Converts a result to the aggregate's return type.
+pub(super) fn to_scalar(bits: Option<u64>, data_type: &DataType) -> Result<ScalarValue> {
+    match data_type {
         DataType::Boolean => Ok(ScalarValue::Boolean(bits.map(|bits| bits != 0))),
         DataType::UInt64 => Ok(ScalarValue::UInt64(bits)),
-        _ => ScalarValue::Int64(bits.map(u64::cast_signed)).cast_to(kind),
+        _ => ScalarValue::Int64(bits.map(u64::cast_signed)).cast_to(data_type),
     }
 }

@@ -43,9 +43,9 @@ pub(crate) fn sliding_accumulator(
             })
         }
         _ if data_type.is_integer() || *data_type == DataType::Boolean => {
-            let (value, data_type) = (bits::named(function)?, data_type.clone());
+            let (value, data_type) = (bits::finalizer_by_name(function)?, data_type.clone());
             Some(TwoStacksAccumulator::boxed(move |total| {
-                bits::as_value(total.map(value), &data_type)
+                bits::to_scalar(total.map(value), &data_type)
             }))
         }
         _ => None,
