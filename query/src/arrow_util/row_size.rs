@@ -176,14 +176,25 @@ fn view_len(view: u128) -> usize {
 /// Returns the size of the data behind views, counting shared strings once per occurrence.
 pub(crate) fn view_data_bytes(values: &dyn Array) -> usize {
     let views = |views: &[u128]| views.iter().map(|&view| view_len(view)).sum();
+    let elements = |child: &dyn Array, range: std::ops::Range<usize>| {
+        view_data_bytes(&child.slice(range.start, range.len()))
+    };
     match values.data_type() {
         DataType::Utf8View => views(values.as_string_view().views()),
         DataType::BinaryView => views(values.as_binary_view().views()),
         DataType::List(_) => {
             let lists = values.as_list::<i32>();
-            let range = offset_range(lists.value_offsets());
-            view_data_bytes(&lists.values().slice(range.start, range.len()))
+            elements(lists.values(), offset_range(lists.value_offsets()))
         }
+        DataType::LargeList(_) => {
+            let lists = values.as_list::<i64>();
+            elements(lists.values(), offset_range(lists.value_offsets()))
+        }
+        DataType::Map(..) => {
+            let maps = values.as_map();
+            elements(maps.entries(), offset_range(maps.value_offsets()))
+        }
+        DataType::FixedSizeList(..) => view_data_bytes(values.as_fixed_size_list().values()),
         DataType::Struct(_) => values
             .as_struct()
             .columns()
