@@ -17,7 +17,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use model::schema::DEFAULT_DATABASE;
 use simulator::connect::{Connector, certificate_hint, root_cause};
 
-use crate::tls;
+use server::net::tls;
 
 /// Connection options: server URL, database and credentials.
 #[derive(Args, Clone, Debug)]

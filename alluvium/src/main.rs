@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use alluvium::system::TrackingAllocator;
+use server::os::sys::TrackingAllocator;
 
 #[global_allocator]
 static ALLOCATOR: TrackingAllocator = TrackingAllocator;

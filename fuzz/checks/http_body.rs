@@ -11,9 +11,6 @@ use std::io::Read;
 use bytes::Bytes;
 use flate2::read::MultiGzDecoder;
 use futures::executor::block_on;
-use futures::stream;
-use http_body_util::StreamBody;
-use hyper::body::Frame;
 use ingest::Error;
 use ingest::admission::AdmissionController;
 use ingest::body::{Encoding, read};
@@ -62,17 +59,9 @@ pub(crate) fn check(data: &[u8]) {
 
 fn read_chunked(body: &[u8], size: usize, encoding: Encoding, limit: u64) -> Result<Bytes, Error> {
     let admission = AdmissionController::new(ADMISSION_CAPACITY);
-    let chunks: Vec<_> = body
-        .chunks(size)
-        .map(|c| Ok::<_, std::io::Error>(Frame::data(Bytes::copy_from_slice(c))))
-        .collect();
+    let chunks: Vec<_> = body.chunks(size).map(Bytes::copy_from_slice).collect();
     let mut permit = admission.admit(0).expect("admission has capacity");
-    let read = block_on(read(
-        &mut StreamBody::new(stream::iter(chunks)),
-        encoding,
-        limit,
-        &mut permit,
-    ));
+    let read = block_on(read(&mut chunks.into_iter(), encoding, limit, &mut permit));
     // The last decompressed chunk may overshoot the limit.
     assert!(
         admission.in_flight() <= limit.max(body.len() as u64) + (64 << 10),

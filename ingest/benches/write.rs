@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cluster::{Cluster, ClusterOptions};
-use ingest::request::WriteRequest;
-use ingest::{Ingest, IngestOptions};
+use ingest::line_protocol::Precision;
+use ingest::{Ingest, IngestOptions, WriteRequest};
 use model::Timestamp;
 use simulator::{DeviceKind, Fleet, FleetOptions};
 
@@ -66,17 +66,18 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         producer_id: 1,
     };
     let ingest = Ingest::new(cluster.clone(), options);
-    let request = Arc::new(
-        WriteRequest::parse("/api/v2/write", "bucket=bench")
-            .expect("a write endpoint")
-            .expect("valid parameters"),
-    );
+    let request = WriteRequest {
+        database: "bench",
+        precision: Precision::Nanosecond,
+        accept_partial: true,
+        idempotency_key: None,
+    };
     // Generate up to a million rows and send them repeatedly. The cost of a write does not depend
     // on what is already stored.
     let bodies: Arc<Vec<Bytes>> = Arc::new(bodies(lines, (1_000_000 / lines).min(200_000)));
     let mut permit = ingest.admission().admit(0).expect("nothing is in flight");
     ingest
-        .write(&request, bodies[0].clone(), None, &mut permit)
+        .write(&request, bodies[0].clone(), &mut permit)
         .await
         .expect("failed to create the tables");
     drop(permit);
@@ -84,12 +85,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
     let (started, cpu) = (Instant::now(), cpu_seconds());
     let writers: Vec<_> = (0..connections)
         .map(|_| {
-            let (ingest, request, bodies, next) = (
-                ingest.clone(),
-                request.clone(),
-                bodies.clone(),
-                next.clone(),
-            );
+            let (ingest, bodies, next) = (ingest.clone(), bodies.clone(), next.clone());
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
                 while started.elapsed() < duration {
@@ -101,7 +97,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
                         .expect("within the admission limit");
                     assert!(
                         ingest
-                            .write(&request, body, None, &mut permit)
+                            .write(&request, body, &mut permit)
                             .await
                             .expect("a response")
                             .stored

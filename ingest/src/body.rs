@@ -5,16 +5,15 @@
 //! so a gzip bomb costs at most the limit. The buffer is charged to an [`AdmissionPermit`] as it
 //! grows.
 
-use std::error::Error as StdError;
+use std::future::poll_fn;
 use std::io::{self, Write};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use flate2::write::GzDecoder;
-use http_body_util::BodyExt;
-use hyper::body::Body;
 
-use crate::admission::{AdmissionController, AdmissionPermit};
-use crate::error::{Error, truncate_for_message};
+use crate::admission::AdmissionPermit;
+use crate::error::Error;
 
 /// The content encoding of a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,26 +24,33 @@ pub enum Encoding {
     Gzip,
 }
 
-impl Encoding {
-    /// Parses a `Content-Encoding` header. Stacked encodings are not supported.
-    pub(crate) fn from_header(header: &str) -> Result<Encoding, Error> {
-        let header = header.trim();
-        let matches_header = |name: &&str| header.eq_ignore_ascii_case(name);
-        if ["", "identity"].iter().any(matches_header) {
-            Ok(Encoding::Identity)
-        } else if ["gzip", "x-gzip"].iter().any(matches_header) {
-            Ok(Encoding::Gzip)
-        } else {
-            Err(Error::UnsupportedEncoding {
-                encoding: truncate_for_message(header),
-            })
-        }
+/// The chunks of a body, as its protocol delivers them.
+pub trait ChunkSource {
+    /// Returns the length in bytes that the sender declared, if any.
+    fn declared_len(&self) -> Option<u64>;
+
+    /// Returns whether it is already known that no chunk follows.
+    fn is_finished(&self) -> bool;
+
+    /// Polls for the next chunk. Returns `None` at the end of the body.
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>>;
+}
+
+/// A body that is already in memory.
+impl ChunkSource for std::vec::IntoIter<Bytes> {
+    fn declared_len(&self) -> Option<u64> {
+        None
+    }
+
+    fn is_finished(&self) -> bool {
+        self.as_slice().is_empty()
+    }
+
+    fn poll_chunk(&mut self, _: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>> {
+        Poll::Ready(Ok(self.next()))
     }
 }
 
-/// Maximum body size of requests other than writes, such as InfluxQL statements and database
-/// definitions.
-const SMALL_BODY_BYTES: u64 = 1 << 20;
 /// Maximum initial buffer capacity for a body with a declared length. The buffer grows beyond it as
 /// bytes arrive. Untouched capacity is only virtual memory.
 const MAX_INITIAL_CAPACITY: usize = 4 << 20;
@@ -63,8 +69,8 @@ const BASE_MAX_MEMBERS: u64 = 1_000;
 const BYTES_PER_MEMBER: u64 = 256;
 
 /// Returns the declared length of `body`, if any, or an error if it exceeds `limit`.
-pub(crate) fn declared_length<B: Body>(body: &B, limit: u64) -> Result<Option<u64>, Error> {
-    match body.size_hint().exact() {
+pub fn declared_length(body: &impl ChunkSource, limit: u64) -> Result<Option<u64>, Error> {
+    match body.declared_len() {
         Some(bytes) if bytes > limit => Err(too_large_as_sent(limit)),
         declared_len => Ok(declared_len),
     }
@@ -76,16 +82,12 @@ pub(crate) fn declared_length<B: Body>(body: &B, limit: u64) -> Result<Option<u6
 ///
 /// Fails if the body exceeds `limit` bytes before or after decompression, is malformed, is
 /// truncated or arrives too slowly, or if the server is overloaded.
-pub async fn read<B>(
-    body: &mut B,
+pub async fn read(
+    body: &mut impl ChunkSource,
     encoding: Encoding,
     limit: u64,
     permit: &mut AdmissionPermit,
-) -> Result<Bytes, Error>
-where
-    B: Body<Data = Bytes> + Unpin,
-    B::Error: Into<Box<dyn StdError + Send + Sync>>,
-{
+) -> Result<Bytes, Error> {
     let declared_len = declared_length(body, limit)?;
     match encoding {
         Encoding::Identity => read_identity(body, declared_len, limit, permit).await,
@@ -94,39 +96,17 @@ where
     }
 }
 
-/// Reads the body of a request other than a write.
-pub(crate) async fn read_small<B>(
-    body: &mut B,
-    admission: &AdmissionController,
-) -> Result<Bytes, Error>
-where
-    B: Body<Data = Bytes> + Unpin,
-    B::Error: Into<Box<dyn StdError + Send + Sync>>,
-{
-    let mut permit = admission.admit(0)?;
-    read(body, Encoding::Identity, SMALL_BODY_BYTES, &mut permit)
-        .await
-        .map_err(|error| match error {
-            Error::BodyTooLarge { limit, .. } => Error::NonWriteBodyTooLarge { limit },
-            other => other,
-        })
-}
-
-async fn read_identity<B>(
-    body: &mut B,
+async fn read_identity(
+    body: &mut impl ChunkSource,
     declared_len: Option<u64>,
     limit: u64,
     permit: &mut AdmissionPermit,
-) -> Result<Bytes, Error>
-where
-    B: Body<Data = Bytes> + Unpin,
-    B::Error: Into<Box<dyn StdError + Send + Sync>>,
-{
-    let Some(first) = next_chunk(body).await? else {
+) -> Result<Bytes, Error> {
+    let Some(first) = poll_fn(|cx| body.poll_chunk(cx)).await? else {
         return Ok(Bytes::new());
     };
     reserve_within_limit(permit, first.len(), limit)?;
-    if body.is_end_stream() {
+    if body.is_finished() {
         return Ok(first);
     }
     let capacity = declared_len
@@ -135,7 +115,7 @@ where
     let mut buffer = Vec::with_capacity(capacity);
     buffer.extend_from_slice(&first);
     drop(first);
-    while let Some(chunk) = next_chunk(body).await? {
+    while let Some(chunk) = poll_fn(|cx| body.poll_chunk(cx)).await? {
         reserve_within_limit(permit, buffer.len() + chunk.len(), limit)?;
         buffer.extend_from_slice(&chunk);
     }
@@ -153,15 +133,11 @@ fn reserve_within_limit(
     permit.reserve(bytes as u64)
 }
 
-async fn read_gzip<B>(
-    body: &mut B,
+async fn read_gzip(
+    body: &mut impl ChunkSource,
     limit: u64,
     permit: &mut AdmissionPermit,
-) -> Result<Bytes, Error>
-where
-    B: Body<Data = Bytes> + Unpin,
-    B::Error: Into<Box<dyn StdError + Send + Sync>>,
-{
+) -> Result<Bytes, Error> {
     let mut members = MultiMemberDecoder::new(LimitedBuffer {
         bytes: Vec::new(),
         limit,
@@ -170,7 +146,7 @@ where
     });
     let mut received = 0;
     let mut work_since_yield = 0;
-    while let Some(chunk) = next_chunk(body).await? {
+    while let Some(chunk) = poll_fn(|cx| body.poll_chunk(cx)).await? {
         received += chunk.len() as u64;
         if received > limit {
             return Err(too_large_as_sent(limit));
@@ -270,47 +246,6 @@ fn gzip_error(limit_error: Option<Error>, error: &io::Error) -> Error {
     })
 }
 
-async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, Error>
-where
-    B: Body<Data = Bytes> + Unpin,
-    B::Error: Into<Box<dyn StdError + Send + Sync>>,
-{
-    loop {
-        match body.frame().await {
-            None => return Ok(None),
-            Some(Ok(frame)) => {
-                // Ignore trailers.
-                if let Ok(data) = frame.into_data() {
-                    return Ok(Some(data));
-                }
-            }
-            Some(Err(error)) => {
-                let error: Box<dyn StdError + Send + Sync> = error.into();
-                return Err(classify_read_error(&*error));
-            }
-        }
-    }
-}
-
-fn classify_read_error(error: &(dyn StdError + 'static)) -> Error {
-    let mut cause = Some(error);
-    while let Some(error) = cause {
-        match error.downcast_ref::<io::Error>().map(io::Error::kind) {
-            Some(io::ErrorKind::TimedOut) => return Error::BodyTimeout,
-            // Malformed chunked encoding.
-            Some(io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) => {
-                return Error::InvalidBody {
-                    reason: error.to_string(),
-                };
-            }
-            _ => cause = error.source(),
-        }
-    }
-    Error::IncompleteBody {
-        reason: error.to_string(),
-    }
-}
-
 fn too_large_as_sent(limit: u64) -> Error {
     Error::BodyTooLarge {
         limit,
@@ -352,15 +287,11 @@ impl Write for LimitedBuffer<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
-
     use flate2::Compression;
     use flate2::write::GzEncoder;
-    use futures::stream;
-    use http_body_util::{Full, StreamBody};
-    use hyper::body::Frame;
 
     use super::*;
+    use crate::admission::AdmissionController;
 
     fn gzip(bytes: &[u8]) -> Vec<u8> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
@@ -368,12 +299,9 @@ mod tests {
         encoder.finish().unwrap()
     }
 
-    fn chunks(bytes: &[u8], size: usize) -> impl Body<Data = Bytes, Error = io::Error> + Unpin {
-        let chunks: VecDeque<_> = bytes
-            .chunks(size)
-            .map(|c| Ok(Frame::data(Bytes::copy_from_slice(c))))
-            .collect();
-        StreamBody::new(stream::iter(chunks))
+    fn chunks(bytes: &[u8], size: usize) -> std::vec::IntoIter<Bytes> {
+        let chunks: Vec<_> = bytes.chunks(size).map(Bytes::copy_from_slice).collect();
+        chunks.into_iter()
     }
 
     async fn read_chunked(
@@ -391,7 +319,7 @@ mod tests {
         let original = Bytes::from_static(b"cpu v=1");
         let mut permit = AdmissionController::new(100).admit(7).unwrap();
         let read = read(
-            &mut Full::new(original.clone()),
+            &mut vec![original.clone()].into_iter(),
             Encoding::Identity,
             100,
             &mut permit,
@@ -475,9 +403,9 @@ mod tests {
     async fn read_counting_polls(bytes: &[u8]) -> (Result<Bytes, Error>, usize) {
         let mut polls = 0;
         let mut permit = AdmissionController::new(1 << 30).admit(0).unwrap();
-        let mut body = Full::new(Bytes::copy_from_slice(bytes));
+        let mut body = chunks(bytes, bytes.len());
         let mut reading = std::pin::pin!(read(&mut body, Encoding::Gzip, 1 << 30, &mut permit));
-        let read = std::future::poll_fn(|context| {
+        let read = poll_fn(|context| {
             polls += 1;
             reading.as_mut().poll(context)
         });
@@ -586,23 +514,5 @@ mod tests {
             read_chunked(b"", 1, Encoding::Gzip, 10).await.unwrap(),
             Bytes::new()
         );
-    }
-
-    #[test]
-    fn unsupported_encoding_is_named_in_the_error() {
-        for (header, encoding) in [
-            ("", Encoding::Identity),
-            ("identity", Encoding::Identity),
-            ("GZip", Encoding::Gzip),
-        ] {
-            assert_eq!(Encoding::from_header(header).unwrap(), encoding);
-        }
-        for header in ["br", "zstd", "deflate", "gzip, gzip"] {
-            let text = Encoding::from_header(header).unwrap_err().to_string();
-            assert_eq!(
-                text,
-                format!("content encoding '{header}' is not supported: send gzip or no encoding")
-            );
-        }
     }
 }

@@ -5,45 +5,37 @@
 //! |---|---|
 //! | [`write`] | the stages of a write: parse, update the schema, partition, propose, collect results; coalescing of small bodies |
 //! | [`line_protocol`] | parses text into batches and reports rejected lines |
+//! | [`body`] | reads and decompresses a body within its size limit and admission permit |
 //! | [`admission`] | limits the bytes in flight and rejects the excess immediately |
 //! | `timestamps` | assigns timestamps to points that have none |
 //! | `rejected_lines` | recently rejected lines, for `system.rejected_lines` |
 //! | [`error`], [`metrics`] | request-level errors; Prometheus metrics |
 //!
-//! This crate does not depend on the file layout or on the query engine.
+//! This crate does not depend on HTTP, the file layout or the query engine.
 
 pub mod admission;
-pub mod answer;
 pub mod body;
-mod databases;
 pub mod error;
-pub mod http;
-mod influxql;
 pub mod line_protocol;
 pub mod metrics;
 pub mod rejected_lines;
-pub mod request;
-pub mod request_id;
 pub mod timestamps;
-mod warnings;
 pub mod write;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
-use std::time::Instant;
 
 use cluster::{Clock, Cluster};
 use model::Timestamp;
 
 use crate::admission::AdmissionController;
 pub use crate::error::Error;
-pub use crate::influxql::SqlRunner;
 use crate::line_protocol::pool::ParserPool;
 pub use crate::metrics::Metrics;
 use crate::rejected_lines::{RejectedLineLog, RejectedLineRecord};
-pub use crate::request_id::{RequestId, RequestIdGenerator};
 use crate::timestamps::TimestampAllocator;
-use crate::write::{WriteCoalescer, WriteSummary};
+use crate::write::WriteCoalescer;
+pub use crate::write::{WriteRequest, WriteSummary};
 
 /// Configuration of the write path.
 #[derive(Clone)]
@@ -69,13 +61,8 @@ pub struct Ingest {
     pub(crate) options: IngestOptions,
     pub(crate) admission: AdmissionController,
     pub(crate) metrics: Metrics,
-    request_ids: RequestIdGenerator,
     pub(crate) next_sequence: AtomicU64,
     draining: AtomicBool,
-    pub(crate) started: Instant,
-    /// Wall-clock equivalent of `started`.
-    pub(crate) started_at: Timestamp,
-    pub(crate) sql_runner: OnceLock<SqlRunner>,
     pub(crate) parsers: ParserPool,
     pub(crate) coalescer: WriteCoalescer,
     pub(crate) timestamps: TimestampAllocator,
@@ -90,12 +77,8 @@ impl Ingest {
             cluster,
             metrics: Metrics::new(admission.clone()),
             admission,
-            request_ids: RequestIdGenerator::new(options.producer_id as u64),
             next_sequence: AtomicU64::new(1),
             draining: AtomicBool::new(false),
-            started: Instant::now(),
-            started_at: (options.clock)(),
-            sql_runner: OnceLock::new(),
             parsers: ParserPool::default(),
             coalescer: WriteCoalescer::default(),
             timestamps: TimestampAllocator::default(),
@@ -104,30 +87,15 @@ impl Ingest {
         })
     }
 
-    /// Returns a new unique request id.
-    pub fn next_request_id(&self) -> RequestId {
-        self.request_ids.next()
-    }
-
-    /// Sets the callback that runs SQL for InfluxQL statements such as `SHOW TAG VALUES`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if called more than once.
-    pub fn set_sql_runner(&self, sql_runner: SqlRunner) {
-        assert!(
-            self.sql_runner.set(sql_runner).is_ok(),
-            "the SQL runner is already set"
-        );
-    }
-
-    /// Starts draining: `/ready` and new writes get a 503, while writes in flight complete.
+    /// Starts draining: [`ensure_not_draining`](Ingest::ensure_not_draining) fails from now on.
+    /// Writes in flight complete.
     pub fn drain(&self) {
         self.draining.store(true, Relaxed);
     }
 
-    /// Returns an error if the node is draining.
-    pub(crate) fn ensure_not_draining(&self) -> Result<(), Error> {
+    /// Returns an error if the node is draining. Call it when a write arrives.
+    #[inline]
+    pub fn ensure_not_draining(&self) -> Result<(), Error> {
         if self.draining.load(Relaxed) {
             Err(Error::ShuttingDown)
         } else {
@@ -140,12 +108,19 @@ impl Ingest {
         (self.options.clock)()
     }
 
+    /// Returns the maximum body size in bytes, before and after decompression.
+    #[inline]
+    pub fn max_body_bytes(&self) -> u64 {
+        self.options.max_body_bytes
+    }
+
     /// Returns the metrics exported at `/metrics`.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
     }
 
     /// Returns the admission controller for request bodies.
+    #[inline]
     pub fn admission(&self) -> &AdmissionController {
         &self.admission
     }
@@ -164,12 +139,10 @@ impl Ingest {
         rows
     }
 
-    pub(crate) fn record_rejected_lines(
-        &self,
-        database: &str,
-        summary: &WriteSummary,
-        id: RequestId,
-    ) {
+    /// Counts the rejected lines of a write and adds them to
+    /// [`rejected_lines`](Ingest::rejected_lines).
+    pub fn record_rejected_lines(&self, database: &str, summary: &WriteSummary, request_id: &str) {
+        self.metrics.rejected_lines.inc_by(summary.rejected_count);
         let database_id = self
             .cluster
             .catalog()
@@ -184,7 +157,7 @@ impl Ingest {
                 line_number: line.line_number as u64,
                 line: line.original_line.as_str().into(),
                 reason: line.reason.as_str().into(),
-                request_id: id.as_str().into(),
+                request_id: request_id.into(),
             }));
     }
 }

@@ -81,6 +81,11 @@ impl Metrics {
         registry.register_collector(Box::new(InFlightCollector(self.admission.clone())));
     }
 
+    /// Counts a write that was rejected because of backpressure.
+    pub fn record_overload(&self) {
+        self.overloaded.inc();
+    }
+
     pub(crate) fn observe_write_duration(&self, elapsed: Duration) {
         self.write_seconds.observe(elapsed.as_secs_f64());
     }

@@ -438,6 +438,11 @@ fn invalid_name(object_kind: &str, name: &str, reason: String) -> SchemaError {
     }
 }
 
+/// Returns whether `name` is empty or names the default retention policy of InfluxDB 1.
+pub fn is_default_policy(name: &str) -> bool {
+    matches!(name, "autogen" | "default" | "")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

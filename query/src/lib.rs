@@ -1,13 +1,15 @@
 //! SQL query engine: DataFusion on top of the shards' read views.
 //!
-//! This crate knows nothing about ingestion or Raft, and it is the only one that depends on
-//! DataFusion. [`Engine::run`] passes a statement to `execution`, which admits it, runs it as a
-//! command or plans it as a query, and streams the result.
+//! This crate knows nothing about client protocols, ingestion or Raft, and it is the only one that
+//! depends on DataFusion. [`Engine::run`] passes a statement to `execution`, which admits it, runs
+//! it as a command or plans it as a query, and streams the result.
 //!
 //! The modules are layered: each imports only modules that are listed below it.
 //!
 //! | Module | Contents |
 //! |---|---|
+//! | `influxql` | the `SHOW` and `CREATE DATABASE` statements of InfluxQL |
+//! | `encoded_result` | a result as bytes in an output format, complete or streamed |
 //! | `formats` | JSON, CSV, Arrow, Parquet and table encoders |
 //! | `engine` | entry point: owns the query runtime and wires the parts together |
 //! | `execution` | the query path of one statement, including retries |
@@ -33,9 +35,10 @@
 //! | `system_sources` | data that other crates provide for the system tables |
 //! | `expr_util`, `arrow_util` | helpers for expressions and Arrow arrays |
 
+pub mod encoded_result;
 pub mod engine;
 pub mod error;
-pub mod http;
+pub mod influxql;
 pub mod result_stream;
 pub mod system_sources;
 
@@ -67,6 +70,7 @@ pub use distributed::PeerService;
 pub use engine::Engine;
 pub use error::Error;
 pub use formats::Format;
+pub use functions::time_bucket::parse_duration_nanos;
 pub use options::{
     AccessMode, Consistency, DEFAULT_MAX_LAG, Optimizations, Parameter, PartialResults,
     QueryOptions, RunOptions,

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::config::{self, EffectiveSetting, LoadedConfig, Settings};
 use crate::exit::ExitError;
+use server::config::{self, EffectiveSetting, LoadedConfig, Settings};
 
 #[derive(Args, Debug)]
 #[command(
@@ -145,7 +145,7 @@ fn check(args: &CheckArgs, argv: &[OsString]) -> anyhow::Result<()> {
     if !is_set("ALLUVIUM_JOIN") && !is_set("ALLUVIUM_BOOTSTRAP_EXPECT") {
         super::serve::ensure_cluster_is_discoverable(&loaded.settings)?;
     }
-    crate::node::validate_config(&loaded)?;
+    server::node::validate_config(&loaded)?;
     let set_count = loaded
         .effective
         .iter()

@@ -15,10 +15,10 @@ use simulator::{DeviceKind, FleetOptions, SendOptions};
 use super::simulate::{format_summary, format_verification, run_simulation, tls_config_for};
 use super::sql::{DisplayOptions, execute_and_print};
 use crate::client::{Client, ServerArgs, parse_token, read_body};
-use crate::config;
 use crate::exit::ExitError;
-use crate::node::Node;
 use crate::output::format::OutputFormat;
+use server::config;
+use server::node::Node;
 
 #[derive(Args, Debug)]
 #[command(
@@ -160,7 +160,7 @@ async fn start_temporary_node() -> anyhow::Result<(Node, tempfile::TempDir)> {
         ("data_dir", &*data_dir.to_string_lossy()),
         ("log", "warn"),
     ])?;
-    crate::telemetry::init_logging(loaded.settings.log_format, &loaded.settings.log, None)?;
+    server::telemetry::init_logging(loaded.settings.log_format, &loaded.settings.log, None)?;
     Ok((Node::start(&loaded).await?, temp_dir))
 }
 

@@ -23,11 +23,12 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use server::node;
+use server::telemetry::LoggingError;
 use storage::fs::DirLock;
 
 use crate::client;
 use crate::exit::ExitError;
-use crate::node;
 use crate::output::table::escape_control_chars;
 
 const EXAMPLES: &str = "Examples:\n  alluvium                              start a node on http://127.0.0.1:2558, \
@@ -82,7 +83,7 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
     if defaults_to_serve(argv.get(1).map(OsString::as_os_str)) {
         argv.insert(1.min(argv.len()), "serve".into());
     }
-    let matches = crate::config::ignore_empty_env(command_line()).try_get_matches_from(&argv);
+    let matches = server::config::ignore_empty_env(command_line()).try_get_matches_from(&argv);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
@@ -353,9 +354,14 @@ fn exit_code(error: &anyhow::Error) -> Option<u8> {
         if let Some(exit) = cause.downcast_ref::<ExitError>() {
             return Some(exit.code());
         }
-        if cause
-            .downcast_ref::<node::Error>()
-            .is_some_and(node::Error::is_config_error)
+        if cause.is::<server::config::Error>()
+            || matches!(
+                cause.downcast_ref(),
+                Some(LoggingError::InvalidFilter { .. })
+            )
+            || cause
+                .downcast_ref::<node::Error>()
+                .is_some_and(node::Error::is_config_error)
         {
             return Some(2);
         }
@@ -389,6 +395,12 @@ mod tests {
         let broken_pipe = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
         for (error, code) in [
             (anyhow::anyhow!("something"), Some(1)),
+            (
+                server::config::load_isolated(&[("shards", "0")])
+                    .unwrap_err()
+                    .into(),
+                Some(2),
+            ),
             (
                 anyhow::Error::from(ExitError::Partial(String::new())).context("more"),
                 Some(4),

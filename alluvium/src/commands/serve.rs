@@ -9,11 +9,11 @@ use cluster::Roles;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-use crate::config::{self, Settings};
 use crate::exit::ExitError;
-use crate::node::{Node, PEERS_FILE, StartupInfo};
-use crate::telemetry::{self, LogFormat};
-use crate::traces::TraceExporter;
+use server::config::{self, Settings};
+use server::node::{Node, PEERS_FILE, StartupInfo};
+use server::telemetry::otlp::TraceExporter;
+use server::telemetry::{self, LogFormat};
 
 #[derive(Args, Debug)]
 #[command(
@@ -35,7 +35,7 @@ pub(crate) const PARENT_PID_ENV: &str = "ALLUVIUM_DEV_PARENT";
 
 pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
     exit_with_parent()?;
-    crate::system::disable_huge_pages();
+    server::os::sys::disable_huge_pages();
     let loaded = config::load(
         &super::command_line(),
         argv,
@@ -43,7 +43,7 @@ pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
         args.config.as_deref(),
     )?;
     ensure_cluster_is_discoverable(&loaded.settings)?;
-    let runtime = crate::listen::threads::build_runtime()?;
+    let runtime = server::net::runtime::build_runtime()?;
     let traces = {
         let _guard = runtime.enter();
         TraceExporter::from_env()

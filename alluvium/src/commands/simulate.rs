@@ -20,11 +20,11 @@ use simulator::{
 
 use super::print_line;
 use crate::client;
-use crate::config::HumanDuration;
 use crate::exit::ExitError;
-use crate::machine;
 use crate::output::table::format_thousands;
-use crate::tls;
+use server::config::HumanDuration;
+use server::net::tls;
+use server::os::host;
 
 #[derive(Args, Debug)]
 #[command(
@@ -189,7 +189,7 @@ pub(crate) async fn run(args: SimulateArgs) -> anyhow::Result<()> {
 }
 
 async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result<()> {
-    let max_devices = machine::memory_bytes() / Fleet::DEVICE_BYTES;
+    let max_devices = host::memory_bytes() / Fleet::DEVICE_BYTES;
     if u64::from(args.devices) > max_devices {
         let (devices, max_devices) = (
             format_thousands(args.devices.into()),

@@ -15,12 +15,12 @@ use model::Timestamp;
 use serde::Deserialize;
 
 use crate::client::{Client, ServerArgs, parse_token, read_body};
-use crate::config;
 use crate::exit::ExitError;
 use crate::output::format::Column::Text;
 use crate::output::format::{self, OutputFormat, OutputSchema};
 use crate::output::table::escape_control_chars;
-use crate::tokens;
+use server::auth::tokens;
+use server::config;
 
 const TOKEN_API_PATH: &str = "/api/v3/configure/token";
 const DATABASE_API_PATH: &str = "/api/v3/configure/database";

@@ -1,11 +1,14 @@
 //! End-to-end tests of the command-line interface: command names, exit codes, use of stdout and
-//! stderr, and durability across `SIGKILL`.
+//! stderr, authentication, TLS, trace export, and durability across `SIGKILL`.
 
-#[path = "../common/mod.rs"]
+mod auth;
 mod common;
 mod memory;
 mod nodes;
+mod readme;
 mod simulate;
+mod tls;
+mod traces;
 mod usage;
 mod write_and_sql;
 

@@ -57,7 +57,7 @@ use self::series_cache::SeriesCache;
 use self::table_cache::TableCache;
 
 /// The UTF-8 byte order mark, which some editors prepend. It is not part of the first line.
-pub(crate) const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+pub const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Maximum number of rejected lines that are reported individually. Further ones are only counted.
 pub const MAX_REPORTED_REJECTIONS: usize = 1_000;

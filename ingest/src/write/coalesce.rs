@@ -19,12 +19,11 @@ use model::{DatabaseSchema, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{Arrival, InFlightWrite, StaleRanges, collect_results};
+use super::{Arrival, InFlightWrite, StaleRanges, WriteRequest, collect_results};
 use crate::Ingest;
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
 use crate::line_protocol::{AcceptedBody, BodyInput, ParsedBodies, Precision};
-use crate::request::WriteRequest;
 use crate::write::partition::{RowFilter, partition_by_shard};
 
 /// Maximum size of a body that is coalesced. A larger one amortizes its own shard writes.
@@ -115,7 +114,7 @@ impl Ingest {
     ) -> Result<Option<CoalescedOutcome>, Error> {
         let (reply, reply_rx) = oneshot::channel();
         self.enqueue(
-            &request.database,
+            request.database,
             PendingBody {
                 text,
                 precision: request.precision,

@@ -30,8 +30,20 @@ use crate::Ingest;
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
 use crate::line_protocol::{LineLimits, ParseOptions, ParsedBody, Precision, RejectedLine};
-use crate::request::WriteRequest;
 use crate::write::partition::{RowFilter, ShardBatches, partition_by_shard};
+
+/// The parameters of a write, independent of the protocol that delivered it.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteRequest<'a> {
+    /// The target database. Its name must be valid, but it may not exist.
+    pub database: &'a str,
+    /// The unit of timestamps.
+    pub precision: Precision,
+    /// Whether valid lines are stored when others are rejected.
+    pub accept_partial: bool,
+    /// Repeating the same body with the same key within a day stores nothing again.
+    pub idempotency_key: Option<&'a str>,
+}
 
 /// The arrival time of a body.
 #[derive(Clone, Copy, Debug)]
@@ -85,9 +97,7 @@ impl Ingest {
     /// Writes the points of `body`. Returns once every line is either durable and visible or
     /// rejected.
     ///
-    /// `key` is the request's `Idempotency-Key`. Repeating the same body with the same key within a
-    /// day stores nothing again. `permit` is the admission permit of the body and grows with the
-    /// parsed values.
+    /// `permit` is the admission permit of the body and grows with the parsed values.
     ///
     /// # Errors
     ///
@@ -97,12 +107,12 @@ impl Ingest {
         self: &Arc<Self>,
         request: &WriteRequest<'_>,
         body: Bytes,
-        key: Option<&str>,
         permit: &mut AdmissionPermit,
     ) -> Result<WriteSummary, Error> {
+        self.metrics.bytes.inc_by(body.len() as u64);
         let started = Instant::now();
         let arrived_at = (self.options.clock)();
-        let coalesced = match self.can_coalesce(&body, key) {
+        let coalesced = match self.can_coalesce(&body, request.idempotency_key) {
             true => {
                 self.write_coalesced(request, body.clone(), arrived_at, permit)
                     .await?
@@ -124,7 +134,7 @@ impl Ingest {
             // Box this path to keep the future small for coalesced writes.
             coalesced => {
                 let summary =
-                    Box::pin(self.write_direct(request, &body, key, arrived_at, coalesced, permit))
+                    Box::pin(self.write_direct(request, &body, arrived_at, coalesced, permit))
                         .await;
                 if !summary.as_ref().is_ok_and(|summary| summary.stored) {
                     tokio::time::sleep(EMPTY_WRITE_DELAY).await;
@@ -133,6 +143,7 @@ impl Ingest {
             }
         };
         self.metrics.observe_write_duration(started.elapsed());
+        self.metrics.lines.inc_by(summary.lines);
         Ok(summary)
     }
 
@@ -142,7 +153,6 @@ impl Ingest {
         self: &Arc<Self>,
         request: &WriteRequest<'_>,
         body: &Bytes,
-        key: Option<&str>,
         arrived_at: Timestamp,
         coalesced: Option<CoalescedOutcome>,
         permit: &mut AdmissionPermit,
@@ -153,8 +163,10 @@ impl Ingest {
                 .as_ref()
                 .and_then(|coalesced| coalesced.accepted.base_timestamp),
         };
-        let producer_id = key.map(|key| keyed_producer_id(request, key, body));
-        let cached = self.cluster.catalog().database(&request.database).cloned();
+        let producer_id = request
+            .idempotency_key
+            .map(|key| keyed_producer_id(request, key, body));
+        let cached = self.cluster.catalog().database(request.database).cloned();
         let (mut filter, mut database) = match (coalesced, cached) {
             // The dropped table may belong to another body in the group. Refresh the metadata only
             // if this body's own writes fail too.
@@ -177,7 +189,7 @@ impl Ingest {
                 Some(rejected) => return Ok(rejected),
                 None => (
                     RowFilter::All,
-                    self.get_or_create_database(&request.database).await?,
+                    self.get_or_create_database(request.database).await?,
                 ),
             },
         };
@@ -250,7 +262,7 @@ impl Ingest {
                 Box::pin(self.cluster.refresh()).await?;
                 let previous = std::mem::replace(
                     &mut database,
-                    self.get_or_create_database(&request.database).await?,
+                    self.get_or_create_database(request.database).await?,
                 );
                 if previous.id != database.id {
                     filter = RowFilter::All;
@@ -305,12 +317,12 @@ impl Ingest {
         arrival: &mut Arrival,
         permit: &mut AdmissionPermit,
     ) -> Result<Option<WriteSummary>, Error> {
-        if !self.can_auto_create(&request.database) {
+        if !self.can_auto_create(request.database) {
             return Ok(None);
         }
         let empty = DatabaseSchema {
             id: NO_DATABASE,
-            name: (&*request.database).into(),
+            name: request.database.into(),
             routing_tag: DEFAULT_ROUTING_TAG.into(),
             retention_ns: None,
             tables: BTreeMap::new(),
@@ -716,7 +728,7 @@ fn collect_results(
 /// this id, and a shard created by a split inherits the idempotency table of its parent.
 fn keyed_producer_id(request: &WriteRequest<'_>, key: &str, body: &[u8]) -> u128 {
     let mut hash = Xxh3::new();
-    for text in [&*request.database, key] {
+    for text in [request.database, key] {
         hash.update(&(text.len() as u64).to_le_bytes());
         hash.update(text.as_bytes());
     }

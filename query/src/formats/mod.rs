@@ -4,7 +4,6 @@
 //! only after `finish`. Timestamps are RFC 3339 with `Z`, and 64-bit integers keep all their
 //! digits.
 
-mod accept;
 mod binary;
 mod pretty;
 mod text;
@@ -14,7 +13,6 @@ use std::collections::HashSet;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{DataType, SchemaRef};
 
-pub(crate) use self::accept::negotiate_format;
 use crate::Result;
 use crate::error::Error;
 use crate::functions::casts::MAX_TYPE_DEPTH;

@@ -215,7 +215,7 @@ fn parse_interval(text: &str) -> Result<IntervalMonthDayNano> {
 }
 
 /// Parses a positive duration such as `90d` or `1h30m` into nanoseconds.
-pub(crate) fn parse_duration_nanos(text: &str) -> Option<i64> {
+pub fn parse_duration_nanos(text: &str) -> Option<i64> {
     parse_compact_interval(text).map(|i| i.nanoseconds)
 }
 

@@ -1,7 +1,6 @@
-//! Integration tests of the query crate: a single node through the engine and the HTTP API, and
-//! clusters, which must return the same results as a single node.
+//! Integration tests of the query crate: a single node, and clusters, which must return the same
+//! results as a single node. The HTTP tests of `server` share `node` and `test_cluster`.
 
-mod http_api;
 mod limits;
 mod node;
 mod nodes;

@@ -144,6 +144,7 @@ impl TestNode {
     }
 
     /// Counts the Parquet files of a table on disk, including obsolete ones.
+    #[allow(dead_code, reason = "used by the HTTP tests of `server`")]
     pub(crate) fn count_files(&self, table: &str) -> usize {
         fn count(dir: &Path, table: &str, is_in_table: bool) -> usize {
             let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
@@ -164,6 +165,7 @@ impl TestNode {
     }
 
     /// Corrupts a file by inverting the bytes of its pages. `path` is as listed in `system.files`.
+    #[allow(dead_code, reason = "used by the HTTP tests of `server`")]
     pub(crate) fn corrupt_file(&self, path: &str) {
         let path = self.dir.path().join("data").join(path);
         let mut bytes = std::fs::read(&path).unwrap();

@@ -18,12 +18,12 @@ use serde_json::{Value, json};
 use storage::fs::LocalFileSystem;
 
 use crate::client::{self, Client, ServerArgs, read_body};
-use crate::config::HumanDuration;
 use crate::exit::ExitError;
-use crate::operate::{ClusterStatus, NodeStatus, ShardStatus};
 use crate::output::format::Column::{Number, Text};
 use crate::output::format::{self, OutputFormat, OutputSchema};
 use crate::output::table::escape_control_chars;
+use server::admin::{ClusterStatus, NodeStatus, ShardStatus};
+use server::config::HumanDuration;
 
 /// Extra time to wait for the response to a leadership transfer, beyond the requested timeout.
 const TRANSFER_TIMEOUT_GRACE: Duration = Duration::from_secs(5);

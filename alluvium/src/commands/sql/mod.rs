@@ -14,9 +14,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 pub(super) use self::execute::{DisplayOptions, execute_and_print};
 use crate::client::{Client, ServerArgs};
-use crate::config::HumanDuration;
 use crate::exit::ExitError;
 use crate::output::format::OutputFormat;
+use server::config::HumanDuration;
 
 #[derive(Args, Debug)]
 #[command(

@@ -26,9 +26,9 @@ use serde::Deserialize;
 
 use self::batcher::{Batch, LineBatcher};
 use crate::client::{self, Client, ErrorResponse, ServerArgs};
-use crate::config::HumanDuration;
 use crate::exit::ExitError;
 use crate::output::table::{escape_control_chars, format_thousands};
+use server::config::HumanDuration;
 
 #[derive(Args, Debug)]
 #[command(

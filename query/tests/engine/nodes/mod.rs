@@ -17,7 +17,6 @@ use model::schema::NewColumn;
 use model::{ColumnType, ShardId};
 use prometheus_client::registry::Registry;
 use query::{Consistency, Error, Optimizations, PartialResults, RunOptions};
-use tower::ServiceExt;
 
 use crate::node::{TestNode, with_stale_values};
 use crate::test_cluster::TestCluster;

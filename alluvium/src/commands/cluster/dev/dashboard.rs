@@ -14,8 +14,8 @@ use tokio::task::JoinHandle;
 
 use super::topology::Member;
 use crate::client::{Client, ServerArgs, read_body};
-use crate::operate::ClusterStatus;
 use crate::output::table::{TextTable, format_thousands};
+use server::admin::ClusterStatus;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Refresh interval without a terminal, where a refresh only has to detect exited nodes.
@@ -168,7 +168,7 @@ impl Dashboard {
             (ProcessState::Running, Some(_)) => "not ready".to_owned(),
         };
         let is_storage = member.role == "storage";
-        let count = |predicate: fn(&crate::operate::ShardStatus, &str) -> bool| match status {
+        let count = |predicate: fn(&server::admin::ShardStatus, &str) -> bool| match status {
             Some(status) if is_storage => status
                 .shards
                 .iter()

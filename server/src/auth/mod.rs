@@ -1,0 +1,3 @@
+//! Access tokens, independent of the protocol that carries them.
+
+pub mod tokens;

@@ -1,0 +1,467 @@
+//! Definition of all node settings.
+//!
+//! Each field defines a flag, an environment variable (its `env` attribute) and a key in
+//! `alluvium.toml` (its name). The doc comments are used as `--help` text and as the comments in
+//! `alluvium config default`.
+//!
+//! To rename a setting, keep its old flag as an `alias`. The old key and environment variable then
+//! keep working too, and none of the three is listed anywhere.
+
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+
+use clap::Args;
+use cluster::Roles;
+
+use super::values::{
+    self, AddressList, ByteCount, HumanDuration, OptionalValue, parse_address, parse_body_bytes,
+    parse_line_bytes, parse_log_filter,
+};
+use crate::os::host;
+use crate::telemetry::LogFormat;
+
+/// Settings of a node.
+#[derive(Args, Clone, Debug)]
+pub struct Settings {
+    /// Data directory; created if missing
+    #[arg(
+        long,
+        env = "ALLUVIUM_DATA_DIR",
+        value_name = "DIR",
+        default_value = "./alluvium-data"
+    )]
+    pub data_dir: PathBuf,
+
+    /// HTTP listen address; port 0 picks a free port. A non-loopback address requires an access
+    /// token
+    #[arg(long, env = "ALLUVIUM_LISTEN", value_name = "HOST:PORT", default_value = "127.0.0.1:2558", value_parser = parse_address)]
+    pub listen: String,
+
+    /// TLS certificate for HTTPS, in PEM format; reloaded when the file changes
+    #[arg(
+        long,
+        env = "ALLUVIUM_TLS_CERT",
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true
+    )]
+    pub tls_cert: OptionalValue<PathBuf>,
+
+    /// Private key for --tls-cert, in PEM format
+    #[arg(
+        long,
+        env = "ALLUVIUM_TLS_KEY",
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true
+    )]
+    pub tls_key: OptionalValue<PathBuf>,
+
+    /// Admin token. Prefer the environment variable or --admin-token-file, because flags are
+    /// visible to other local users
+    #[arg(
+        long,
+        env = "ALLUVIUM_ADMIN_TOKEN",
+        value_name = "TOKEN",
+        default_value = "",
+        hide_default_value = true,
+        hide_env_values = true,
+        help_heading = "Authentication"
+    )]
+    pub admin_token: String,
+
+    /// File containing the admin token
+    #[arg(
+        long,
+        env = "ALLUVIUM_ADMIN_TOKEN_FILE",
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true,
+        help_heading = "Authentication"
+    )]
+    pub admin_token_file: OptionalValue<PathBuf>,
+
+    /// Name of this node [default: hostname]
+    #[arg(
+        long,
+        env = "ALLUVIUM_NODE_ID",
+        value_name = "NAME",
+        default_value_t = host::hostname(),
+        hide_default_value = true,
+        value_parser = parse_node_name
+    )]
+    pub node_id: String,
+
+    /// Number of shards in a new data directory; ignored for an existing one [default: number of
+    /// CPU cores]
+    #[arg(
+        long, env = "ALLUVIUM_SHARDS", value_name = "N", default_value_t = host::cores(), hide_default_value = true,
+        value_parser = values::parse_shard_count
+    )]
+    pub shards: u32,
+
+    /// Roles of this node: any combination of ingest, storage and query
+    #[arg(
+        long,
+        env = "ALLUVIUM_ROLES",
+        value_name = "ROLE,...",
+        default_value = "ingest,storage,query",
+        help_heading = "Cluster"
+    )]
+    pub roles: Roles,
+
+    /// RPC addresses of seed nodes for joining a cluster; a hostname that resolves to several
+    /// addresses expands to all of them
+    #[arg(
+        long,
+        env = "ALLUVIUM_JOIN",
+        value_name = "HOST:PORT,...",
+        default_value = "",
+        hide_default_value = true,
+        help_heading = "Cluster"
+    )]
+    pub join: AddressList,
+
+    /// Bootstrap a new cluster once this many storage nodes have discovered each other [default:
+    /// never]
+    #[arg(
+        long,
+        env = "ALLUVIUM_BOOTSTRAP_EXPECT",
+        value_name = "N",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = values::parse_optional_count,
+        help_heading = "Cluster"
+    )]
+    pub bootstrap_expect: OptionalValue<NonZeroU32>,
+
+    /// Replication factor of a new cluster [default: 1 standalone, 3 in a cluster]
+    #[arg(long, env = "ALLUVIUM_REPLICAS", value_name = "N", default_value = "", hide_default_value = true, value_parser = values::parse_optional_count, help_heading = "Cluster")]
+    pub replicas: OptionalValue<NonZeroU32>,
+
+    /// Listen address for RPC between nodes; used only in a cluster
+    #[arg(
+        long,
+        env = "ALLUVIUM_RPC_LISTEN",
+        value_name = "HOST:PORT",
+        default_value = "127.0.0.1:2559",
+        help_heading = "Cluster",
+        value_parser = parse_address
+    )]
+    pub rpc_listen: String,
+
+    /// HTTP address advertised to clients [default: the listen address]
+    #[arg(
+        long,
+        env = "ALLUVIUM_ADVERTISE",
+        value_name = "HOST:PORT",
+        default_value = "",
+        hide_default_value = true,
+        help_heading = "Cluster"
+    )]
+    pub advertise: OptionalValue<String>,
+
+    /// RPC address advertised to other nodes [default: the RPC listen address]
+    #[arg(
+        long,
+        env = "ALLUVIUM_RPC_ADVERTISE",
+        value_name = "HOST:PORT",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = values::parse_optional_address,
+        help_heading = "Cluster"
+    )]
+    pub rpc_advertise: OptionalValue<String>,
+
+    /// File containing the shared secret that nodes use to authenticate each other
+    #[arg(
+        long,
+        env = "ALLUVIUM_CLUSTER_SECRET_FILE",
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true,
+        help_heading = "Cluster"
+    )]
+    pub cluster_secret_file: OptionalValue<PathBuf>,
+
+    /// Certificate for mutual TLS between nodes, in PEM format; reloaded when the file changes
+    #[arg(
+        long,
+        env = "ALLUVIUM_RPC_TLS_CERT",
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true,
+        help_heading = "Cluster"
+    )]
+    pub rpc_tls_cert: OptionalValue<PathBuf>,
+
+    /// Private key for --rpc-tls-cert, in PEM format
+    #[arg(
+        long,
+        env = "ALLUVIUM_RPC_TLS_KEY",
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true,
+        help_heading = "Cluster"
+    )]
+    pub rpc_tls_key: OptionalValue<PathBuf>,
+
+    /// CA certificate for verifying other nodes, in PEM format
+    #[arg(
+        long,
+        env = "ALLUVIUM_RPC_CA",
+        value_name = "FILE",
+        default_value = "",
+        hide_default_value = true,
+        help_heading = "Cluster"
+    )]
+    pub rpc_ca: OptionalValue<PathBuf>,
+
+    /// Format of the logs written to standard error
+    #[arg(
+        long,
+        env = "ALLUVIUM_LOG_FORMAT",
+        value_name = "text|json",
+        default_value = "text"
+    )]
+    pub log_format: LogFormat,
+
+    /// Log filter, such as `debug` or `info,storage=debug`
+    #[arg(long, env = "ALLUVIUM_LOG", value_name = "FILTER", default_value = "info", value_parser = parse_log_filter)]
+    pub log: String,
+
+    /// Create a database on its first write; if false, such writes return 404. The 'default'
+    /// database is always created
+    #[arg(
+        long, env = "ALLUVIUM_AUTO_CREATE_DATABASES", value_name = "true|false", default_value_t = true,
+        action = clap::ArgAction::Set, help_heading = "Writes"
+    )]
+    pub auto_create_databases: bool,
+
+    /// Maximum size of a write request body, before and after decompression (up to 1GiB); larger
+    /// requests return 413
+    #[arg(
+        long,
+        env = "ALLUVIUM_MAX_BODY_BYTES",
+        value_name = "BYTES",
+        default_value = "64MiB",
+        help_heading = "Writes",
+        value_parser = parse_body_bytes
+    )]
+    pub max_body_bytes: ByteCount,
+
+    /// Maximum line length (up to 8MiB); a longer line is rejected without affecting the other
+    /// lines in the request
+    #[arg(
+        long,
+        env = "ALLUVIUM_MAX_LINE_BYTES",
+        value_name = "BYTES",
+        default_value = "1MiB",
+        help_heading = "Writes",
+        value_parser = parse_line_bytes
+    )]
+    pub max_line_bytes: ByteCount,
+
+    /// Maximum total size of in-flight request bodies; further requests return 503
+    #[arg(
+        long,
+        env = "ALLUVIUM_MAX_IN_FLIGHT_BYTES",
+        value_name = "BYTES",
+        default_value = "256MiB",
+        help_heading = "Writes"
+    )]
+    pub max_in_flight_bytes: ByteCount,
+
+    /// Maximum total size of queued writes per shard; further writes return 503
+    #[arg(
+        long,
+        env = "ALLUVIUM_MAX_QUEUED_BYTES",
+        alias = "max-waiting-bytes",
+        value_name = "BYTES",
+        default_value = "64MiB",
+        help_heading = "Writes"
+    )]
+    pub max_queued_bytes: ByteCount,
+
+    /// Memtable size at which a shard is flushed to Parquet files
+    #[arg(
+        long,
+        env = "ALLUVIUM_FLUSH_BYTES",
+        value_name = "BYTES",
+        default_value = "128MiB",
+        help_heading = "Storage"
+    )]
+    pub flush_bytes: ByteCount,
+
+    /// Memory limit for the memtables of all shards; shards are flushed early to stay within it
+    /// [default: 25% of memory]
+    #[arg(
+        long, env = "ALLUVIUM_MEMTABLE_BYTES", value_name = "BYTES", default_value_t = default_memtable_bytes(), hide_default_value = true,
+        help_heading = "Storage"
+    )]
+    pub memtable_bytes: ByteCount,
+
+    /// Memory limit per shard for the last-value cache, which holds the latest row of each series
+    #[arg(
+        long,
+        env = "ALLUVIUM_LAST_CACHE_BYTES",
+        alias = "last-rows-bytes",
+        value_name = "BYTES",
+        default_value = "64MiB",
+        help_heading = "Storage"
+    )]
+    pub last_cache_bytes: ByteCount,
+
+    /// Memory limit for all queries combined; beyond it, queries spill to disk or fail with 507.
+    /// Allocations that cannot spill may use the same amount again (at least 512MiB)
+    #[arg(
+        long,
+        env = "ALLUVIUM_QUERY_MEMORY_BYTES",
+        value_name = "BYTES",
+        default_value = "1GiB",
+        help_heading = "Queries"
+    )]
+    pub query_memory_bytes: ByteCount,
+
+    /// Default query timeout, used if the request does not set one; queries that exceed it return
+    /// 408
+    #[arg(
+        long,
+        env = "ALLUVIUM_QUERY_TIMEOUT",
+        value_name = "DURATION",
+        default_value = "60s",
+        help_heading = "Queries"
+    )]
+    pub query_timeout: HumanDuration,
+
+    /// Maximum number of concurrent queries; further queries return 429
+    #[arg(
+        long, env = "ALLUVIUM_QUERY_MAX_CONCURRENT", value_name = "N", default_value_t = 256, help_heading = "Queries",
+        value_parser = values::parse_count
+    )]
+    pub query_max_concurrent: u32,
+
+    /// Maximum number of concurrent queries per token; further queries return 429
+    #[arg(
+        long, env = "ALLUVIUM_QUERY_MAX_CONCURRENT_PER_TOKEN", value_name = "N", default_value_t = 128, help_heading = "Queries",
+        value_parser = values::parse_count
+    )]
+    pub query_max_concurrent_per_token: u32,
+
+    /// Maximum length of a SQL statement; longer statements return 400
+    #[arg(
+        long,
+        env = "ALLUVIUM_QUERY_MAX_SQL_BYTES",
+        value_name = "BYTES",
+        default_value = "1MiB",
+        help_heading = "Queries"
+    )]
+    pub query_max_sql_bytes: ByteCount,
+
+    /// Maximum disk space for query spill files; queries that exceed it return 507
+    #[arg(
+        long,
+        env = "ALLUVIUM_QUERY_SPILL_BYTES",
+        value_name = "BYTES",
+        default_value = "10GiB",
+        help_heading = "Queries"
+    )]
+    pub query_spill_bytes: ByteCount,
+
+    /// Graceful shutdown timeout after SIGTERM or Ctrl-C; requests still in flight after it return
+    /// 503
+    #[arg(
+        long,
+        env = "ALLUVIUM_DRAIN_TIMEOUT",
+        value_name = "DURATION",
+        default_value = "15s",
+        help_heading = "Connections"
+    )]
+    pub drain_timeout: HumanDuration,
+
+    /// Maximum number of client connections, capped at half the open file limit; beyond it, only
+    /// /health and other probes are served
+    #[arg(
+        long, env = "ALLUVIUM_MAX_CONNECTIONS", value_name = "N", default_value_t = 10_000, help_heading = "Connections",
+        value_parser = values::parse_count
+    )]
+    pub max_connections: u32,
+}
+
+impl Settings {
+    /// Validates the constraints that involve more than one setting.
+    pub(super) fn validate(&self) -> Result<(), String> {
+        let pairs = [
+            (
+                "tls_cert",
+                self.tls_cert.0.is_some(),
+                "tls_key",
+                self.tls_key.0.is_some(),
+            ),
+            (
+                "rpc_tls_cert",
+                self.rpc_tls_cert.0.is_some(),
+                "rpc_tls_key",
+                self.rpc_tls_key.0.is_some(),
+            ),
+            (
+                "rpc_tls_cert",
+                self.rpc_tls_cert.0.is_some(),
+                "rpc_ca",
+                self.rpc_ca.0.is_some(),
+            ),
+        ];
+        for (one, has_one, other, has_other) in pairs {
+            if has_one != has_other {
+                let (present, missing) = if has_one { (one, other) } else { (other, one) };
+                return Err(format!(
+                    "{present} is set but {missing} is not; set both or neither"
+                ));
+            }
+        }
+        if let Some(expected) = self.bootstrap_expect.0 {
+            if !self.roles.storage {
+                return Err(format!(
+                    "a node with roles {} cannot bootstrap a cluster; bootstrap_expect requires \
+                     the storage role",
+                    self.roles
+                ));
+            }
+            if expected.get() > 1 && self.join.0.is_empty() {
+                return Err(format!(
+                    "bootstrap_expect = {expected} requires join, so that the {expected} nodes \
+                     can discover each other"
+                ));
+            }
+        }
+        if !self.roles.storage && self.join.0.is_empty() {
+            return Err(format!(
+                "a node with roles {} stores no data; it requires join to discover the storage \
+                 nodes",
+                self.roles
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the settings configure a multi-node cluster. The data directory can also
+    /// mark a node as clustered.
+    pub fn is_clustered(&self) -> bool {
+        !self.join.0.is_empty() || self.bootstrap_expect.0.is_some() || self.roles != Roles::ALL
+    }
+}
+
+/// Returns a quarter of the available memory, rounded up to a multiple of 1 MiB for readability.
+fn default_memtable_bytes() -> ByteCount {
+    ByteCount((host::memory_bytes() / 4).next_multiple_of(1 << 20))
+}
+
+fn parse_node_name(text: &str) -> Result<String, String> {
+    match text.is_empty() || text.contains(|c: char| c.is_control() || c.is_whitespace()) {
+        true => Err(
+            "node name must be non-empty and contain no whitespace or control characters"
+                .to_owned(),
+        ),
+        false => Ok(text.to_owned()),
+    }
+}

@@ -1,0 +1,286 @@
+//! Errors of the InfluxDB-compatible endpoints, with their status codes and log levels.
+
+use std::num::NonZeroU64;
+use std::time::Instant;
+
+use axum::response::Response;
+use http::{HeaderValue, StatusCode, header};
+use ingest::Error;
+use model::schema::SchemaError;
+use model::{ErrorKind, ShardId};
+use tracing::Level;
+
+use super::dialect::Dialect;
+use super::error_body::{json_response, request_error_body, set_error_header};
+use super::log_limiter::LogLimiter;
+use super::request_id::RequestId;
+
+/// Rate limiter for warnings. It is global, like the log itself.
+static WARNING_LIMITER: LogLimiter = LogLimiter::new();
+/// Errors have their own limiter so that warnings about an unavailable shard cannot suppress them.
+static ERROR_LIMITER: LogLimiter = LogLimiter::new();
+
+/// An error that fails a whole request.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ApiError {
+    /// A request parameter has an invalid value.
+    #[error("invalid value '{value}' for parameter '{name}': {hint}")]
+    InvalidParameter {
+        /// The parameter name.
+        name: &'static str,
+        /// The value, truncated to 64 bytes.
+        value: String,
+        /// A hint that describes the valid values.
+        hint: &'static str,
+    },
+    /// The database name is invalid.
+    #[error(transparent)]
+    InvalidDatabaseName(SchemaError),
+    /// The body is empty and the endpoint requires points.
+    #[error("the body is empty: writing requires points")]
+    EmptyBody,
+    /// The body of a request other than a write exceeds the fixed size limit.
+    #[error(
+        "the body is larger than {limit} bytes: only writes may be larger (limit \
+         max_small_body_bytes, fixed)"
+    )]
+    NonWriteBodyTooLarge {
+        /// The limit in bytes.
+        limit: u64,
+    },
+    /// An HTTP/1.0 request has no `Content-Length`.
+    #[error("missing Content-Length: send the header or use HTTP/1.1")]
+    LengthRequired,
+    /// The content encoding is not supported.
+    #[error("content encoding '{encoding}' is not supported: send gzip or no encoding")]
+    UnsupportedEncoding {
+        /// The value of `Content-Encoding`.
+        encoding: String,
+    },
+    /// The charset is not supported.
+    #[error("charset '{charset}' is not supported: send line protocol as utf-8")]
+    UnsupportedCharset {
+        /// The declared or detected charset.
+        charset: String,
+    },
+    /// The body is in a format other than line protocol.
+    #[error(
+        "{description} is not line protocol: send lines like table,tag=value field=1.5 \
+         1700000000000000000"
+    )]
+    NotLineProtocol {
+        /// A description of the format.
+        description: String,
+    },
+    /// A replica on a storage-only node has stopped. The node reports not ready, so that a rolling
+    /// restart does not take down a second replica.
+    #[error(
+        "the replica of shard {shard} on this node has stopped, so stopping another node may \
+         lose quorum: {reason}; run 'alluvium cluster status' for recovery steps"
+    )]
+    ReplicaStopped {
+        /// The affected shard.
+        shard: ShardId,
+        /// The reason why the replica stopped.
+        reason: String,
+    },
+    /// The client's token does not permit the operation.
+    #[error(transparent)]
+    Forbidden(#[from] cluster::Forbidden),
+    /// An error from the write path or the layers below it.
+    #[error(transparent)]
+    Ingest(#[from] Error),
+}
+
+impl From<cluster::Error> for ApiError {
+    fn from(error: cluster::Error) -> ApiError {
+        ApiError::Ingest(error.into())
+    }
+}
+
+impl ApiError {
+    /// Creates an [`ApiError::InvalidParameter`].
+    pub(super) fn invalid_parameter(
+        name: &'static str,
+        value: &str,
+        hint: &'static str,
+    ) -> ApiError {
+        ApiError::InvalidParameter {
+            name,
+            value: truncate_for_message(value),
+            hint,
+        }
+    }
+
+    /// Returns whether the error is backpressure from any layer.
+    pub(super) fn is_overload(&self) -> bool {
+        matches!(self, ApiError::Ingest(error) if error.is_overload())
+    }
+}
+
+/// Truncates untrusted input to 64 bytes for use in an error message.
+pub(super) fn truncate_for_message(text: &str) -> String {
+    text[..text.floor_char_boundary(64)].to_owned()
+}
+
+/// Logs `error` and returns its HTTP response. `operation` names the request in the log, for
+/// example `write`.
+pub(super) fn api_error_response(
+    operation: &str,
+    dialect: Dialect,
+    error: &ApiError,
+    id: RequestId,
+) -> Response {
+    let (status, code) = status_and_code(error);
+    let level = log_level(error);
+    let left_out = match level {
+        Level::ERROR => ERROR_LIMITER.try_acquire(Instant::now()),
+        Level::WARN => WARNING_LIMITER.try_acquire(Instant::now()),
+        _ => None,
+    };
+    match (level, left_out.map(NonZeroU64::new)) {
+        (Level::ERROR, Some(left_out)) => {
+            tracing::error!(request_id = %id, %error, left_out, "{operation} failed")
+        }
+        (Level::WARN, Some(left_out)) => {
+            tracing::warn!(request_id = %id, %error, left_out, "{operation} failed with a retryable error")
+        }
+        _ => tracing::debug!(request_id = %id, %error, "{operation} rejected"),
+    }
+    let message = error.to_string();
+    let mut response = json_response(status, request_error_body(dialect, code, &message, id));
+    set_error_header(response.headers_mut(), dialect, &message);
+    if status == StatusCode::SERVICE_UNAVAILABLE {
+        let seconds = if matches!(
+            error,
+            ApiError::Ingest(Error::Cluster(cluster::Error::DiskFull(_)))
+        ) {
+            "10"
+        } else {
+            "1"
+        };
+        response
+            .headers_mut()
+            .insert(header::RETRY_AFTER, HeaderValue::from_static(seconds));
+    }
+    response
+}
+
+/// Returns the log level for a failed request. Conditions that affect every request for a while are
+/// logged at debug level: the cluster reports a full disk or a stopped shard once, and overload has
+/// a metric.
+fn log_level(error: &ApiError) -> Level {
+    let ApiError::Ingest(error) = error else {
+        return Level::DEBUG;
+    };
+    let is_persistent = error.is_overload()
+        || matches!(
+            error,
+            Error::ShuttingDown | Error::Cluster(cluster::Error::Stopped { .. })
+        );
+    match error.kind() {
+        _ if is_persistent => Level::DEBUG,
+        ErrorKind::Internal => Level::ERROR,
+        ErrorKind::Unavailable => Level::WARN,
+        ErrorKind::InvalidRequest => Level::DEBUG,
+    }
+}
+
+fn status_and_code(error: &ApiError) -> (StatusCode, &'static str) {
+    let for_kind = |kind| match kind {
+        ErrorKind::InvalidRequest => (StatusCode::BAD_REQUEST, "invalid"),
+        ErrorKind::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
+        ErrorKind::Internal => (StatusCode::INTERNAL_SERVER_ERROR, "internal error"),
+    };
+    match error {
+        ApiError::NonWriteBodyTooLarge { .. }
+        | ApiError::Ingest(Error::BodyTooLarge { .. } | Error::TooSparse) => {
+            (StatusCode::PAYLOAD_TOO_LARGE, "request too large")
+        }
+        ApiError::LengthRequired => (StatusCode::LENGTH_REQUIRED, "length required"),
+        ApiError::UnsupportedEncoding { .. }
+        | ApiError::UnsupportedCharset { .. }
+        | ApiError::NotLineProtocol { .. } => {
+            (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported media type")
+        }
+        ApiError::Forbidden(_) => (StatusCode::FORBIDDEN, "forbidden"),
+        ApiError::Ingest(
+            Error::Cluster(cluster::Error::DatabaseNotFound { .. })
+            | Error::RetentionPolicyNotFound { .. },
+        ) => (StatusCode::NOT_FOUND, "not found"),
+        ApiError::Ingest(Error::Cluster(cluster::Error::DatabaseExists { .. })) => {
+            (StatusCode::CONFLICT, "conflict")
+        }
+        ApiError::InvalidParameter { .. }
+        | ApiError::InvalidDatabaseName(_)
+        | ApiError::EmptyBody => for_kind(ErrorKind::InvalidRequest),
+        ApiError::ReplicaStopped { .. } => for_kind(ErrorKind::Unavailable),
+        ApiError::Ingest(error) => for_kind(error.kind()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn persistent_conditions_are_logged_at_debug_level() {
+        let (subject, reason) = ("shard 1".to_owned(), "no room".to_owned());
+        let cluster = |error: cluster::Error| ApiError::from(error);
+        for (error, overload, level) in [
+            (Error::Overloaded { limit: 1 }.into(), true, Level::DEBUG),
+            (
+                cluster(cluster::Error::Overloaded {
+                    resource: subject.clone(),
+                    limit: 1,
+                }),
+                true,
+                Level::DEBUG,
+            ),
+            (
+                cluster(cluster::Error::Busy {
+                    resource: subject.clone(),
+                    limit: 1,
+                }),
+                true,
+                Level::DEBUG,
+            ),
+            (
+                cluster(cluster::Error::DiskFull(reason.clone())),
+                true,
+                Level::DEBUG,
+            ),
+            (
+                cluster(cluster::Error::Stopped {
+                    group: subject,
+                    reason: reason.clone(),
+                }),
+                false,
+                Level::DEBUG,
+            ),
+            (
+                cluster(cluster::Error::ClusterMismatch {
+                    reason: reason.clone(),
+                }),
+                false,
+                Level::ERROR,
+            ),
+            (
+                cluster(cluster::Error::OutcomeUnknown {
+                    shard: model::ShardId(1),
+                    reason,
+                }),
+                false,
+                Level::WARN,
+            ),
+            (Error::ShuttingDown.into(), false, Level::DEBUG),
+            (ApiError::EmptyBody, false, Level::DEBUG),
+        ] {
+            assert_eq!(
+                (error.is_overload(), log_level(&error)),
+                (overload, level),
+                "{error}"
+            );
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! Request authentication.
+//!
+//! While no tokens exist, the node listens only on loopback and allows every request that passes
+//! the host check. Once a token exists, every request except probes must present one:
+//! `Authorization: Bearer T`, `Token T` or `Basic any:T`. InfluxDB 1.x endpoints also accept
+//! `?p=T`, which takes precedence over the header.
+//!
+//! Per-database permissions are checked by the handler that knows the request's database, using the
+//! [`Access`] in the request's extensions.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use cluster::{Access, Cluster, Forbidden, Permission, Token, TokenHash, auth};
+use http::{HeaderMap, Request, Version, header};
+use thiserror::Error;
+
+use super::host_check::{ForeignOriginError, HostAllowlist};
+use super::routes::{AuthRequirement, ROUTES};
+use crate::auth::tokens::LocalToken;
+
+/// Reason for rejecting a request before it reaches a handler.
+#[derive(Debug, Error)]
+pub(super) enum RequestRejection {
+    /// The `Host` header is repeated, or missing where it is required (RFC 9112, section 3.2).
+    #[error("invalid request: expected exactly one Host header, found {count}")]
+    InvalidHostCount {
+        /// Number of `Host` headers.
+        count: usize,
+    },
+    /// The request failed the host or origin check.
+    #[error(transparent)]
+    ForeignOrigin(#[from] ForeignOriginError),
+    /// The request has no token.
+    #[error(
+        "authentication required: send an access token as 'Authorization: Bearer TOKEN' (or \
+         'Token TOKEN', or as the Basic auth password)"
+    )]
+    MissingToken,
+    /// The token does not exist or has been revoked.
+    #[error("invalid access token: unknown or revoked")]
+    UnknownToken,
+    /// The token is valid but does not have the required permission.
+    #[error(transparent)]
+    Forbidden(#[from] Forbidden),
+    /// The request is not a probe and arrived on an overflow connection.
+    #[error("too many connections: the limit is {limit} (setting max_connections); retry later")]
+    TooManyConnections {
+        /// Connection limit.
+        limit: u32,
+    },
+    /// No route matches the path.
+    #[error("not found: {path}")]
+    NotFound {
+        /// Request path.
+        path: String,
+    },
+}
+
+/// Authenticates client requests.
+pub struct Authenticator {
+    cluster: Arc<Cluster>,
+    /// Tokens that are valid only on this node, in addition to the cluster's tokens.
+    local_tokens: Vec<LocalToken>,
+    hosts: HostAllowlist,
+    /// Whether the listener is bound to loopback, which is required for running without tokens.
+    is_loopback: bool,
+}
+
+impl Authenticator {
+    /// Creates an authenticator for the cluster's tokens and `local_tokens`. `hosts` lists this
+    /// node's hostnames.
+    pub fn new(
+        cluster: Arc<Cluster>,
+        local_tokens: Vec<LocalToken>,
+        hosts: HostAllowlist,
+        is_loopback: bool,
+    ) -> Authenticator {
+        Authenticator {
+            cluster,
+            local_tokens,
+            hosts,
+            is_loopback,
+        }
+    }
+
+    /// Authenticates a request and returns its access rights. `route` is its index in [`ROUTES`].
+    pub(super) fn authenticate<B>(
+        &self,
+        request: &Request<B>,
+        route: Option<usize>,
+    ) -> Result<Access, RequestRejection> {
+        let path = request.uri().path();
+        let count = request.headers().get_all(header::HOST).iter().count();
+        let has_host =
+            count == 1 || request.version() != Version::HTTP_11 || request.uri().host().is_some();
+        if count > 1 || !has_host {
+            return Err(RequestRejection::InvalidHostCount { count });
+        }
+        let auth_disabled = self.is_auth_disabled();
+        if auth_disabled {
+            self.hosts.check(request)?;
+        }
+        let Some((_, requirement)) = route.map(|route| ROUTES[route]) else {
+            return Err(RequestRejection::NotFound {
+                path: path.to_owned(),
+            });
+        };
+        if auth_disabled || requirement == AuthRequirement::Public {
+            return Ok(Access::Everything);
+        }
+        let secret = extract_token(
+            request.headers(),
+            path,
+            request.uri().query().unwrap_or_default(),
+        )
+        .ok_or(RequestRejection::MissingToken)?;
+        let access = Access::Token(
+            self.find_token(&TokenHash::from_secret(&secret))
+                .ok_or(RequestRejection::UnknownToken)?,
+        );
+        if requirement == AuthRequirement::GlobalAdmin {
+            access.check(Permission::Admin, None)?;
+        }
+        Ok(access)
+    }
+
+    /// Revalidates the credential of an authenticated request and returns its current access
+    /// rights.
+    pub(super) fn revalidate(&self, credential: &Credential) -> Result<Access, RequestRejection> {
+        match credential {
+            Credential::Anonymous => self
+                .is_auth_disabled()
+                .then_some(Access::Everything)
+                .ok_or(RequestRejection::MissingToken),
+            Credential::Token(hash) => self
+                .find_token(hash)
+                .map(Access::Token)
+                .ok_or(RequestRejection::UnknownToken),
+        }
+    }
+
+    fn is_auth_disabled(&self) -> bool {
+        self.is_loopback && self.local_tokens.is_empty() && !self.cluster.has_tokens()
+    }
+
+    fn find_token(&self, hash: &TokenHash) -> Option<Arc<Token>> {
+        auth::find(
+            self.local_tokens
+                .iter()
+                .filter_map(LocalToken::if_uncommitted),
+            hash,
+        )
+        .cloned()
+        .or_else(|| self.cluster.authorize(hash))
+    }
+}
+
+/// Credential with which a request was authenticated. A body can take minutes to arrive and must
+/// not outlive its token.
+#[derive(Clone)]
+pub(super) enum Credential {
+    /// Authentication was disabled because no tokens existed.
+    Anonymous,
+    Token(TokenHash),
+}
+
+impl Credential {
+    pub(super) fn from_access(access: &Access) -> Credential {
+        match access {
+            Access::Everything => Credential::Anonymous,
+            Access::Token(token) => Credential::Token(token.hash.clone()),
+        }
+    }
+}
+
+/// Extracts the token from the query string or the `Authorization` header.
+fn extract_token<'a>(headers: &'a HeaderMap, path: &str, query: &'a str) -> Option<Cow<'a, str>> {
+    if matches!(path, "/write" | "/query") {
+        let mut pairs = form_urlencoded::parse(query.as_bytes());
+        if let Some((_, password)) = pairs.find(|(name, value)| name == "p" && !value.is_empty()) {
+            return Some(password);
+        }
+    }
+    if let Some(value) = headers.get(header::AUTHORIZATION) {
+        let (scheme, rest) = value.to_str().ok()?.trim().split_once(' ')?;
+        let rest = rest.trim();
+        if scheme.eq_ignore_ascii_case("bearer") || scheme.eq_ignore_ascii_case("token") {
+            // InfluxDB 1.x clients send `Token user:password`.
+            return Some(
+                rest.rsplit_once(':')
+                    .map_or(rest, |(_, password)| password)
+                    .into(),
+            );
+        }
+        if scheme.eq_ignore_ascii_case("basic") {
+            // The username is ignored. Decode lossily, because many clients encode it as Latin-1.
+            let pair = String::from_utf8_lossy(&STANDARD.decode(rest).ok()?).into_owned();
+            return pair
+                .rsplit_once(':')
+                .map(|(_, password)| password.to_owned().into());
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+
+    use super::*;
+
+    fn token_from_header(value: &'static str) -> Option<String> {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::AUTHORIZATION, HeaderValue::from_static(value));
+        extract_token(&headers, "/sql", "").map(Cow::into_owned)
+    }
+
+    #[test]
+    fn token_is_extracted_from_every_supported_location() {
+        for value in [
+            "Bearer T1",
+            "bearer  T1",
+            "Token T1",
+            "token T1",
+            "Token user:T1",
+            "Basic YW55OlQx",
+            "BASIC OlQx",
+            "Basic YTpiOlQx",
+        ] {
+            assert_eq!(token_from_header(value).as_deref(), Some("T1"), "{value}");
+        }
+        assert_eq!(
+            token_from_header("Basic avxyZ2VuOlQx").as_deref(),
+            Some("T1"),
+            "Latin-1 username"
+        );
+        for value in ["T1", "Digest T1", "Basic T1", "Basic YW55", ""] {
+            assert_eq!(token_from_header(value), None, "{value}");
+        }
+        let none = HeaderMap::new();
+        for path in ["/write", "/query"] {
+            assert_eq!(
+                extract_token(&none, path, "db=d&u=any&p=T%2B1").as_deref(),
+                Some("T+1")
+            );
+            assert_eq!(extract_token(&none, path, "db=d&u=any&p="), None);
+        }
+        assert_eq!(extract_token(&none, "/sql", "p=T1"), None);
+        let mut headers = HeaderMap::new();
+        headers.insert(
+            header::AUTHORIZATION,
+            HeaderValue::from_static("Bearer other"),
+        );
+        for (path, query, token) in [
+            ("/write", "u=any&p=T1", "T1"),
+            ("/query", "p=T1", "T1"),
+            ("/write", "p=", "other"),
+            ("/api/v2/write", "p=T1", "other"),
+        ] {
+            assert_eq!(
+                extract_token(&headers, path, query).as_deref(),
+                Some(token),
+                "{path}?{query}"
+            );
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Handlers for InfluxDB 3's `/api/v3/configure/database`, which creates, lists and drops
+//! databases.
+//!
+//! ```text
+//! POST   {"db": "home", "retention_period": "7d"}   200; without a period rows never expire
+//! GET                                               200, [{"iox::database": "home"}]
+//! DELETE ?db=home                                   200
+//! ```
+
+use std::sync::Arc;
+
+use axum::extract::{Extension, Request, State};
+use axum::response::{IntoResponse, Response};
+use cluster::Permission;
+use http::StatusCode;
+use model::schema::validate_database_name;
+use query::influxql::latest_or_cached_catalog;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::api_error::{ApiError, api_error_response};
+use super::dialect::Dialect;
+use super::error_body::json_value_response;
+use super::request::{access_of, check_encoding, query_parameter};
+use super::request_body::read_small;
+use super::request_id::RequestId;
+use super::services::ApiState;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CreateDatabaseRequest {
+    db: String,
+    retention_period: Option<String>,
+}
+
+impl CreateDatabaseRequest {
+    fn from_json(body: &[u8]) -> Result<CreateDatabaseRequest, ApiError> {
+        serde_json::from_slice(body).map_err(|error| {
+            let detail = if error.is_data() {
+                format!("{error}; ")
+            } else {
+                String::new()
+            };
+            ApiError::Ingest(ingest::Error::InvalidBody {
+                reason: format!(
+                    "{detail}expected {{\"db\": \"name\"}}, with \"retention_period\": \"7d\" \
+                     where rows expire"
+                ),
+            })
+        })
+    }
+
+    /// Returns the retention period in nanoseconds, or `None` if rows never expire.
+    fn retention_ns(&self) -> Result<Option<i64>, ApiError> {
+        let Some(text) = self
+            .retention_period
+            .as_deref()
+            .filter(|text| !text.eq_ignore_ascii_case("none"))
+        else {
+            return Ok(None);
+        };
+        let duration = humantime::parse_duration(text)
+            .ok()
+            .and_then(|duration| i64::try_from(duration.as_nanos()).ok());
+        let allowed = "use a duration such as 7d, 12h or 1month, or none";
+        let duration = duration
+            .filter(|ns| *ns > 0)
+            .ok_or_else(|| ApiError::invalid_parameter("retention_period", text, allowed))?;
+        Ok(Some(duration))
+    }
+}
+
+/// Creates a database. Fails if it exists.
+pub(super) async fn create_database(
+    State(api): State<Arc<ApiState>>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
+    let access = access_of(&request);
+    let created = async {
+        let body = read_small(&mut request.into_body(), api.ingest.admission()).await?;
+        let definition = CreateDatabaseRequest::from_json(&body)?;
+        access.check(Permission::Write, Some(&definition.db))?;
+        validate_database_name(&definition.db).map_err(ApiError::InvalidDatabaseName)?;
+        let retention_ns = definition.retention_ns()?;
+        match api.cluster.catalog().database(&definition.db) {
+            Some(existing) => Err(cluster::Error::DatabaseExists {
+                name: definition.db,
+                routing_tag: existing.routing_tag.to_string(),
+            })?,
+            None => Ok::<_, ApiError>(
+                api.cluster
+                    .create_database(&definition.db, None, retention_ns)
+                    .await?,
+            ),
+        }
+    };
+    match created.await {
+        Ok(_) => StatusCode::OK.into_response(),
+        Err(error) => api_error_response("create database request", Dialect::InfluxV3, &error, id),
+    }
+}
+
+/// Lists the databases that the caller has access to.
+pub(super) async fn list_databases(State(api): State<Arc<ApiState>>, request: Request) -> Response {
+    let access = access_of(&request);
+    let catalog = latest_or_cached_catalog(&api.cluster).await;
+    let visible = catalog
+        .databases
+        .keys()
+        .filter(|name| access.only_database().is_none_or(|only| only == *name));
+    let names: Vec<Value> = visible.map(|name| json!({"iox::database": name})).collect();
+    json_value_response(StatusCode::OK, &Value::Array(names))
+}
+
+/// Drops a database with all its data.
+pub(super) async fn drop_database(
+    State(api): State<Arc<ApiState>>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
+    let access = access_of(&request);
+    let uri = request.uri().clone();
+    let dropped = async {
+        check_encoding(uri.query().unwrap_or_default().as_bytes())?;
+        let name = query_parameter(uri.query(), "db");
+        if name.is_empty() {
+            return Err(ApiError::invalid_parameter(
+                "db",
+                &name,
+                "specify the database to drop",
+            ));
+        }
+        access.check(Permission::Admin, Some(&name))?;
+        Ok(api.cluster.drop_database(&name).await?)
+    };
+    match dropped.await {
+        Ok(()) => StatusCode::OK.into_response(),
+        Err(error) => api_error_response("drop database request", Dialect::InfluxV3, &error, id),
+    }
+}

@@ -1,0 +1,30 @@
+//! The client APIs that the write endpoints are compatible with.
+
+/// The write API that a request uses. It determines defaults and error wording, but not how points
+/// are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Dialect {
+    /// `/write?db=`.
+    InfluxV1,
+    /// `/write` without `db`.
+    QuestDb,
+    /// `/api/v2/write`.
+    InfluxV2,
+    /// `/api/v3/write_lp`.
+    InfluxV3,
+}
+
+impl Dialect {
+    /// Detects the dialect of a request. Returns `None` if `path` is not a write endpoint.
+    pub(super) fn detect(path: &str, query: &str) -> Option<Dialect> {
+        match path {
+            "/write" if form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "db") => {
+                Some(Dialect::InfluxV1)
+            }
+            "/write" => Some(Dialect::QuestDb),
+            "/api/v2/write" => Some(Dialect::InfluxV2),
+            "/api/v3/write_lp" => Some(Dialect::InfluxV3),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Dispatch of one HTTP request, from its headers to its response.
+//!
+//! Authentication comes first, as defined by `http::auth` and `http::routes`. Requests that fail
+//! authentication on the fast path are also rejected here. Writes go directly to their handler and
+//! everything else goes through the router. Every response gets the headers that InfluxDB clients
+//! expect.
+
+use std::pin::pin;
+
+use axum::body::Body;
+use cluster::{Access, trace};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use hyper::body::{Body as _, Incoming};
+use tokio::time::Instant;
+use tower::ServiceExt;
+use tracing::field::Empty;
+use tracing::{Instrument, Span};
+
+use super::auth::{Credential, RequestRejection};
+use super::body_limits::{BodyTimeouts, DrainOnDropBody, RateCheckedBody, TrackedResponseBody};
+use super::error::{
+    add_common_headers, dialect_for_uri, error_response_in_dialect, rejection_response,
+};
+use super::request_body::discard;
+use super::request_id::RequestId;
+use super::services::HttpServices;
+use super::{routes, write};
+use crate::net::connection_state::RequestGuard;
+
+impl HttpServices {
+    /// Handles one request, including metrics, tracing and cancellation. `exceeded_limit` is the
+    /// connection limit if the request arrived on an overflow connection.
+    pub(super) async fn handle_request(
+        &self,
+        request: Request<Incoming>,
+        body_timeouts: BodyTimeouts,
+        exceeded_limit: Option<u32>,
+        guard: RequestGuard,
+    ) -> Response<TrackedResponseBody> {
+        let uri = request.uri().clone();
+        let (is_http2, is_head) = (request_is_http2(&request), request.method() == Method::HEAD);
+        let expects_continue = request.headers().contains_key(header::EXPECT);
+        let is_http10 = request.version() == Version::HTTP_10;
+        let is_write = write::is_write(request.method(), uri.path());
+        let route = routes::find(uri.path());
+        let mut tracker = self
+            .metrics
+            .track_request(route, guard.clone(), Instant::now());
+        let id = self.request_ids.next();
+        let (span, traceparent) = request_span(&request, is_write, id);
+        let is_sampled = is_sampled(&request);
+        // Pin the future first: `select!` moves its arguments, and this one is several kilobytes.
+        let mut dispatching = pin!(
+            trace::with_trace(
+                traceparent,
+                self.dispatch(request, route, body_timeouts, exceeded_limit, guard, id)
+            )
+            .instrument(span.clone())
+        );
+        let result = tokio::select! {
+            biased;
+            response = dispatching.as_mut() => Ok(response),
+            () = tracker.guard().wait_shutdown_deadline() => Err((StatusCode::SERVICE_UNAVAILABLE, ingest::Error::ShuttingDown.to_string())),
+            // Writes are not cancelled on half-close. They finish quickly, and the client may still
+            // read the result.
+            () = tracker.guard().wait_half_close_timeout(), if !is_write => Err((StatusCode::REQUEST_TIMEOUT, HALF_CLOSED_MESSAGE.to_owned())),
+        };
+        let mut response = result.unwrap_or_else(|(status, message)| {
+            error_response_in_dialect(status, dialect_for_uri(&uri), &message, id)
+        });
+        add_common_headers(&mut response, id);
+        // If an `Expect` request fails, `100 Continue` may never have been sent. The next bytes
+        // could then be either its body or a new request, so close the connection.
+        let should_close =
+            exceeded_limit.is_some() || (expects_continue && !response.status().is_success());
+        if should_close && !is_http2 {
+            response
+                .headers_mut()
+                .insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        if is_head && is_http2 {
+            // hyper strips the body of a HEAD response only over HTTP/1.
+            *response.body_mut() = Body::empty();
+        }
+        if is_http10 && response.body().size_hint().exact().is_none() {
+            tracker.guard().mark_close_delimited();
+        }
+        let status = response.status().as_u16();
+        tracker.set_status(status);
+        log_completion(&span, is_sampled, status);
+        response.map(|body| TrackedResponseBody::new(body, tracker))
+    }
+
+    /// Authenticates the request and routes it to its handler.
+    async fn dispatch(
+        &self,
+        request: Request<Incoming>,
+        route: Option<usize>,
+        body_timeouts: BodyTimeouts,
+        exceeded_limit: Option<u32>,
+        guard: RequestGuard,
+        id: RequestId,
+    ) -> Response<Body> {
+        let path = request.uri().path();
+        let is_write = write::is_write(request.method(), path);
+        let auth_result = match exceeded_limit.filter(|_| !routes::is_probe(path)) {
+            Some(limit) => Err(RequestRejection::TooManyConnections { limit }),
+            None => self.authenticator.authenticate(&request, route),
+        };
+        match auth_result {
+            Err(rejection) => {
+                let response = rejection_response(request.uri(), &rejection, id);
+                let (parts, body) = request.into_parts();
+                if !body.is_end_stream() {
+                    discard(
+                        RateCheckedBody::new(body, body_timeouts, guard),
+                        &parts.headers,
+                        false,
+                    );
+                }
+                response
+            }
+            Ok(access) => {
+                let (credential, uri) = (Credential::from_access(&access), request.uri().clone());
+                let request = request.map(|body| {
+                    RateCheckedBody::new(body, body_timeouts, guard)
+                        .with_revalidation(&self.authenticator, credential.clone())
+                });
+                let response = if is_write {
+                    write::write(&self.ingest, request, access, id).await
+                } else {
+                    let (parts, body) = request.into_parts();
+                    let body = Body::new(DrainOnDropBody::new(
+                        body,
+                        &parts.headers,
+                        self.admission.empty_permit(),
+                    ));
+                    let mut request = Request::from_parts(parts, body);
+                    request.extensions_mut().insert::<Access>(access);
+                    request.extensions_mut().insert(id);
+                    let mut response = self
+                        .router
+                        .clone()
+                        .oneshot(request)
+                        .await
+                        .unwrap_or_else(|never| match never {});
+                    if response.status() == StatusCode::NO_CONTENT {
+                        // The router adds `Content-Length` to every HEAD response, but a 204 must
+                        // not have it (RFC 9110, section 8.6).
+                        response.headers_mut().remove(header::CONTENT_LENGTH);
+                    }
+                    response
+                };
+                // If the credential is revoked mid-body, the handler sees only a failed read.
+                // Report the authentication error instead.
+                let may_be_revoked = matches!(
+                    response.status(),
+                    StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE
+                );
+                if may_be_revoked
+                    && !routes::is_probe(uri.path())
+                    && let Err(rejection) = self.authenticator.revalidate(&credential)
+                {
+                    return rejection_response(&uri, &rejection, id);
+                }
+                response
+            }
+        }
+    }
+}
+
+/// Error message for a request that was cancelled because its client half-closed the connection.
+const HALF_CLOSED_MESSAGE: &str = "request cancelled: the client half-closed the connection and is assumed to have \
+     disconnected; keep the connection open until the response arrives";
+
+/// Creates the request's span and returns it with the `traceparent` to propagate. The trace
+/// continues the client's, or starts here.
+///
+/// Writes are too frequent for an info-level span each, and are coalesced. Unless the client sent a
+/// `traceparent`, they get a debug span and propagate nothing.
+pub(super) fn request_span<B>(
+    request: &Request<B>,
+    is_write: bool,
+    id: RequestId,
+) -> (Span, Option<HeaderValue>) {
+    let (method, path) = (request.method(), request.uri().path());
+    let client_traceparent = request
+        .headers()
+        .get(trace::TRACEPARENT)
+        .filter(|client_traceparent| trace::trace_id(client_traceparent).is_some());
+    let is_untraced_write = is_write && client_traceparent.is_none();
+    let span = if is_untraced_write {
+        tracing::debug_span!("request", %method, path, request_id = %id, trace_id = Empty)
+    } else {
+        tracing::info_span!("request", %method, path, request_id = %id, trace_id = Empty)
+    };
+    let traceparent = trace::continue_trace(&span, client_traceparent.cloned())
+        .or_else(|| trace::start_trace(&span, id.as_str()));
+    if let Some(traceparent) = &traceparent {
+        span.record("trace_id", trace::trace_id(traceparent));
+    }
+    (span, traceparent.filter(|_| !is_untraced_write))
+}
+
+/// Returns whether the client's `traceparent` has the sampled flag set.
+pub(super) fn is_sampled<B>(request: &Request<B>) -> bool {
+    request
+        .headers()
+        .get(trace::TRACEPARENT)
+        .is_some_and(trace::is_sampled)
+}
+
+/// Logs the completion of a request. A span appears in the log only if it contains an event.
+pub(super) fn log_completion(span: &Span, is_sampled: bool, status: u16) {
+    span.in_scope(|| match is_sampled {
+        true => tracing::info!(status, "request completed"),
+        false => tracing::debug!(status, "request completed"),
+    });
+}
+
+/// Returns whether `request` arrived over HTTP/2.
+pub(super) fn request_is_http2(request: &Request<Incoming>) -> bool {
+    request.version() == Version::HTTP_2
+}

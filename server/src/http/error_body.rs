@@ -1,0 +1,219 @@
+//! JSON error bodies. The exact wording matters, because clients use it to decide whether to drop
+//! or retry points.
+//!
+//! All dialects share one body format, except QuestDB: one of its clients displays raw JSON if
+//! there are more than its four keys. Only the `error` text differs between the others.
+//! `/write?db=` uses the wording of InfluxDB 1, and the v2 and v3 endpoints use two fixed phrases.
+
+use std::borrow::Cow;
+
+use axum::body::Body;
+use axum::response::{IntoResponse, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use ingest::WriteSummary;
+use ingest::line_protocol::{RejectedLine, RejectionKind};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::dialect::Dialect;
+use super::request_id::RequestId;
+
+/// Value of `error` when some lines were stored and others rejected. InfluxDB 2 and 3 clients match
+/// this phrase.
+const PARTIAL_WRITE: &str = "partial write of line protocol occurred";
+/// Value of `error` when lines were rejected and nothing was stored.
+const NOTHING_STORED: &str = "parsing failed for write_lp endpoint";
+
+/// Header in which InfluxDB 1 repeats `error`. It is the only detail that aioinflux reports for a
+/// rejected write.
+const ERROR_HEADER: HeaderName = HeaderName::from_static("x-influxdb-error");
+/// Maximum length of the header value, as in InfluxDB 1.
+const ERROR_HEADER_BYTES: usize = 1024;
+
+#[derive(Serialize)]
+struct ErrorBody<'a> {
+    code: &'a str,
+    message: &'a str,
+    error: &'a str,
+    line: usize,
+    #[serde(rename = "errorId")]
+    error_id: &'a str,
+    data: Vec<LineErrorEntry<'a>>,
+}
+
+#[derive(Serialize)]
+struct LineErrorEntry<'a> {
+    line_number: usize,
+    original_line: &'a str,
+    error_message: &'a str,
+}
+
+#[derive(Serialize)]
+struct QuestDbErrorBody<'a> {
+    code: &'a str,
+    message: &'a str,
+    line: usize,
+    #[serde(rename = "errorId")]
+    error_id: &'a str,
+}
+
+/// Returns a response with a body that is already JSON.
+pub(super) fn json_response(status: StatusCode, body: impl Into<Body>) -> Response {
+    (
+        status,
+        [(header::CONTENT_TYPE, "application/json")],
+        body.into(),
+    )
+        .into_response()
+}
+
+/// Returns a response with `value` as its body.
+pub(super) fn json_value_response(status: StatusCode, value: &Value) -> Response {
+    json_response(status, value.to_string())
+}
+
+/// Returns the body for an error that concerns the whole request. `line` is 0 because no particular
+/// line caused it.
+pub(super) fn request_error_body(
+    dialect: Dialect,
+    code: &str,
+    message: &str,
+    id: RequestId,
+) -> Vec<u8> {
+    body(
+        dialect,
+        ErrorBody {
+            code,
+            message,
+            error: message,
+            line: 0,
+            error_id: id.as_str(),
+            data: Vec::new(),
+        },
+    )
+}
+
+/// Copies `error` into the `X-Influxdb-Error` header if the dialect is InfluxDB 1. Characters other
+/// than printable ASCII are replaced with `?`.
+pub(super) fn set_error_header(headers: &mut HeaderMap, dialect: Dialect, error: &str) {
+    if dialect == Dialect::InfluxV1 {
+        let sanitize = |c: char| if matches!(c, ' '..='~') { c } else { '?' };
+        let text: String = error
+            .chars()
+            .take(ERROR_HEADER_BYTES)
+            .map(sanitize)
+            .collect();
+        headers.insert(
+            ERROR_HEADER,
+            HeaderValue::from_str(&text).expect("printable ASCII is a valid header value"),
+        );
+    }
+}
+
+/// Returns the body for a write with rejected lines, and the value of its `error` key.
+pub(super) fn rejected_lines_body(
+    dialect: Dialect,
+    accept_partial: bool,
+    summary: &WriteSummary,
+    id: RequestId,
+) -> (Vec<u8>, Cow<'static, str>) {
+    let first = summary
+        .rejected
+        .first()
+        .expect("at least one line was rejected");
+    let message = summary_message(accept_partial, summary, first);
+    let error: Cow<'static, str> = match dialect {
+        Dialect::InfluxV1 => influx_v1_error(summary, first).into(),
+        _ if summary.stored => PARTIAL_WRITE.into(),
+        _ => NOTHING_STORED.into(),
+    };
+    let data = summary
+        .rejected
+        .iter()
+        .map(|line| LineErrorEntry {
+            line_number: line.line_number,
+            original_line: &line.original_line,
+            error_message: &line.reason,
+        })
+        .collect();
+    let error_body = ErrorBody {
+        code: "invalid",
+        message: &message,
+        error: &error,
+        line: first.line_number,
+        error_id: id.as_str(),
+        data,
+    };
+    (body(dialect, error_body), error)
+}
+
+fn body(dialect: Dialect, body: ErrorBody<'_>) -> Vec<u8> {
+    let text = match dialect {
+        Dialect::QuestDb => {
+            let ErrorBody {
+                code,
+                message,
+                line,
+                error_id,
+                ..
+            } = body;
+            serde_json::to_vec(&QuestDbErrorBody {
+                code,
+                message,
+                line,
+                error_id,
+            })
+        }
+        _ => serde_json::to_vec(&body),
+    };
+    text.expect("strings and numbers serialize to JSON")
+}
+
+fn summary_message(accept_partial: bool, summary: &WriteSummary, first: &RejectedLine) -> String {
+    let stored = match (summary.stored, accept_partial) {
+        (true, _) => "the others are stored",
+        (false, true) => "nothing is stored",
+        (false, false) => "nothing is stored by this request because of accept_partial=false",
+    };
+    let rejected = match summary.rejected_count {
+        1 => "1 line".to_owned(),
+        count => format!("{count} lines"),
+    };
+    format!(
+        "{rejected} rejected, {stored}; line {}: {}",
+        first.line_number, first.reason
+    )
+}
+
+/// Formats `error` like InfluxDB 1, which reports `partial write` unless no line could be parsed.
+/// `dropped` counts all rejected lines.
+fn influx_v1_error(summary: &WriteSummary, first: &RejectedLine) -> String {
+    let nothing_parsed = !summary.stored
+        && summary
+            .rejected
+            .iter()
+            .all(|line| line.kind == RejectionKind::Parse);
+    let prefix = if nothing_parsed {
+        ""
+    } else {
+        "partial write: "
+    };
+    let (reason, dropped) = (&first.reason, summary.rejected_count);
+    match first.kind {
+        RejectionKind::TypeConflict => {
+            format!("{prefix}field type conflict: {reason} dropped={dropped}")
+        }
+        RejectionKind::Parse | RejectionKind::Limit => {
+            // If this phrase appears anywhere in the error, Telegraf creates the database and
+            // resends the whole batch.
+            let line = first
+                .original_line
+                .replace("database not found", "database-not-found");
+            format!("{prefix}unable to parse '{line}': {reason} dropped={dropped}")
+        }
+        // influxdb-java treats this phrase as a permanent failure and does not retry.
+        RejectionKind::Retention => {
+            format!("{prefix}points beyond retention policy: {reason} dropped={dropped}")
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! The HTTP API on the client port.
+//!
+//! A connection passes from `listener` through `dispatch` to a handler. Small writes bypass hyper
+//! in `write::fast_path`.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `listener`, `socket` | accept loop and connection lifecycle |
+//! | `startup_responder` | 503 responses while the node is starting |
+//! | `dispatch`, `router`, [`routes`] | the path of one request; all routes and their access rules |
+//! | `auth`, `host_check` | token extraction; protection against DNS rebinding |
+//! | `write` | the three write endpoints |
+//! | [`sql`], `influxql` | query endpoints |
+//! | `databases`, `tokens`, `admin` | database, token and cluster administration |
+//! | `probes` | `/ping`, `/health`, `/ready` and `/settings` |
+//! | `request`, `request_body`, `body_limits` | parameters; reading bodies, and their limits |
+//! | `api_error`, `error`, `error_body`, `dialect` | status codes and error bodies for each client API |
+//! | `services`, `request_id`, `metrics`, `log_limiter` | shared state and instrumentation |
+
+mod admin;
+mod api_error;
+mod auth;
+mod body_limits;
+mod databases;
+mod dialect;
+mod dispatch;
+mod error;
+mod error_body;
+mod host_check;
+mod influxql;
+mod listener;
+mod log_limiter;
+mod metrics;
+mod probes;
+mod request;
+mod request_body;
+mod request_id;
+mod router;
+pub mod routes;
+mod services;
+mod socket;
+pub mod sql;
+pub(crate) mod startup_responder;
+mod tokens;
+mod write;
+
+pub use self::auth::Authenticator;
+pub use self::host_check::HostAllowlist;
+pub use self::listener::serve;
+pub use self::metrics::HttpMetrics;
+pub use self::request_id::{RequestId, RequestIdGenerator};
+pub use self::router::{influx_router, router};
+pub use self::services::HttpServices;

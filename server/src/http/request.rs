@@ -1,0 +1,77 @@
+//! Accessors for the headers, query parameters and extensions of a request.
+
+use axum::extract::Request;
+use cluster::Access;
+use http::{HeaderMap, HeaderName};
+
+use super::api_error::ApiError;
+
+/// Returns the client's permissions. Requests that did not come through the listener have full
+/// access.
+pub(super) fn access_of(request: &Request) -> Access {
+    request.extensions().get().cloned().unwrap_or_default()
+}
+
+/// Returns the value of a header, or an empty string if it is absent or not ASCII.
+pub(super) fn header_str<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
+}
+
+/// Returns the last value of a query parameter, or an empty string if it is absent.
+pub(super) fn query_parameter(query: Option<&str>, name: &str) -> String {
+    let pairs = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+    pairs
+        .filter(|(n, _)| n == name)
+        .last()
+        .map_or_else(String::new, |(_, value)| value.into_owned())
+}
+
+/// Rejects parameters that can name a database and are not valid percent-encoded UTF-8. Lossy
+/// decoding could map two different names to the same database.
+pub(super) fn check_encoding(pairs: &[u8]) -> Result<(), ApiError> {
+    // Fast path: nothing to decode.
+    if pairs.is_ascii() && !pairs.contains(&b'%') {
+        return Ok(());
+    }
+    let raw = pairs.split(|b| *b == b'&').filter(|pair| !pair.is_empty());
+    for (raw, (name, _)) in raw.zip(form_urlencoded::parse(pairs)) {
+        let Some(name) = ["db", "bucket", "rp", "q"]
+            .into_iter()
+            .find(|candidate| *candidate == name)
+        else {
+            continue;
+        };
+        let value = raw
+            .iter()
+            .position(|b| *b == b'=')
+            .map_or(&raw[raw.len()..], |at| &raw[at + 1..]);
+        if !is_percent_encoded_utf8(value) {
+            return Err(ApiError::invalid_parameter(
+                name,
+                &String::from_utf8_lossy(value),
+                "use percent-encoded UTF-8, with a literal % as %25",
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn is_percent_encoded_utf8(value: &[u8]) -> bool {
+    let mut decoded = Vec::with_capacity(value.len());
+    let mut bytes = value.iter();
+    while let Some(&byte) = bytes.next() {
+        if byte != b'%' {
+            decoded.push(byte);
+            continue;
+        }
+        let mut digit = || bytes.next().and_then(|b| char::from(*b).to_digit(16));
+        let (Some(high), Some(low)) = (digit(), digit()) else {
+            return false;
+        };
+        decoded.push((high * 16 + low) as u8);
+    }
+    std::str::from_utf8(&decoded).is_ok()
+}

@@ -1,0 +1,100 @@
+//! Assembles the routers of all endpoints. Every path must also be listed in `routes`.
+//!
+//! The handlers expect a [`RequestId`] in the request extensions. A request without an
+//! [`Access`](cluster::Access) there originates in this process.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::extract::Request;
+use axum::response::Response;
+use axum::routing::{any, get};
+use axum::{Extension, Router};
+use cluster::{Clock, Cluster};
+use http::StatusCode;
+use ingest::Ingest;
+use prometheus_client::registry::Registry;
+use query::Engine;
+
+use super::databases::{create_database, drop_database, list_databases};
+use super::error::{error_response, method_not_allowed_response};
+use super::influxql::handle_query;
+use super::request_id::RequestId;
+use super::routes::FLIGHT_PATH_PREFIX;
+use super::services::ApiState;
+use super::{admin, probes, sql, tokens, write};
+use crate::auth::tokens::LocalToken;
+use crate::telemetry;
+
+/// Builds the router for all endpoints. `advertised_http` is this node's address.
+pub fn router(
+    ingest: Arc<Ingest>,
+    engine: Arc<Engine>,
+    cluster: Arc<Cluster>,
+    clock: Clock,
+    local_tokens: Vec<LocalToken>,
+    registry: Registry,
+    advertised_http: String,
+) -> Router {
+    influx_router(ingest, engine.clone(), cluster.clone())
+        .merge(sql::router(engine))
+        .merge(telemetry::router(registry))
+        .merge(tokens::router(cluster.clone(), clock, local_tokens))
+        .merge(admin::router(cluster, advertised_http))
+        .route("/", any(not_implemented))
+        .route(
+            &format!("{FLIGHT_PATH_PREFIX}{{call}}"),
+            any(not_implemented),
+        )
+        .method_not_allowed_fallback(method_not_allowed)
+        .fallback(not_found)
+}
+
+/// Builds the router for the write, probe, InfluxQL and database endpoints.
+pub fn influx_router(ingest: Arc<Ingest>, engine: Arc<Engine>, cluster: Arc<Cluster>) -> Router {
+    let state = ApiState {
+        ingest: ingest.clone(),
+        engine,
+        cluster,
+        started: Instant::now(),
+        started_at: ingest.now(),
+    };
+    Router::new()
+        .route("/ping", get(probes::ping).post(probes::ping))
+        .route("/health", get(probes::health))
+        .route("/ready", get(probes::ready))
+        .route("/settings", get(probes::settings))
+        .route("/query", get(handle_query).post(handle_query))
+        .route(
+            "/api/v3/configure/database",
+            get(list_databases)
+                .post(create_database)
+                .delete(drop_database),
+        )
+        .with_state(Arc::new(state))
+        .merge(write::router(ingest))
+}
+
+async fn not_implemented(Extension(id): Extension<RequestId>, request: Request) -> Response {
+    error_response(
+        StatusCode::NOT_IMPLEMENTED,
+        &format!("{} is not implemented yet", request.uri().path()),
+        id,
+    )
+}
+
+async fn method_not_allowed(Extension(id): Extension<RequestId>, request: Request) -> Response {
+    method_not_allowed_response(&request, id)
+}
+
+async fn not_found(Extension(id): Extension<RequestId>, request: Request) -> Response {
+    let hint = match request.uri().path() {
+        "/api/v2/query" => "; Flux is not supported, use SQL at /api/v3/query_sql or /sql",
+        _ => "",
+    };
+    error_response(
+        StatusCode::NOT_FOUND,
+        &format!("not found: {}{hint}", request.uri().path()),
+        id,
+    )
+}

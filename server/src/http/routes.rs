@@ -1,0 +1,66 @@
+//! Table of all HTTP routes and their authentication requirements.
+//!
+//! The listener rejects every other path. A router entry that is not listed here is unreachable, so
+//! no route can be added without deciding who may use it.
+
+/// Authentication that a route requires once access tokens exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AuthRequirement {
+    /// No token, for example for health probes.
+    Public,
+    /// Any valid token. The handler checks its permissions for the database and statement.
+    Token,
+    /// An admin token for all databases.
+    GlobalAdmin,
+}
+
+/// Path prefix of the Arrow Flight methods.
+pub const FLIGHT_PATH_PREFIX: &str = "/arrow.flight.protocol.FlightService/";
+
+/// All routes.
+pub static ROUTES: [(&str, AuthRequirement); 21] = [
+    ("/write", AuthRequirement::Token),
+    ("/api/v2/write", AuthRequirement::Token),
+    ("/api/v3/write_lp", AuthRequirement::Token),
+    ("/api/v3/query_sql", AuthRequirement::Token),
+    ("/api/v3/configure/database", AuthRequirement::Token),
+    ("/api/v3/configure/token", AuthRequirement::GlobalAdmin),
+    ("/sql", AuthRequirement::Token),
+    ("/query", AuthRequirement::Token),
+    ("/ping", AuthRequirement::Public),
+    ("/health", AuthRequirement::Public),
+    ("/ready", AuthRequirement::Public),
+    ("/metrics", AuthRequirement::Public),
+    // QuestDB clients request this before authenticating. It reveals only version information.
+    ("/settings", AuthRequirement::Public),
+    ("/cluster/v1/status", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/move", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/split", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/drain", AuthRequirement::GlobalAdmin),
+    (
+        "/cluster/v1/transfer_leadership",
+        AuthRequirement::GlobalAdmin,
+    ),
+    ("/cluster/v1/recover", AuthRequirement::GlobalAdmin),
+    ("/", AuthRequirement::Public),
+    (FLIGHT_PATH_PREFIX, AuthRequirement::Public),
+];
+
+/// Former paths of renamed routes, as (alias, route). An alias shares the authentication
+/// requirement and the metrics of its route. The router must serve both paths.
+const ALIASES: [(&str, &str); 1] = [("/cluster/v1/hand_over", "/cluster/v1/transfer_leadership")];
+
+/// Returns the index in [`ROUTES`] of the route that serves `path`.
+pub fn find(path: &str) -> Option<usize> {
+    let renamed = ALIASES.iter().find(|(alias, _)| *alias == path);
+    let path = renamed.map_or(path, |(_, route)| *route);
+    ROUTES.iter().position(|(listed, _)| {
+        *listed == path || *listed == FLIGHT_PATH_PREFIX && path.starts_with(FLIGHT_PATH_PREFIX)
+    })
+}
+
+/// Returns whether `path` is a health or metrics probe. Probes are served even beyond the
+/// connection limit.
+pub(super) fn is_probe(path: &str) -> bool {
+    matches!(path, "/ping" | "/health" | "/ready" | "/metrics")
+}

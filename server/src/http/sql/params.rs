@@ -1,0 +1,344 @@
+//! Parameters of a SQL request, parsed from its query string, body and headers.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use flate2::read::MultiGzDecoder;
+use http::header::{ACCEPT, CONTENT_ENCODING};
+use http::{HeaderMap, Method, StatusCode};
+use query::{AccessMode, Consistency, Engine, Format, Parameter, PartialResults, RunOptions};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::accept::negotiate_format;
+
+/// The raw parameters of a request, from any of these sources.
+#[derive(Default)]
+pub(super) struct SqlParams {
+    pub database: Option<String>,
+    pub sql: Option<String>,
+    format: Option<String>,
+    timeout: Option<String>,
+    partial: Option<String>,
+    consistency: Option<String>,
+    max_lag: Option<String>,
+    /// Kept as raw JSON, because `serde_json` does not always parse to the nearest float.
+    parameters: Option<Box<RawValue>>,
+}
+
+/// A JSON object with unparsed values.
+type RawObject = BTreeMap<String, Box<RawValue>>;
+
+/// An invalid request: the status code and the error message.
+pub(super) struct RequestError(pub StatusCode, pub String);
+
+impl SqlParams {
+    /// Parses `a=b&c=d`. Empty values count as absent, and unknown names are ignored.
+    pub(super) fn parse_form(&mut self, text: &[u8]) -> Result<(), RequestError> {
+        for (name, value) in form_urlencoded::parse(text) {
+            if value.is_empty() {
+                continue;
+            }
+            let is_text = matches!(
+                &*name,
+                "db" | "database" | "bucket" | "q" | "sql" | "query" | "params"
+            );
+            // Invalid UTF-8 decodes to the replacement character, which would silently change the
+            // query.
+            if is_text
+                && value.contains(char::REPLACEMENT_CHARACTER)
+                && !text
+                    .to_ascii_uppercase()
+                    .windows(9)
+                    .any(|received| received == b"%EF%BF%BD")
+            {
+                return Err(RequestError(
+                    StatusCode::BAD_REQUEST,
+                    format!(
+                        "parameter {name} is not valid UTF-8: percent-encode its UTF-8 bytes, \
+                         and a literal % as %25"
+                    ),
+                ));
+            }
+            match &*name {
+                "db" | "database" | "bucket" => self.database = Some(value.into_owned()),
+                "q" | "sql" | "query" => self.sql = Some(value.into_owned()),
+                "format" => self.format = Some(value.into_owned()),
+                "timeout" => self.timeout = Some(value.into_owned()),
+                "partial" => self.partial = Some(value.into_owned()),
+                "consistency" => self.consistency = Some(value.into_owned()),
+                "max_lag" => self.max_lag = Some(value.into_owned()),
+                "params" => {
+                    let params = serde_json::from_str(&value).map_err(|e| {
+                        RequestError(
+                            StatusCode::BAD_REQUEST,
+                            format!("params is not a JSON object: {e}"),
+                        )
+                    })?;
+                    self.parameters = Some(params);
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Parses an InfluxDB 3 JSON body.
+    pub(super) fn parse_json(&mut self, body: &[u8]) -> Result<(), RequestError> {
+        let bad_request = |message: String| RequestError(StatusCode::BAD_REQUEST, message);
+        let fields: RawObject = serde_json::from_slice(body).map_err(|e| match e.is_data() {
+            true => bad_request("the body is not a JSON object".to_owned()),
+            false => bad_request(format!("the body is not valid JSON: {e}")),
+        })?;
+        for (name, raw) in fields {
+            let value = parse_shallow(&raw)
+                .map_err(|e| bad_request(format!("the body is not valid JSON: {e}")))?;
+            match (name.as_str(), value) {
+                (_, Value::Null) => {}
+                (_, Value::String(s)) if s.is_empty() => {}
+                ("timeout", Value::Number(seconds)) => self.timeout = Some(seconds.to_string()),
+                ("max_lag", Value::Number(seconds)) => self.max_lag = Some(seconds.to_string()),
+                ("params", _) => self.parameters = Some(raw),
+                ("db" | "database", Value::String(s)) => self.database = Some(s),
+                ("q" | "query", Value::String(s)) => self.sql = Some(s),
+                ("format", Value::String(s)) => self.format = Some(s),
+                ("timeout", Value::String(s)) => self.timeout = Some(s),
+                ("partial", Value::String(s)) => self.partial = Some(s),
+                ("consistency", Value::String(s)) => self.consistency = Some(s),
+                ("max_lag", Value::String(s)) => self.max_lag = Some(s),
+                (
+                    "db" | "database" | "q" | "query" | "format" | "timeout" | "partial"
+                    | "consistency" | "max_lag",
+                    _,
+                ) => {
+                    return Err(bad_request(format!("{name} must be a string, not {raw}")));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn format(&self, headers: &HeaderMap) -> Result<Format, RequestError> {
+        if let Some(name) = &self.format {
+            return Format::from_name(name).ok_or_else(|| {
+                RequestError(
+                    StatusCode::BAD_REQUEST,
+                    format!("unknown format {name}: use json, jsonl, csv, parquet, arrow or table"),
+                )
+            });
+        }
+        let accepted: Vec<&str> = headers
+            .get_all(ACCEPT)
+            .iter()
+            .filter_map(|v| v.to_str().ok())
+            .collect();
+        Ok(negotiate_format(&accepted.join(",")))
+    }
+
+    pub(super) fn run_options(&self, method: &Method) -> Result<RunOptions, RequestError> {
+        let bad_request = |message: String| RequestError(StatusCode::BAD_REQUEST, message);
+        let timeout = match &self.timeout {
+            None => None,
+            Some(text) => Some(parse_duration(text).ok_or_else(|| {
+                bad_request(format!(
+                    "invalid timeout {text}: expected a duration such as 5s or 500ms"
+                ))
+            })?),
+        };
+        let max_lag = match &self.max_lag {
+            None => None,
+            Some(text) => Some(parse_duration(text).ok_or_else(|| {
+                bad_request(format!(
+                    "invalid max_lag {text}: expected a duration such as 5s or 2h"
+                ))
+            })?),
+        };
+        let partial = match self.partial.as_deref() {
+            // `refuse` is the former name.
+            None | Some("reject" | "refuse") => PartialResults::Reject,
+            Some("allow") => PartialResults::Allow,
+            Some(other) => {
+                return Err(bad_request(format!(
+                    "invalid partial={other}: expected allow or reject"
+                )));
+            }
+        };
+        if let Some(other) = self
+            .consistency
+            .as_deref()
+            .filter(|c| !matches!(*c, "stale" | "strong"))
+        {
+            return Err(bad_request(format!(
+                "invalid consistency={other}: expected stale or strong"
+            )));
+        }
+        if max_lag.is_some() && self.consistency.as_deref() != Some("stale") {
+            return Err(bad_request(
+                "max_lag requires consistency=stale: other reads are never stale".to_owned(),
+            ));
+        }
+        let parameters = match &self.parameters {
+            None => BTreeMap::new(),
+            Some(raw) => serde_json::from_str::<RawObject>(raw.get())
+                .map_err(|_| bad_request("params is not a JSON object".to_owned()))?
+                .iter()
+                .map(|(name, value)| {
+                    Ok((
+                        name.trim_start_matches('$').to_owned(),
+                        parse_parameter(name, value)?,
+                    ))
+                })
+                .collect::<Result<_, RequestError>>()?,
+        };
+        let access_mode = if method == Method::POST {
+            AccessMode::ReadWrite
+        } else {
+            AccessMode::ReadOnly
+        };
+        let consistency = match self.consistency.as_deref() {
+            Some("stale") => Consistency::Stale,
+            _ => Consistency::Linearizable,
+        };
+        Ok(RunOptions {
+            timeout,
+            parameters,
+            partial,
+            access_mode,
+            consistency,
+            max_lag,
+            ..RunOptions::default()
+        })
+    }
+}
+
+/// Parses a value, but skips the contents of arrays and objects.
+///
+/// `serde_json` re-parses the string under one of its reserved keys as JSON, resetting the depth
+/// limit each time, so a request could overflow the stack.
+fn parse_shallow(raw: &RawValue) -> serde_json::Result<Value> {
+    match raw.get().as_bytes().first() {
+        Some(b'[') => Ok(Value::Array(Vec::new())),
+        Some(b'{') => Ok(Value::Object(serde_json::Map::new())),
+        _ => serde_json::from_str(raw.get()),
+    }
+}
+
+/// Parses `5s`, `500ms`, or a number of seconds.
+fn parse_duration(text: &str) -> Option<Duration> {
+    if let Some(nanoseconds) = query::parse_duration_nanos(text) {
+        return Some(Duration::from_nanos(nanoseconds as u64));
+    }
+    text.parse()
+        .ok()
+        .filter(|s: &f64| *s > 0.0)
+        .and_then(|s| Duration::try_from_secs_f64(s).ok())
+}
+
+fn parse_parameter(name: &str, raw: &RawValue) -> Result<Parameter, RequestError> {
+    let value = parse_shallow(raw)
+        .map_err(|e| RequestError(StatusCode::BAD_REQUEST, format!("parameter {name}: {e}")))?;
+    Ok(match &value {
+        Value::Null => Parameter::Null,
+        Value::Bool(b) => Parameter::Bool(*b),
+        Value::String(s) => Parameter::Text(s.clone()),
+        Value::Number(n) => match (n.as_i64(), n.as_u64(), raw.get().parse().ok()) {
+            (Some(i), _, _) => Parameter::Int(i),
+            (None, Some(u), _) => Parameter::UInt(u),
+            (None, None, Some(f)) => Parameter::Float(f),
+            (None, None, None) => {
+                return Err(RequestError(
+                    StatusCode::BAD_REQUEST,
+                    format!("parameter {name} is not a valid SQL number"),
+                ));
+            }
+        },
+        Value::Array(_) | Value::Object(_) => {
+            return Err(RequestError(
+                StatusCode::BAD_REQUEST,
+                format!("parameter {name} must be a string, number, boolean or null"),
+            ));
+        }
+    })
+}
+
+/// Reads and decompresses the body. It may be about twice the maximum statement length, to allow
+/// for JSON escapes.
+pub(super) async fn read_body(
+    engine: &Engine,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<Bytes, RequestError> {
+    let is_gzip = is_gzip(headers)?;
+    let limit = engine.max_sql_bytes();
+    let max_body_bytes = 2 * limit + (64 << 10);
+    let too_long = || {
+        RequestError(
+            StatusCode::BAD_REQUEST,
+            format!(
+                "the statement is too long, the limit is {limit} bytes (setting \
+                 query_max_sql_bytes)"
+            ),
+        )
+    };
+    let received = axum::body::to_bytes(body, max_body_bytes)
+        .await
+        .map_err(|e| {
+            let mut source: &dyn std::error::Error = &e;
+            while let Some(inner) = source.source() {
+                source = inner;
+            }
+            match source.is::<http_body_util::LengthLimitError>() {
+                true => too_long(),
+                // The transfer broke or timed out. The query itself is not at fault.
+                false => RequestError(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!("incomplete request body: {source}: retry the request"),
+                ),
+            }
+        })?;
+    if !is_gzip || received.is_empty() {
+        return Ok(received);
+    }
+    let mut inflated = Vec::new();
+    let result = MultiGzDecoder::new(&received[..])
+        .take(max_body_bytes as u64 + 1)
+        .read_to_end(&mut inflated);
+    result.map_err(|e| RequestError(StatusCode::BAD_REQUEST, format!("invalid gzip body: {e}")))?;
+    if inflated.len() > max_body_bytes {
+        Err(too_long())
+    } else {
+        Ok(inflated.into())
+    }
+}
+
+/// Returns whether the body is gzip-compressed. As for writes, no other encoding is supported.
+fn is_gzip(headers: &HeaderMap) -> Result<bool, RequestError> {
+    let encoding = headers.get(CONTENT_ENCODING).map(|v| {
+        String::from_utf8_lossy(v.as_bytes())
+            .trim()
+            .to_ascii_lowercase()
+    });
+    match encoding.as_deref() {
+        None | Some("" | "identity") => Ok(false),
+        Some("gzip" | "x-gzip") => Ok(true),
+        Some(other) => {
+            let other: String = other.chars().take(64).collect();
+            let message =
+                format!("content encoding '{other}' is not supported: send gzip or no encoding");
+            Err(RequestError(StatusCode::UNSUPPORTED_MEDIA_TYPE, message))
+        }
+    }
+}
+
+pub(super) fn decode_utf8(body: &[u8]) -> Result<String, RequestError> {
+    let text = std::str::from_utf8(body).map_err(|e| {
+        RequestError(
+            StatusCode::BAD_REQUEST,
+            format!("the statement is not valid UTF-8: {e}"),
+        )
+    })?;
+    Ok(text.to_owned())
+}

@@ -1,0 +1,283 @@
+//! Handlers for the three write endpoints.
+//!
+//! The handlers only translate: a request becomes a call to [`Ingest::write`], and its result
+//! becomes a status and a body (see `http::error_body`). A 204 is returned only once the points are
+//! durable and visible. A 503 always carries `Retry-After`. [`write()`] is generic over the body
+//! type so that the listener can call it without a router, and [`PreparedWrite`] lets `fast_path`
+//! avoid parsing identical headers repeatedly.
+//!
+//! The listener authenticates the client and passes on an [`Access`]. Authorization happens here,
+//! where the database is known.
+
+mod content_check;
+pub(super) mod fast_path;
+mod params;
+
+use std::error::Error as StdError;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Extension, Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use bytes::Bytes;
+use cluster::{Access, Permission};
+use http::{HeaderMap, HeaderName, Method, StatusCode, Version, header};
+use http_body_util::Full;
+use hyper::body::Body as HttpBody;
+use ingest::body::{self, Encoding};
+use ingest::{Ingest, WriteRequest, WriteSummary};
+
+use self::content_check::{check_body_format, check_content_type};
+use self::params::WriteParams;
+use super::api_error::{ApiError, api_error_response};
+use super::dialect::Dialect;
+use super::error_body::{json_response, rejected_lines_body, set_error_header};
+use super::request::{access_of, header_str};
+use super::request_body::{BodyChunks, discard, parse_encoding};
+use super::request_id::RequestId;
+
+/// Request header that makes retries of a write idempotent.
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+/// Returns the router for the write endpoints.
+pub(super) fn router(ingest: Arc<Ingest>) -> Router {
+    Router::new()
+        .route("/write", post(write_route))
+        .route("/api/v2/write", post(write_route))
+        .route("/api/v3/write_lp", post(write_route))
+        .with_state(ingest)
+}
+
+/// Returns whether [`write()`] handles requests with this method and path.
+pub(super) fn is_write(method: &Method, path: &str) -> bool {
+    *method == Method::POST && matches!(path, "/write" | "/api/v2/write" | "/api/v3/write_lp")
+}
+
+async fn write_route(
+    State(ingest): State<Arc<Ingest>>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
+    let access = access_of(&request);
+    write(&ingest, request, access, id).await
+}
+
+/// Handles a request for which [`is_write`] returned `true`. `access` holds the client's
+/// permissions.
+pub(super) async fn write<B>(
+    ingest: &Arc<Ingest>,
+    request: http::Request<B>,
+    access: Access,
+    id: RequestId,
+) -> Response
+where
+    B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
+    B::Error: Into<Box<dyn StdError + Send + Sync>>,
+{
+    let reject =
+        |dialect: Dialect, error: &ApiError| api_error_response("write", dialect, error, id);
+    let (parts, mut body) = request.into_parts();
+    let params = match WriteParams::parse(parts.uri.path(), parts.uri.query().unwrap_or_default()) {
+        Some(Ok(params)) => params,
+        Some(Err((dialect, error))) => {
+            discard(body, &parts.headers, false);
+            return reject(dialect, &error);
+        }
+        None => return StatusCode::NOT_FOUND.into_response(),
+    };
+    if let Err(forbidden) = access.check(Permission::Write, Some(&params.database)) {
+        discard(body, &parts.headers, false);
+        return reject(params.dialect, &forbidden.into());
+    }
+    if parts.version == Version::HTTP_10 && !parts.headers.contains_key(header::CONTENT_LENGTH) {
+        // Such a body is delimited by the end of the connection and would be read as empty.
+        return reject(params.dialect, &ApiError::LengthRequired);
+    }
+    let mut started = false;
+    let drain_permit = parts
+        .extensions
+        .get()
+        .copied()
+        .map_or_else(|| DrainPermit::acquire(ingest), Ok);
+    let result = match drain_permit.and_then(|_| WriteHeaders::from_headers(&parts.headers)) {
+        Ok(write_headers) => {
+            execute_write(ingest, &params, &write_headers, &mut body, &mut started, id).await
+        }
+        Err(error) => Err(error),
+    };
+    result.unwrap_or_else(|error| {
+        if !body.is_end_stream() {
+            discard(body, &parts.headers, started);
+        }
+        write_error_response(ingest, params.dialect, &error, id)
+    })
+}
+
+/// Proof that the headers of a write arrived before the node started draining, so the write is
+/// still executed. [`write()`] looks for it in the request extensions.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DrainPermit(());
+
+impl DrainPermit {
+    /// Acquires a permit for a request whose headers have just arrived. Fails if the node is
+    /// draining.
+    pub(super) fn acquire(ingest: &Ingest) -> Result<DrainPermit, ApiError> {
+        ingest.ensure_not_draining()?;
+        Ok(DrainPermit(()))
+    }
+}
+
+/// The parsed URL and headers of a write, reusable for all requests that repeat them.
+#[derive(Debug)]
+pub(super) struct PreparedWrite {
+    params: WriteParams<'static>,
+    write_headers: WriteHeaders,
+}
+
+impl PreparedWrite {
+    /// Parses the URL and headers of `request`. Returns `None` if it is not a write or would be
+    /// rejected regardless of its body. [`write()`] produces the error response in that case.
+    pub(super) fn from_request<B>(request: &http::Request<B>) -> Option<PreparedWrite> {
+        let uri = Some(request.uri()).filter(|uri| is_write(request.method(), uri.path()))?;
+        let params = WriteParams::parse(uri.path(), uri.query().unwrap_or_default())?.ok()?;
+        let params = WriteParams {
+            database: params.database.into_owned().into(),
+            ..params
+        };
+        Some(PreparedWrite {
+            params,
+            write_headers: WriteHeaders::from_headers(request.headers()).ok()?,
+        })
+    }
+
+    /// Handles a write with these headers and `body`, exactly as [`write()`] would.
+    pub(super) async fn write(
+        &self,
+        ingest: &Arc<Ingest>,
+        _: DrainPermit,
+        body: Bytes,
+        access: &Access,
+        id: RequestId,
+    ) -> Response {
+        let result = async {
+            access.check(Permission::Write, Some(&self.params.database))?;
+            execute_write(
+                ingest,
+                &self.params,
+                &self.write_headers,
+                &mut Full::new(body),
+                &mut true,
+                id,
+            )
+            .await
+        };
+        result
+            .await
+            .unwrap_or_else(|error| write_error_response(ingest, self.params.dialect, &error, id))
+    }
+}
+
+/// The request headers that affect how a write is processed.
+#[derive(Debug)]
+struct WriteHeaders {
+    encoding: Encoding,
+    /// The `Idempotency-Key` header.
+    key: Option<String>,
+}
+
+impl WriteHeaders {
+    fn from_headers(headers: &HeaderMap) -> Result<WriteHeaders, ApiError> {
+        check_content_type(headers)?;
+        let encoding = parse_encoding(header_str(headers, &header::CONTENT_ENCODING))?;
+        Ok(WriteHeaders {
+            encoding,
+            key: idempotency_key(headers)?.map(str::to_owned),
+        })
+    }
+}
+
+fn write_error_response(
+    ingest: &Ingest,
+    dialect: Dialect,
+    error: &ApiError,
+    id: RequestId,
+) -> Response {
+    if error.is_overload() {
+        ingest.metrics().record_overload();
+    }
+    api_error_response("write", dialect, error, id)
+}
+
+/// Reads the body and writes its points. Sets `started` once it starts reading the body, which the
+/// caller needs to know after a failure.
+async fn execute_write<B>(
+    ingest: &Arc<Ingest>,
+    params: &WriteParams<'_>,
+    write_headers: &WriteHeaders,
+    body: &mut B,
+    started: &mut bool,
+    id: RequestId,
+) -> Result<Response, ApiError>
+where
+    B: HttpBody<Data = Bytes> + Unpin,
+    B::Error: Into<Box<dyn StdError + Send + Sync>>,
+{
+    let mut chunks = BodyChunks(body);
+    // Check the size before admission: overload is transient, but an oversized body never succeeds.
+    let declared_len = body::declared_length(&chunks, ingest.max_body_bytes())?;
+    let mut permit = ingest.admission().admit(declared_len.unwrap_or(0))?;
+    *started = true;
+    let text = body::read(
+        &mut chunks,
+        write_headers.encoding,
+        ingest.max_body_bytes(),
+        &mut permit,
+    )
+    .await?;
+    if text.is_empty() && matches!(params.dialect, Dialect::InfluxV2 | Dialect::InfluxV3) {
+        // InfluxDB 2 and 3 reject an empty body. InfluxDB 1 and QuestDB accept it.
+        return Err(ApiError::EmptyBody);
+    }
+    check_body_format(&text)?;
+    let request = WriteRequest {
+        database: &params.database,
+        precision: params.precision,
+        accept_partial: params.accept_partial,
+        idempotency_key: write_headers.key.as_deref(),
+    };
+    let summary = ingest.write(&request, text, &mut permit).await?;
+    if summary.rejected_count == 0 {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+    ingest.record_rejected_lines(&params.database, &summary, id.as_str());
+    Ok(rejected_lines_response(params, &summary, id))
+}
+
+fn rejected_lines_response(
+    params: &WriteParams<'_>,
+    summary: &WriteSummary,
+    id: RequestId,
+) -> Response {
+    tracing::debug!(request_id = %id, lines = summary.lines, refused = summary.rejected_count, database = &*params.database, "lines rejected");
+    let (body, error) = rejected_lines_body(params.dialect, params.accept_partial, summary, id);
+    let mut response = json_response(StatusCode::BAD_REQUEST, body);
+    set_error_header(response.headers_mut(), params.dialect, &error);
+    response
+}
+
+/// Returns the idempotency key, if any. A non-ASCII key is rejected instead of ignored, because a
+/// retry without it could overwrite a newer write.
+fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
+    let Some(value) = headers.get(&IDEMPOTENCY_KEY) else {
+        return Ok(None);
+    };
+    match value.to_str() {
+        Ok(key) => Ok(Some(key).filter(|key| !key.is_empty())),
+        Err(_) => Err(ApiError::invalid_parameter(
+            "Idempotency-Key",
+            &String::from_utf8_lossy(value.as_bytes()),
+            "use printable ASCII",
+        )),
+    }
+}

@@ -1,0 +1,273 @@
+//! Parses the path and query string of a write request into its dialect, database and precision.
+//!
+//! The path determines the dialect, except on `/write`, where InfluxDB 1 clients always send `db`
+//! and QuestDB clients never do. Empty parameters count as absent. Unknown ones are ignored,
+//! because clients send many that do not apply here (`org`, `consistency`, `no_sync`). Parameters
+//! are never read from the body.
+
+use std::borrow::Cow;
+
+use ingest::line_protocol::Precision;
+use model::schema::{DEFAULT_DATABASE, is_default_policy, validate_database_name};
+
+use crate::http::api_error::ApiError;
+use crate::http::dialect::Dialect;
+use crate::http::request::check_encoding;
+
+/// The validated parameters of a write request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct WriteParams<'a> {
+    /// The write API that the client uses.
+    pub(super) dialect: Dialect,
+    /// The target database, which may not exist.
+    pub(super) database: Cow<'a, str>,
+    /// The unit of timestamps.
+    pub(super) precision: Precision,
+    /// Whether valid lines are stored when others are rejected.
+    pub(super) accept_partial: bool,
+}
+
+const PRECISION_HINT: &str =
+    "use ns, us, ms, s, m, h, nanosecond, microsecond, millisecond, second or auto";
+
+impl<'a> WriteParams<'a> {
+    /// Parses the path and query string of a `POST`. Returns `None` if `path` is not a write
+    /// endpoint. An error is paired with the dialect in which to report it.
+    pub(super) fn parse(
+        path: &str,
+        query: &'a str,
+    ) -> Option<Result<WriteParams<'a>, (Dialect, ApiError)>> {
+        let dialect = Dialect::detect(path, query)?;
+        if let Err(error) = check_encoding(query.as_bytes()) {
+            return Some(Err((dialect, error)));
+        }
+        let mut raw = RawWriteParams::default();
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+            if value.is_empty() {
+                continue;
+            }
+            match &*name {
+                "db" if dialect != Dialect::InfluxV2 => raw.database = Some(value),
+                "bucket" if dialect == Dialect::InfluxV2 => raw.database = Some(value),
+                "rp" if path == "/write" => raw.retention_policy = Some(value),
+                "precision" => raw.precision = Some(value),
+                "accept_partial" if dialect == Dialect::InfluxV3 => {
+                    raw.accept_partial = Some(value)
+                }
+                _ => {}
+            }
+        }
+        Some(raw.validate(dialect).map_err(|error| (dialect, error)))
+    }
+}
+
+#[derive(Default)]
+struct RawWriteParams<'a> {
+    database: Option<Cow<'a, str>>,
+    retention_policy: Option<Cow<'a, str>>,
+    precision: Option<Cow<'a, str>>,
+    accept_partial: Option<Cow<'a, str>>,
+}
+
+impl<'a> RawWriteParams<'a> {
+    fn validate(self, dialect: Dialect) -> Result<WriteParams<'a>, ApiError> {
+        let precision = match self.precision.as_deref() {
+            None if dialect == Dialect::InfluxV3 => Precision::Auto,
+            None => Precision::Nanosecond,
+            Some(name) => Precision::from_name(name)
+                .ok_or_else(|| ApiError::invalid_parameter("precision", name, PRECISION_HINT))?,
+        };
+        let accept_partial = match self.accept_partial.as_deref() {
+            None => true,
+            Some(value) => parse_bool(value).ok_or_else(|| {
+                ApiError::invalid_parameter("accept_partial", value, "use true or false")
+            })?,
+        };
+        let mut database = self.database.unwrap_or(Cow::Borrowed(DEFAULT_DATABASE));
+        // As in InfluxDB 3, a non-default retention policy maps to a separate database.
+        if let Some(policy) = self.retention_policy.filter(|p| !is_default_policy(p)) {
+            database = format!("{database}/{policy}").into();
+        }
+        // InfluxDB 1's v2 compatibility API names buckets `database/policy`.
+        if dialect == Dialect::InfluxV2
+            && let Some((base_name, policy)) = database.rsplit_once('/')
+            && !base_name.is_empty()
+            && is_default_policy(policy)
+        {
+            let len = base_name.len();
+            database.to_mut().truncate(len);
+        }
+        validate_database_name(&database).map_err(ApiError::InvalidDatabaseName)?;
+        Ok(WriteParams {
+            dialect,
+            database,
+            precision,
+            accept_partial,
+        })
+    }
+}
+
+fn parse_bool(value: &str) -> Option<bool> {
+    match value {
+        "true" | "True" | "TRUE" | "t" | "1" => Some(true),
+        "false" | "False" | "FALSE" | "f" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse<'a>(path: &str, query: &'a str) -> WriteParams<'a> {
+        WriteParams::parse(path, query)
+            .expect("an endpoint")
+            .expect("good parameters")
+    }
+
+    fn parse_error(path: &str, query: &str) -> String {
+        WriteParams::parse(path, query)
+            .expect("an endpoint")
+            .expect_err("bad parameters")
+            .1
+            .to_string()
+    }
+
+    #[test]
+    fn path_and_db_parameter_determine_the_dialect() {
+        for (path, query, dialect) in [
+            ("/write", "db=x", Dialect::InfluxV1),
+            ("/write", "db=", Dialect::InfluxV1),
+            ("/write", "", Dialect::QuestDb),
+            ("/write", "precision=n", Dialect::QuestDb),
+            ("/api/v2/write", "db=x", Dialect::InfluxV2),
+            ("/api/v3/write_lp", "", Dialect::InfluxV3),
+        ] {
+            assert_eq!(parse(path, query).dialect, dialect, "{path}?{query}");
+        }
+        assert!(WriteParams::parse("/api/v3/write", "db=x").is_none());
+    }
+
+    #[test]
+    fn empty_parameters_count_as_absent() {
+        let request = parse("/write", "db=&rp=&precision=&consistency=&u=&p=");
+        let absent = WriteParams {
+            dialect: Dialect::InfluxV1,
+            database: "default".into(),
+            precision: Precision::Nanosecond,
+            accept_partial: true,
+        };
+        assert_eq!(request, absent);
+        assert_eq!(
+            parse("/api/v2/write", "org=&bucket=&precision=").database,
+            "default"
+        );
+        assert_eq!(
+            parse(
+                "/api/v3/write_lp",
+                "db=&precision=&accept_partial=&no_sync="
+            )
+            .precision,
+            Precision::Auto
+        );
+    }
+
+    #[test]
+    fn each_endpoint_has_its_own_name_for_the_database() {
+        assert_eq!(
+            parse("/api/v2/write", "org=o&bucket=home%20office").database,
+            "home office"
+        );
+        assert_eq!(
+            parse("/api/v3/write_lp", "db=fleet&bucket=x").database,
+            "fleet"
+        );
+        assert_eq!(parse("/write", "db=fleet").database, "fleet");
+    }
+
+    #[test]
+    fn retention_policy_maps_to_a_separate_database() {
+        assert_eq!(parse("/write", "db=d&rp=autogen").database, "d");
+        assert_eq!(parse("/write", "db=d&rp=default").database, "d");
+        assert_eq!(parse("/write", "rp=&db=d").database, "d");
+        assert_eq!(parse("/write", "rp=two_weeks&db=d").database, "d/two_weeks");
+        for (bucket, database) in [
+            ("d/autogen", "d"),
+            ("d/default", "d"),
+            ("d/", "d"),
+            ("d/two_weeks", "d/two_weeks"),
+            ("/autogen", "/autogen"),
+            ("autogen", "autogen"),
+        ] {
+            assert_eq!(
+                parse("/api/v2/write", &format!("bucket={bucket}")).database,
+                database,
+                "{bucket}"
+            );
+        }
+        // The other endpoints have a separate policy parameter, or none.
+        assert_eq!(parse("/write", "db=d/autogen").database, "d/autogen");
+        assert_eq!(
+            parse("/api/v3/write_lp", "db=d/autogen").database,
+            "d/autogen"
+        );
+    }
+
+    #[test]
+    fn invalid_percent_encoding_is_rejected() {
+        for query in [
+            "db=%ff",
+            "db=%fe",
+            "db=%zz",
+            "db=%",
+            "db=%4",
+            "precision=s&db=a%c3",
+            "&rp=%ff&db=d",
+            "d%62=%zz",
+        ] {
+            let error = parse_error("/write", query);
+            assert!(
+                error.contains("use percent-encoded UTF-8"),
+                "{query}: {error}"
+            );
+        }
+        assert_eq!(
+            parse_error("/api/v2/write", "bucket=%zz"),
+            "invalid value '%zz' for parameter 'bucket': use percent-encoded UTF-8, with a \
+             literal % as %25"
+        );
+        assert_eq!(parse("/write", "db=%25zz").database, "%zz");
+        assert_eq!(parse("/write", "db=a+b%20c%C3%BC").database, "a b c\u{fc}");
+        // Passwords are not validated.
+        assert_eq!(parse("/write", "db=d&u=any&p=100%").database, "d");
+    }
+
+    #[test]
+    fn invalid_values_are_named_in_the_error() {
+        assert_eq!(
+            parse_error("/write", "db=d&precision=d"),
+            "invalid value 'd' for parameter 'precision': use ns, us, ms, s, m, h, nanosecond, \
+             microsecond, millisecond, second or auto"
+        );
+        assert_eq!(
+            parse_error("/api/v3/write_lp", "accept_partial=maybe"),
+            "invalid value 'maybe' for parameter 'accept_partial': use true or false"
+        );
+        assert_eq!(
+            parse_error("/write", "db=system"),
+            "database name 'system' is reserved"
+        );
+        assert_eq!(
+            parse_error("/write", "db=a%00b"),
+            "database name 'a\0b' has a control character"
+        );
+        let long = "x".repeat(256);
+        assert_eq!(
+            parse_error("/api/v2/write", &format!("bucket={long}")),
+            format!(
+                "database name '{}' is longer than 255 bytes (limit max_name_bytes, fixed)",
+                "x".repeat(64)
+            )
+        );
+    }
+}

@@ -1,0 +1,33 @@
+//! A running node: every port and protocol, authentication, configuration and telemetry.
+//!
+//! This crate wires `ingest`, `query` and `cluster` together and duplicates none of their logic. It
+//! alone chooses HTTP status codes, and it supplies the wall clock and the random seeds to the
+//! crates below. It knows nothing about commands or exit codes.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`node`] | components of a node; startup and shutdown order |
+//! | [`http`] | the client port: listener, routing and the handlers of all endpoints |
+//! | `peer` | the peer port |
+//! | [`admin`] | cluster status and the planning of admin operations |
+//! | [`auth`] | access tokens, independent of the protocol |
+//! | [`config`] | settings from flags, environment, file and defaults |
+//! | [`telemetry`] | logging, `/metrics` and OTLP trace export |
+//! | [`net`] | connection limits and timeouts, TLS, and the runtime for client connections |
+//! | [`os`] | allocator, CPU affinity, file descriptor limits and host resources |
+//!
+//! A module imports only those below it in this table.
+
+// A connection's future nests every future that a request can await, down to Raft group shutdown.
+// That exceeds the default depth of 128.
+#![recursion_limit = "256"]
+
+pub mod admin;
+pub mod auth;
+pub mod config;
+pub mod http;
+pub mod net;
+pub mod node;
+pub mod os;
+mod peer;
+pub mod telemetry;

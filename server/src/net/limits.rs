@@ -1,0 +1,37 @@
+//! Limits and timeouts of client connections.
+
+use std::time::Duration;
+
+/// Connection limits and timeouts.
+#[derive(Clone, Debug)]
+pub struct ConnectionLimits {
+    /// Maximum number of open connections.
+    pub connections: u32,
+    /// Timeout from the first byte of a request to the end of its headers.
+    pub header_timeout: Duration,
+    /// Timeout for a connection without requests.
+    pub idle_timeout: Duration,
+    /// Window in which a request body must deliver
+    /// [`min_body_bytes`](ConnectionLimits::min_body_bytes) or end.
+    pub body_window: Duration,
+    /// Minimum number of body bytes per [`body_window`](ConnectionLimits::body_window).
+    pub min_body_bytes: usize,
+    /// Timeout for an entire request body, which holds admission capacity until it ends.
+    pub body_timeout: Duration,
+    /// Timeout for a client that reads none of its pending response data.
+    pub write_timeout: Duration,
+}
+
+impl Default for ConnectionLimits {
+    fn default() -> ConnectionLimits {
+        ConnectionLimits {
+            connections: 10_000,
+            header_timeout: Duration::from_secs(10),
+            idle_timeout: Duration::from_secs(120),
+            body_window: Duration::from_secs(30),
+            min_body_bytes: 4 << 10,
+            body_timeout: Duration::from_secs(600),
+            write_timeout: Duration::from_secs(60),
+        }
+    }
+}

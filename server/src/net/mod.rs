@@ -1,0 +1,8 @@
+//! Connection handling below the protocols: limits and timeouts, TLS, and the runtime.
+
+pub(crate) mod connection_state;
+pub mod limits;
+pub(crate) mod overflow_slots;
+pub mod runtime;
+pub mod tls;
+pub(crate) mod tls_handshake;

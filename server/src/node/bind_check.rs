@@ -1,0 +1,75 @@
+//! Checks that prevent a node from listening on a non-loopback address without authentication.
+//!
+//! [`validate_config`] applies them to the settings alone. A starting node applies them to the
+//! resolved addresses and loaded credentials.
+
+use std::net::SocketAddr;
+
+use super::{Error, data_dir};
+use crate::auth::tokens;
+use crate::config::{LoadedConfig, Settings};
+
+/// Returns whether `address` is reachable from other hosts without authentication.
+fn is_exposed(address: SocketAddr, is_authenticated: bool) -> bool {
+    !is_authenticated && !address.ip().is_loopback()
+}
+
+/// Rejects a non-loopback client address if no token exists.
+pub(super) fn check_client_address(
+    settings: &Settings,
+    address: SocketAddr,
+    has_token: bool,
+) -> Result<(), Error> {
+    match is_exposed(address, has_token) {
+        true => Err(Error::UnauthenticatedListener {
+            listen: settings.listen.clone(),
+            port: address.port(),
+        }),
+        false => Ok(()),
+    }
+}
+
+/// Rejects a non-loopback peer address if peers are not authenticated.
+pub(super) fn check_peer_address(
+    settings: &Settings,
+    address: SocketAddr,
+    is_secured: bool,
+) -> Result<(), Error> {
+    match is_exposed(address, is_secured) {
+        true => Err(Error::UnauthenticatedPeerListener {
+            listen: settings.rpc_listen.clone(),
+        }),
+        false => Ok(()),
+    }
+}
+
+/// Returns whether the cluster metadata may contain tokens. If so, the client address check is
+/// deferred until the metadata is available.
+pub(super) fn may_have_tokens(settings: &Settings) -> bool {
+    data_dir::has_peers(settings) || settings.data_dir.join("meta").exists()
+}
+
+/// Rejects settings with which no node can start. Does not read the files that they refer to, which
+/// may be on another host.
+pub fn validate_config(config: &LoadedConfig) -> Result<(), Error> {
+    tokens::validate_admin_token(config)?;
+    let settings = &config.settings;
+    // Secrets are often supplied through the environment instead of the configuration file.
+    let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    if let Ok(address) = settings.listen.parse::<SocketAddr>() {
+        let has_token =
+            !settings.admin_token.trim().is_empty() || settings.admin_token_file.0.is_some();
+        let has_token =
+            has_token || is_set("ALLUVIUM_ADMIN_TOKEN") || is_set("ALLUVIUM_ADMIN_TOKEN_FILE");
+        check_client_address(settings, address, has_token || may_have_tokens(settings))?;
+    }
+    if let Ok(address) = settings.rpc_listen.parse::<SocketAddr>()
+        && data_dir::has_peers(settings)
+    {
+        let has_secret = settings.cluster_secret_file.0.is_some() || settings.rpc_ca.0.is_some();
+        let is_secured =
+            has_secret || is_set("ALLUVIUM_CLUSTER_SECRET_FILE") || is_set("ALLUVIUM_RPC_CA");
+        check_peer_address(settings, address, is_secured)?;
+    }
+    Ok(())
+}

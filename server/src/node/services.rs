@@ -1,0 +1,175 @@
+//! Wires the ingest and query services to the cluster and to the client listener.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use cluster::{Clock, Cluster};
+use ingest::admission::AdmissionController;
+use ingest::{Ingest, IngestOptions};
+use model::Timestamp;
+use query::{Engine, QueryOptions, SystemSources};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::{Error, seed};
+use crate::auth::tokens::LocalToken;
+use crate::config::LoadedConfig;
+use crate::http::{
+    Authenticator, HostAllowlist, HttpMetrics, HttpServices, RequestIdGenerator, router, serve,
+};
+use crate::net::limits::ConnectionLimits;
+use crate::net::tls::ReloadableTls;
+use crate::peer::PeerListener;
+use crate::telemetry::{self, shard_metrics::ShardMetrics};
+
+/// Bound client socket with its connection, TLS and authentication settings.
+pub(super) struct ClientEndpoint {
+    pub(super) listener: TcpListener,
+    /// Maximum number of open connections.
+    pub(super) max_connections: u32,
+    pub(super) http: SocketAddr,
+    /// Advertised HTTP address.
+    pub(super) advertised_http: String,
+    pub(super) rpc: Option<String>,
+    pub(super) tls: Option<Arc<ReloadableTls>>,
+    pub(super) local_tokens: Vec<LocalToken>,
+}
+
+/// Creates the ingest and query services and spawns the accept loop.
+pub(super) fn start_services(
+    config: &LoadedConfig,
+    cluster: Arc<Cluster>,
+    clock: Clock,
+    endpoint: ClientEndpoint,
+    peers: Option<&PeerListener>,
+    shutdown: watch::Receiver<Option<tokio::time::Instant>>,
+) -> Result<(Arc<Ingest>, JoinHandle<()>), Error> {
+    let settings = &config.settings;
+    let ingest = Ingest::new(
+        cluster.clone(),
+        IngestOptions {
+            auto_create_databases: settings.auto_create_databases,
+            max_body_bytes: settings.max_body_bytes.0,
+            max_line_bytes: settings.max_line_bytes.0 as usize,
+            max_in_flight_bytes: settings.max_in_flight_bytes.0,
+            clock: clock.clone(),
+            producer_id: u128::from(seed()) << 64 | u128::from(seed()),
+        },
+    );
+    let options = QueryOptions {
+        memory_bytes: settings.query_memory_bytes.0 as usize,
+        spill_bytes: settings.query_spill_bytes.0,
+        spill_files: crate::os::fd_limit::max_spill_files(),
+        default_timeout: settings.query_timeout.0,
+        max_concurrent: settings.query_max_concurrent as usize,
+        max_concurrent_per_token: settings.query_max_concurrent_per_token as usize,
+        max_sql_bytes: settings.query_max_sql_bytes.0 as usize,
+        ..QueryOptions::new(settings.data_dir.join("spill"), clock.clone())
+    };
+    let sources = system_sources(
+        config,
+        &endpoint,
+        cluster.this_node().started,
+        ingest.clone(),
+    );
+    let engine = Engine::new(cluster.clone(), options, sources)?;
+    if let Some(peers) = peers {
+        peers.register_query_service(engine.peer_service());
+    }
+
+    let mut registry = telemetry::registry();
+    let listen_metrics = HttpMetrics::default();
+    cluster.metrics().register(&mut registry);
+    ingest.metrics().register(&mut registry);
+    engine.metrics().register(&mut registry);
+    listen_metrics.register(&mut registry);
+    registry.register_collector(Box::new(ShardMetrics::new(cluster.clone())));
+
+    let router = router(
+        ingest.clone(),
+        engine,
+        cluster.clone(),
+        clock,
+        endpoint.local_tokens.clone(),
+        registry,
+        endpoint.advertised_http.clone(),
+    );
+    let hosts = HostAllowlist::new(
+        [&settings.listen, &settings.node_id]
+            .into_iter()
+            .chain(&settings.advertise.0)
+            .map(String::as_str),
+    );
+    let limits = ConnectionLimits {
+        connections: endpoint.max_connections,
+        ..ConnectionLimits::default()
+    };
+    let authenticator = Arc::new(Authenticator::new(
+        cluster,
+        endpoint.local_tokens,
+        hosts,
+        endpoint.http.ip().is_loopback(),
+    ));
+    let admission = AdmissionController::new(settings.max_in_flight_bytes.0);
+    let services = HttpServices {
+        ingest: ingest.clone(),
+        router,
+        admission,
+        authenticator,
+        tls: endpoint.tls,
+        metrics: listen_metrics,
+        request_ids: RequestIdGenerator::new(seed()),
+    };
+    Ok((
+        ingest,
+        tokio::spawn(serve(endpoint.listener, services, limits, shutdown)),
+    ))
+}
+
+/// Builds the data sources for the system tables that describe this process.
+fn system_sources(
+    config: &LoadedConfig,
+    endpoint: &ClientEndpoint,
+    started: Option<Timestamp>,
+    ingest: Arc<Ingest>,
+) -> SystemSources {
+    let settings: Vec<query::SettingRow> = config
+        .effective
+        .iter()
+        .map(|s| query::SettingRow {
+            name: s.key.clone(),
+            value: s.value.clone(),
+            origin: s.source.to_string(),
+        })
+        .collect();
+    let this_node = query::NodeRow {
+        node_id: config.settings.node_id.clone(),
+        roles: config.settings.roles.to_string(),
+        http: endpoint.advertised_http.clone(),
+        rpc: endpoint.rpc.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        // Overridden once the cluster marks the node as draining.
+        state: "ready".to_owned(),
+        started,
+    };
+    let rejected_lines = move || {
+        let lines = ingest
+            .rejected_lines()
+            .into_iter()
+            .map(|line| query::RejectedLineRow {
+                time: line.time,
+                database: line.database.to_string(),
+                line_number: line.line_number,
+                original_line: line.line.into(),
+                error_message: line.reason.into(),
+                request_id: line.request_id.into(),
+            });
+        lines.collect()
+    };
+    SystemSources {
+        settings: Box::new(move || settings.clone()),
+        rejected_lines: Box::new(rejected_lines),
+        nodes: Box::new(move || vec![this_node.clone()]),
+    }
+}

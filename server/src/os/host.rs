@@ -1,0 +1,129 @@
+//! Hostname, core count and memory size of the host, used as defaults for settings.
+
+use std::path::{Path, PathBuf};
+
+/// Memory size assumed if it cannot be determined.
+const ASSUMED_MEMORY_BYTES: u64 = 8 << 30;
+
+/// Returns the hostname, or `node-1` if it is unavailable.
+pub(crate) fn hostname() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    match name.trim() {
+        "" => "node-1".to_owned(),
+        name => name.to_owned(),
+    }
+}
+
+/// Returns the number of cores available to this process, at most 1,024.
+pub(crate) fn cores() -> u32 {
+    std::thread::available_parallelism().map_or(1, |n| n.get().min(1024) as u32)
+}
+
+/// Returns the memory available to this process in bytes: the lower of physical memory and any
+/// cgroup limit.
+pub fn memory_bytes() -> u64 {
+    memory_bytes_with(|path| std::fs::read_to_string(path).unwrap_or_default())
+}
+
+/// Implements [`memory_bytes`] on top of `read`, which returns an empty string for a missing file.
+fn memory_bytes_with(read: impl Fn(&Path) -> String) -> u64 {
+    let (meminfo, groups) = (
+        read(Path::new("/proc/meminfo")),
+        read(Path::new("/proc/self/cgroup")),
+    );
+    let total = meminfo.lines().find_map(|line| {
+        line.strip_prefix("MemTotal:")?
+            .strip_suffix("kB")?
+            .trim()
+            .parse::<u64>()
+            .ok()
+    });
+    let limits = groups
+        .lines()
+        .flat_map(cgroup_limit_files)
+        .filter_map(|file| read(&file).trim().parse().ok());
+    limits.fold(
+        total.map_or(ASSUMED_MEMORY_BYTES, |kib| kib << 10),
+        u64::min,
+    )
+}
+
+/// Returns the memory limit files of the cgroup in a `/proc/self/cgroup` line and of its ancestors.
+/// See cgroups(7).
+fn cgroup_limit_files(line: &str) -> Vec<PathBuf> {
+    let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+        [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
+        [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+        _ => return Vec::new(),
+    };
+    Path::new(group.trim_start_matches('/'))
+        .ancestors()
+        .map(|group| Path::new(root).join(group).join(file))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_minimum_of_physical_memory_and_cgroup_limits() {
+        let memory_with = |files: &[(&str, &str)]| {
+            let files = [
+                files,
+                &[("/proc/meminfo", "MemTotal:       1000 kB\nMemFree:  5 kB\n")],
+            ]
+            .concat();
+            memory_bytes_with(|path| {
+                files
+                    .iter()
+                    .find(|(name, _)| path == Path::new(name))
+                    .map_or("", |(_, text)| text)
+                    .to_owned()
+            })
+        };
+        let service = ("/proc/self/cgroup", "0::/system.slice/alluvium.service\n");
+        let no_limit = (
+            "/sys/fs/cgroup/system.slice/alluvium.service/memory.max",
+            "max\n",
+        );
+        assert_eq!(memory_with(&[service, no_limit]), 1_024_000);
+        assert_eq!(
+            memory_with(&[
+                service,
+                no_limit,
+                ("/sys/fs/cgroup/system.slice/memory.max", "700\n")
+            ]),
+            700
+        );
+        assert_eq!(
+            memory_with(&[
+                ("/proc/self/cgroup", "0::/\n"),
+                ("/sys/fs/cgroup/memory.max", "600\n")
+            ]),
+            600
+        );
+        let cgroup_v1 = (
+            "/proc/self/cgroup",
+            "5:cpu,cpuacct:/docker/1f\n4:memory:/docker/1f\n",
+        );
+        assert_eq!(
+            memory_with(&[
+                cgroup_v1,
+                ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "500\n")
+            ]),
+            500
+        );
+        assert_eq!(
+            memory_with(&[
+                cgroup_v1,
+                (
+                    "/sys/fs/cgroup/memory/memory.limit_in_bytes",
+                    "9223372036854771712\n"
+                )
+            ]),
+            1_024_000
+        );
+        assert_eq!(memory_bytes_with(|_| String::new()), ASSUMED_MEMORY_BYTES);
+    }
+}

@@ -1,0 +1,259 @@
+//! All `unsafe` code in this crate, behind safe wrappers: the mimalloc allocator with per-query
+//! memory accounting, and the system calls for huge pages and CPU affinity.
+
+#![allow(unsafe_code)]
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::{io, ptr};
+
+use mimalloc::MiMalloc;
+use query::runtime::memory::accounting::{self, AccountId};
+
+/// Global allocator: mimalloc with a [`Tag`] appended to each allocation, so that a deallocation is
+/// credited to the query that allocated it.
+#[derive(Debug)]
+pub struct TrackingAllocator;
+
+/// Returns the layout for `size` bytes plus a tag, or `None` on overflow.
+#[inline]
+fn layout_with_tag(size: usize, align: usize) -> Option<Layout> {
+    Layout::from_size_align(size.checked_add(size_of::<AccountId>())?, align).ok()
+}
+
+/// Charges a new block of `size` bytes to the current query and writes its tag.
+///
+/// # Safety
+/// `block` must be null, or valid for writes of `size` bytes plus a tag.
+#[inline]
+unsafe fn write_tag(block: *mut u8, size: usize) -> *mut u8 {
+    if !block.is_null() {
+        // SAFETY: the block has space for the tag, and no other code has access to it yet.
+        unsafe {
+            block
+                .add(size)
+                .cast::<AccountId>()
+                .write_unaligned(accounting::record_alloc(size))
+        };
+    }
+    block
+}
+
+/// Returns the tag of a block and the layout with which mimalloc allocated it.
+///
+/// # Safety
+/// `block` must have been allocated by this allocator with `layout`.
+#[inline]
+unsafe fn read_tag(block: *mut u8, layout: Layout) -> (AccountId, Layout) {
+    // SAFETY: `write_tag` wrote the tag at this offset, and `layout_with_tag` succeeded for this
+    // layout at allocation.
+    unsafe {
+        (
+            block
+                .add(layout.size())
+                .cast::<AccountId>()
+                .read_unaligned(),
+            layout_with_tag(layout.size(), layout.align()).unwrap_unchecked(),
+        )
+    }
+}
+
+// SAFETY: every block is allocated by mimalloc with the requested alignment and extended by a tag,
+// which lies beyond the bytes that the caller may access. The `heap` functions neither allocate nor
+// unwind.
+unsafe impl GlobalAlloc for TrackingAllocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        let Some(tagged_layout) = layout_with_tag(layout.size(), layout.align()) else {
+            return ptr::null_mut();
+        };
+        // SAFETY: `tagged_layout` has a non-zero size and includes space for the tag.
+        unsafe { write_tag(MiMalloc.alloc(tagged_layout), layout.size()) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        let Some(tagged_layout) = layout_with_tag(layout.size(), layout.align()) else {
+            return ptr::null_mut();
+        };
+        // SAFETY: as in `alloc`.
+        unsafe { write_tag(MiMalloc.alloc_zeroed(tagged_layout), layout.size()) }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: the caller passes a block from this allocator together with its layout.
+        unsafe {
+            let (tag, tagged_layout) = read_tag(block, layout);
+            accounting::record_dealloc(tag, layout.size());
+            MiMalloc.dealloc(block, tagged_layout);
+        }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        let Some(new_layout) = layout_with_tag(size, layout.align()) else {
+            return ptr::null_mut();
+        };
+        // SAFETY: as in `dealloc`. If reallocation fails, the old block and its tag are unchanged.
+        unsafe {
+            let (tag, tagged_layout) = read_tag(block, layout);
+            let block = MiMalloc.realloc(block, tagged_layout, new_layout.size());
+            if !block.is_null() {
+                accounting::record_dealloc(tag, layout.size());
+            }
+            write_tag(block, size)
+        }
+    }
+}
+
+/// Disables transparent huge pages for this process and its children. Has no effect on kernels
+/// without this option.
+///
+/// Batches are allocated and freed by the megabyte, and a huge page is zeroed entirely on first
+/// touch. With huge pages, zeroing took a fifth of the CPU time of cluster nodes and a tenth of
+/// that of a standalone node, and memory usage was a fifth higher.
+pub fn disable_huge_pages() {
+    let unused: libc::c_ulong = 0;
+    // Call libc directly: the safe wrapper crates would change the enabled features of half of the
+    // dependencies.
+    // SAFETY: this prctl(2) option takes one integer and three arguments that must be 0. It does
+    // not access process memory.
+    let _ = unsafe {
+        libc::prctl(
+            libc::PR_SET_THP_DISABLE,
+            1 as libc::c_ulong,
+            unused,
+            unused,
+            unused,
+        )
+    };
+}
+
+/// CPU affinity mask, the same size as glibc's `cpu_set_t`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CpuSet(
+    [libc::c_ulong; size_of::<libc::cpu_set_t>() / size_of::<libc::c_ulong>()],
+);
+
+impl CpuSet {
+    /// Returns the affinity of the calling thread. Fails if the host has more cores than the mask
+    /// can represent.
+    pub(crate) fn for_current_thread() -> io::Result<CpuSet> {
+        CpuSet::for_thread(0)
+    }
+
+    /// Returns the affinity of the main thread, which tools such as `taskset` treat as that of the
+    /// process.
+    pub(crate) fn for_process() -> io::Result<CpuSet> {
+        CpuSet::for_thread(std::process::id().cast_signed())
+    }
+
+    fn for_thread(thread: libc::pid_t) -> io::Result<CpuSet> {
+        let mut cores = CpuSet::default();
+        // SAFETY: sched_getaffinity(2) writes at most the given number of bytes, and every bit
+        // pattern is valid.
+        let failed = unsafe {
+            libc::sched_getaffinity(thread, size_of_val(&cores.0), cores.0.as_mut_ptr().cast())
+        } != 0;
+        if failed {
+            Err(io::Error::last_os_error())
+        } else {
+            Ok(cores)
+        }
+    }
+
+    /// Sets the affinity of the calling thread. Fails if none of the cores is permitted.
+    pub(crate) fn apply_to_current_thread(&self) -> io::Result<()> {
+        // SAFETY: sched_setaffinity(2) reads at most the given number of bytes.
+        let failed =
+            unsafe { libc::sched_setaffinity(0, size_of_val(&self.0), self.0.as_ptr().cast()) }
+                != 0;
+        if failed {
+            Err(io::Error::last_os_error())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the number of cores in the set.
+    pub(crate) fn count(&self) -> usize {
+        self.0.iter().map(|word| word.count_ones() as usize).sum()
+    }
+
+    /// Returns a set that contains only the `n`-th core of this set, counting from 0.
+    pub(crate) fn nth(&self, n: usize) -> Option<CpuSet> {
+        let all = (0..self.0.len())
+            .flat_map(|word| (0..libc::c_ulong::BITS).map(move |bit| (word, 1 << bit)));
+        let (word, bit) = all.filter(|&(word, bit)| self.0[word] & bit != 0).nth(n)?;
+        let mut one = CpuSet::default();
+        one.0[word] = bit;
+        Some(one)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn realloc_preserves_alignment_and_contents() {
+        for align in [1, 8, 64, 4_096] {
+            let mut layout = Layout::from_size_align(3, align).unwrap();
+            // SAFETY: the block is always passed with its current layout and accessed within its
+            // bounds.
+            unsafe {
+                let mut block = TrackingAllocator.alloc_zeroed(layout);
+                let mut filled_with = 0;
+                for size in [5, 64, 65_536, 3 << 20, 61, 1] {
+                    let preserved = size.min(layout.size());
+                    block = TrackingAllocator.realloc(block, layout, size);
+                    layout = Layout::from_size_align(size, align).unwrap();
+                    assert_eq!(block.addr() % align, 0);
+                    assert!(
+                        std::slice::from_raw_parts(block, preserved)
+                            .iter()
+                            .all(|byte| *byte == filled_with)
+                    );
+                    filled_with += 1;
+                    block.write_bytes(filled_with, size);
+                    assert_eq!(read_tag(block, layout).0, accounting::record_alloc(0));
+                }
+                assert!(
+                    TrackingAllocator
+                        .realloc(block, layout, isize::MAX.cast_unsigned() + 1 - align)
+                        .is_null()
+                );
+                TrackingAllocator.dealloc(block, layout);
+            }
+        }
+    }
+
+    #[test]
+    fn cpu_set_indexing_skips_gaps() {
+        let cpu_set =
+            |first, second| CpuSet(std::array::from_fn(|word| [first, second, 0][word.min(2)]));
+        let cores = cpu_set(0b1010, 0b100);
+        assert_eq!(cores.count(), 3);
+        assert_eq!(
+            [0, 1, 2, 3].map(|n| cores.nth(n)),
+            [
+                Some(cpu_set(0b10, 0)),
+                Some(cpu_set(0b1000, 0)),
+                Some(cpu_set(0, 0b100)),
+                None
+            ]
+        );
+    }
+
+    #[test]
+    fn kernel_reports_huge_pages_disabled() {
+        disable_huge_pages();
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        if let Some(line) = status
+            .lines()
+            .find_map(|line| line.strip_prefix("THP_enabled:"))
+        {
+            assert_eq!(line.trim(), "0");
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! Logging to stderr and the `/metrics` endpoint.
+//!
+//! Logs are human-readable text or one JSON object per line. All crates register their metrics in
+//! one [`Registry`], which `GET /metrics` serves. Process metrics are read from `/proc` on each
+//! scrape.
+
+pub mod otlp;
+pub(crate) mod shard_metrics;
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{HeaderMap, header};
+use axum::response::IntoResponse;
+use axum::routing::get;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::info::Info;
+use prometheus_client::registry::Registry;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::fmt::format::FmtSpan;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+
+use self::otlp::TraceExporter;
+
+/// Log output format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum LogFormat {
+    /// Human-readable text
+    Text,
+    /// One JSON object per line
+    Json,
+}
+
+/// Error initializing logging.
+#[derive(Debug, thiserror::Error)]
+pub enum LoggingError {
+    /// The filter cannot be parsed.
+    #[error("invalid log filter '{filter}': {reason}")]
+    InvalidFilter {
+        /// The filter.
+        filter: String,
+        /// The cause, with an example of a valid filter.
+        reason: String,
+    },
+    /// The subscriber could not be installed.
+    #[error("could not initialize logging: {0}")]
+    Init(String),
+}
+
+/// Parses a log filter, and adds directives that silence noisy dependencies.
+pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
+    let invalid_filter =
+        |reason: &str| format!("{reason}; expected a filter such as info or info,storage=debug");
+    // Leading whitespace would be parsed as part of a directive.
+    let parts: Vec<&str> = text.split(',').map(str::trim).collect();
+    // A bare word that is not a level is parsed as a target and disables all other logs, so a typo
+    // such as `warning` would hide all errors. An empty directive has the same effect: it parses as
+    // a level but is omitted from the filter.
+    let is_unambiguous = |part: &str| {
+        part.contains(['=', '[', ']', '}'])
+            || (!part.is_empty() && part.parse::<LevelFilter>().is_ok())
+    };
+    if let Some(part) = parts.iter().copied().find(|part| !is_unambiguous(part)) {
+        return Err(invalid_filter(&format!(
+            "'{part}' is not a log level (off, error, warn, info, debug, trace)"
+        )));
+    }
+    // openraft logs every election step at info level, and alluvium logs the relevant events
+    // itself. It also logs errors for requests and heartbeat responses that reach a stopped group,
+    // although the caller is notified and retries elsewhere. h2 warns about every call that was
+    // cancelled while this process was paused. DataFusion and sqlparser log hundreds of lines per
+    // query at debug level.
+    let quiet = [
+        (
+            "openraft",
+            "openraft=error,openraft::raft=off,openraft::core::heartbeat=off,",
+        ),
+        ("h2", "h2=error,"),
+        ("datafusion", "datafusion=warn,"),
+        ("sqlparser", "sqlparser=warn,"),
+    ];
+    let quiet: String = quiet
+        .into_iter()
+        .filter(|(name, _)| !text.contains(name))
+        .map(|(_, directives)| directives)
+        .collect();
+    EnvFilter::try_new(format!("{quiet}{}", parts.join(",")))
+        .map_err(|e| invalid_filter(&e.to_string()))
+}
+
+/// Initializes logging to stderr and, if `traces` is given, trace export. Can be called only once
+/// per process.
+pub fn init_logging(
+    format: LogFormat,
+    filter: &str,
+    traces: Option<&TraceExporter>,
+) -> Result<(), LoggingError> {
+    let filter = parse_filter(filter).map_err(|reason| LoggingError::InvalidFilter {
+        filter: filter.to_owned(),
+        reason,
+    })?;
+    let layer = tracing_subscriber::fmt::layer()
+        .with_writer(std::io::stderr)
+        .with_span_events(FmtSpan::NONE);
+    let registry = tracing_subscriber::registry()
+        .with(filter)
+        .with(traces.map(TraceExporter::layer));
+    let started = match format {
+        LogFormat::Text => registry
+            .with(layer.with_ansi(console::colors_enabled_stderr()))
+            .try_init(),
+        LogFormat::Json => registry.with(layer.json().flatten_event(true)).try_init(),
+    };
+    started.map_err(|e| LoggingError::Init(e.to_string()))
+}
+
+/// Creates a registry with the metrics common to all alluvium processes: `alluvium_build_info` and
+/// `alluvium_process_*`.
+pub fn registry() -> Registry {
+    let mut registry = Registry::default();
+    let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
+    registry.register("alluvium_build", "Build information", build);
+    registry.register_collector(Box::new(ProcessCollector));
+    registry
+}
+
+/// Builds the router for `/metrics`.
+pub(crate) fn router(registry: Registry) -> Router {
+    Router::new()
+        .route("/metrics", get(metrics))
+        .with_state(Arc::new(registry))
+}
+
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+async fn metrics(State(registry): State<Arc<Registry>>, headers: HeaderMap) -> impl IntoResponse {
+    let mut text = String::new();
+    // Writing to a `String` cannot fail. If a collector fails, the output is truncated and the
+    // scraper rejects it.
+    let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+    let accept = headers
+        .get(header::ACCEPT)
+        .and_then(|v| v.to_str().ok())
+        .unwrap_or_default();
+    if accept.contains("application/openmetrics-text") {
+        ([(header::CONTENT_TYPE, OPEN_METRICS)], text)
+    } else {
+        (
+            [(header::CONTENT_TYPE, PROMETHEUS_TEXT)],
+            to_prometheus_text(&text),
+        )
+    }
+}
+
+/// Converts OpenMetrics to the Prometheus text format. In that format a counter's `# TYPE` line
+/// includes the `_total` suffix, info metrics are gauges, and there are no `# UNIT` or `# EOF`
+/// lines.
+fn to_prometheus_text(open_metrics: &str) -> String {
+    let mut text = String::with_capacity(open_metrics.len());
+    let mut help = None;
+    for line in open_metrics.lines() {
+        if let Some(rest) = line.strip_prefix("# HELP ") {
+            help = rest.split_once(' ');
+        } else if let Some((name, kind)) = line
+            .strip_prefix("# TYPE ")
+            .and_then(|rest| rest.split_once(' '))
+        {
+            let (suffix, kind) = match kind {
+                "counter" => ("_total", "counter"),
+                "info" => ("_info", "gauge"),
+                "unknown" => ("", "untyped"),
+                other => ("", other),
+            };
+            if let Some((_, help_text)) = help.filter(|(help_name, _)| *help_name == name) {
+                let _ = writeln!(text, "# HELP {name}{suffix} {help_text}");
+            }
+            let _ = writeln!(text, "# TYPE {name}{suffix} {kind}");
+        } else if !line.starts_with("# ") {
+            text.push_str(line);
+            text.push('\n');
+        }
+    }
+    text
+}
+
+/// Collector for process metrics, read from `/proc` on each scrape. Reports nothing if `/proc` is
+/// unavailable.
+#[derive(Debug)]
+struct ProcessCollector;
+
+impl Collector for ProcessCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        if let Some(bytes) = resident_bytes() {
+            encode_gauge(
+                &mut encoder,
+                "alluvium_process_resident_memory_bytes",
+                "Resident memory size in bytes",
+                bytes as i64,
+            )?;
+        }
+        if let Some(seconds) = cpu_seconds() {
+            let counter = ConstCounter::new(seconds);
+            let metric = encoder.encode_descriptor(
+                "alluvium_process_cpu_seconds",
+                "Total user and system CPU time in seconds",
+                None,
+                counter.metric_type(),
+            )?;
+            counter.encode(metric)?;
+        }
+        if let Ok(entries) = std::fs::read_dir("/proc/self/fd") {
+            // Exclude the descriptor used for the listing itself.
+            encode_gauge(
+                &mut encoder,
+                "alluvium_process_open_fds",
+                "Number of open file descriptors",
+                entries.count().saturating_sub(1) as i64,
+            )?;
+        }
+        Ok(())
+    }
+}
+
+fn encode_gauge(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    value: i64,
+) -> Result<(), std::fmt::Error> {
+    let gauge = ConstGauge::new(value);
+    gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)
+}
+
+fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
+}
+
+/// Linux reports CPU time to user space in units of 1/100 s (`USER_HZ`), regardless of the kernel's
+/// tick rate.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// Returns the user and system CPU time of all threads, including those that have exited.
+fn cpu_seconds() -> Option<f64> {
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    // The second field is the executable name in parentheses and may contain spaces.
+    let after_name = stat.rsplit_once(')')?.1;
+    let mut fields = after_name.split_whitespace().skip(11);
+    let user: u64 = fields.next()?.parse().ok()?;
+    let system: u64 = fields.next()?.parse().ok()?;
+    Some((user + system) as f64 / TICKS_PER_SECOND)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filter_that_would_hide_all_errors_is_rejected() {
+        for text in [
+            "info",
+            "WARN",
+            "2",
+            "off",
+            "info,storage=debug",
+            "storage=debug, info",
+            "info,[request]=debug",
+            "datafusion=debug",
+        ] {
+            assert!(parse_filter(text).is_ok(), "{text:?}");
+        }
+        for text in [
+            "",
+            "warning",
+            "verbose",
+            "inf",
+            "info,storage",
+            "info debug",
+            "[",
+        ] {
+            assert!(parse_filter(text).is_err(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn metrics_are_prometheus_text() {
+        let mut registry = registry();
+        let counter = prometheus_client::metrics::counter::Counter::<u64>::default();
+        counter.inc_by(3);
+        registry.register("alluvium_lines", "Lines", counter);
+        let mut open = String::new();
+        prometheus_client::encoding::text::encode(&mut open, &registry).unwrap();
+        let text = to_prometheus_text(&open);
+        for line in [
+            "# TYPE alluvium_lines_total counter",
+            "alluvium_lines_total 3",
+            "# HELP alluvium_build_info Build information.",
+            "# TYPE alluvium_build_info gauge",
+            "# TYPE alluvium_process_cpu_seconds_total counter",
+            "# TYPE alluvium_process_resident_memory_bytes gauge",
+            "# TYPE alluvium_process_open_fds gauge",
+        ] {
+            assert!(
+                text.lines().any(|l| l == line),
+                "missing {line:?} in\n{text}"
+            );
+        }
+        assert!(!text.contains("# EOF"));
+    }
+}

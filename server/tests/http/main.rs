@@ -1,0 +1,32 @@
+//! Integration tests of the HTTP API. They form one binary, because each binary that links
+//! DataFusion takes a minute to link.
+
+#![recursion_limit = "256"]
+
+mod listener;
+#[allow(dead_code, reason = "the tests of `query` use the other helpers")]
+#[path = "../../../query/tests/engine/node.rs"]
+mod node;
+mod routes;
+mod sql;
+#[allow(dead_code, reason = "the tests of `query` use the other helpers")]
+#[path = "../../../query/tests/engine/test_cluster.rs"]
+mod test_cluster;
+mod write;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use cluster::{Clock, Cluster};
+use query::{Engine, QueryOptions, SystemSources};
+
+/// Creates a query engine with empty system tables that spills below `dir`.
+fn start_engine(cluster: &Arc<Cluster>, dir: &Path, clock: Clock) -> Arc<Engine> {
+    let sources = SystemSources {
+        settings: Box::new(Vec::new),
+        rejected_lines: Box::new(Vec::new),
+        nodes: Box::new(Vec::new),
+    };
+    let options = QueryOptions::new(dir.join("spill"), clock);
+    Engine::new(cluster.clone(), options, sources).expect("the engine starts")
+}

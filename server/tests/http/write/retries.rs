@@ -1,0 +1,180 @@
+//! Tests for retried writes. A retry is harmless if the points have timestamps, and with an
+//! idempotency key even if they do not.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::node::{NOW, TestNode};
+
+async fn write_with_key(node: &TestNode, key: &str, body: &str) {
+    let response = node
+        .send(
+            "POST /write?db=d",
+            &[&format!("Idempotency-Key: {key}")],
+            body.as_bytes(),
+        )
+        .await;
+    assert_eq!(response.status, 204, "{}", response.text());
+}
+
+#[tokio::test]
+async fn writing_the_same_points_twice_is_idempotent() {
+    let node = TestNode::start().await;
+    for _ in 0..2 {
+        node.write_ok(
+            "/write?db=d",
+            "cpu,device_id=a v=1 1\ncpu,device_id=b v=2 1\ncpu,device_id=a v=1 1",
+        )
+        .await;
+    }
+    assert_eq!(
+        node.rows("d", "cpu").await,
+        [
+            "1970-01-01T00:00:00.000000001 a 1.0",
+            "1970-01-01T00:00:00.000000001 b 2.0"
+        ]
+    );
+}
+
+#[tokio::test]
+async fn a_retry_with_a_key_does_not_undo_a_newer_write() {
+    let node = TestNode::start().await;
+    write_with_key(&node, "k1", "cpu,device_id=a v=1 1").await;
+    node.write_ok("/write?db=d", "cpu,device_id=a v=2 1").await;
+    write_with_key(&node, "k1", "cpu,device_id=a v=1 1").await;
+    assert_eq!(
+        node.rows("d", "cpu").await,
+        ["1970-01-01T00:00:00.000000001 a 2.0"]
+    );
+    // A different key is a different request.
+    write_with_key(&node, "k2", "cpu,device_id=a v=1 1").await;
+    assert_eq!(
+        node.rows("d", "cpu").await,
+        ["1970-01-01T00:00:00.000000001 a 1.0"]
+    );
+}
+
+#[tokio::test]
+async fn retry_is_deduplicated_after_one_of_its_tables_is_dropped() {
+    let node = TestNode::start().await;
+    let body = "cpu,device_id=a v=1 1\nmemory,device_id=a v=1 1";
+    write_with_key(&node, "k", body).await;
+    node.write_ok("/write?db=d", "cpu,device_id=a v=2 1").await;
+    node.cluster.drop_table("d", "memory").await.unwrap();
+    write_with_key(&node, "k", body).await;
+    assert_eq!(
+        node.rows("d", "cpu").await,
+        ["1970-01-01T00:00:00.000000001 a 2.0"]
+    );
+    // A re-created database has none of the rows, so the retry stores them.
+    node.cluster.drop_database("d").await.unwrap();
+    write_with_key(&node, "k", body).await;
+    assert_eq!(
+        node.rows("d", "cpu").await,
+        ["1970-01-01T00:00:00.000000001 a 1.0"]
+    );
+}
+
+#[tokio::test]
+async fn points_without_timestamp_are_stored_once_per_key() {
+    let node = TestNode::start().await;
+    let body = "cpu,device_id=a v=1\ncpu,device_id=b v=1\ncpu,device_id=c v=1";
+    write_with_key(&node, "k", body).await;
+    let first = node.rows("d", "cpu").await;
+    assert_eq!(first.len(), 3);
+    node.clock.store(NOW + 5_000_000_000, Relaxed);
+    write_with_key(&node, "k", body).await;
+    assert_eq!(node.rows("d", "cpu").await, first);
+    // Without a key, a retry creates new points.
+    node.write_ok("/write?db=d", body).await;
+    assert_eq!(node.rows("d", "cpu").await.len(), 6);
+}
+
+#[tokio::test]
+async fn same_key_with_a_different_body_is_stored() {
+    let node = TestNode::start().await;
+    write_with_key(&node, "k", "cpu,device_id=a v=1 1").await;
+    write_with_key(&node, "k", "cpu,device_id=a v=1 2").await;
+    assert_eq!(node.rows("d", "cpu").await.len(), 2);
+}
+
+#[tokio::test]
+async fn retry_returns_the_same_rejection() {
+    let node = TestNode::start().await;
+    let mut responses = Vec::new();
+    for _ in 0..2 {
+        let response = node
+            .send(
+                "POST /write?db=d",
+                &["Idempotency-Key: k"],
+                b"cpu v=1\nbad\n",
+            )
+            .await;
+        responses.push((response.status, response.error()));
+    }
+    assert_eq!(responses[0].0, 400);
+    assert_eq!(responses[0], responses[1]);
+    assert_eq!(node.rows("d", "cpu").await.len(), 1);
+}
+
+#[tokio::test]
+async fn retry_fails_if_previously_rejected_lines_are_now_valid() {
+    let node = TestNode::start().await;
+    node.write_ok("/write?db=d", "cpu,device_id=a v=1 1").await;
+    let body = "cpu,device_id=a v=3i 3\nmemory,device_id=a v=1i 4";
+    let response = node
+        .send("POST /write?db=d", &["Idempotency-Key: k"], body.as_bytes())
+        .await;
+    assert_eq!(response.status, 400, "{}", response.text());
+    node.cluster.drop_table("d", "cpu").await.unwrap();
+    let response = node
+        .send("POST /write?db=d", &["Idempotency-Key: k"], body.as_bytes())
+        .await;
+    assert_eq!(response.status, 400, "{}", response.text());
+    assert!(
+        response.text().contains("with another key"),
+        "{}",
+        response.text()
+    );
+    write_with_key(&node, "another", body).await;
+    assert_eq!(
+        (
+            node.rows("d", "cpu").await.len(),
+            node.rows("d", "memory").await.len()
+        ),
+        (1, 1)
+    );
+}
+
+#[tokio::test]
+async fn non_ascii_key_is_rejected_not_ignored() {
+    let node = TestNode::start().await;
+    let response = node
+        .send(
+            "POST /write?db=d",
+            &["Idempotency-Key: k\u{e9}"],
+            b"cpu v=1 1",
+        )
+        .await;
+    assert_eq!(response.status, 400, "{}", response.text());
+    assert!(
+        response.error()["message"]
+            .as_str()
+            .is_some_and(|m| m.contains("Idempotency-Key")),
+        "{}",
+        response.text()
+    );
+    assert!(node.rows("d", "cpu").await.is_empty());
+}
+
+#[tokio::test]
+async fn multi_entry_body_is_stored_once_per_key() {
+    let node = TestNode::start().await;
+    let text = "x".repeat(1_000);
+    let body: String = (0..4_000)
+        .map(|n| format!("log,device_id=d{} text=\"{n}{text}\"\n", n % 50))
+        .collect();
+    for _ in 0..2 {
+        write_with_key(&node, "large", &body).await;
+    }
+    assert_eq!(node.rows("d", "log").await.len(), 4_000);
+}
