@@ -39,6 +39,10 @@ struct ErrorBody<'a> {
     #[serde(rename = "errorId")]
     error_id: &'a str,
     data: Vec<LineErrorEntry<'a>>,
+    /// Total number of rejected lines, of which `data` lists only the first. Absent if the error
+    /// concerns the whole request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rejected_lines: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -89,6 +93,7 @@ pub(super) fn request_error_body(
             line: 0,
             error_id: id.as_str(),
             data: Vec::new(),
+            rejected_lines: None,
         },
     )
 }
@@ -143,6 +148,7 @@ pub(super) fn rejected_lines_body(
         line: first.line_number,
         error_id: id.as_str(),
         data,
+        rejected_lines: Some(summary.rejected_count),
     };
     (body(dialect, error_body), error)
 }

@@ -117,12 +117,12 @@ async fn valid_lines_are_stored_and_invalid_ones_reported() {
         let expected = match endpoint {
             "/write" => json!({"code": "invalid", "message": message, "line": 3}),
             "/write?db=d" => json!({
-                "code": "invalid", "message": message, "line": 3, "data": data,
+                "code": "invalid", "message": message, "line": 3, "data": data, "rejected_lines": 2,
                 "error": "partial write: unable to parse 'cpu': no field: expected ' field=value' at \
                      column 4 dropped=2",
             }),
             _ => json!({
-                "code": "invalid", "message": message, "line": 3, "data": data,
+                "code": "invalid", "message": message, "line": 3, "data": data, "rejected_lines": 2,
                 "error": "partial write of line protocol occurred",
             }),
         };
@@ -273,6 +273,7 @@ async fn accept_partial_false_is_decided_before_anything_is_stored() {
          line 2: no field: expected ' field=value' at column 4";
     let expected = json!({
         "code": "invalid", "message": message, "error": "parsing failed for write_lp endpoint", "line": 2,
+        "rejected_lines": 1,
         "data": [{"line_number": 2, "original_line": "cpu", "error_message": "no field: expected ' field=value' at column 4"}],
     });
     assert_eq!(response.error()["message"], expected["message"]);
@@ -307,6 +308,7 @@ async fn first_1000_rejected_lines_are_listed_and_all_are_counted() {
         .write("/api/v2/write?bucket=d", &"bad\n".repeat(1_500))
         .await;
     let error = response.error();
+    assert_eq!(error["rejected_lines"], 1_500);
     assert_eq!(error["data"].as_array().map(Vec::len), Some(1_000));
     assert_eq!(error["data"][999]["line_number"], 1_000);
     let message = error["message"].as_str().expect("a message");
