@@ -169,7 +169,7 @@ impl Ingest {
     }
 
     /// Parses, partitions and proposes a group. Returns once every body is completed or cancelled.
-    #[tracing::instrument(name = "bundle", level = "debug", skip(self, bodies), fields(bodies = bodies.len()))]
+    #[tracing::instrument(name = "coalesced write", level = "debug", skip(self, bodies), fields(bodies = bodies.len()))]
     async fn submit_group(self: Arc<Self>, database: String, mut bodies: Vec<PendingBody>) {
         bodies.retain(|body| !body.reply.is_closed());
         let Some(arrived_at) = bodies.first().map(|body| body.arrival) else {

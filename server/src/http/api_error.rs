@@ -133,17 +133,17 @@ pub(super) fn api_error_response(
 ) -> Response {
     let (status, code) = status_and_code(error);
     let level = log_level(error);
-    let left_out = match level {
+    let suppressed = match level {
         Level::ERROR => ERROR_LIMITER.try_acquire(Instant::now()),
         Level::WARN => WARNING_LIMITER.try_acquire(Instant::now()),
         _ => None,
     };
-    match (level, left_out.map(NonZeroU64::new)) {
-        (Level::ERROR, Some(left_out)) => {
-            tracing::error!(request_id = %id, %error, left_out, "{operation} failed")
+    match (level, suppressed.map(NonZeroU64::new)) {
+        (Level::ERROR, Some(suppressed)) => {
+            tracing::error!(request_id = %id, %error, suppressed, "{operation} failed")
         }
-        (Level::WARN, Some(left_out)) => {
-            tracing::warn!(request_id = %id, %error, left_out, "{operation} failed with a retryable error")
+        (Level::WARN, Some(suppressed)) => {
+            tracing::warn!(request_id = %id, %error, suppressed, "{operation} failed with a retryable error")
         }
         _ => tracing::debug!(request_id = %id, %error, "{operation} rejected"),
     }

@@ -289,7 +289,7 @@ impl ParquetFiles {
             return true;
         };
         if !matches!(error.kind(), DirectoryNotEmpty | NotADirectory | NotFound) {
-            tracing::warn!(folder = %dir.display(), %error, "could not remove empty directory; will retry at next start");
+            tracing::warn!(dir = %dir.display(), %error, "could not remove empty directory; will retry at next start");
         }
         false
     }
