@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ::client::{Connector, certificate_hint, root_cause};
 use bytes::Bytes;
 use clap::Args;
 use http::{Method, Request, Response, StatusCode, Uri, header};
@@ -15,7 +16,6 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as HyperClient;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use model::schema::DEFAULT_DATABASE;
-use simulator::connect::{Connector, certificate_hint, root_cause};
 
 use server::net::tls;
 

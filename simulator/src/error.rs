@@ -1,9 +1,8 @@
 //! Errors that abort a simulation run or its verification, and failures of individual requests.
 
+use client::{certificate_hint, root_cause};
 use http::Uri;
 use thiserror::Error;
-
-use crate::connect::{certificate_hint, root_cause};
 
 /// An error that aborts a simulation run or its verification.
 #[derive(Debug, Error)]

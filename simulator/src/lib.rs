@@ -19,7 +19,6 @@
 //! | `row_decoder` | Decodes one result row for the ledger |
 
 mod address;
-pub mod connect;
 pub mod devices;
 pub mod error;
 pub mod fleet;

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use client::Connector;
 use http::{Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
@@ -19,7 +20,6 @@ use tokio::sync::{Mutex as AsyncMutex, mpsc};
 use tokio::time::Instant;
 
 use crate::address::{build_uri, percent_encode};
-use crate::connect::Connector;
 use crate::error::{FailureStage, RequestFailure, SendError};
 use crate::fleet::{Fleet, FleetOptions, PointInfo};
 use crate::histogram::LatencyHistogram;
