@@ -5,7 +5,6 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | [`commands`] | one module per command |
-//! | [`client`] | HTTP client for the commands |
 //! | [`output`] | result formats and table rendering for terminals |
 //! | [`exit`] | exit codes |
 
@@ -13,7 +12,6 @@
 // That exceeds the default depth of 128.
 #![recursion_limit = "256"]
 
-pub mod client;
 pub mod commands;
 pub mod exit;
 pub mod output;

@@ -1,5 +1,24 @@
-//! HTTP client that the CLI and the simulator share.
+//! Client for alluvium's HTTP API, shared by the CLI and the simulator.
+//!
+//! The crate uses only the public API of a node. It knows nothing about the server's internals,
+//! command-line flags or exit codes.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `http` | [`Client`]: requests to one server, with streamed responses |
+//! | `connector` | [`Connector`] for load generators, which use hyper directly |
+//! | `tls` | trusted certificate authorities |
+//! | `url` | server URLs and query strings |
+//! | `error` | errors, and the classification of transport failures |
 
 mod connector;
+mod error;
+mod http;
+mod tls;
+mod url;
 
-pub use connector::{Connector, MaybeTlsStream, certificate_hint, root_cause};
+pub use self::connector::Connector;
+pub use self::error::{CertificateProblem, Error, ErrorResponse, root_cause};
+pub use self::http::{Body, Client, next_frame};
+pub use self::tls::load_tls_config;
+pub use self::url::build_uri;

@@ -1,6 +1,6 @@
 //! Errors that abort a simulation run or its verification, and failures of individual requests.
 
-use client::{certificate_hint, root_cause};
+use client::{CertificateProblem, root_cause};
 use http::Uri;
 use thiserror::Error;
 
@@ -14,11 +14,7 @@ pub enum SendError {
         url: String,
     },
     /// No connection to the server could be established.
-    #[error(
-        "could not reach {url}: {reason}{}\n  start a server with 'alluvium serve', or select \
-         another one with --url or ALLUVIUM_URL",
-        format_retry_duration(*seconds)
-    )]
+    #[error("could not reach {url}: {reason}{}", format_retry_duration(*seconds))]
     Unreachable {
         /// The server URL.
         url: String,
@@ -28,14 +24,14 @@ pub enum SendError {
         reason: String,
     },
     /// The server's certificate was rejected.
-    #[error("could not verify the certificate of {url}: {reason}\n  {hint}")]
+    #[error("could not verify the certificate of {url}: {reason}")]
     Untrusted {
         /// The server URL.
         url: String,
         /// The certificate error.
         reason: String,
-        /// A hint on how to fix the certificate.
-        hint: &'static str,
+        /// Classification of the error.
+        problem: CertificateProblem,
     },
     /// The server is reachable but accepted no write.
     #[error("{url} accepted no writes for {seconds} s: {reason}")]
@@ -78,16 +74,16 @@ pub(crate) struct RequestFailure {
 pub(crate) enum FailureStage {
     /// No connection could be established.
     Connection,
-    /// The server's certificate was rejected. Contains a hint on how to fix it.
-    Certificate(&'static str),
+    /// The server's certificate was rejected.
+    Certificate(CertificateProblem),
     /// The request failed after the connection was established.
     Response,
 }
 
 impl RequestFailure {
     pub(crate) fn from_client_error(error: &hyper_util::client::legacy::Error) -> RequestFailure {
-        let stage = match certificate_hint(error) {
-            Some(hint) => FailureStage::Certificate(hint),
+        let stage = match CertificateProblem::of(error) {
+            Some(problem) => FailureStage::Certificate(problem),
             None if error.is_connect() => FailureStage::Connection,
             None => FailureStage::Response,
         };
@@ -116,7 +112,11 @@ impl RequestFailure {
                 seconds,
                 reason,
             },
-            FailureStage::Certificate(hint) => SendError::Untrusted { url, reason, hint },
+            FailureStage::Certificate(problem) => SendError::Untrusted {
+                url,
+                reason,
+                problem,
+            },
             FailureStage::Response => SendError::NoProgress {
                 url,
                 seconds,

@@ -18,7 +18,6 @@
 //! | [`verify`](mod@verify) | Reads all rows back and compares them with the ledger |
 //! | `row_decoder` | Decodes one result row for the ledger |
 
-mod address;
 pub mod devices;
 pub mod error;
 pub mod fleet;

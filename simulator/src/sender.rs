@@ -19,7 +19,6 @@ use rustls::ClientConfig;
 use tokio::sync::{Mutex as AsyncMutex, mpsc};
 use tokio::time::Instant;
 
-use crate::address::{build_uri, percent_encode};
 use crate::error::{FailureStage, RequestFailure, SendError};
 use crate::fleet::{Fleet, FleetOptions, PointInfo};
 use crate::histogram::LatencyHistogram;
@@ -59,6 +58,20 @@ pub(crate) fn build_client(options: &SendOptions) -> HttpClient {
     Client::builder(TokioExecutor::new()).build(Connector::new(options.tls.clone()))
 }
 
+/// Returns the URI of `path` on each server, with the database and `parameters` as query string.
+pub(crate) fn build_uris(
+    options: &SendOptions,
+    path: &str,
+    parameters: &[(&str, &str)],
+) -> Result<Vec<Uri>, SendError> {
+    let parameters = [&[("db", options.database.as_str())], parameters].concat();
+    let build = |url: &String| {
+        client::build_uri(url, path, &parameters)
+            .map_err(|_| SendError::InvalidUrl { url: url.clone() })
+    };
+    options.urls.iter().map(build).collect()
+}
+
 struct Batch {
     body: Bytes,
     start: usize,
@@ -93,19 +106,7 @@ pub async fn run(
     options: SendOptions,
     progress: Arc<Progress>,
 ) -> Result<RunOutcome, SendError> {
-    let uris = options
-        .urls
-        .iter()
-        .map(|url| {
-            build_uri(
-                url,
-                &format!(
-                    "/api/v3/write_lp?db={}&precision=ns",
-                    percent_encode(&options.database)
-                ),
-            )
-        })
-        .collect::<Result<_, _>>()?;
+    let uris = build_uris(&options, "/api/v3/write_lp", &[("precision", "ns")])?;
     let connections = options.connections.max(1);
     let (batches, queue) = mpsc::channel::<Batch>(connections * 2);
     let started = Instant::now();
@@ -304,7 +305,7 @@ impl RunState {
                 }
                 Err(failure) => (failure, None),
             };
-            tracing::debug!(%uri, why = failure.reason, "retrying batch");
+            tracing::debug!(%uri, reason = failure.reason, "retrying batch");
             maybe_stored |= failure.was_connected();
             let stalled_for = self
                 .last_response

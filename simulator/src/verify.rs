@@ -13,13 +13,12 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use tokio::time::Instant;
 
-use crate::address::{build_uri, percent_encode};
 use crate::devices::DeviceKind;
 use crate::error::{FailureStage, RequestFailure, SendError};
 use crate::ledger::{Ledger, VerificationResult, Verifier};
 use crate::report::Progress;
 use crate::row_decoder::check_line;
-use crate::sender::{HttpClient, SendOptions, build_client};
+use crate::sender::{HttpClient, SendOptions, build_client, build_uris};
 
 /// Delay before a failed query is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -189,15 +188,11 @@ impl<'a> FailoverClient<'a> {
         options: &'a SendOptions,
         idle_timeout: Duration,
     ) -> Result<FailoverClient<'a>, SendError> {
-        let path = format!(
-            "/sql?db={}&format=jsonl&timeout=3600s",
-            percent_encode(&options.database)
-        );
-        let uris = options
-            .urls
-            .iter()
-            .map(|url| build_uri(url, &path))
-            .collect::<Result<_, _>>()?;
+        let uris = build_uris(
+            options,
+            "/sql",
+            &[("format", "jsonl"), ("timeout", "3600s")],
+        )?;
         Ok(FailoverClient {
             client: build_client(options),
             options,

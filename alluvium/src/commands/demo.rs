@@ -12,9 +12,9 @@ use clap::Args;
 use http::Method;
 use simulator::{DeviceKind, FleetOptions, SendOptions};
 
+use super::connection::{ServerArgs, parse_token};
 use super::simulate::{format_summary, format_verification, run_simulation, tls_config_for};
 use super::sql::{DisplayOptions, execute_and_print};
-use crate::client::{Client, ServerArgs, parse_token, read_body};
 use crate::exit::ExitError;
 use crate::output::format::OutputFormat;
 use server::config;
@@ -191,14 +191,11 @@ async fn run_demo(server: &ServerArgs) -> anyhow::Result<()> {
         duration: None,
         retry_timeout: Duration::from_secs(30),
     };
-    let client = Client::new(server)?;
+    let client = server.client()?;
     // Send an empty write to fail fast if the token is missing or scoped to another database.
-    read_body(
-        client
-            .send(Method::POST, "/write", &[("db", &server.db)], &[], "")
-            .await?,
-    )
-    .await?;
+    client
+        .send(Method::POST, "/write", &[("db", &server.db)], &[], "")
+        .await?;
     writeln!(
         out,
         "\nWriting from {DEVICES} simulated phones and watches over HTTP, including late, \

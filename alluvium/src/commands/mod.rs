@@ -5,6 +5,7 @@
 mod cluster;
 mod completions;
 mod config;
+mod connection;
 mod demo;
 mod doctor;
 mod inspect;
@@ -27,7 +28,6 @@ use server::node;
 use server::telemetry::LoggingError;
 use storage::fs::DirLock;
 
-use crate::client;
 use crate::exit::ExitError;
 use crate::output::table::escape_control_chars;
 
@@ -330,7 +330,8 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Formats an error and its causes, omitting causes that the message already contains.
+/// Formats an error and its causes, omitting causes that the message already contains. A failed
+/// request is followed by its hint.
 ///
 /// Control characters are escaped because the message may quote untrusted input.
 fn format_error_chain(error: &anyhow::Error) -> String {
@@ -341,6 +342,9 @@ fn format_error_chain(error: &anyhow::Error) -> String {
             false if !text.contains(&message) => text = format!("{text}: {message}"),
             false => {}
         }
+    }
+    if let Some(hint) = error.downcast_ref().and_then(connection::error_hint) {
+        text = format!("{text}\n  hint: {hint}");
     }
     text.split('\n')
         .map(escape_control_chars)
@@ -369,7 +373,11 @@ fn exit_code(error: &anyhow::Error) -> Option<u8> {
             Some(
                 client::Error::Unreachable { .. } | client::Error::UntrustedCertificate { .. },
             ) => return Some(3),
-            Some(client::Error::InvalidUrl { .. } | client::Error::Tls(_)) => return Some(2),
+            Some(
+                client::Error::InvalidUrl { .. }
+                | client::Error::InvalidCaFile { .. }
+                | client::Error::NoSystemCa,
+            ) => return Some(2),
             _ => {}
         }
         if cause

@@ -18,12 +18,11 @@ use simulator::{
     VerificationResult,
 };
 
+use super::connection::{UNREACHABLE_HINT, certificate_hint, parse_token};
 use super::print_line;
-use crate::client;
 use crate::exit::ExitError;
 use crate::output::table::format_thousands;
 use server::config::HumanDuration;
-use server::net::tls;
 use server::os::host;
 
 #[derive(Args, Debug)]
@@ -110,7 +109,7 @@ pub(crate) struct SimulateArgs {
     db: String,
 
     /// Access token, if the server requires one
-    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = client::parse_token)]
+    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = parse_token)]
     token: Option<String>,
 
     /// CA certificates for verifying HTTPS servers, in PEM format [default: system trust store]
@@ -362,9 +361,8 @@ pub(crate) fn tls_config_for(
 ) -> anyhow::Result<Option<Arc<rustls::ClientConfig>>> {
     let uses_tls = urls.iter().any(|url| url.starts_with("https:"));
     Ok(uses_tls
-        .then(|| tls::build_client_config(ca_file))
-        .transpose()
-        .map_err(client::Error::from)?)
+        .then(|| client::load_tls_config(ca_file))
+        .transpose()?)
 }
 
 /// Finished simulation run that can be verified.
@@ -448,10 +446,11 @@ impl SimulationRun {
 }
 
 fn map_send_error(error: SendError) -> anyhow::Error {
+    let with_hint = |hint: &str| ExitError::Unreachable(format!("{error}\n  hint: {hint}"));
     match error {
-        SendError::Unreachable { .. }
-        | SendError::Untrusted { .. }
-        | SendError::NoProgress { .. } => ExitError::Unreachable(error.to_string()).into(),
+        SendError::Unreachable { .. } => with_hint(UNREACHABLE_HINT).into(),
+        SendError::Untrusted { problem, .. } => with_hint(certificate_hint(problem)).into(),
+        SendError::NoProgress { .. } => ExitError::Unreachable(error.to_string()).into(),
         SendError::InvalidUrl { .. } | SendError::TimeOverflow => {
             ExitError::Usage(error.to_string()).into()
         }

@@ -9,12 +9,13 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
+use client::Client;
 use cluster::Permission;
 use http::Method;
 use model::Timestamp;
 use serde::Deserialize;
 
-use crate::client::{Client, ServerArgs, parse_token, read_body};
+use super::connection::parse_token;
 use crate::exit::ExitError;
 use crate::output::format::Column::Text;
 use crate::output::format::{self, OutputFormat, OutputSchema};
@@ -136,13 +137,8 @@ struct TokenConnectionArgs {
 }
 
 impl TokenConnectionArgs {
-    fn into_client(self) -> anyhow::Result<Client> {
-        Ok(Client::new(&ServerArgs {
-            url: self.url,
-            db: String::new(),
-            token: self.token,
-            ca_file: self.ca_file,
-        })?)
+    fn into_client(self) -> Result<Client, client::Error> {
+        Client::new(&self.url, self.token, self.ca_file.as_deref())
     }
 }
 
@@ -176,17 +172,8 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
     let request =
         serde_json::json!({"name": args.name, "permissions": args.can, "database": args.database});
-    let headers = [("content-type", "application/json")];
-    let response = client
-        .send(
-            Method::POST,
-            TOKEN_API_PATH,
-            &[],
-            &headers,
-            request.to_string(),
-        )
-        .await?;
-    let created_token: TokenResponse = serde_json::from_slice(&read_body(response).await?)?;
+    let response = client.post_json(TOKEN_API_PATH, &request).await?;
+    let created_token: TokenResponse = serde_json::from_slice(&response)?;
     let scope = created_token
         .database
         .as_deref()
@@ -237,21 +224,14 @@ async fn list_databases(client: &Client) -> anyhow::Result<Vec<String>> {
         #[serde(rename = "iox::database")]
         name: String,
     }
-    let response = client
-        .send(Method::GET, DATABASE_API_PATH, &[], &[], "")
-        .await?;
-    let entries: Vec<DatabaseEntry> = serde_json::from_slice(&read_body(response).await?)?;
+    let response = client.get(DATABASE_API_PATH).await?;
+    let entries: Vec<DatabaseEntry> = serde_json::from_slice(&response)?;
     Ok(entries.into_iter().map(|database| database.name).collect())
 }
 
 async fn list(args: ListArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
-    let body = read_body(
-        client
-            .send(Method::GET, TOKEN_API_PATH, &[], &[], "")
-            .await?,
-    )
-    .await?;
+    let body = client.get(TOKEN_API_PATH).await?;
     let mut out = std::io::stdout();
     let format = OutputFormat::or_default(args.format);
     if format == OutputFormat::Json {

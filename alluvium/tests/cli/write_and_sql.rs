@@ -251,7 +251,7 @@ fn query_timeout_applies_to_unresponsive_server() {
         "SELECT 1",
     ]);
     assert!(
-        result.code == 1 && result.stderr.contains("within --timeout"),
+        result.code == 1 && result.stderr.contains("within the query timeout"),
         "{result:#?}"
     );
 }

@@ -8,16 +8,15 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::Args;
+use client::Client;
 use cluster::{RecoveredMetadata, ShardRecoveryReport};
-use http::Method;
 use indicatif::{ProgressBar, ProgressStyle};
 use model::Timestamp;
 use serde_json::{Value, json};
 use storage::fs::LocalFileSystem;
 
-use crate::client::{self, Client, ServerArgs, read_body};
+use crate::commands::connection::parse_token;
 use crate::exit::ExitError;
 use crate::output::format::Column::{Number, Text};
 use crate::output::format::{self, OutputFormat, OutputSchema};
@@ -46,7 +45,7 @@ struct AdminConnectionArgs {
     url: String,
 
     /// Admin token, if the cluster requires one
-    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = client::parse_token)]
+    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = parse_token)]
     token: Option<String>,
 
     /// CA certificates for verifying an HTTPS server, in PEM format [default: system trust store]
@@ -56,12 +55,7 @@ struct AdminConnectionArgs {
 
 impl AdminConnectionArgs {
     fn into_client(self) -> Result<Client, client::Error> {
-        Client::new(&ServerArgs {
-            url: self.url,
-            db: String::new(),
-            token: self.token,
-            ca_file: self.ca_file,
-        })
+        Client::new(&self.url, self.token, self.ca_file.as_deref())
     }
 }
 
@@ -213,23 +207,9 @@ impl FromStr for RecoveryTarget {
 }
 
 async fn fetch_status(client: &Client) -> anyhow::Result<ClusterStatus> {
-    let text = read_body(
-        client
-            .send(Method::GET, "/cluster/v1/status", &[], &[], "")
-            .await?,
-    )
-    .await?;
-    Ok(serde_json::from_slice(&text)?)
-}
-
-async fn post(client: &Client, path: &str, body: serde_json::Value) -> anyhow::Result<Bytes> {
-    let headers = [("content-type", "application/json")];
-    Ok(read_body(
-        client
-            .send(Method::POST, path, &[], &headers, body.to_string())
-            .await?,
-    )
-    .await?)
+    Ok(serde_json::from_slice(
+        &client.get("/cluster/v1/status").await?,
+    )?)
 }
 
 pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
@@ -435,7 +415,7 @@ pub(super) async fn move_shard(args: MoveArgs) -> anyhow::Result<()> {
     let client = server.into_client()?;
     let request = serde_json::json!({"shard": shard, "to": node, "from": from});
     let MoveResponse { leads_already } =
-        serde_json::from_slice(&post(&client, "/cluster/v1/move", request).await?)?;
+        serde_json::from_slice(&client.post_json("/cluster/v1/move", &request).await?)?;
     let message = match leads_already {
         true => format!("{node} is already the leader of shard {shard}"),
         false => {
@@ -454,7 +434,7 @@ pub(super) async fn split(args: SplitArgs) -> anyhow::Result<()> {
     let mut err = std::io::stderr();
     let request = serde_json::json!({"shard": args.shard, "at": args.at.map(|at| at.to_string())});
     let SplitResponse { new_shard } =
-        serde_json::from_slice(&post(&client, "/cluster/v1/split", request).await?)?;
+        serde_json::from_slice(&client.post_json("/cluster/v1/split", &request).await?)?;
     if !args.wait {
         return Ok(writeln!(
             err,
@@ -487,12 +467,8 @@ pub(super) async fn split(args: SplitArgs) -> anyhow::Result<()> {
 pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
     let mut err = std::io::stderr();
-    post(
-        &client,
-        "/cluster/v1/drain",
-        serde_json::json!({"node": args.node, "stop": args.stop}),
-    )
-    .await?;
+    let request = json!({"node": args.node, "stop": args.stop});
+    client.post_json("/cluster/v1/drain", &request).await?;
     if args.stop {
         return Ok(writeln!(
             err,
@@ -556,11 +532,8 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
 pub(super) async fn hand_over(args: HandOverArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
     let timeout_ms = u64::try_from(args.timeout.0.as_millis())?;
-    let request = post(
-        &client,
-        "/cluster/v1/hand_over",
-        serde_json::json!({"timeout_ms": timeout_ms}),
-    );
+    let body = json!({"timeout_ms": timeout_ms});
+    let request = client.post_json("/cluster/v1/hand_over", &body);
     // A node that is starting accepts connections before it can respond.
     match tokio::time::timeout(args.timeout.0 + TRANSFER_TIMEOUT_GRACE, request).await {
         Ok(result) => result?,
@@ -599,7 +572,7 @@ pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
                     json!({"shard": shard, "accept_loss": args.accept_loss})
                 }
             };
-            let response = post(&client, "/cluster/v1/recover", request).await?;
+            let response = client.post_json("/cluster/v1/recover", &request).await?;
             match lost {
                 RecoveryTarget::Metadata => format_metadata_recovery(
                     &serde_json::from_slice(&response)?,

@@ -10,10 +10,10 @@ use std::time::Duration;
 use arrow::array::AsArray;
 use arrow::compute::cast;
 use arrow::datatypes::DataType;
+use client::Client;
 use reedline::{Completer, CompletionResult, Span, Suggestion};
 
 use super::execute::fetch_rows;
-use crate::client::Client;
 
 const KEYWORDS: [&str; 58] = [
     "ALTER",

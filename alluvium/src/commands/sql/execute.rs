@@ -13,12 +13,10 @@ use arrow::array::RecordBatch;
 use arrow::buffer::Buffer;
 use arrow::ipc::reader::StreamDecoder;
 use arrow::util::display::array_value_to_string;
+use client::{Body, Client};
 use http::{HeaderMap, Response};
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
 
 use super::OutputFormat;
-use crate::client::Client;
 use crate::output::table::{MAX_DISPLAYED_ROWS, TextTable, format_thousands, terminal_width};
 
 /// Maximum number of rows in a table when stdout is not a terminal. Larger results need another
@@ -108,7 +106,12 @@ pub(crate) async fn execute_and_print(
         .get("alluvium-query-id")
         .and_then(|id| id.to_str().ok()?.parse().ok());
     match (print_response(response, display, out, started).await, id) {
-        (Err(error), Some(id)) if error.is::<hyper::Error>() => {
+        (Err(error), Some(id))
+            if matches!(
+                error.downcast_ref(),
+                Some(client::Error::TruncatedResponse(_))
+            ) =>
+        {
             match fetch_query_error(client, id).await {
                 Some(reason) => Err(anyhow::anyhow!("response truncated: {reason}")),
                 None => Err(error),
@@ -139,7 +142,7 @@ async fn fetch_query_error(client: &Client, id: u64) -> Option<String> {
 }
 
 async fn print_response(
-    response: Response<Incoming>,
+    response: Response<Body>,
     display: DisplayOptions,
     out: &mut impl Write,
     started: Instant,
@@ -201,7 +204,7 @@ pub(super) async fn fetch_rows(client: &Client, sql: &str) -> anyhow::Result<Vec
 }
 
 async fn read_table(
-    body: &mut Incoming,
+    body: &mut Body,
     max_rows: usize,
     stats: &mut QueryStats,
 ) -> anyhow::Result<Option<TextTable>> {
@@ -216,7 +219,7 @@ async fn read_table(
 }
 
 async fn read_batches(
-    body: &mut Incoming,
+    body: &mut Body,
     stats: &mut QueryStats,
     mut on_batch: impl FnMut(RecordBatch) -> anyhow::Result<()>,
 ) -> anyhow::Result<Option<arrow::datatypes::SchemaRef>> {
@@ -241,14 +244,14 @@ async fn read_batches(
 }
 
 async fn next_chunk(
-    body: &mut Incoming,
+    body: &mut Body,
     stats: &mut QueryStats,
 ) -> anyhow::Result<Option<bytes::Bytes>> {
     // Yield explicitly. If the server is faster than the terminal, a chunk is always ready and
     // Ctrl-C would never be polled.
     tokio::task::yield_now().await;
-    while let Some(frame) = body.frame().await {
-        match frame.context("response truncated")?.into_data() {
+    while let Some(frame) = client::next_frame(body).await? {
+        match frame.into_data() {
             Ok(data) => return Ok(Some(data)),
             Err(frame) => {
                 if let Some(trailers) = frame.trailers_ref() {

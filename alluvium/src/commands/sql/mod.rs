@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(super) use self::execute::{DisplayOptions, execute_and_print};
-use crate::client::{Client, ServerArgs};
+use super::connection::ServerArgs;
 use crate::exit::ExitError;
 use crate::output::format::OutputFormat;
 use server::config::HumanDuration;
@@ -50,7 +50,7 @@ pub(crate) struct SqlArgs {
 pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
     let is_terminal = std::io::stdout().is_terminal();
     let format = OutputFormat::or_default(args.format);
-    let mut client = Client::new(&args.server)?;
+    let mut client = args.server.client()?;
     client.timeout = args.timeout.map(|timeout| timeout.0);
     client.stale = args.stale;
     let runtime = super::client_runtime()?;

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
+use client::Client;
 use reedline::{
     ColumnarMenu, DefaultHinter, Emacs, FileBackedHistory, KeyCode, KeyModifiers, MenuBuilder,
     Prompt, PromptEditMode, PromptHistorySearch, Reedline, ReedlineEvent, ReedlineMenu, Signal,
@@ -25,7 +26,6 @@ use super::completion::{CatalogNames, SqlCompleter, refresh_names};
 use super::execute::{DisplayOptions, execute_and_print, fetch_rows};
 use super::type_ahead::TypeAheadGuard;
 use super::{OutputFormat, splitter};
-use crate::client::Client;
 use crate::exit::ExitError;
 
 const HISTORY_LINES: usize = 10_000;

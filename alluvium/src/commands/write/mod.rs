@@ -20,12 +20,13 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use bytes::Bytes;
 use clap::Args;
+use client::{Client, ErrorResponse};
 use http::{Method, StatusCode};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 
 use self::batcher::{Batch, LineBatcher};
-use crate::client::{self, Client, ErrorResponse, ServerArgs};
+use super::connection::ServerArgs;
 use crate::exit::ExitError;
 use crate::output::table::{escape_control_chars, format_thousands};
 use server::config::HumanDuration;
@@ -152,7 +153,7 @@ pub(crate) async fn run(args: WriteArgs) -> anyhow::Result<()> {
 }
 
 async fn send_all(args: &WriteArgs, counts: &mut WriteCounts) -> anyhow::Result<()> {
-    let client = Client::new(&args.server)?;
+    let client = args.server.client()?;
     let inputs = if args.files.is_empty() {
         vec![PathBuf::from("-")]
     } else {

@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
+use client::Client;
 use console::Term;
-use http::Method;
 use tokio::task::JoinHandle;
 
 use super::topology::Member;
-use crate::client::{Client, ServerArgs, read_body};
 use crate::output::table::{TextTable, format_thousands};
 use server::admin::ClusterStatus;
 
@@ -259,18 +258,8 @@ fn max_applied_indexes<'a>(all: impl Iterator<Item = &'a NodeStats>) -> AppliedI
 
 async fn fetch_node_stats(member: &Member) -> Option<NodeStats> {
     let client = client_for(member)?;
-    let ready = client
-        .send(Method::GET, "/ready", &[], &[], "")
-        .await
-        .is_ok();
-    let text = read_body(
-        client
-            .send(Method::GET, "/metrics", &[], &[], "")
-            .await
-            .ok()?,
-    )
-    .await
-    .ok()?;
+    let ready = client.get("/ready").await.is_ok();
+    let text = client.get("/metrics").await.ok()?;
     let text = std::str::from_utf8(&text).ok()?;
     let name = match member.role.as_str() {
         "ingest" => "alluvium_ingest_lines_total",
@@ -310,17 +299,8 @@ fn sum_metric(text: &str, name: &str) -> Option<u64> {
 async fn fetch_cluster_status(running: &[&Member]) -> Option<ClusterStatus> {
     for member in running {
         let client = client_for(member)?;
-        let request = async {
-            read_body(
-                client
-                    .send(Method::GET, "/cluster/v1/status", &[], &[], "")
-                    .await
-                    .ok()?,
-            )
-            .await
-            .ok()
-        };
-        if let Ok(Some(text)) = tokio::time::timeout(REQUEST_TIMEOUT, request).await {
+        let request = client.get("/cluster/v1/status");
+        if let Ok(Ok(text)) = tokio::time::timeout(REQUEST_TIMEOUT, request).await {
             return serde_json::from_slice(&text).ok();
         }
     }
@@ -328,13 +308,7 @@ async fn fetch_cluster_status(running: &[&Member]) -> Option<ClusterStatus> {
 }
 
 fn client_for(member: &Member) -> Option<Client> {
-    Client::new(&ServerArgs {
-        url: member.http.clone(),
-        db: String::new(),
-        token: admin_token(),
-        ca_file: None,
-    })
-    .ok()
+    Client::new(&member.http, admin_token(), None).ok()
 }
 
 /// Returns the admin token that the nodes inherit from the environment, falling back to
