@@ -73,7 +73,6 @@ const MAX_PRINTED_REJECTIONS: u64 = 20;
 struct WriteCounts {
     stored: u64,
     rejected: u64,
-    retries: u64,
     /// Lines in the batch whose outcome is not known yet.
     in_flight: u64,
     /// Lines that have been read but not batched yet.
@@ -310,7 +309,6 @@ impl BatchSender<'_> {
             if started.elapsed() + wait > self.args.patience.0 {
                 break error;
             }
-            counts.retries += 1;
             self.bar.set_message(format!(
                 "· retrying: {}",
                 escape_control_chars(&error.to_string())
