@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use backon::{BackoffBuilder, ExponentialBuilder};
 use bytes::Bytes;
 use client::Connector;
 use http::{Method, Request, StatusCode, Uri};
@@ -25,6 +26,14 @@ use crate::histogram::LatencyHistogram;
 use crate::ledger::{Ledger, WriteOutcome};
 use crate::rate::RateLimiter;
 use crate::report::{Progress, Report, RunOutcome};
+
+/// Delays between the attempts to send a batch, unless the server specifies `Retry-After`.
+const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(20))
+    .with_max_delay(Duration::from_millis(500))
+    .without_max_times();
+/// Upper limit on the delay that a server can request with `Retry-After`.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// Options for sending lines and reading them back.
 #[derive(Clone, Debug)]
@@ -267,7 +276,7 @@ impl RunState {
         self.progress
             .bytes
             .fetch_add(batch.body.len() as u64, Relaxed);
-        let mut backoff = Duration::from_millis(20);
+        let mut delays = RETRY_BACKOFF.build();
         let first_attempt = Instant::now();
         // Whether an earlier attempt may have stored the batch.
         let mut maybe_stored = false;
@@ -321,8 +330,8 @@ impl RunState {
                 return Err(failure.into_fatal(uri, stalled_for.as_secs()));
             }
             self.progress.retries.fetch_add(1, Relaxed);
-            tokio::time::sleep(retry_after.unwrap_or(backoff).min(Duration::from_secs(2))).await;
-            backoff = (backoff * 2).min(Duration::from_millis(500));
+            let backoff = delays.next().expect("the backoff has no attempt limit");
+            tokio::time::sleep(retry_after.unwrap_or(backoff).min(MAX_RETRY_AFTER)).await;
         }
     }
 

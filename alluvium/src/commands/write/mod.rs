@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use backon::{BackoffBuilder, ExponentialBuilder};
 use bytes::Bytes;
 use clap::Args;
 use client::{Client, ErrorResponse};
@@ -64,6 +65,12 @@ pub(crate) struct WriteArgs {
 /// Timeout for one request. The server aborts a body after ten minutes and a write within seconds,
 /// so no response can arrive later than this.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(660);
+
+/// Delays between the attempts to send a batch, unless the server specifies `Retry-After`.
+const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(50))
+    .with_max_delay(Duration::from_secs(2))
+    .without_max_times();
 
 /// Maximum number of rejected lines to print. Further ones are only counted.
 const MAX_PRINTED_REJECTIONS: u64 = 20;
@@ -261,7 +268,7 @@ impl BatchSender<'_> {
             headers.push(("content-encoding", "gzip"));
         }
         let started = Instant::now();
-        let mut backoff = Duration::from_millis(50);
+        let mut delays = RETRY_BACKOFF.build();
         // Whether any attempt may have stored the lines. A later rejection does not rule that out.
         let mut may_be_stored = false;
         let error = loop {
@@ -287,6 +294,7 @@ impl BatchSender<'_> {
                 },
             };
             may_be_stored |= is_outcome_unknown(&error);
+            let backoff = delays.next().expect("the backoff has no attempt limit");
             let wait = match &error {
                 client::Error::Rejected(rejected)
                     if rejected.status == StatusCode::SERVICE_UNAVAILABLE =>
@@ -315,7 +323,6 @@ impl BatchSender<'_> {
             ));
             tokio::time::sleep(wait).await;
             self.bar.set_message("");
-            backoff = (backoff * 2).min(Duration::from_secs(2));
         };
         if !may_be_stored {
             counts.in_flight = 0;
