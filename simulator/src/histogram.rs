@@ -1,21 +1,22 @@
-//! Fixed-size latency histogram with a relative error below 7%. It is cheap enough to record every
+//! Fixed-size latency histogram with a relative error below 1%. It is cheap enough to record every
 //! request.
 
-/// Histogram of latencies in microseconds, with 16 buckets per power of two.
+use hdrhistogram::Histogram;
+
+/// Highest latency that is resolved: one day. Higher ones are counted in the last bucket.
+const MAX_RESOLVED_US: u64 = 86_400_000_000;
+
+/// HDR histogram of latencies in microseconds, with their exact maximum.
 #[derive(Clone, Debug)]
 pub struct LatencyHistogram {
-    buckets: Vec<u64>,
-    count: u64,
+    histogram: Histogram<u64>,
     max_us: u64,
 }
-
-const SUB_BUCKETS: usize = 16;
 
 impl Default for LatencyHistogram {
     fn default() -> LatencyHistogram {
         LatencyHistogram {
-            buckets: vec![0; 40 * SUB_BUCKETS],
-            count: 0,
+            histogram: Histogram::new_with_max(MAX_RESOLVED_US, 2).expect("the bounds are valid"),
             max_us: 0,
         }
     }
@@ -24,61 +25,32 @@ impl Default for LatencyHistogram {
 impl LatencyHistogram {
     /// Records one latency in microseconds.
     pub fn record(&mut self, us: u64) {
-        let bucket = Self::bucket(us).min(self.buckets.len() - 1);
-        self.buckets[bucket] += 1;
-        self.count += 1;
+        self.histogram.saturating_record(us);
         self.max_us = self.max_us.max(us);
     }
 
     /// Adds all samples of `other`.
     pub fn merge(&mut self, other: &LatencyHistogram) {
-        self.buckets
-            .iter_mut()
-            .zip(&other.buckets)
-            .for_each(|(to, from)| *to += from);
-        self.count += other.count;
+        self.histogram
+            .add(&other.histogram)
+            .expect("both histograms have the same bounds");
         self.max_us = self.max_us.max(other.max_us);
     }
 
     /// Returns the number of samples.
     pub fn count(&self) -> u64 {
-        self.count
+        self.histogram.len()
     }
 
     /// Returns the latency in microseconds at `quantile` (in `0.0..=1.0`), or 0 if there are no
     /// samples.
     pub fn quantile_us(&self, quantile: f64) -> u64 {
-        let rank = (quantile * self.count as f64).ceil().max(1.0) as u64;
-        let mut cumulative = 0;
-        for (bucket, &n) in self.buckets.iter().enumerate() {
-            cumulative += n;
-            if cumulative >= rank && n > 0 {
-                return Self::upper_bound(bucket).min(self.max_us);
-            }
-        }
-        self.max_us
+        self.histogram.value_at_quantile(quantile).min(self.max_us)
     }
 
     /// Returns the maximum latency in microseconds.
     pub fn max_us(&self) -> u64 {
         self.max_us
-    }
-
-    fn bucket(us: u64) -> usize {
-        if us < SUB_BUCKETS as u64 {
-            return us as usize;
-        }
-        let power = 63 - us.leading_zeros() as usize;
-        let sub = (us >> (power - 4)) as usize & (SUB_BUCKETS - 1);
-        (power - 3) * SUB_BUCKETS + sub
-    }
-
-    fn upper_bound(bucket: usize) -> u64 {
-        if bucket < SUB_BUCKETS {
-            return bucket as u64;
-        }
-        let (power, sub) = (bucket / SUB_BUCKETS + 3, bucket % SUB_BUCKETS);
-        ((SUB_BUCKETS + sub + 1) as u64) << (power - 4)
     }
 }
 
@@ -87,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_within_seven_percent() {
+    fn quantiles_are_within_one_percent() {
         let mut histogram = LatencyHistogram::default();
         for us in 1..=100_000u64 {
             histogram.record(us);
@@ -96,7 +68,7 @@ mod tests {
             let exact = quantile * 100_000.0;
             let actual = histogram.quantile_us(quantile) as f64;
             assert!(
-                (actual - exact).abs() <= 0.07 * exact + 1.0,
+                (actual - exact).abs() <= 0.01 * exact + 1.0,
                 "{quantile}: {actual} for {exact}"
             );
         }
