@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `http` | [`Client`]: requests to one server, with streamed responses |
 //! | `connector` | [`Connector`] for load generators, which use hyper directly |
+//! | `rejected_lines` | [`RejectedLines`]: the body of a failed write |
 //! | `tls` | trusted certificate authorities |
 //! | `url` | server URLs and query strings |
 //! | `error` | errors, and the classification of transport failures |
@@ -14,11 +15,13 @@
 mod connector;
 mod error;
 mod http;
+mod rejected_lines;
 mod tls;
 mod url;
 
 pub use self::connector::Connector;
 pub use self::error::{CertificateProblem, Error, ErrorResponse, root_cause};
 pub use self::http::{Body, Client, next_frame};
+pub use self::rejected_lines::{RejectedLine, RejectedLines};
 pub use self::tls::load_tls_config;
 pub use self::url::build_uri;

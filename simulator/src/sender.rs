@@ -5,13 +5,14 @@
 //! ever reachable, it aborts after one attempt per server. No line is dropped silently: lines
 //! without a response stay *unknown* in the ledger.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use bytes::Bytes;
-use client::Connector;
+use client::{Connector, RejectedLines};
 use http::{Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
@@ -395,48 +396,12 @@ impl RunState {
                 self.record_outcome(batch.start, batch.end, WriteOutcome::Acknowledged);
                 self.progress.acknowledged.fetch_add(lines, Relaxed);
             }
-            400 | 422 => {
-                let rejected = parse_rejected_lines(body);
+            400 | 422
+                if let Some(rejected) =
+                    RejectedLines::parse(body).filter(RejectedLines::is_partial_write) =>
+            {
                 self.record_rejection(status, body);
-                match rejected {
-                    // A partial write means that all other lines were stored.
-                    Some(RejectedLines {
-                        line_numbers,
-                        is_truncated,
-                    }) => {
-                        let in_range: Vec<usize> = line_numbers
-                            .into_iter()
-                            .filter(|&n| n >= 1 && n as u64 <= lines)
-                            .collect();
-                        let known_lines = if is_truncated {
-                            in_range.last().copied().unwrap_or(0)
-                        } else {
-                            lines as usize
-                        };
-                        self.record_outcome(
-                            batch.start,
-                            batch.start + known_lines,
-                            WriteOutcome::Acknowledged,
-                        );
-                        for n in &in_range {
-                            self.record_outcome(
-                                batch.start + n - 1,
-                                batch.start + n,
-                                WriteOutcome::Rejected,
-                            );
-                        }
-                        self.progress
-                            .acknowledged
-                            .fetch_add((known_lines - in_range.len()) as u64, Relaxed);
-                        self.progress
-                            .rejected
-                            .fetch_add(in_range.len() as u64, Relaxed);
-                    }
-                    None => {
-                        self.record_outcome(batch.start, batch.end, batch_outcome);
-                        self.progress.rejected.fetch_add(lines, Relaxed);
-                    }
-                }
+                self.record_partial_write(batch, &rejected);
             }
             429 | 500..=599 => return ResponseAction::Retry,
             _ => {
@@ -450,6 +415,38 @@ impl RunState {
         last.longest_gap = last.longest_gap.max(last.at.elapsed());
         last.at = Instant::now();
         ResponseAction::Done
+    }
+
+    /// Records the listed lines as rejected and the others as acknowledged. If the list is
+    /// incomplete, the lines after the last listed one stay unknown.
+    fn record_partial_write(&self, batch: &Batch, rejected: &RejectedLines) {
+        let lines = batch.end - batch.start;
+        let line_numbers: BTreeSet<usize> = rejected
+            .listed
+            .iter()
+            .filter_map(|line| usize::try_from(line.line_number).ok())
+            .filter(|number| (1..=lines).contains(number))
+            .collect();
+        let known_lines = if rejected.count() > rejected.listed.len() as u64 {
+            line_numbers.last().copied().unwrap_or(0)
+        } else {
+            lines
+        };
+        self.record_outcome(
+            batch.start,
+            batch.start + known_lines,
+            WriteOutcome::Acknowledged,
+        );
+        for end in line_numbers.iter().map(|number| batch.start + number) {
+            self.record_outcome(end - 1, end, WriteOutcome::Rejected);
+        }
+        let acknowledged = known_lines - line_numbers.len();
+        self.progress
+            .acknowledged
+            .fetch_add(acknowledged as u64, Relaxed);
+        self.progress
+            .rejected
+            .fetch_add(line_numbers.len() as u64, Relaxed);
     }
 
     fn record_outcome(&self, start: usize, end: usize, outcome: WriteOutcome) {
@@ -474,38 +471,6 @@ enum ResponseAction {
     Retry,
 }
 
-/// The rejected lines listed in a partial write response.
-#[derive(Debug, PartialEq, Eq)]
-struct RejectedLines {
-    /// Line numbers of the first rejected lines, in ascending order.
-    line_numbers: Vec<usize>,
-    /// Whether more lines were rejected than are listed.
-    is_truncated: bool,
-}
-
-/// Parses a partial write response. Returns `None` for any other response, in which case no line
-/// was stored.
-fn parse_rejected_lines(bytes: &[u8]) -> Option<RejectedLines> {
-    let body: serde_json::Value = serde_json::from_slice(bytes).ok()?;
-    if !body["error"].as_str()?.starts_with("partial write") {
-        return None;
-    }
-    let line_numbers: Vec<usize> = body["data"]
-        .as_array()?
-        .iter()
-        .filter_map(|line| Some(line["line_number"].as_u64()? as usize))
-        .collect();
-    // The message starts with the total number of rejected lines, whereas `data` lists at most
-    // 1,000 of them.
-    let count = body["message"]
-        .as_str()
-        .and_then(|message| message.split(' ').next()?.parse().ok());
-    Some(RejectedLines {
-        is_truncated: count.is_some_and(|count: usize| count > line_numbers.len()),
-        line_numbers,
-    })
-}
-
 fn compress(body: &[u8]) -> Bytes {
     use std::io::Write;
     let mut encoder = flate2::write::GzEncoder::new(
@@ -524,25 +489,6 @@ fn compress(body: &[u8]) -> Bytes {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_partial_write_lists_rejected_lines() {
-        let partial = br#"{"error":"partial write of line protocol occurred","data":[{"line_number":2},{"line_number":7}]}"#;
-        assert_eq!(
-            parse_rejected_lines(partial),
-            Some(RejectedLines {
-                line_numbers: vec![2, 7],
-                is_truncated: false
-            })
-        );
-        assert_eq!(
-            parse_rejected_lines(
-                br#"{"error":"parsing failed for write_lp endpoint","data":[{"line_number":1}]}"#
-            ),
-            None
-        );
-        assert_eq!(parse_rejected_lines(b"no json"), None);
-    }
 
     pub(crate) fn options() -> SendOptions {
         SendOptions {

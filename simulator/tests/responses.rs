@@ -10,6 +10,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
 use simulator::{
     DEFAULT_START_NS, DeviceKind, FleetOptions, Progress, RunOutcome, SendError, SendOptions,
 };
@@ -93,31 +94,42 @@ async fn run_reports_every_outcome_after_losing_its_server() {
     assert_eq!((report.requests, ledger.len()), (1, 30));
 }
 
+/// Returns the response to a partial write that rejected `total` lines and lists `line_numbers`.
+fn partial_write(total: Option<u64>, line_numbers: &[u64]) -> (StatusCode, String) {
+    let data: Vec<Value> = line_numbers
+        .iter()
+        .map(|n| json!({"line_number": n}))
+        .collect();
+    let mut body = json!({"error": "partial write of line protocol occurred", "data": data});
+    if let Some(total) = total {
+        body["rejected_lines"] = total.into();
+    }
+    (StatusCode::BAD_REQUEST, body.to_string())
+}
+
 #[tokio::test]
 async fn lines_after_a_truncated_rejection_list_are_unknown() {
-    let listed: Vec<String> = (1..=1_000)
-        .map(|n| format!("{{\"line_number\":{}}}", 2 * n))
-        .collect();
-    let partial = |rejected: usize| {
-        let error = "partial write of line protocol occurred";
-        let message = format!("{rejected} lines rejected, the others are stored; line 2: no field");
-        (
-            StatusCode::BAD_REQUEST,
-            format!(
-                "{{\"error\":\"{error}\",\"message\":\"{message}\",\"data\":[{}]}}",
-                listed.join(",")
-            ),
-        )
-    };
+    let listed: Vec<u64> = (1..=1_000).map(|n| 2 * n).collect();
     for (rejected, acknowledged, unknown) in [(1_000, 2_000, 0), (1_001, 1_000, 1_000)] {
+        let url = server(vec![partial_write(Some(rejected), &listed)]).await;
         let RunOutcome {
             report, failure, ..
-        } = send(server(vec![partial(rejected)]).await, 3_000, 3_000).await;
+        } = send(url, 3_000, 3_000).await;
         assert!(failure.is_none(), "{failure:?}");
         assert_eq!(
             (report.acknowledged, report.rejected, report.unknown),
             (acknowledged, 1_000, unknown),
             "{rejected} lines rejected"
         );
+    }
+}
+
+#[tokio::test]
+async fn rejected_line_numbers_may_be_unsorted_repeated_or_out_of_range() {
+    for (total, expected) in [(None, (8, 2, 0)), (Some(6), (5, 2, 3))] {
+        let url = server(vec![partial_write(total, &[7, 0, 7, 11, 1])]).await;
+        let report = send(url, 10, 10).await.report;
+        let counts = (report.acknowledged, report.rejected, report.unknown);
+        assert_eq!(counts, expected, "total {total:?}");
     }
 }

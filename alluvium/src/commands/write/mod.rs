@@ -21,10 +21,9 @@ use anyhow::Context;
 use backon::{BackoffBuilder, ExponentialBuilder};
 use bytes::Bytes;
 use clap::Args;
-use client::{Client, ErrorResponse};
+use client::{Client, RejectedLines};
 use http::{Method, StatusCode};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde::Deserialize;
 
 use self::batcher::{Batch, LineBatcher};
 use super::connection::ServerArgs;
@@ -237,12 +236,15 @@ impl BatchSender<'_> {
         match self.send_with_retry(body, &key, counts).await {
             Ok(()) => counts.stored += batch.lines,
             Err(error) => {
-                let client::Error::Rejected(rejected) = &error else {
-                    return Err(error.into());
+                let rejected_lines = match &error {
+                    client::Error::Rejected(response)
+                        if response.status == StatusCode::BAD_REQUEST =>
+                    {
+                        RejectedLines::parse(&response.body)
+                    }
+                    _ => None,
                 };
-                let Some(response) = WriteErrorBody::from_response(rejected) else {
-                    return Err(error.into());
-                };
+                let response = rejected_lines.ok_or(error)?;
                 self.report_rejected_lines(name, &batch, &response, counts);
             }
         }
@@ -334,10 +336,10 @@ impl BatchSender<'_> {
         &self,
         name: &str,
         batch: &Batch,
-        response: &WriteErrorBody,
+        response: &RejectedLines,
         counts: &mut WriteCounts,
     ) {
-        for (line, index) in response.data.iter().zip(counts.rejected..) {
+        for (line, index) in response.listed.iter().zip(counts.rejected..) {
             if index < MAX_PRINTED_REJECTIONS {
                 let line_number = batch.first_line + line.line_number.saturating_sub(1);
                 let text: String = line.original_line.chars().take(200).collect();
@@ -359,9 +361,8 @@ impl BatchSender<'_> {
                 });
             }
         }
-        let is_partial = response.error.starts_with("partial write");
-        let rejected = if is_partial {
-            response.rejected_count().min(batch.lines)
+        let rejected = if response.is_partial_write() {
+            response.count().min(batch.lines)
         } else {
             batch.lines
         };
@@ -386,45 +387,6 @@ fn is_outcome_unknown(error: &client::Error) -> bool {
 )]
 fn random_run_id() -> u128 {
     rand::random()
-}
-
-/// Body of a 400 response that lists rejected lines.
-#[derive(Debug, Deserialize)]
-struct WriteErrorBody {
-    error: String,
-    #[serde(default)]
-    message: String,
-    #[serde(default)]
-    data: Vec<RejectedLine>,
-}
-
-#[derive(Debug, Deserialize)]
-struct RejectedLine {
-    line_number: u64,
-    #[serde(default)]
-    original_line: String,
-    error_message: String,
-}
-
-impl WriteErrorBody {
-    /// Returns the number of rejected lines. The response lists only the first 1,000, but its
-    /// message contains the total.
-    fn rejected_count(&self) -> u64 {
-        let total = self
-            .message
-            .split_once(' ')
-            .and_then(|(number, rest)| rest.starts_with("line").then(|| number.parse().ok())?);
-        (self.data.len() as u64).max(total.unwrap_or(0))
-    }
-
-    fn from_response(rejected: &ErrorResponse) -> Option<WriteErrorBody> {
-        if rejected.status != StatusCode::BAD_REQUEST {
-            return None;
-        }
-        serde_json::from_slice::<WriteErrorBody>(&rejected.body)
-            .ok()
-            .filter(|response| !response.data.is_empty())
-    }
 }
 
 fn gzip_compress(text: &[u8]) -> Bytes {
