@@ -226,14 +226,11 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
             format::print(&mut out, format, &SHARD_COLUMNS, &shards)?;
         } else {
             // These formats hold a single table, so report unhealthy shards on stderr.
-            for shard in shards.iter().filter(|shard| shard["state"] != "fine") {
-                let state = shard["state"].as_str().unwrap_or_default();
-                writeln!(
-                    std::io::stderr(),
-                    "shard {}: {}",
-                    shard["shard"],
-                    escape_control_chars(state)
-                )?;
+            for shard in &status.shards {
+                if let Some(condition) = abnormal_condition(&status, shard) {
+                    let condition = escape_control_chars(&condition);
+                    writeln!(std::io::stderr(), "shard {}: {condition}", shard.shard)?;
+                }
             }
         }
     }
@@ -374,26 +371,48 @@ fn node_rows(status: &ClusterStatus) -> Vec<Value> {
         .collect()
 }
 
-fn shard_rows(status: &ClusterStatus) -> Vec<Value> {
-    let row = |s: &ShardStatus| {
-        let mut placement = s.placement.clone();
-        placement.sort();
-        let mut replicas = s.replicas.clone();
-        replicas.sort();
-        let state = match (status.unavailable_reason(s), &s.stopped, &s.leader) {
+/// Describes the failure or move that a shard is in. Returns `None` for a healthy, settled shard.
+fn abnormal_condition(status: &ClusterStatus, shard: &ShardStatus) -> Option<String> {
+    let placement = sorted(&shard.placement);
+    Some(
+        match (
+            status.unavailable_reason(shard),
+            &shard.stopped,
+            &shard.leader,
+        ) {
             (Some(problem), ..) => problem,
             (None, Some(reason), _) => format!("replica stopped: {reason}"),
-            (None, None, _) if let Some(stalls) = s.describe_stalls() => {
+            (None, None, _) if let Some(stalls) = shard.describe_stalls() => {
                 format!("replica stalled: {stalls}")
             }
-            (None, None, Some(leader)) if placement != replicas || !placement.contains(leader) => {
-                format!("moving to {}", s.placement.join(" "))
+            (None, None, Some(leader))
+                if placement != sorted(&shard.replicas) || !placement.contains(leader) =>
+            {
+                format!("moving to {}", shard.placement.join(" "))
             }
-            (None, None, _) => "fine".to_owned(),
-        };
+            (None, None, _) => return None,
+        },
+    )
+}
+
+fn sorted(names: &[String]) -> Vec<String> {
+    let mut names = names.to_vec();
+    names.sort();
+    names
+}
+
+fn shard_rows(status: &ClusterStatus) -> Vec<Value> {
+    let row = |s: &ShardStatus| {
         json!({
-            "shard": s.shard, "leader": s.leader, "replicas": replicas.join(" "), "term": s.term, "applied": s.applied,
-            "rows_in_memory": s.rows_in_memory, "state": state, "placed": s.placement.join(" "), "wal_bytes": s.wal_bytes,
+            "shard": s.shard,
+            "leader": s.leader,
+            "replicas": sorted(&s.replicas).join(" "),
+            "term": s.term,
+            "applied": s.applied,
+            "rows_in_memory": s.rows_in_memory,
+            "state": abnormal_condition(status, s).as_deref().unwrap_or("fine"),
+            "placed": s.placement.join(" "),
+            "wal_bytes": s.wal_bytes,
         })
     };
     status.shards.iter().map(row).collect()
