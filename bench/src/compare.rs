@@ -61,13 +61,21 @@ pub(crate) fn compare(
     }
     let sent = (rounds * requests) as f64;
     let results = binaries.iter().zip(&candidates).map(|(binary, candidate)| {
-        let mut ratios: Vec<f64> = candidates[0].seconds.iter().zip(&candidate.seconds).map(|(first, current)| first / current).collect();
+        let rounds_paired = candidates[0].seconds.iter().zip(&candidate.seconds);
+        let mut ratios: Vec<f64> = rounds_paired
+            .map(|(first, current)| first / current)
+            .collect();
         ratios.sort_by(f64::total_cmp);
+        let cpu_s = candidate.server.usage()?.cpu_s - candidate.cpu_s_before;
         Ok(json!({
-            "program": binary,
+            "binary": binary,
             "requests_per_s": (sent / candidate.seconds.iter().sum::<f64>()).round(),
-            "server_cpu_us_per_request": (candidate.server.usage()?.cpu_s - candidate.cpu_s_before) / sent * 1e6,
-            "speed_to_first": {"p25": ratios[rounds / 4], "p50": ratios[rounds / 2], "p75": ratios[rounds * 3 / 4]},
+            "server_cpu_us_per_request": cpu_s / sent * 1e6,
+            "relative_speed": {
+                "p25": ratios[rounds / 4],
+                "p50": ratios[rounds / 2],
+                "p75": ratios[rounds * 3 / 4],
+            },
         }))
     });
     results.collect()

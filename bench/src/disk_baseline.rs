@@ -23,7 +23,7 @@ pub(crate) fn machine_info() -> Value {
 /// Measures repeated 4 KiB in-place writes with `fdatasync`, the lower bound on the latency of a
 /// durable write.
 pub(crate) fn measure_sync_baseline(dir: &Path) -> Result<Value> {
-    let path = dir.join(format!("alluvium-bench-control-{}", std::process::id()));
+    let path = dir.join(format!("alluvium-bench-baseline-{}", std::process::id()));
     let file = OpenOptions::new()
         .create_new(true)
         .write(true)

@@ -45,7 +45,7 @@ struct Arguments {
     server: Option<PathBuf>,
     /// Other alluvium binaries to compare with; all run the load in short interleaved rounds, and
     /// speeds are reported relative to the first of these
-    #[arg(long, value_name = "PROGRAM")]
+    #[arg(long, value_name = "BINARY")]
     against: Vec<PathBuf>,
     /// Parent of the data directories; defaults to the system's temporary directory
     #[arg(long)]
@@ -106,7 +106,7 @@ fn main() -> Result<()> {
     let mut results = serde_json::Map::new();
     results.insert("machine".into(), disk_baseline::machine_info());
     results.insert(
-        "control_sync_4k".into(),
+        "baseline_sync_4k".into(),
         disk_baseline::measure_sync_baseline(&dir)?,
     );
     for case in cases {
@@ -190,14 +190,14 @@ fn run(case: &Case, arguments: &Arguments, dir: &std::path::Path) -> Result<Valu
     let disk_bytes = server.parquet_bytes()?;
     let result = json!({
         "rows": bodies.lines(),
-        "rows_found": stored_rows,
+        "rows_stored": stored_rows,
         "lines_per_request": case.lines,
         "connections": case.connections,
         "seconds": load.seconds,
         "rows_per_s": (rows / load.seconds).round(),
         "requests_per_s": requests_per_s.round(),
-        "requests_per_s_of_a_server_that_only_reads": baseline_requests_per_s.round(),
-        "share_of_a_server_that_only_reads": requests_per_s / baseline_requests_per_s,
+        "null_server_requests_per_s": baseline_requests_per_s.round(),
+        "ratio_to_null_server": requests_per_s / baseline_requests_per_s,
         "text_bytes_per_s": (bodies.bytes() as f64 / load.seconds).round(),
         "text_bytes_per_row": bodies.bytes() as f64 / rows,
         "ack_p50_ms": load.latencies.quantile_us(0.5) as f64 / 1e3,
@@ -211,7 +211,7 @@ fn run(case: &Case, arguments: &Arguments, dir: &std::path::Path) -> Result<Valu
         "server_rss_first_half_mb": memory.first_half_mb,
         "server_rss_second_half_mb": memory.second_half_mb,
         "parquet_bytes_per_row": disk_bytes as f64 / stored_rows.max(1) as f64,
-        "refused_or_failed_requests": load.failed,
+        "failed_requests": load.failed,
     });
     server.stop()?;
     Ok(result)

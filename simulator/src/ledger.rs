@@ -8,9 +8,9 @@
 //! Verification counts these violations:
 //!
 //! - lost: acknowledged but missing
-//! - invented: present but never sent, or only ever rejected
-//! - altered: present with a different field or tag value
-//! - doubled: additional rows with the same device and timestamp
+//! - unexpected: present but never sent, or only ever rejected
+//! - mismatched: present with a different field or tag value
+//! - duplicated: additional rows with the same device and timestamp
 
 use crate::devices::DeviceKind;
 use crate::fleet::PointInfo;
@@ -51,17 +51,20 @@ pub struct VerificationResult {
     /// Acknowledged points that are missing.
     pub lost: u64,
     /// Rows that were never sent, or were rejected.
-    pub invented: u64,
+    #[serde(rename = "invented")]
+    pub unexpected: u64,
     /// Rows with a different field or tag value than was sent.
-    pub altered: u64,
+    #[serde(rename = "altered")]
+    pub mismatched: u64,
     /// Additional rows with the same device and timestamp.
-    pub doubled: u64,
+    #[serde(rename = "doubled")]
+    pub duplicated: u64,
 }
 
 impl VerificationResult {
     /// Returns `true` if no violation was found.
     pub fn is_ok(&self) -> bool {
-        self.lost == 0 && self.invented == 0 && self.altered == 0 && self.doubled == 0
+        self.lost == 0 && self.unexpected == 0 && self.mismatched == 0 && self.duplicated == 0
     }
 }
 
@@ -153,15 +156,15 @@ impl Verifier<'_> {
                 .ok()
         });
         let Some(entry) = position.map(|i| &mut self.ledger.entries[i]) else {
-            self.result.invented += 1;
+            self.result.unexpected += 1;
             return;
         };
         if entry.seen {
-            self.result.doubled += 1;
+            self.result.duplicated += 1;
         } else if entry.outcome == WriteOutcome::Rejected {
-            self.result.invented += 1;
+            self.result.unexpected += 1;
         } else if entry.hash != hash {
-            self.result.altered += 1;
+            self.result.mismatched += 1;
         }
         entry.seen = true;
     }
@@ -218,9 +221,9 @@ mod tests {
         ledger.set_outcome(4, 5, WriteOutcome::Rejected);
         let mut verifier = ledger.verifier();
         verifier.check_row(DeviceKind::Phone, Some(0), 10, 100); // correct
-        verifier.check_row(DeviceKind::Phone, Some(1), 10, 999); // altered
+        verifier.check_row(DeviceKind::Phone, Some(1), 10, 999); // mismatched
         verifier.check_row(DeviceKind::Phone, Some(2), 10, 102);
-        verifier.check_row(DeviceKind::Phone, Some(2), 10, 102); // doubled
+        verifier.check_row(DeviceKind::Phone, Some(2), 10, 102); // duplicated
         verifier.check_row(DeviceKind::Phone, Some(4), 10, 104); // rejected but present
         verifier.check_row(DeviceKind::Phone, Some(5), 10, 105); // unknown, so it may be present
         verifier.check_row(DeviceKind::Phone, Some(77), 10, 1); // unknown device
@@ -231,9 +234,9 @@ mod tests {
             VerificationResult {
                 rows: 8,
                 lost: 1,
-                invented: 3,
-                altered: 1,
-                doubled: 1
+                unexpected: 3,
+                mismatched: 1,
+                duplicated: 1
             }
         );
         assert!(!result.is_ok());
@@ -262,7 +265,7 @@ mod tests {
         verifier.check_row(DeviceKind::Phone, Some(0), 10, 999);
         verifier.restart(DeviceKind::Phone);
         (0..3).for_each(|i| verifier.check_row(DeviceKind::Phone, Some(i), 10, 100 + u64::from(i)));
-        assert_eq!(verifier.finish().altered, 1);
+        assert_eq!(verifier.finish().mismatched, 1);
     }
 
     #[test]

@@ -199,6 +199,6 @@ mod tests {
             };
             check_line(&mut verifier, *kind, changed.as_bytes()).unwrap();
         }
-        assert_eq!(verifier.finish().altered, 2);
+        assert_eq!(verifier.finish().mismatched, 2);
     }
 }

@@ -282,7 +282,7 @@ class Benchmark:
         node = self.rng.choice(sorted(set(leaders.values())))
         event = time.monotonic()
         result = subprocess.run(
-            [self.binary, "cluster", "hand-over", "--url", self.cluster.url(node)],
+            [self.binary, "cluster", "transfer-leadership", "--url", self.cluster.url(node)],
             capture_output=True,
             text=True,
         )

@@ -90,7 +90,7 @@ def test_simulation_verifies_after_kills_during_flushes_and_compactions(tmp_path
         assert (
             kills > 0
             and fleet.returncode == 0
-            and "lost 0 · invented 0 · altered 0 · doubled 0" in output
+            and "lost 0 · unexpected 0 · mismatched 0 · duplicated 0" in output
         ), output
         assert server.sql("SELECT count(*) AS n FROM system.files")[0]["n"] > 0
     finally:

@@ -342,7 +342,7 @@ def test_waiting_drain_command_reports_that_the_drain_was_stopped(tmp_path):
             "the node is draining",
             lambda: any(node["state"] == "draining" for node in cluster.status()["nodes"]),
         )
-        cluster.run_cluster_command("drain", drained, "--stop")
+        cluster.run_cluster_command("drain", drained, "--cancel")
         stderr = waiter.communicate(timeout=TIMEOUT_S)[1]
         assert waiter.returncode == 1 and f"drain of {drained} was cancelled" in stderr, stderr
     finally:

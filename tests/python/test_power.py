@@ -107,10 +107,8 @@ def test_every_completed_statement_survives_power_loss(tmp_path, make_disk, star
     request_then_lose_power("/sql", "DROP TABLE watch")
     assert server.sql("SELECT v FROM phone", db="home") == [{"v": 2}]
     assert server.request("/sql", "SELECT v FROM watch", db="home")[0] == 400
-    assert (
-        server.run("token", "create", "admin", "--can", "admin", "--url", server.url).returncode
-        == 0
-    )
+    created = server.run("token", "create", "admin", "--permissions", "admin", "--url", server.url)
+    assert created.returncode == 0
     lose_power(server, disk)
     assert server.request("/sql", "SELECT v FROM phone", db="home")[0] == 401
 

@@ -17,7 +17,7 @@ against all ingest nodes. It periodically kills and restarts a node. Meanwhile i
 count, which must never decrease and must finally include every acknowledged row. All random choices
 derive from `--seed`, which is printed. The exit code is 0 if:
 
-- the simulation exited with 0: no lost, phantom, altered or duplicated points, no rejected writes
+- the simulation exited with 0: no lost, unexpected, mismatched or duplicated points, no rejections
   and no unknown outcomes;
 - the row count never decreased, and no query failed with a non-retryable error;
 - every node restarted each time, and no log contains an error or a panic;

@@ -54,13 +54,13 @@ const EXAMPLE_QUERIES: [(&str, &str); 3] = [
     (
         "How many points were written?",
         "SELECT 'phone' AS kind, count(*) AS points, count(DISTINCT device_id) AS devices, \
-         max(time) AS newest FROM phone\nUNION ALL\nSELECT 'watch', count(*), count(DISTINCT \
+         max(time) AS last_seen FROM phone\nUNION ALL\nSELECT 'watch', count(*), count(DISTINCT \
          device_id), max(time) FROM watch",
     ),
     (
         "How does heart rate vary over the day?",
-        "SELECT time_bucket(INTERVAL '6 hours', time) AS span, round(avg(heart_rate), 1) AS \
-         heart_rate, max(steps) AS most_steps\nFROM watch GROUP BY span ORDER BY span",
+        "SELECT time_bucket(INTERVAL '6 hours', time) AS bucket, round(avg(heart_rate), 1) AS \
+         heart_rate, max(steps) AS max_steps\nFROM watch GROUP BY bucket ORDER BY bucket",
     ),
     (
         "Which phones need charging right now?",

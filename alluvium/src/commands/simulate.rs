@@ -129,8 +129,13 @@ pub(crate) struct SimulateArgs {
     report: Option<PathBuf>,
 
     /// Abort if previously reachable servers have not responded for this long
-    #[arg(long, value_name = "DURATION", default_value = "60s")]
-    patience: HumanDuration,
+    #[arg(
+        long,
+        alias = "patience",
+        value_name = "DURATION",
+        default_value = "60s"
+    )]
+    retry_timeout: HumanDuration,
 }
 
 const DEFAULT_POINTS: u64 = 100_000;
@@ -232,7 +237,7 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         gzip: args.gzip,
         rate: args.rate,
         duration: args.duration.map(|d| d.0),
-        retry_timeout: args.patience.0,
+        retry_timeout: args.retry_timeout.0,
     };
     // A run may take hours, so check up front that the report file is writable.
     let file = args.report.map(ReportFile::open).transpose()?;
@@ -524,11 +529,11 @@ pub(crate) fn format_summary(report: &Report) -> String {
 
 pub(crate) fn format_verification(verification: &VerificationResult) -> String {
     format!(
-        "lost {} · invented {} · altered {} · doubled {}",
+        "lost {} · unexpected {} · mismatched {} · duplicated {}",
         format_thousands(verification.lost),
-        format_thousands(verification.invented),
-        format_thousands(verification.altered),
-        format_thousands(verification.doubled)
+        format_thousands(verification.unexpected),
+        format_thousands(verification.mismatched),
+        format_thousands(verification.duplicated)
     )
 }
 

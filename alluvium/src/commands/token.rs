@@ -27,13 +27,13 @@ const TOKEN_API_PATH: &str = "/api/v3/configure/token";
 const DATABASE_API_PATH: &str = "/api/v3/configure/database";
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium token create admin --can admin            the first token enables \
-         authentication\n  export ALLUVIUM_TOKEN=$(alluvium token create admin --can admin)\n  \
-         alluvium token create gateway --can write --db home\n  alluvium token list\n  alluvium \
-         token revoke gateway\n  alluvium token reset --data-dir ./alluvium-data    replace a \
-         lost admin token (stop the node first)"
-)]
+#[command(after_help = "Examples:
+  alluvium token create admin --permissions admin    the first token enables authentication
+  export ALLUVIUM_TOKEN=$(alluvium token create admin --permissions admin)
+  alluvium token create gateway --permissions write --db home
+  alluvium token list
+  alluvium token revoke gateway
+  alluvium token reset --data-dir ./alluvium-data    replace a lost admin token, offline")]
 pub(crate) struct TokenArgs {
     #[command(subcommand)]
     command: TokenCommand,
@@ -53,8 +53,8 @@ enum TokenCommand {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Examples:\n  alluvium token create admin --can admin    the first token enables \
-         authentication\n  alluvium token create gateway --can write --db home"
+    after_help = "Examples:\n  alluvium token create admin --permissions admin    the first token enables \
+         authentication\n  alluvium token create gateway --permissions write --db home"
 )]
 struct CreateArgs {
     /// Token name
@@ -63,11 +63,12 @@ struct CreateArgs {
     /// Permissions to grant: read, write, admin
     #[arg(
         long,
+        alias = "can",
         value_name = "PERMISSION,...",
         value_delimiter = ',',
         required = true
     )]
-    can: Vec<Permission>,
+    permissions: Vec<Permission>,
 
     /// Restrict the token to one database [default: all databases]
     #[arg(long = "db", env = "ALLUVIUM_DB", value_name = "NAME")]
@@ -170,8 +171,7 @@ pub(crate) fn run(args: TokenArgs) -> anyhow::Result<()> {
 
 async fn create(args: CreateArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
-    let request =
-        serde_json::json!({"name": args.name, "permissions": args.can, "database": args.database});
+    let request = serde_json::json!({"name": args.name, "permissions": args.permissions, "database": args.database});
     let response = client.post_json(TOKEN_API_PATH, &request).await?;
     let created_token: TokenResponse = serde_json::from_slice(&response)?;
     let scope = created_token
@@ -239,7 +239,14 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
         return Ok(writeln!(out)?);
     }
     let tokens: Vec<TokenResponse> = serde_json::from_slice(&body)?;
-    let row = |t: &TokenResponse| serde_json::json!({"name": t.name, "permissions": t.format_permissions(), "database": t.database, "created": t.created});
+    let row = |token: &TokenResponse| {
+        serde_json::json!({
+            "name": token.name,
+            "permissions": token.format_permissions(),
+            "database": token.database,
+            "created": token.created,
+        })
+    };
     let columns = OutputSchema {
         table_columns: &[
             Text("name"),
@@ -247,8 +254,7 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
             Text("database"),
             Text("created"),
         ],
-        hide_first: &[],
-        extra_columns: &[],
+        ..OutputSchema::EMPTY
     };
     format::print(
         &mut out,

@@ -97,21 +97,40 @@ pub(crate) struct OutputSchema {
     pub(crate) hide_first: &'static [&'static str],
     /// Columns included only in machine-readable formats.
     pub(crate) extra_columns: &'static [Column],
+    /// Headers that the table format shows instead of column names, as (name, header). The names in
+    /// the machine-readable formats cannot change, because scripts rely on them.
+    pub(crate) table_headers: &'static [(&'static str, &'static str)],
+    /// Labels that the table format shows instead of values of the `state` column.
+    pub(crate) table_states: &'static [(&'static str, &'static str)],
 }
 
 impl OutputSchema {
+    /// Schema without columns, which supplies the fields that another schema leaves empty.
+    pub(crate) const EMPTY: OutputSchema = OutputSchema {
+        table_columns: &[],
+        hide_first: &[],
+        extra_columns: &[],
+        table_headers: &[],
+        table_states: &[],
+    };
+
     /// Converts the rows to a human-readable table.
     pub(crate) fn to_table(&self, rows: &[Value]) -> TextTable {
-        let names: Vec<&str> = self
-            .table_columns
-            .iter()
-            .map(|column| column.name())
-            .collect();
+        let names = || self.table_columns.iter().map(|column| column.name());
+        let cell = |row: &Value, name: &str| match (name, &row[name]) {
+            ("state", Value::String(state)) => {
+                escape_control_chars(relabel(self.table_states, state))
+            }
+            (_, value) => format_cell(value),
+        };
         let cells = rows
             .iter()
-            .map(|row| names.iter().map(|name| format_cell(&row[*name])).collect())
+            .map(|row| names().map(|name| cell(row, name)).collect())
             .collect();
-        TextTable::from_strings(&names, cells).with_hide_first(self.hide_first)
+        let header = |name: &'static str| relabel(self.table_headers, name);
+        let headers: Vec<&str> = names().map(header).collect();
+        let hide_first: Vec<&str> = self.hide_first.iter().copied().map(header).collect();
+        TextTable::from_strings(&headers, cells).with_hide_first(&hide_first)
     }
 
     fn all(&self) -> impl Iterator<Item = Column> {
@@ -176,6 +195,14 @@ pub(crate) fn print(
     Ok(out.flush()?)
 }
 
+/// Returns the label that `labels` pairs with `text`, or else `text` itself.
+fn relabel<'a>(labels: &[(&str, &'a str)], text: &'a str) -> &'a str {
+    labels
+        .iter()
+        .find(|(key, _)| *key == text)
+        .map_or(text, |&(_, label)| label)
+}
+
 fn format_cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -195,8 +222,9 @@ mod tests {
         let mut out = Vec::new();
         let columns = OutputSchema {
             table_columns: &[Column::Text("name"), Column::Number("rows")],
-            hide_first: &[],
             extra_columns: &[Column::Text("path")],
+            table_headers: &[("rows", "row_count")],
+            ..OutputSchema::EMPTY
         };
         print(&mut out, format, &columns, rows).unwrap();
         out
@@ -223,6 +251,7 @@ mod tests {
             rows
         );
         assert!(!text(OutputFormat::Table).contains("path"));
+        assert!(text(OutputFormat::Table).contains("row_count"));
         let batches: Vec<RecordBatch> =
             StreamReader::try_new(render(OutputFormat::Arrow, &rows).as_slice(), None)
                 .unwrap()

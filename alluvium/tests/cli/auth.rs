@@ -167,7 +167,15 @@ fn create_token(
     database: Option<&str>,
 ) -> String {
     let mut arguments = vec![
-        "token", "create", name, "--can", permission, "--url", &node.url, "--token", ROOT,
+        "token",
+        "create",
+        name,
+        "--permissions",
+        permission,
+        "--url",
+        &node.url,
+        "--token",
+        ROOT,
     ];
     arguments.extend(database.iter().flat_map(|name| ["--db", *name]));
     run(&arguments).expect_success().trim().to_owned()
@@ -484,7 +492,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
         "{}",
         node.log
     );
-    let rejected = token(&node, &["create", "device", "--can", "write"]);
+    let rejected = token(&node, &["create", "device", "--permissions", "write"]);
     assert!(
         rejected.code == 1
             && rejected
@@ -492,7 +500,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
                 .contains("cannot revoke the last admin token for all databases"),
         "{rejected:#?}"
     );
-    let secret = token(&node, &["create", "root", "--can", "admin"]).expect_success();
+    let secret = token(&node, &["create", "root", "--permissions", "admin"]).expect_success();
     let secret = secret.trim();
     assert!(
         secret.starts_with("alluvium_") && secret.len() == 73,
@@ -511,12 +519,27 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
     token(
         &node,
         &[
-            "create", "gate", "--can", "write", "--db", "home", "--token", secret,
+            "create",
+            "gate",
+            "--permissions",
+            "write",
+            "--db",
+            "home",
+            "--token",
+            secret,
         ],
     )
     .expect_success();
     let mut with_env = crate::common::alluvium(&[
-        "token", "create", "meter", "--can", "write", "--token", secret, "--url", &node.url,
+        "token",
+        "create",
+        "meter",
+        "--permissions",
+        "write",
+        "--token",
+        secret,
+        "--url",
+        &node.url,
     ]);
     assert!(
         with_env
@@ -659,7 +682,7 @@ fn request_is_rejected_if_auth_is_enabled_before_its_body_arrives() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let node = RunningNode::start(dir.path(), &[]);
     let pending = PendingRequest::start(&node, "/sql", "none", "CREATE DATABASE late");
-    token(&node, &["create", "root", "--can", "admin"]).expect_success();
+    token(&node, &["create", "root", "--permissions", "admin"]).expect_success();
     let response = pending.finish();
     assert!(
         response.starts_with("HTTP/1.1 401") && response.contains("authentication required"),
@@ -736,7 +759,7 @@ fn repeated_writes_on_one_connection_are_each_authenticated() {
         [status(&mut early, "none"), status(&mut early, "none")],
         ["204"; 2]
     );
-    let root = token(&node, &["create", "root", "--can", "admin"])
+    let root = token(&node, &["create", "root", "--permissions", "admin"])
         .expect_success()
         .trim()
         .to_owned();
@@ -745,7 +768,14 @@ fn repeated_writes_on_one_connection_are_each_authenticated() {
     let [writer, reader] = ["write", "read"].map(|permission| {
         token(
             &node,
-            &["create", permission, "--can", permission, "--token", &root],
+            &[
+                "create",
+                permission,
+                "--permissions",
+                permission,
+                "--token",
+                &root,
+            ],
         )
         .expect_success()
         .trim()
@@ -783,7 +813,15 @@ fn unprintable_secret_is_reported_as_lost() {
     let dir = TempDir::new().expect("a temporary directory");
     let node = start(&dir);
     let mut command = crate::common::alluvium(&[
-        "token", "create", "lost", "--can", "read", "--token", ROOT, "--url", &node.url,
+        "token",
+        "create",
+        "lost",
+        "--permissions",
+        "read",
+        "--token",
+        ROOT,
+        "--url",
+        &node.url,
     ]);
     let result = crate::common::CommandOutput::from_output(
         &command
@@ -808,7 +846,14 @@ fn token_for_missing_database_is_created_with_a_warning() {
         let result = token(
             &node,
             &[
-                "create", database, "--can", "read", "--db", database, "--token", ROOT,
+                "create",
+                database,
+                "--permissions",
+                "read",
+                "--db",
+                database,
+                "--token",
+                ROOT,
             ],
         );
         let warning =
@@ -862,7 +907,7 @@ fn token_may_have_a_trailing_newline() {
     for arguments in [
         &["token", "list"][..],
         &["cluster", "status"],
-        &["simulate", "--points", "10", "--patience", "1ms"],
+        &["simulate", "--points", "10", "--retry-timeout", "1ms"],
     ] {
         let output = alluvium(arguments)
             .env("ALLUVIUM_URL", &node.url)

@@ -86,7 +86,7 @@ fn demo_runs_three_queries_and_loses_no_points() {
         "{stdout}"
     );
     assert!(
-        stdout.lines().last() == Some("lost 0 · invented 0 · altered 0 · doubled 0"),
+        stdout.lines().last() == Some("lost 0 · unexpected 0 · mismatched 0 · duplicated 0"),
         "{stdout}"
     );
 }

@@ -99,7 +99,7 @@ fn fleet_data_is_intact_after_flush_and_compaction() {
     full_args.extend(arguments);
     let out = node.run_client(&full_args).expect_success();
     assert!(
-        out.ends_with("lost 0 · invented 0 · altered 0 · doubled 0\n"),
+        out.ends_with("lost 0 · unexpected 0 · mismatched 0 · duplicated 0\n"),
         "{out}"
     );
     let report: serde_json::Value =
@@ -129,7 +129,7 @@ fn simulation_warns_about_preexisting_rows() {
             result.code == 0
                 && result
                     .stdout
-                    .ends_with("lost 0 · invented 0 · altered 0 · doubled 0\n"),
+                    .ends_with("lost 0 · unexpected 0 · mismatched 0 · duplicated 0\n"),
             "{result:#?}"
         );
         assert!(
@@ -151,7 +151,7 @@ fn failed_simulation_still_prints_its_summary() {
             "token",
             "create",
             name,
-            "--can",
+            "--permissions",
             permissions,
             "--url",
             &node.url,
@@ -483,7 +483,13 @@ fn closed_stdout_does_not_change_simulation_outcome() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let node = RunningNode::start(&dir.path().join("data"), &[]);
     run(&[
-        "token", "create", "admin", "--can", "admin", "--url", &node.url,
+        "token",
+        "create",
+        "admin",
+        "--permissions",
+        "admin",
+        "--url",
+        &node.url,
     ])
     .expect_success();
     let report = dir.path().join("report.json");

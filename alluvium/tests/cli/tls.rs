@@ -128,7 +128,7 @@ fn simulator_writes_and_verifies_over_tls() {
     ])
     .expect_success();
     assert!(
-        summary.contains("lost 0 · invented 0 · altered 0 · doubled 0"),
+        summary.contains("lost 0 · unexpected 0 · mismatched 0 · duplicated 0"),
         "{summary}"
     );
 }
@@ -252,7 +252,7 @@ fn self_signed_certificate_works_unless_it_is_a_ca() {
         &ca,
         "--points",
         "10",
-        "--patience",
+        "--retry-timeout",
         "1ms",
     ];
     for result in [

@@ -44,8 +44,12 @@ fn help_of_every_command_has_examples() {
 }
 
 #[test]
-fn only_hand_over_documents_url_as_a_specific_node() {
-    for (command, targets_one_node) in [("hand-over", true), ("status", false), ("drain", false)] {
+fn only_transfer_leadership_documents_url_as_a_specific_node() {
+    for (command, targets_one_node) in [
+        ("transfer-leadership", true),
+        ("status", false),
+        ("drain", false),
+    ] {
         let help = run(&["cluster", command, "-h"]).expect_success();
         assert_eq!(
             help.contains("node to transfer leadership away from"),
@@ -406,7 +410,7 @@ fn errors_print_their_cause_once_in_readable_form() {
         "127.0.0.1:1",
         "--points",
         "10",
-        "--patience",
+        "--retry-timeout",
         "1ms",
     ]);
     assert!(

@@ -787,7 +787,7 @@ fn write_retries_if_server_disappears_during_first_batch() {
     let result = run_with_input(
         &[
             "write",
-            "--patience",
+            "--retry-timeout",
             "600ms",
             "--url",
             &stub_server(vec![Vec::new()]),
@@ -820,7 +820,15 @@ fn aborted_write_distinguishes_rejected_from_unknown_outcome() {
     ] {
         let url = stub_server(vec![stored(), last]);
         let result = run_with_input(
-            &["write", "--patience", "0s", "--batch", "2", "--url", &url],
+            &[
+                "write",
+                "--retry-timeout",
+                "0s",
+                "--batch",
+                "2",
+                "--url",
+                &url,
+            ],
             "m v=1 1\nm v=2 2\nm v=3 3\nm v=4 4\n",
         );
         assert!(

@@ -104,7 +104,7 @@ spec:
                 command:
                   - alluvium
                   - cluster
-                  - hand-over
+                  - transfer-leadership
                   - --timeout
                   - 60s
           # WAL replay can take a long time on a large node. The other probes start after this one

@@ -27,7 +27,7 @@ pub enum Error {
         "cannot listen on {listen} without an access token: anyone who can reach this address \
          could read, write and drop all data\n  hint: set ALLUVIUM_ADMIN_TOKEN or \
          --admin-token-file FILE; or start with --listen 127.0.0.1:{port} first and run 'alluvium \
-         token create admin --can admin'; or keep the default loopback address"
+         token create admin --permissions admin'; or keep the default loopback address"
     )]
     UnauthenticatedListener {
         /// Listen address.

@@ -55,7 +55,7 @@ pub(super) const MODELS: [(&str, &str); 4] = [
 
 const FAULTS: [&str; 4] = [
     "tyre pressure, front left",
-    "door \"rear right\" ajar",
+    "window \"rear right\" open",
     "washer fluid low",
     "camera blocked",
 ];

@@ -21,11 +21,11 @@ pub(super) const FIELDS: [FieldSpec; 6] = [
         kind: FieldKind::Bool,
     },
     FieldSpec {
-        name: "door_open",
+        name: "is_open",
         kind: FieldKind::Bool,
     },
     FieldSpec {
-        name: "door_count",
+        name: "open_count",
         kind: FieldKind::Int,
     },
     FieldSpec {

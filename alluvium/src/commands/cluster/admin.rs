@@ -1,5 +1,5 @@
-//! `alluvium cluster status|move|split|drain|hand-over|recover`: administration of a running
-//! cluster through any of its nodes.
+//! `alluvium cluster status|move|split|drain|transfer-leadership|recover`: administration of a
+//! running cluster through any of its nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -121,7 +121,7 @@ pub(super) struct SplitArgs {
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  alluvium cluster drain storage-3 --wait\n  alluvium cluster drain \
-         storage-3 --stop    cancel the drain"
+         storage-3 --cancel    cancel the drain"
 )]
 pub(super) struct DrainArgs {
     /// Node to drain
@@ -132,8 +132,8 @@ pub(super) struct DrainArgs {
     wait: bool,
 
     /// Cancel the drain and return the node to service
-    #[arg(long, conflicts_with = "wait")]
-    stop: bool,
+    #[arg(long, alias = "stop", conflicts_with = "wait")]
+    cancel: bool,
 
     #[command(flatten)]
     server: AdminConnectionArgs,
@@ -142,10 +142,10 @@ pub(super) struct DrainArgs {
 #[derive(Args, Debug)]
 #[command(mut_arg("url", |url| url.help("URL of the node to transfer leadership away from")))]
 #[command(
-    after_help = "Examples:\n  alluvium cluster hand-over --timeout 60s    acts on the node at --url; use \
-         as a Kubernetes preStop hook"
+    after_help = "Examples:\n  alluvium cluster transfer-leadership --timeout 60s    acts on the \
+                  node at --url; use as a Kubernetes preStop hook"
 )]
-pub(super) struct HandOverArgs {
+pub(super) struct TransferLeadershipArgs {
     /// Maximum time to wait; shards that the node still leads after that elect a new leader once it
     /// stops
     #[arg(long, value_name = "DURATION", default_value = "30s")]
@@ -170,7 +170,7 @@ pub(super) struct RecoverArgs {
     /// Shard ID, or 'metadata' for the metadata group, which must have a quorum before shards can
     /// be recovered
     #[arg(value_name = "SHARD|metadata")]
-    lost: RecoveryTarget,
+    target: RecoveryTarget,
 
     /// Confirm that the dead nodes will never return, and that data stored only on them is lost
     #[arg(long, required = true)]
@@ -218,7 +218,13 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
     let (nodes, shards) = (node_rows(&status), shard_rows(&status));
     let mut out = std::io::stdout();
     if format == OutputFormat::Json {
-        let all = json!({"cluster": status.cluster, "nodes": nodes, "shards": shards, "metadata_voters": status.metadata_voters, "undecided": status.metadata_error});
+        let all = json!({
+            "cluster": status.cluster,
+            "nodes": nodes,
+            "shards": shards,
+            "metadata_voters": status.metadata_voters,
+            "undecided": status.metadata_error,
+        });
         writeln!(out, "{}", serde_json::to_string_pretty(&all)?)?;
     } else {
         format::print(&mut out, format, &NODE_COLUMNS, &nodes)?;
@@ -303,6 +309,11 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
     (!problems.is_empty()).then(|| problems.join("\n"))
 }
 
+/// State of an unresponsive node in the machine-readable formats.
+const UNRESPONSIVE_STATE: &str = "does not answer";
+/// State of a healthy shard in the machine-readable formats.
+const HEALTHY_STATE: &str = "fine";
+
 const NODE_COLUMNS: OutputSchema = OutputSchema {
     table_columns: &[
         Text("node"),
@@ -316,6 +327,8 @@ const NODE_COLUMNS: OutputSchema = OutputSchema {
     ],
     hide_first: &["rpc", "version", "http"],
     extra_columns: &[Text("id"), Number("incarnation")],
+    table_headers: &[("leads", "leaders"), ("holds", "replicas")],
+    table_states: &[("gone", "dead"), (UNRESPONSIVE_STATE, "unresponsive")],
 };
 const SHARD_COLUMNS: OutputSchema = OutputSchema {
     table_columns: &[
@@ -329,6 +342,8 @@ const SHARD_COLUMNS: OutputSchema = OutputSchema {
     ],
     hide_first: &["rows_in_memory", "term", "applied"],
     extra_columns: &[Text("placed"), Number("wal_bytes")],
+    table_states: &[(HEALTHY_STATE, "healthy")],
+    ..OutputSchema::EMPTY
 };
 
 fn node_rows(status: &ClusterStatus) -> Vec<Value> {
@@ -336,7 +351,7 @@ fn node_rows(status: &ClusterStatus) -> Vec<Value> {
         ("gone", _) => "gone".to_owned(),
         ("active", true) => "ready".to_owned(),
         (state, true) => state.to_owned(),
-        (_, false) => "does not answer".to_owned(),
+        (_, false) => UNRESPONSIVE_STATE.to_owned(),
     };
     let row = |n: &NodeStatus| {
         let leads = status
@@ -351,8 +366,16 @@ fn node_rows(status: &ClusterStatus) -> Vec<Value> {
             .count();
         let stores_shards = n.is_storage() || leads + holds > 0;
         json!({
-            "node": n.name, "roles": n.roles, "state": state_label(n), "leads": stores_shards.then_some(leads), "holds": stores_shards.then_some(holds),
-            "http": n.http, "rpc": n.rpc, "version": n.version, "id": n.id, "incarnation": n.incarnation,
+            "node": n.name,
+            "roles": n.roles,
+            "state": state_label(n),
+            "leads": stores_shards.then_some(leads),
+            "holds": stores_shards.then_some(holds),
+            "http": n.http,
+            "rpc": n.rpc,
+            "version": n.version,
+            "id": n.id,
+            "incarnation": n.incarnation,
         })
     };
     // Hide dead nodes whose name was reused by a node that rejoined with an empty disk.
@@ -410,7 +433,7 @@ fn shard_rows(status: &ClusterStatus) -> Vec<Value> {
             "term": s.term,
             "applied": s.applied,
             "rows_in_memory": s.rows_in_memory,
-            "state": abnormal_condition(status, s).as_deref().unwrap_or("fine"),
+            "state": abnormal_condition(status, s).as_deref().unwrap_or(HEALTHY_STATE),
             "placed": s.placement.join(" "),
             "wal_bytes": s.wal_bytes,
         })
@@ -486,9 +509,9 @@ pub(super) async fn split(args: SplitArgs) -> anyhow::Result<()> {
 pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
     let mut err = std::io::stderr();
-    let request = json!({"node": args.node, "stop": args.stop});
+    let request = json!({"node": args.node, "stop": args.cancel});
     client.post_json("/cluster/v1/drain", &request).await?;
-    if args.stop {
+    if args.cancel {
         return Ok(writeln!(
             err,
             "drain cancelled; {} is active again",
@@ -548,11 +571,11 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     }
 }
 
-pub(super) async fn hand_over(args: HandOverArgs) -> anyhow::Result<()> {
+pub(super) async fn transfer_leadership(args: TransferLeadershipArgs) -> anyhow::Result<()> {
     let client = args.server.into_client()?;
     let timeout_ms = u64::try_from(args.timeout.0.as_millis())?;
     let body = json!({"timeout_ms": timeout_ms});
-    let request = client.post_json("/cluster/v1/hand_over", &body);
+    let request = client.post_json("/cluster/v1/transfer_leadership", &body);
     // A node that is starting accepts connections before it can respond.
     match tokio::time::timeout(args.timeout.0 + TRANSFER_TIMEOUT_GRACE, request).await {
         Ok(result) => result?,
@@ -568,7 +591,7 @@ pub(super) async fn hand_over(args: HandOverArgs) -> anyhow::Result<()> {
 }
 
 pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
-    let message = match (args.lost, args.data_dir) {
+    let message = match (args.target, args.data_dir) {
         (RecoveryTarget::Metadata, Some(dir)) => {
             let _lock = crate::commands::lock_stopped_data_dir(&dir)?;
             format_metadata_recovery(
@@ -581,9 +604,9 @@ pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
                  node with --url";
             return Err(ExitError::Usage(reason.to_owned()).into());
         }
-        (lost, None) => {
+        (target, None) => {
             let client = args.server.into_client()?;
-            let request = match lost {
+            let request = match target {
                 RecoveryTarget::Metadata => {
                     json!({"metadata": true, "accept_loss": args.accept_loss})
                 }
@@ -592,7 +615,7 @@ pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
                 }
             };
             let response = client.post_json("/cluster/v1/recover", &request).await?;
-            match lost {
+            match target {
                 RecoveryTarget::Metadata => format_metadata_recovery(
                     &serde_json::from_slice(&response)?,
                     Some(client.url()),
@@ -648,7 +671,7 @@ fn format_shard_recovery(recovered: &ShardRecoveryReport) -> String {
         hash_last,
         lost,
         node,
-        log_end: held,
+        log_end,
     } = recovered;
     let range = format!("routing hashes {hash_start:016x} to {hash_last:016x}");
     let lost = if lost.is_empty() {
@@ -656,18 +679,18 @@ fn format_shard_recovery(recovered: &ShardRecoveryReport) -> String {
     } else {
         lost.join(", ")
     };
-    match held {
+    match log_end {
         None => format!(
             "shard {shard}: removed {lost}\nlost: all rows with {range}\nrestarted empty on {node}"
         ),
-        Some(held) => {
-            let until = match held.arrived_ns {
+        Some(end) => {
+            let until = match end.arrived_ns {
                 Some(ns) => format!(
                     "log entry {} (last write received at {})",
-                    held.index,
+                    end.index,
                     Timestamp(ns).to_rfc3339()
                 ),
-                None => format!("log entry {}", held.index),
+                None => format!("log entry {}", end.index),
             };
             format!(
                 "shard {shard}: removed {lost}\nlost: writes after {until} for \

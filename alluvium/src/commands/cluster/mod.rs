@@ -1,5 +1,4 @@
-//! `alluvium cluster dev|status|move|split|drain|hand-over|recover`: the local development cluster,
-//! and administration of a running cluster.
+//! `alluvium cluster`: the local development cluster, and administration of a running cluster.
 
 mod admin;
 mod dev;
@@ -31,7 +30,8 @@ enum ClusterCommand {
     /// Move all replicas off a node before decommissioning it
     Drain(admin::DrainArgs),
     /// Transfer leadership away from a node before restarting it
-    HandOver(admin::HandOverArgs),
+    #[command(alias = "hand-over")]
+    TransferLeadership(admin::TransferLeadershipArgs),
     /// Recover a shard or the metadata group after permanent loss of quorum (may lose data)
     Recover(admin::RecoverArgs),
 }
@@ -49,7 +49,9 @@ pub(crate) fn run(args: ClusterArgs) -> anyhow::Result<()> {
             ClusterCommand::Move(args) => super::interruptible(admin::move_shard(args)).await,
             ClusterCommand::Split(args) => super::interruptible(admin::split(args)).await,
             ClusterCommand::Drain(args) => super::interruptible(admin::drain(args)).await,
-            ClusterCommand::HandOver(args) => super::interruptible(admin::hand_over(args)).await,
+            ClusterCommand::TransferLeadership(args) => {
+                super::interruptible(admin::transfer_leadership(args)).await
+            }
             ClusterCommand::Recover(args) => super::interruptible(admin::recover(args)).await,
         }
     });

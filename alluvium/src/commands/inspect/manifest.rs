@@ -37,6 +37,7 @@ const COLUMNS: OutputSchema = OutputSchema {
         Number("table_id"),
         Number("to_index"),
     ],
+    ..OutputSchema::EMPTY
 };
 
 pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {

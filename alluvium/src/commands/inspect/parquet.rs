@@ -24,7 +24,8 @@ const COLUMNS: OutputSchema = OutputSchema {
         Text("encodings"),
     ],
     hide_first: &["plain_bytes", "encodings"],
-    extra_columns: &[],
+    table_headers: &[("plain_bytes", "uncompressed_bytes")],
+    ..OutputSchema::EMPTY
 };
 
 pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
@@ -94,13 +95,13 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn column_row(column_row: &ColumnReport) -> Value {
+fn column_row(column: &ColumnReport) -> Value {
     json!({
-        "column": column_row.name,
-        "type": column_row.kind,
-        "compressed_bytes": column_row.bytes,
-        "plain_bytes": column_row.uncompressed_bytes,
-        "nulls": column_row.nulls,
-        "encodings": column_row.encodings,
+        "column": column.name,
+        "type": column.kind,
+        "compressed_bytes": column.bytes,
+        "plain_bytes": column.uncompressed_bytes,
+        "nulls": column.nulls,
+        "encodings": column.encodings,
     })
 }

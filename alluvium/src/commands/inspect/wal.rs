@@ -29,6 +29,8 @@ const COLUMNS: OutputSchema = OutputSchema {
     ],
     hide_first: &["marks", "used_bytes", "bytes"],
     extra_columns: &[Number("format"), Number("number"), Number("torn_bytes")],
+    table_headers: &[("marks", "sync_marks")],
+    table_states: &[("whole", "intact")],
 };
 /// Maximum number of times to read a WAL that returns a different error each time.
 const MAX_READ_ATTEMPTS: usize = 5;

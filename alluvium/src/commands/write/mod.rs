@@ -54,8 +54,13 @@ pub(crate) struct WriteArgs {
     gzip: bool,
 
     /// Maximum time to keep retrying a batch after transient errors
-    #[arg(long, value_name = "DURATION", default_value = "60s")]
-    patience: HumanDuration,
+    #[arg(
+        long,
+        alias = "patience",
+        value_name = "DURATION",
+        default_value = "60s"
+    )]
+    retry_timeout: HumanDuration,
 
     #[command(flatten)]
     server: ServerArgs,
@@ -316,7 +321,7 @@ impl BatchSender<'_> {
                 client::Error::Unreachable { .. } if self.was_reachable => backoff,
                 _ => break error,
             };
-            if started.elapsed() + wait > self.args.patience.0 {
+            if started.elapsed() + wait > self.args.retry_timeout.0 {
                 break error;
             }
             self.bar.set_message(format!(

@@ -144,7 +144,9 @@ impl Dashboard {
             .collect();
         let mut text = Vec::new();
         TextTable::from_strings(
-            &["node", "role", "state", "leads", "holds", "rows/s", "lag"],
+            &[
+                "node", "role", "state", "leaders", "replicas", "rows/s", "lag",
+            ],
             rows,
         )
         .render_grid(&mut text, Some(usize::from(term.size().1).max(20)))
@@ -176,8 +178,8 @@ impl Dashboard {
                 .to_string(),
             _ => String::new(),
         };
-        let leads = count(|s, id| s.leader.as_deref() == Some(id));
-        let holds = count(|s, id| s.replicas.iter().any(|r| r == id));
+        let leaders = count(|s, id| s.leader.as_deref() == Some(id));
+        let replicas = count(|s, id| s.replicas.iter().any(|r| r == id));
         let rate = stats
             .as_ref()
             .and_then(|f| self.update_rate(&member.id, f.row_count))
@@ -191,8 +193,8 @@ impl Dashboard {
             member.id.clone(),
             member.role.clone(),
             state_label,
-            leads,
-            holds,
+            leaders,
+            replicas,
             rate,
             lag,
         ]

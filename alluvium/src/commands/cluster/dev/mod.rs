@@ -79,7 +79,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Restart status: the node is ready.
 const STATUS_READY: &str = "ready";
 /// Restart status: the node is running, but cannot become ready until more nodes are started.
-const STATUS_WAITING: &str = "waits";
+const STATUS_WAITING: &str = "waiting";
 /// Interval between readiness checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
