@@ -26,7 +26,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error as TlsError, RootCertStore,
-    ServerConfig, SignatureScheme, version,
+    ServerConfig, SignatureScheme,
 };
 
 /// Interval between checks for changed files.
@@ -60,9 +60,6 @@ pub enum Error {
         /// Description of the problem.
         reason: String,
     },
-    /// No system CA bundle was found.
-    #[error("no system CA certificates found; specify them with --ca-file FILE")]
-    NoSystemCa,
 }
 
 /// Paths of the PEM files for one TLS endpoint.
@@ -324,24 +321,6 @@ pub(crate) fn system_ca_path() -> Option<PathBuf> {
         .into_iter()
         .chain(SYSTEM_CA_PATHS.iter().map(PathBuf::from))
         .find(|path| path.is_file())
-}
-
-/// Builds the CLI's TLS configuration, which trusts the CAs in `ca_file` or else the system CA
-/// bundle.
-pub fn build_client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, Error> {
-    let path = ca_file
-        .map(Path::to_owned)
-        .or_else(system_ca_path)
-        .ok_or(Error::NoSystemCa)?;
-    let config = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&version::TLS13, &version::TLS12])
-        .map_err(|e| Error::InvalidCertificate {
-            path: path.clone(),
-            reason: e.to_string(),
-        })?
-        .with_root_certificates(load_root_store(&path)?)
-        .with_no_client_auth();
-    Ok(Arc::new(config))
 }
 
 /// Verifier that accepts any certificate signed by the cluster CA, regardless of its hostname.

@@ -43,7 +43,7 @@ async fn shutdown_waits_for_tls_buffer_to_drain() {
     })
     .expect("a valid certificate and key");
     let trusted =
-        tls::build_client_config(Some(&file("authority.pem"))).expect("a valid CA certificate");
+        client::load_tls_config(Some(&file("authority.pem"))).expect("a valid CA certificate");
     // Use small socket buffers so that the kernel accepts little of the response.
     let (server_socket, client_socket) = (
         TcpSocket::new_v4().expect("a socket"),
