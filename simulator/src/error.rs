@@ -14,7 +14,7 @@ pub enum SendError {
         url: String,
     },
     /// No connection to the server could be established.
-    #[error("could not reach {url}: {reason}{}", format_retry_duration(*seconds))]
+    #[error("could not connect to {url}: {reason}{}", format_retry_duration(*seconds))]
     Unreachable {
         /// The server URL.
         url: String,
