@@ -19,12 +19,15 @@ use model::{DatabaseSchema, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{Arrival, InFlightWrite, StaleRanges, WriteRequest, collect_results};
-use crate::Ingest;
+use super::parse::Arrival;
+use super::partition::{RowFilter, partition_by_shard};
+use super::replicate::{InFlightWrite, collect_results};
+use super::request::WriteRequest;
+use super::service::Ingest;
+use super::target::StaleRanges;
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
 use crate::line_protocol::{AcceptedBody, BodyInput, ParsedBodies, Precision};
-use crate::write::partition::{RowFilter, partition_by_shard};
 
 /// Maximum size of a body that is coalesced. A larger one amortizes its own shard writes.
 const MAX_COALESCED_BODY_BYTES: usize = 16 << 10;
@@ -39,7 +42,7 @@ const YIELDS_BEFORE_SUBMIT: usize = 4;
 
 /// Holds the open group of each database.
 #[derive(Default)]
-pub(crate) struct WriteCoalescer {
+pub(super) struct WriteCoalescer {
     open_groups: Mutex<HashMap<String, WriteGroup>>,
 }
 
@@ -201,7 +204,7 @@ impl Ingest {
         self.metrics.coalesced_bodies.observe(proposed.len() as f64);
         let write = |shard_write| {
             let (in_flight, (shard, shard_write)) =
-                self.prepare_shard_write(shard_write, |_| None, arrived_at);
+                self.prepare_shard_write(shard_write, None, arrived_at);
             let (shard_index, cluster) =
                 (map.position(in_flight.range.start) as u32, &self.cluster);
             async move {

@@ -11,16 +11,16 @@ use crate::line_protocol::ParsedBatch;
 
 /// The batches for one shard.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct ShardBatches {
+pub(super) struct ShardBatches {
     /// The shard and its range in the shard map.
-    pub(crate) range: ShardRange,
+    pub(super) range: ShardRange,
     /// One batch per table, or several in order.
-    pub(crate) batches: Vec<PointBatch>,
+    pub(super) batches: Vec<PointBatch>,
 }
 
 /// Selects the rows to route.
 #[derive(Clone, Debug)]
-pub(crate) enum RowFilter {
+pub(super) enum RowFilter {
     /// All rows.
     All,
     /// Only the rows in these `ranges` of an older shard map, because the others are already
@@ -58,7 +58,7 @@ impl RowFilter {
 
 /// Returns one write for each shard that receives rows, in shard map order. `batches` must have
 /// been parsed with `map`.
-pub(crate) fn partition_by_shard(
+pub(super) fn partition_by_shard(
     batches: Vec<ParsedBatch>,
     map: &ShardMap,
     database: DatabaseId,

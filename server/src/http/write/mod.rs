@@ -247,7 +247,7 @@ where
         idempotency_key: write_headers.key.as_deref(),
     };
     let summary = ingest.write(&request, text, &mut permit).await?;
-    if summary.rejected_count == 0 {
+    if !summary.has_rejected_lines() {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     ingest.record_rejected_lines(&params.database, &summary, id.as_str());

@@ -1,0 +1,125 @@
+//! The parse stage of a direct write. A body is parsed again whenever the schema or the shard map
+//! has changed.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cluster::ShardMap;
+use model::{DatabaseSchema, Timestamp};
+
+use super::request::WriteRequest;
+use super::service::Ingest;
+use crate::admission::AdmissionPermit;
+use crate::error::Error;
+use crate::line_protocol::{LineLimits, ParseOptions, ParsedBody, Precision};
+
+/// Bodies larger than this are parsed on the blocking thread pool.
+const LARGE_BODY_BYTES: usize = 4 << 20;
+
+/// A body that is written without coalescing, with the state that its parses share.
+pub(super) struct DirectWrite<'a> {
+    pub(super) request: &'a WriteRequest<'a>,
+    pub(super) body: &'a Bytes,
+    pub(super) arrival: Arrival,
+    pub(super) permit: &'a mut AdmissionPermit,
+}
+
+/// The arrival time of a body.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Arrival {
+    pub(super) at: Timestamp,
+    /// The base timestamp for points without one, once allocated. It is reused when the body is
+    /// parsed again, so that the timestamps do not change.
+    pub(super) base_timestamp: Option<Timestamp>,
+}
+
+impl Ingest {
+    /// Parses the body against `database` and partitions its rows by `map`.
+    pub(super) async fn parse(
+        self: &Arc<Self>,
+        write: &mut DirectWrite<'_>,
+        database: &Arc<DatabaseSchema>,
+        map: &Arc<ShardMap>,
+    ) -> Result<ParsedBody, Error> {
+        let precision = write.request.precision;
+        let parsed = match write.body.len() {
+            ..=LARGE_BODY_BYTES => self.parse_inline(
+                precision,
+                database,
+                map,
+                write.body,
+                write.arrival,
+                write.permit,
+            )?,
+            _ => self.parse_blocking(write, database, map).await?,
+        };
+        write.arrival.base_timestamp = parsed.base_timestamp;
+        Ok(parsed)
+    }
+
+    /// Runs [`parse_inline`](Ingest::parse_inline) on the blocking thread pool.
+    async fn parse_blocking(
+        self: &Arc<Self>,
+        write: &mut DirectWrite<'_>,
+        database: &Arc<DatabaseSchema>,
+        map: &Arc<ShardMap>,
+    ) -> Result<ParsedBody, Error> {
+        let (ingest, database, map) = (self.clone(), database.clone(), map.clone());
+        let (precision, body, arrival) =
+            (write.request.precision, write.body.clone(), write.arrival);
+        // Move the permit into the task, so that it is held until parsing ends even if the request
+        // is cancelled.
+        let task_permit = write.permit.take();
+        let parsing = tokio::task::spawn_blocking(move || {
+            let parsed =
+                ingest.parse_inline(precision, &database, &map, &body, arrival, &task_permit);
+            (parsed, task_permit)
+        });
+        let (parsed, task_permit) = parsing.await.expect("the parser does not panic");
+        *write.permit = task_permit;
+        parsed
+    }
+
+    fn parse_inline(
+        &self,
+        precision: Precision,
+        database: &Arc<DatabaseSchema>,
+        map: &ShardMap,
+        body: &[u8],
+        arrival: Arrival,
+        permit: &AdmissionPermit,
+    ) -> Result<ParsedBody, Error> {
+        let options = ParseOptions {
+            permit: Some(permit),
+            ..self.parse_options(precision, database, map, arrival)
+        };
+        let mut parser = self.parsers.acquire(database.id);
+        let parsed = parser.parse(body, &options);
+        self.parsers.release(database.id, parser);
+        parsed
+    }
+
+    /// Returns the options for parsing a body, without an admission permit.
+    pub(super) fn parse_options<'a>(
+        &'a self,
+        precision: Precision,
+        database: &'a Arc<DatabaseSchema>,
+        map: &'a ShardMap,
+        arrival: Arrival,
+    ) -> ParseOptions<'a> {
+        ParseOptions {
+            precision,
+            arrival: arrival.base_timestamp.unwrap_or(arrival.at),
+            timestamps: arrival.base_timestamp.is_none().then_some(&self.timestamps),
+            schema: Some(database),
+            cutoff: self.cluster.retention_cutoff(database),
+            limits: LineLimits {
+                line_bytes: self.options.max_line_bytes,
+                is_schema_full: self.cluster.has_full_schema(),
+                ..LineLimits::default()
+            },
+            map: Some(map),
+            permit: None,
+        }
+    }
+}

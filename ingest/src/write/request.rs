@@ -1,0 +1,60 @@
+//! The parameters and the outcome of a write.
+
+use model::Timestamp;
+
+use crate::line_protocol::{ParsedBody, Precision, RejectedLine};
+
+/// The parameters of a write, independent of the protocol that delivered it.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteRequest<'a> {
+    /// The target database. Its name must be valid, but it may not exist.
+    pub database: &'a str,
+    /// The unit of timestamps.
+    pub precision: Precision,
+    /// Whether valid lines are stored when others are rejected.
+    pub accept_partial: bool,
+    /// Repeating the same body with the same key within a day stores nothing again.
+    pub idempotency_key: Option<&'a str>,
+}
+
+/// The outcome of writing one body.
+#[derive(Debug)]
+pub struct WriteSummary {
+    /// Arrival time of the body, which is also the basis for points without a timestamp.
+    pub arrived_at: Timestamp,
+    /// Number of lines, excluding blank lines and comments.
+    pub lines: u64,
+    /// Number of lines rejected because of their content.
+    pub rejected_count: u64,
+    /// The first rejected lines, in order.
+    pub rejected: Vec<RejectedLine>,
+    /// Whether the valid lines are durable and visible. If `false`, nothing was stored.
+    pub stored: bool,
+}
+
+impl WriteSummary {
+    /// Returns the summary of a body before any of it is stored.
+    pub(super) fn new(arrived_at: Timestamp, parsed: &ParsedBody) -> WriteSummary {
+        WriteSummary {
+            arrived_at,
+            lines: (parsed.rows + parsed.rejected_count) as u64,
+            rejected_count: parsed.rejected_count as u64,
+            rejected: parsed.rejected.clone(),
+            stored: false,
+        }
+    }
+
+    /// Returns whether any line was rejected.
+    #[inline]
+    pub fn has_rejected_lines(&self) -> bool {
+        self.rejected_count > 0
+    }
+
+    /// Marks the valid lines, if there are any, as stored.
+    pub(super) fn into_stored(self) -> WriteSummary {
+        WriteSummary {
+            stored: self.lines > self.rejected_count,
+            ..self
+        }
+    }
+}

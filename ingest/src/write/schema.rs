@@ -1,0 +1,210 @@
+//! The schema stage of a direct write: creates the database, and commits new tables and columns.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cluster::ShardMap;
+use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
+use model::{DatabaseId, DatabaseSchema};
+
+use super::parse::DirectWrite;
+use super::request::WriteSummary;
+use super::service::Ingest;
+use super::target::WriteTarget;
+use crate::error::Error;
+use crate::line_protocol::ParsedBody;
+
+/// Maximum number of attempts to add columns. The request fails if concurrent changes to the same
+/// tables outlast them.
+const MAX_SCHEMA_UPDATE_ATTEMPTS: usize = 4;
+
+/// Placeholder id for a database that does not exist. Real ids start at 1.
+const NO_DATABASE: DatabaseId = DatabaseId(0);
+
+impl Ingest {
+    /// Parses the body and commits any new tables and columns. Afterwards `target` has the schema
+    /// that the batches refer to.
+    pub(super) async fn parse_and_update_schema(
+        self: &Arc<Self>,
+        write: &mut DirectWrite<'_>,
+        target: &mut WriteTarget,
+        map: &Arc<ShardMap>,
+    ) -> Result<ParsedBody, Error> {
+        let was_full = self.cluster.has_full_schema();
+        let mut parsed = self.parse(write, target.database(), map).await?;
+        if parsed.has_schema_rejections {
+            // Clients drop rejected lines, so first check whether the conflicting table or database
+            // has been dropped on another node.
+            Box::pin(self.cluster.refresh()).await?;
+            let latest = self.get_or_create_database(&target.database().name).await?;
+            if may_accept_after_refresh(
+                (target.database(), was_full),
+                (&latest, self.cluster.has_full_schema()),
+            ) {
+                target.set_database(latest);
+                // Free the batches, because the next parse releases their reservation.
+                parsed.batches = Vec::new();
+                parsed = self.parse(write, target.database(), map).await?;
+            }
+        }
+        for _ in 0..MAX_SCHEMA_UPDATE_ATTEMPTS {
+            let is_rejected = parsed.rejected_count > 0 && !write.request.accept_partial;
+            if parsed.schema_changes.is_empty() || is_rejected {
+                return Ok(parsed);
+            }
+            // Columns that cannot be added are rejected line by line in the next parse, when the
+            // catalog shows the conflict.
+            let committed = match self
+                .cluster
+                .add_columns(
+                    &target.database().name,
+                    std::mem::take(&mut parsed.schema_changes),
+                )
+                .await
+            {
+                Ok(committed) => committed.catalog.database(&target.database().name).cloned(),
+                // The database was dropped in the meantime. Re-create it if allowed, as for writes
+                // to existing columns.
+                Err(cluster::Error::DatabaseNotFound { .. }) => None,
+                Err(error) => return Err(error.into()),
+            };
+            let latest = match committed {
+                Some(database) => database,
+                None => {
+                    Box::pin(self.cluster.refresh()).await?;
+                    self.get_or_create_database(&target.database().name).await?
+                }
+            };
+            target.set_database(latest);
+            parsed = self.parse(write, target.database(), map).await?;
+        }
+        Err(Error::SchemaChanging {
+            database: target.database().name.to_string(),
+        })
+    }
+
+    /// Parses a body for a database that does not exist yet. Returns a summary if nothing would be
+    /// stored, in which case the database must not be created.
+    pub(super) async fn validate_before_auto_create(
+        self: &Arc<Self>,
+        write: &mut DirectWrite<'_>,
+    ) -> Result<Option<WriteSummary>, Error> {
+        let request = write.request;
+        if !self.can_auto_create(request.database) {
+            return Ok(None);
+        }
+        let empty = DatabaseSchema {
+            id: NO_DATABASE,
+            name: request.database.into(),
+            routing_tag: DEFAULT_ROUTING_TAG.into(),
+            retention_ns: None,
+            tables: BTreeMap::new(),
+        };
+        if self.cluster.has_full_schema() {
+            // A full catalog rejects every line, and the local copy may not reflect that space was
+            // freed.
+            Box::pin(self.cluster.refresh()).await?;
+        }
+        let parsed = self
+            .parse(write, &Arc::new(empty), &self.cluster.shard_map())
+            .await?;
+        let is_rejected = parsed.rejected_count > 0
+            && (parsed.schema_changes.is_empty() || !request.accept_partial);
+        Ok(is_rejected.then(|| WriteSummary::new(write.arrival.at, &parsed)))
+    }
+
+    /// Returns the current schema of a database, creating the database if it is missing and
+    /// auto-creation applies.
+    pub(super) async fn get_or_create_database(
+        &self,
+        name: &str,
+    ) -> Result<Arc<DatabaseSchema>, Error> {
+        match self.cluster.catalog().database(name) {
+            Some(database) => Ok(database.clone()),
+            None if self.can_auto_create(name) => self
+                .cluster
+                .create_database(name, None, None)
+                .await
+                .map_err(|error| match error {
+                    // The database was dropped again concurrently.
+                    cluster::Error::DatabaseNotFound { name } => {
+                        Error::SchemaChanging { database: name }
+                    }
+                    error => error.into(),
+                }),
+            None => self.refresh_and_get_database(name).await,
+        }
+    }
+
+    /// Returns whether a write creates the database if it is missing. The default database always
+    /// appears to exist for queries, so it must for writes too.
+    fn can_auto_create(&self, name: &str) -> bool {
+        self.options.auto_create_databases || name == DEFAULT_DATABASE
+    }
+
+    /// Refreshes the catalog and looks up a database that is missing locally. Another node may have
+    /// just created it, and clients drop their points on a "not found" error.
+    async fn refresh_and_get_database(&self, name: &str) -> Result<Arc<DatabaseSchema>, Error> {
+        // Box this cold path to keep the write future small.
+        Box::pin(self.cluster.refresh()).await?;
+        let catalog = self.cluster.catalog();
+        catalog
+            .database(name)
+            .cloned()
+            .ok_or_else(|| match name.rsplit_once('/') {
+                Some((database, policy)) if catalog.database(database).is_some() => {
+                    Error::RetentionPolicyNotFound {
+                        database: database.to_owned(),
+                        policy: policy.to_owned(),
+                    }
+                }
+                _ => cluster::Error::DatabaseNotFound {
+                    name: name.to_owned(),
+                }
+                .into(),
+            })
+    }
+}
+
+/// Returns whether lines that the old schema rejected might be accepted now. Each argument is the
+/// database schema and whether the catalog was full.
+fn may_accept_after_refresh(
+    before: (&Arc<DatabaseSchema>, bool),
+    latest: (&Arc<DatabaseSchema>, bool),
+) -> bool {
+    !Arc::ptr_eq(before.0, latest.0) || (before.1 && !latest.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_lines_may_be_accepted_once_the_catalog_has_space() {
+        let database = |id| {
+            let (name, routing_tag) = (DEFAULT_DATABASE.into(), DEFAULT_ROUTING_TAG.into());
+            Arc::new(DatabaseSchema {
+                id: DatabaseId(id),
+                name,
+                routing_tag,
+                retention_ns: None,
+                tables: BTreeMap::new(),
+            })
+        };
+        let (old, new) = (database(1), database(2));
+        let cases = [
+            ((&old, true), (&old, false), true),
+            ((&old, true), (&old, true), false),
+            ((&old, false), (&old, true), false),
+            ((&old, false), (&old, false), false),
+            ((&old, true), (&new, true), true),
+        ];
+        for (before, latest, may_fit) in cases {
+            assert_eq!(
+                may_accept_after_refresh(before, latest),
+                may_fit,
+                "{before:?} {latest:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The write service of a node: its options, state and accessors.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+use cluster::{Clock, Cluster};
+use model::Timestamp;
+
+use super::coalesce::WriteCoalescer;
+use super::request::WriteSummary;
+use crate::admission::AdmissionController;
+use crate::error::Error;
+use crate::line_protocol::pool::ParserPool;
+use crate::metrics::Metrics;
+use crate::rejected_lines::{RejectedLineLog, RejectedLineRecord};
+use crate::timestamps::TimestampAllocator;
+
+/// Configuration of the write path.
+#[derive(Clone)]
+pub struct IngestOptions {
+    /// Whether a write to an unknown database creates it.
+    pub auto_create_databases: bool,
+    /// Maximum body size in bytes, before and after decompression.
+    pub max_body_bytes: u64,
+    /// Maximum line length in bytes.
+    pub max_line_bytes: usize,
+    /// Maximum total size in bytes of the bodies in flight. Writes beyond it are rejected
+    /// immediately.
+    pub max_in_flight_bytes: u64,
+    /// Wall clock, used for points without a timestamp.
+    pub clock: Clock,
+    /// Identifies this process among all that ever write to the cluster. Choose it at random.
+    pub producer_id: u128,
+}
+
+/// The write service of a node.
+pub struct Ingest {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) options: IngestOptions,
+    pub(super) admission: AdmissionController,
+    pub(super) metrics: Metrics,
+    pub(super) next_sequence: AtomicU64,
+    draining: AtomicBool,
+    pub(super) parsers: ParserPool,
+    pub(super) coalescer: WriteCoalescer,
+    pub(super) timestamps: TimestampAllocator,
+    rejected_log: RejectedLineLog,
+}
+
+impl Ingest {
+    /// Creates a service that writes to `cluster`.
+    pub fn new(cluster: Arc<Cluster>, options: IngestOptions) -> Arc<Ingest> {
+        let admission = AdmissionController::new(options.max_in_flight_bytes);
+        Arc::new(Ingest {
+            cluster,
+            metrics: Metrics::new(admission.clone()),
+            admission,
+            next_sequence: AtomicU64::new(1),
+            draining: AtomicBool::new(false),
+            parsers: ParserPool::default(),
+            coalescer: WriteCoalescer::default(),
+            timestamps: TimestampAllocator::default(),
+            rejected_log: RejectedLineLog::default(),
+            options,
+        })
+    }
+
+    /// Starts draining: [`ensure_not_draining`](Ingest::ensure_not_draining) fails from now on.
+    /// Writes in flight complete.
+    pub fn drain(&self) {
+        self.draining.store(true, Relaxed);
+    }
+
+    /// Returns an error if the node is draining. Call it when a write arrives.
+    #[inline]
+    pub fn ensure_not_draining(&self) -> Result<(), Error> {
+        if self.draining.load(Relaxed) {
+            Err(Error::ShuttingDown)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the wall-clock time that is used for points without a timestamp.
+    pub fn now(&self) -> Timestamp {
+        (self.options.clock)()
+    }
+
+    /// Returns the maximum body size in bytes, before and after decompression.
+    #[inline]
+    pub fn max_body_bytes(&self) -> u64 {
+        self.options.max_body_bytes
+    }
+
+    /// Returns the metrics exported at `/metrics`.
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    /// Returns the admission controller for request bodies.
+    #[inline]
+    pub fn admission(&self) -> &AdmissionController {
+        &self.admission
+    }
+
+    /// Returns the recently rejected lines, oldest first. Lines of databases that have since been
+    /// dropped are omitted.
+    pub fn rejected_lines(&self) -> Vec<RejectedLineRecord> {
+        let (catalog, mut rows) = (self.cluster.catalog(), self.rejected_log.snapshot());
+        rows.retain(|row| {
+            row.database_id.is_none_or(|id| {
+                catalog
+                    .database(&row.database)
+                    .is_some_and(|database| database.id == id)
+            })
+        });
+        rows
+    }
+
+    /// Counts the rejected lines of a write and adds them to
+    /// [`rejected_lines`](Ingest::rejected_lines).
+    pub fn record_rejected_lines(&self, database: &str, summary: &WriteSummary, request_id: &str) {
+        self.metrics.rejected_lines.inc_by(summary.rejected_count);
+        let database_id = self
+            .cluster
+            .catalog()
+            .database(database)
+            .map(|database| database.id);
+        let database: Arc<str> = database.into();
+        self.rejected_log
+            .record(summary.rejected.iter().map(|line| RejectedLineRecord {
+                time: summary.arrived_at,
+                database: database.clone(),
+                database_id,
+                line_number: line.line_number as u64,
+                line: line.original_line.as_str().into(),
+                reason: line.reason.as_str().into(),
+                request_id: request_id.into(),
+            }));
+    }
+}
