@@ -1,3 +1,11 @@
 //! Access tokens, independent of the protocol that carries them.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `verifier` | determines a client's access rights |
+//! | `manager` | creates, lists and revokes the cluster's tokens |
+//! | [`tokens`] | secrets, the configured admin token, and offline reset |
 
+pub(crate) mod manager;
 pub mod tokens;
+pub(crate) mod verifier;

@@ -13,13 +13,14 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster::{Access, Cluster, Forbidden, Permission, Token, TokenHash, auth};
+use cluster::{Access, Cluster, Forbidden, Permission, TokenHash};
 use http::{HeaderMap, Request, Version, header};
 use thiserror::Error;
 
 use super::host_check::{ForeignOriginError, HostAllowlist};
 use super::routes::{AuthRequirement, ROUTES};
 use crate::auth::tokens::LocalToken;
+use crate::auth::verifier::{AuthError, Credential, TokenVerifier};
 
 /// Reason for rejecting a request before it reaches a handler.
 #[derive(Debug, Error)]
@@ -33,15 +34,9 @@ pub(super) enum RequestRejection {
     /// The request failed the host or origin check.
     #[error(transparent)]
     ForeignOrigin(#[from] ForeignOriginError),
-    /// The request has no token.
-    #[error(
-        "authentication required: send an access token as 'Authorization: Bearer TOKEN' (or \
-         'Token TOKEN', or as the Basic auth password)"
-    )]
-    MissingToken,
-    /// The token does not exist or has been revoked.
-    #[error("invalid access token: unknown or revoked")]
-    UnknownToken,
+    /// The request has no valid token.
+    #[error(transparent)]
+    Unauthenticated(#[from] AuthError),
     /// The token is valid but does not have the required permission.
     #[error(transparent)]
     Forbidden(#[from] Forbidden),
@@ -61,17 +56,13 @@ pub(super) enum RequestRejection {
 
 /// Authenticates client requests.
 pub struct Authenticator {
-    cluster: Arc<Cluster>,
-    /// Tokens that are valid only on this node, in addition to the cluster's tokens.
-    local_tokens: Vec<LocalToken>,
+    tokens: TokenVerifier,
     hosts: HostAllowlist,
-    /// Whether the listener is bound to loopback, which is required for running without tokens.
-    is_loopback: bool,
 }
 
 impl Authenticator {
     /// Creates an authenticator for the cluster's tokens and `local_tokens`. `hosts` lists this
-    /// node's hostnames.
+    /// node's hostnames. Requests need no token only if `is_loopback` and no tokens exist.
     pub fn new(
         cluster: Arc<Cluster>,
         local_tokens: Vec<LocalToken>,
@@ -79,10 +70,8 @@ impl Authenticator {
         is_loopback: bool,
     ) -> Authenticator {
         Authenticator {
-            cluster,
-            local_tokens,
+            tokens: TokenVerifier::new(cluster, local_tokens, is_loopback),
             hosts,
-            is_loopback,
         }
     }
 
@@ -99,7 +88,7 @@ impl Authenticator {
         if count > 1 || !has_host {
             return Err(RequestRejection::InvalidHostCount { count });
         }
-        let auth_disabled = self.is_auth_disabled();
+        let auth_disabled = self.tokens.is_auth_disabled();
         if auth_disabled {
             self.hosts.check(request)?;
         }
@@ -116,11 +105,10 @@ impl Authenticator {
             path,
             request.uri().query().unwrap_or_default(),
         )
-        .ok_or(RequestRejection::MissingToken)?;
-        let access = Access::Token(
-            self.find_token(&TokenHash::from_secret(&secret))
-                .ok_or(RequestRejection::UnknownToken)?,
-        );
+        .ok_or(AuthError::MissingToken)?;
+        let access = self
+            .tokens
+            .verify(&Credential::Token(TokenHash::from_secret(&secret)))?;
         if requirement == AuthRequirement::GlobalAdmin {
             access.check(Permission::Admin, None)?;
         }
@@ -130,49 +118,7 @@ impl Authenticator {
     /// Revalidates the credential of an authenticated request and returns its current access
     /// rights.
     pub(super) fn revalidate(&self, credential: &Credential) -> Result<Access, RequestRejection> {
-        match credential {
-            Credential::Anonymous => self
-                .is_auth_disabled()
-                .then_some(Access::Everything)
-                .ok_or(RequestRejection::MissingToken),
-            Credential::Token(hash) => self
-                .find_token(hash)
-                .map(Access::Token)
-                .ok_or(RequestRejection::UnknownToken),
-        }
-    }
-
-    fn is_auth_disabled(&self) -> bool {
-        self.is_loopback && self.local_tokens.is_empty() && !self.cluster.has_tokens()
-    }
-
-    fn find_token(&self, hash: &TokenHash) -> Option<Arc<Token>> {
-        auth::find(
-            self.local_tokens
-                .iter()
-                .filter_map(LocalToken::if_uncommitted),
-            hash,
-        )
-        .cloned()
-        .or_else(|| self.cluster.authorize(hash))
-    }
-}
-
-/// Credential with which a request was authenticated. A body can take minutes to arrive and must
-/// not outlive its token.
-#[derive(Clone)]
-pub(super) enum Credential {
-    /// Authentication was disabled because no tokens existed.
-    Anonymous,
-    Token(TokenHash),
-}
-
-impl Credential {
-    pub(super) fn from_access(access: &Access) -> Credential {
-        match access {
-            Access::Everything => Credential::Anonymous,
-            Access::Token(token) => Credential::Token(token.hash.clone()),
-        }
+        Ok(self.tokens.verify(credential)?)
     }
 }
 

@@ -13,9 +13,10 @@ use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use ingest::admission::AdmissionPermit;
 use tokio::time::{Instant, Sleep};
 
-use super::auth::{Authenticator, Credential};
+use super::auth::Authenticator;
 use super::metrics::RequestTracker;
 use super::request_body::discard;
+use crate::auth::verifier::Credential;
 use crate::net::connection_state::{ChunkTracker, HALF_CLOSE_GRACE, RequestGuard};
 
 /// Send buffer size per HTTP/2 stream. A client must consume this much on some stream within

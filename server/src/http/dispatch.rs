@@ -16,7 +16,7 @@ use tower::ServiceExt;
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
-use super::auth::{Credential, RequestRejection};
+use super::auth::RequestRejection;
 use super::body_limits::{BodyTimeouts, DrainOnDropBody, RateCheckedBody, TrackedResponseBody};
 use super::error::{
     add_common_headers, dialect_for_uri, error_response_in_dialect, rejection_response,
@@ -25,6 +25,7 @@ use super::request_body::discard;
 use super::request_id::RequestId;
 use super::services::HttpServices;
 use super::{routes, write};
+use crate::auth::verifier::Credential;
 use crate::net::connection_state::RequestGuard;
 
 impl HttpServices {

@@ -16,7 +16,7 @@ pub(super) fn rejection_response(
     id: RequestId,
 ) -> Response<Body> {
     let status = match rejection {
-        RequestRejection::MissingToken | RequestRejection::UnknownToken => StatusCode::UNAUTHORIZED,
+        RequestRejection::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
         RequestRejection::InvalidHostCount { .. } => StatusCode::BAD_REQUEST,
         RequestRejection::ForeignOrigin(_) | RequestRejection::Forbidden(_) => {
             StatusCode::FORBIDDEN

@@ -23,6 +23,7 @@ use super::request_id::RequestId;
 use super::routes::FLIGHT_PATH_PREFIX;
 use super::services::ApiState;
 use super::{admin, probes, sql, tokens, write};
+use crate::auth::manager::TokenManager;
 use crate::auth::tokens::LocalToken;
 use crate::telemetry;
 
@@ -36,10 +37,11 @@ pub fn router(
     registry: Registry,
     advertised_http: String,
 ) -> Router {
+    let token_manager = TokenManager::new(cluster.clone(), clock, local_tokens);
     influx_router(ingest, engine.clone(), cluster.clone())
         .merge(sql::router(engine))
         .merge(telemetry::router(registry))
-        .merge(tokens::router(cluster.clone(), clock, local_tokens))
+        .merge(tokens::router(token_manager))
         .merge(admin::router(cluster, advertised_http))
         .route("/", any(not_implemented))
         .route(

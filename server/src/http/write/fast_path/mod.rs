@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use self::header_cache::{HeaderTemplate, RequestLengths};
-use crate::http::auth::Credential;
+use crate::auth::verifier::Credential;
 use crate::http::dispatch::{is_sampled, log_completion, request_span};
 use crate::http::error::{dialect_for_uri, error_response_in_dialect, write_common_headers};
 use crate::http::request_id::RequestId;

@@ -1,0 +1,94 @@
+//! Checks secrets against the cluster's tokens and those that are valid only on this node.
+
+use std::sync::Arc;
+
+use cluster::{Access, Cluster, Token, TokenHash, auth};
+
+use super::tokens::LocalToken;
+
+/// The reason why a client is not authenticated.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AuthError {
+    /// The request has no token.
+    #[error(
+        "authentication required: send an access token as 'Authorization: Bearer TOKEN' (or \
+         'Token TOKEN', or as the Basic auth password)"
+    )]
+    MissingToken,
+    /// The token does not exist or has been revoked.
+    #[error("invalid access token: unknown or revoked")]
+    UnknownToken,
+}
+
+/// Credential with which a request was authenticated. A body can take minutes to arrive and must
+/// not outlive its token.
+#[derive(Clone)]
+pub(crate) enum Credential {
+    /// Authentication was disabled because no tokens existed.
+    Anonymous,
+    Token(TokenHash),
+}
+
+impl Credential {
+    pub(crate) fn from_access(access: &Access) -> Credential {
+        match access {
+            Access::Everything => Credential::Anonymous,
+            Access::Token(token) => Credential::Token(token.hash.clone()),
+        }
+    }
+}
+
+/// Determines the access rights of clients.
+pub(crate) struct TokenVerifier {
+    cluster: Arc<Cluster>,
+    /// Tokens that are valid only on this node, in addition to the cluster's tokens.
+    local_tokens: Vec<LocalToken>,
+    /// Whether the listener is bound to loopback, which is required for running without tokens.
+    is_loopback: bool,
+}
+
+impl TokenVerifier {
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        local_tokens: Vec<LocalToken>,
+        is_loopback: bool,
+    ) -> TokenVerifier {
+        TokenVerifier {
+            cluster,
+            local_tokens,
+            is_loopback,
+        }
+    }
+
+    /// Returns whether clients need no token.
+    pub(crate) fn is_auth_disabled(&self) -> bool {
+        self.is_loopback && self.local_tokens.is_empty() && !self.cluster.has_tokens()
+    }
+
+    /// Returns the current access rights of `credential`.
+    pub(crate) fn verify(&self, credential: &Credential) -> Result<Access, AuthError> {
+        match credential {
+            Credential::Anonymous => self
+                .is_auth_disabled()
+                .then_some(Access::Everything)
+                .ok_or(AuthError::MissingToken),
+            Credential::Token(hash) => find_token(&self.cluster, &self.local_tokens, hash)
+                .map(Access::Token)
+                .ok_or(AuthError::UnknownToken),
+        }
+    }
+}
+
+/// Looks up a token among `local_tokens`, and then in the cluster metadata.
+pub(super) fn find_token(
+    cluster: &Cluster,
+    local_tokens: &[LocalToken],
+    hash: &TokenHash,
+) -> Option<Arc<Token>> {
+    auth::find(
+        local_tokens.iter().filter_map(LocalToken::if_uncommitted),
+        hash,
+    )
+    .cloned()
+    .or_else(|| cluster.authorize(hash))
+}
