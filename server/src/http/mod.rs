@@ -7,14 +7,14 @@
 //! |---|---|
 //! | `listener`, `socket` | accept loop and connection lifecycle |
 //! | `startup_responder` | 503 responses while the node is starting |
-//! | `dispatch`, `router`, [`routes`] | the path of one request; all routes and their access rules |
+//! | `dispatch`, `router`, [`routes`] | the path of one request; routes and their access rules |
 //! | `auth`, `host_check` | token extraction; protection against DNS rebinding |
 //! | `write` | the three write endpoints |
 //! | [`sql`], `influxql` | query endpoints |
 //! | `databases`, `tokens`, `admin` | database, token and cluster administration |
 //! | `probes` | `/ping`, `/health`, `/ready` and `/settings` |
 //! | `request`, `request_body`, `body_limits` | parameters; reading bodies, and their limits |
-//! | `api_error`, `error`, `error_body`, `dialect` | status codes and error bodies for each client API |
+//! | `api_error`, `error`, `error_body`, `dialect` | status codes and error bodies |
 //! | `services`, `request_id`, `metrics`, `log_limiter` | shared state and instrumentation |
 
 mod admin;

@@ -1,4 +1,4 @@
-//! Handlers for the health and version probes of load balancers and of InfluxDB and QuestDB clients.
+//! Handlers for the probes that load balancers and InfluxDB and QuestDB clients send.
 
 use std::sync::Arc;
 

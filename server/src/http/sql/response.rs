@@ -1,4 +1,4 @@
-//! Sends an encoded query result as an HTTP response, with the query's statistics in headers or trailers.
+//! Sends an encoded query result as an HTTP response, with its statistics in headers or trailers.
 //!
 //! Nothing is sent before the first rows are available, so most errors get a proper status code.
 //! After the first byte, an error aborts the transfer (the body fails and hyper resets the stream),
