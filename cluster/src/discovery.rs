@@ -528,7 +528,7 @@ impl Discovery {
             let to_error = |reason: String| {
                 let node = address
                     .map_or_else(|| name.to_owned(), |address| format!("{name} ({address})"));
-                Error::PeerFailed { node, reason }
+                Error::peer_failed(node, reason)
             };
             let response = tokio::time::timeout(REQUEST_TIMEOUT, call)
                 .await
@@ -550,11 +550,9 @@ impl Discovery {
                 local_node,
             )
             .await?;
-        let joined: JoinResponse =
-            serde_json::from_slice(&body).map_err(|e| Error::PeerFailed {
-                node: response.node.name.clone(),
-                reason: format!("invalid response: {e}"),
-            })?;
+        let joined: JoinResponse = serde_json::from_slice(&body).map_err(|e| {
+            Error::peer_failed(response.node.name.clone(), format!("invalid response: {e}"))
+        })?;
         if joined.cluster != cluster {
             return Err(Error::ClusterMismatch {
                 reason: format!("node {} changed its cluster", response.node.name),
@@ -691,10 +689,7 @@ impl Discovery {
             .call_address(&node.rpc, ConnectionClass::Votes, &path, body);
         match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
             Ok(response) => response.map(|_| ()),
-            Err(_) => Err(Error::PeerFailed {
-                node: node.name.clone(),
-                reason: "request timed out".to_owned(),
-            }),
+            Err(_) => Err(Error::peer_failed(node.name.clone(), "request timed out")),
         }
     }
 }

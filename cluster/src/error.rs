@@ -1,7 +1,10 @@
 //! The error type of the cluster crate.
 
+use std::fmt;
+
 use model::schema::SchemaError;
 use model::{ErrorKind, NodeId, ShardId};
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::auth::{MAX_TOKEN_NAME_BYTES, MAX_TOKENS};
@@ -78,7 +81,9 @@ pub enum Error {
     Unreachable {
         /// The node's address or id.
         node: String,
-        /// The cause of the failure.
+        /// The class of the failure.
+        cause: TransportFailure,
+        /// A description of the failure.
         reason: String,
     },
     /// A request to a peer failed or got an invalid response. The peer may have executed it.
@@ -86,7 +91,9 @@ pub enum Error {
     PeerFailed {
         /// The peer's address or id.
         node: String,
-        /// The cause of the failure.
+        /// The class of the failure.
+        cause: TransportFailure,
+        /// A description of the failure.
         reason: String,
     },
     /// The metadata group has no leader, or the leader is unreachable.
@@ -94,6 +101,12 @@ pub enum Error {
     NoMetadataLeader {
         /// The cause of the last failed attempt.
         reason: String,
+    },
+    /// A node that does not lead the metadata group names the one that does.
+    #[error("the request was redirected to node {leader}")]
+    NotMetadataLeader {
+        /// The presumed leader.
+        leader: NodeId,
     },
     /// Fewer than a quorum of a shard's replicas have completed a required step.
     #[error("no quorum of shard {shard} {condition}: {reason}")]
@@ -224,14 +237,17 @@ pub enum Error {
     /// Any other transient error, as duplicated for another waiter or received from another node.
     #[error("{0}")]
     Unavailable(String),
+    /// Any other invalid request, as duplicated for another waiter or received from another node.
+    #[error("{0}")]
+    InvalidRequest(String),
     /// The node is shutting down.
     #[error("the node is shutting down")]
     ShuttingDown,
-    /// A group has stopped and needs repair.
-    #[error("{group} has stopped: {reason}")]
+    /// A component has stopped and needs repair.
+    #[error("{component} has stopped: {reason}")]
     Stopped {
-        /// The name of the shard or the metadata group.
-        group: String,
+        /// The component that has stopped.
+        component: Component,
         /// The first error.
         reason: String,
     },
@@ -240,7 +256,63 @@ pub enum Error {
     Storage(#[from] storage::Error),
 }
 
+/// The class of a failed request to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TransportFailure {
+    /// Nothing listens on the peer's port.
+    ConnectionRefused,
+    /// Only one side uses TLS.
+    TlsMismatch,
+    /// The peer rejected this node's certificate.
+    OwnCertificateRejected,
+    /// This node rejected the peer's certificate.
+    PeerCertificateRejected,
+    /// The peer rejected this node's cluster secret.
+    WrongSecret,
+    /// The peer responded with any other error status and no encoded error.
+    ErrorStatus,
+    /// Any other failure, such as a timeout or an invalid response.
+    Other,
+}
+
+/// The subject of [`Error::Stopped`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Component {
+    /// A replica of this shard. Another replica may take over.
+    Shard(ShardId),
+    /// Any other component or operation, by its display name.
+    Other(String),
+}
+
+impl fmt::Display for Component {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Component::Shard(shard) => write!(f, "shard {shard}"),
+            Component::Other(name) => f.write_str(name),
+        }
+    }
+}
+
 impl Error {
+    /// Returns an unclassified [`Error::Unreachable`].
+    pub(crate) fn unreachable(node: impl ToString, reason: impl ToString) -> Error {
+        Error::Unreachable {
+            node: node.to_string(),
+            cause: TransportFailure::Other,
+            reason: reason.to_string(),
+        }
+    }
+
+    /// Returns an unclassified [`Error::PeerFailed`].
+    pub(crate) fn peer_failed(node: impl ToString, reason: impl ToString) -> Error {
+        Error::PeerFailed {
+            node: node.to_string(),
+            cause: TransportFailure::Other,
+            reason: reason.to_string(),
+        }
+    }
+
     /// Returns an equivalent error for another caller that waited on the same operation.
     pub fn duplicate(&self) -> Error {
         match self {
@@ -253,20 +325,32 @@ impl Error {
             Error::NoMetadataLeader { reason } => Error::NoMetadataLeader {
                 reason: reason.clone(),
             },
-            Error::Unreachable { node, reason } => Error::Unreachable {
+            Error::Unreachable {
+                node,
+                cause,
+                reason,
+            } => Error::Unreachable {
                 node: node.clone(),
+                cause: *cause,
                 reason: reason.clone(),
             },
-            Error::PeerFailed { node, reason } => Error::PeerFailed {
+            Error::PeerFailed {
+                node,
+                cause,
+                reason,
+            } => Error::PeerFailed {
                 node: node.clone(),
+                cause: *cause,
                 reason: reason.clone(),
             },
             Error::OutcomeUnknown { shard, reason } => Error::OutcomeUnknown {
                 shard: *shard,
                 reason: reason.clone(),
             },
-            Error::Stopped { group, reason } => Error::Stopped {
-                group: group.clone(),
+            Error::NotMetadataLeader { leader } => Error::NotMetadataLeader { leader: *leader },
+            Error::Schema(error) => Error::Schema(error.clone()),
+            Error::Stopped { component, reason } => Error::Stopped {
+                component: component.clone(),
                 reason: reason.clone(),
             },
             Error::ShuttingDown => Error::ShuttingDown,
@@ -282,12 +366,13 @@ impl Error {
             Error::Storage(full @ storage::Error::DiskFull { .. }) => {
                 Error::DiskFull(full.to_string())
             }
-            other if other.kind() == ErrorKind::Unavailable => {
-                Error::Unavailable(other.to_string())
-            }
-            other => Error::Stopped {
-                group: "a component of this node".to_owned(),
-                reason: other.to_string(),
+            other => match other.kind() {
+                ErrorKind::InvalidRequest => Error::InvalidRequest(other.to_string()),
+                ErrorKind::Unavailable => Error::Unavailable(other.to_string()),
+                ErrorKind::Internal => Error::Stopped {
+                    component: Component::Other("a component of this node".to_owned()),
+                    reason: other.to_string(),
+                },
             },
         }
     }
@@ -315,12 +400,14 @@ impl Error {
             | Error::Unreachable { .. }
             | Error::PeerFailed { .. }
             | Error::NoMetadataLeader { .. }
+            | Error::NotMetadataLeader { .. }
             | Error::NoQuorum { .. }
             | Error::ShuttingDown => ErrorKind::Unavailable,
             Error::PreconditionFailed { .. }
             | Error::QuorumNotLost { .. }
             | Error::OnlyReplicaStopped { .. }
             | Error::SplitIncomplete { .. }
+            | Error::InvalidRequest(_)
             | Error::ShardNotFound { .. }
             | Error::InvalidSplitPoint { .. } => ErrorKind::InvalidRequest,
             Error::Stopped { .. } | Error::ClusterMismatch { .. } => ErrorKind::Internal,

@@ -56,7 +56,7 @@ pub use cluster::{ApplyResult, Clock, Cluster};
 pub use config::{
     ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, PeerOptions,
 };
-pub use error::Error;
+pub use error::{Component, Error, TransportFailure};
 pub use metadata::{RecoveredMetadata, recover_metadata_offline};
 pub use metrics::Metrics;
 pub use node_info::{NodeInfo, NodeState, Roles};

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use super::transfer_backoff::TransferBackoff;
 use crate::cluster::Cluster;
 use crate::controller::split::is_membership_frozen;
+use crate::error::Component;
 use crate::metadata::{self, ClusterState};
 use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::group::{GroupId, GroupMember, Membership, TypeConfig};
@@ -268,7 +269,7 @@ impl Cluster {
                 false => ChangeMembers::RemoveNodes(BTreeSet::from([node.0])),
             };
             let to_error = |reason: String| Error::Stopped {
-                group: format!("membership change of group {group}"),
+                component: Component::Other(format!("membership change of group {group}")),
                 reason,
             };
             raft.change_membership(change, false)
@@ -294,7 +295,7 @@ impl Cluster {
     {
         let local_id = self.node_id();
         let to_error = |what: &str, reason: String| Error::Stopped {
-            group: format!("{what} of group {group}"),
+            component: Component::Other(format!("{what} of group {group}")),
             reason,
         };
         let metrics = raft.metrics().borrow_watched().clone();
@@ -440,7 +441,7 @@ impl Cluster {
                 }
                 tracing::info!(%group, node = %to, "transferring leadership");
                 let to_error = |reason: String| Error::Stopped {
-                    group: format!("leadership transfer of group {group}"),
+                    component: Component::Other(format!("leadership transfer of group {group}")),
                     reason,
                 };
                 return raft
@@ -536,10 +537,7 @@ impl Cluster {
         {
             let reason = "its replica predates the recovery of the shard; if it is not rebuilt \
                  automatically, move the shard to another node";
-            return Err(Error::PeerFailed {
-                node: node.name.clone(),
-                reason: reason.to_owned(),
-            });
+            return Err(Error::peer_failed(node.name.clone(), reason));
         }
         Ok(status.replica)
     }

@@ -183,9 +183,11 @@ impl RetentionController {
         }));
         let clocks: Vec<Timestamp> = clocks.await.into_iter().flatten().collect();
         let responses = clocks.len();
-        quorum_reached_time(clocks, storage.len()).ok_or_else(|| Error::Unreachable {
-            node: "the clocks of a quorum of storage nodes".to_owned(),
-            reason: format!("{responses} of {} responded", storage.len()),
+        quorum_reached_time(clocks, storage.len()).ok_or_else(|| {
+            Error::unreachable(
+                "the clocks of a quorum of storage nodes",
+                format!("{responses} of {} responded", storage.len()),
+            )
         })
     }
 

@@ -35,6 +35,7 @@ use tokio::time::Instant;
 use crate::cluster::Cluster;
 use crate::data_dir::blocking::run_blocking;
 use crate::data_dir::identity::load_or_create_replica_id;
+use crate::error::Component;
 use crate::metadata::{ClusterState, PendingSplit, Placement};
 use crate::raft::group::{self, GroupId, GroupMember, Membership, log_id};
 use crate::raft::log_codec::{decode_membership, encode_membership};
@@ -545,7 +546,7 @@ impl Cluster {
     /// replica id for the child. The result is the same on every node.
     fn child_membership(&self, split: &SplitChild) -> Result<Vec<u8>> {
         let to_error = |e: std::io::Error| Error::Stopped {
-            group: GroupId::Shard(split.child).name(),
+            component: Component::Shard(split.child),
             reason: e.to_string(),
         };
         let parent_membership = decode_membership(split.membership()).map_err(to_error)?;

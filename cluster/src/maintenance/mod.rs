@@ -387,10 +387,7 @@ fn parse_table_id(text: &[u8]) -> Result<Option<TableId>> {
     if text.is_empty() {
         return Ok(None);
     }
-    let invalid = || Error::PeerFailed {
-        node: "a peer".to_owned(),
-        reason: "invalid table id".to_owned(),
-    };
+    let invalid = || Error::peer_failed("a peer", "invalid table id");
     let table_id = std::str::from_utf8(text)
         .ok()
         .and_then(|text| text.parse().ok());

@@ -37,6 +37,7 @@ use tokio::time::Instant;
 
 use self::read_barrier::ReadBarrier;
 pub(crate) use self::state_machine::{MetadataSnapshot, MetadataStateMachine, PublishedState};
+use crate::error::Component;
 use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::group::{self, ApplyResponse, METADATA_GROUP_NAME, Proposal, TypeConfig};
 use crate::raft::log_store::RaftLog;
@@ -282,9 +283,8 @@ impl MetadataClient {
                                     bytes,
                                 )
                                 .await?;
-                            serde_json::from_slice(&response).map_err(|e| Error::PeerFailed {
-                                node: node.to_string(),
-                                reason: format!("invalid response: {e}"),
+                            serde_json::from_slice(&response).map_err(|e| {
+                                Error::peer_failed(node, format!("invalid response: {e}"))
                             })
                         }
                     }
@@ -297,10 +297,7 @@ impl MetadataClient {
 
     /// Proposes commands that another node has forwarded. Fails if this node is not the leader.
     pub(crate) async fn handle_propose(&self, bytes: &[u8]) -> Result<ProposeResponse> {
-        let commands = Command::decode(bytes).map_err(|e| Error::PeerFailed {
-            node: "a peer".to_owned(),
-            reason: e.to_string(),
-        })?;
+        let commands = Command::decode(bytes).map_err(|e| Error::peer_failed("a peer", e))?;
         let response = self.propose_locally(self.member()?, commands).await;
         self.maybe_snapshot().await;
         response
@@ -362,10 +359,7 @@ impl MetadataClient {
     async fn wait_for_read_index(&self) -> Result<()> {
         let next_index = self
             .with_leader(|location| async move {
-                let failed = |node: String, reason: &str| Error::PeerFailed {
-                    node,
-                    reason: reason.to_owned(),
-                };
+                let failed = |node: String, reason: &str| Error::peer_failed(node, reason);
                 let reading = async {
                     match location {
                         MetadataLeaderLocation::Local(member) => {
@@ -441,10 +435,8 @@ impl MetadataClient {
                             Bytes::new(),
                         )
                         .await?;
-                    serde_json::from_slice(&response).map_err(|e| Error::PeerFailed {
-                        node: node.to_string(),
-                        reason: format!("invalid response: {e}"),
-                    })
+                    serde_json::from_slice(&response)
+                        .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))
                 }
             }
         })
@@ -485,11 +477,13 @@ impl MetadataClient {
     /// Returns the error for a request to a non-leader. A non-voter knows no `leader` from Raft,
     /// and suggests the node that it would try itself.
     fn not_leader_error(&self, leader: Option<u64>) -> Error {
-        not_leader_error(leader.or_else(|| {
-            self.leader()
-                .filter(|_| !self.is_leader())
-                .map(|node| node.0)
-        }))
+        let presumed = || self.leader().filter(|_| !self.is_leader());
+        match leader.map(NodeId).or_else(presumed) {
+            Some(leader) => Error::NotMetadataLeader { leader },
+            None => Error::NoMetadataLeader {
+                reason: "no leader is elected".to_owned(),
+            },
+        }
     }
 
     /// Records that `node` has responded as leader.
@@ -555,6 +549,7 @@ impl MetadataClient {
             let error = match tokio::time::timeout_at(deadline, Box::pin(request(location))).await {
                 Ok(Err(
                     error @ (Error::NoMetadataLeader { .. }
+                    | Error::NotMetadataLeader { .. }
                     | Error::Unreachable { .. }
                     | Error::PeerFailed { .. }),
                 )) => error,
@@ -580,13 +575,18 @@ impl MetadataClient {
             {
                 let mut cached = self.leader.lock();
                 if cached.map(|cached| cached.node) == target
-                    || !matches!(error, Error::NoMetadataLeader { .. })
+                    || !matches!(
+                        error,
+                        Error::NoMetadataLeader { .. } | Error::NotMetadataLeader { .. }
+                    )
                 {
                     // The cached leader is unreachable or has stepped down.
                     *cached = None;
                 }
             }
-            hinted = parse_leader_hint(&error).or(hinted);
+            if let Error::NotMetadataLeader { leader } = error {
+                hinted = Some(leader);
+            }
             if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(match error {
                     Error::NoMetadataLeader { reason } => Error::NoMetadataLeader { reason },
@@ -731,32 +731,10 @@ fn fatal_error(fatal: Fatal<TypeConfig>) -> Error {
     match fatal {
         Fatal::Stopped => Error::ShuttingDown,
         error => Error::Stopped {
-            group: METADATA_GROUP_NAME.to_owned(),
+            component: Component::Other(METADATA_GROUP_NAME.to_owned()),
             reason: error.to_string(),
         },
     }
-}
-
-/// Returns the error for a request to a non-leader. Other nodes, including other versions, parse
-/// this text: see [`parse_leader_hint`].
-fn not_leader_error(leader: Option<u64>) -> Error {
-    let reason = leader.map_or("no leader is elected".to_owned(), |node| {
-        format!("node {node} leads it")
-    });
-    Error::NoMetadataLeader { reason }
-}
-
-/// Extracts the leader from an error created by [`not_leader_error`].
-fn parse_leader_hint(error: &Error) -> Option<NodeId> {
-    let Error::NoMetadataLeader { reason } = error else {
-        return None;
-    };
-    reason
-        .strip_prefix("node ")?
-        .strip_suffix(" leads it")?
-        .parse()
-        .ok()
-        .map(NodeId)
 }
 
 /// Returns the error message for a removed node that tries to rejoin.
@@ -779,15 +757,12 @@ mod tests {
 
     #[test]
     fn leader_hint_survives_rpc_encoding() {
-        let round_trip = |error: Error| {
-            parse_leader_hint(
-                &crate::rpc::error_codec::decode(&crate::rpc::error_codec::encode(&error)).unwrap(),
-            )
-        };
-        assert_eq!(
-            [Some(7), None].map(|leader| round_trip(not_leader_error(leader))),
-            [Some(NodeId(7)), None]
-        );
+        let sent = Error::NotMetadataLeader { leader: NodeId(7) };
+        let received = crate::rpc::error_codec::decode(&crate::rpc::error_codec::encode(&sent));
+        assert!(matches!(
+            received,
+            Some(Error::NotMetadataLeader { leader: NodeId(7) })
+        ));
     }
 
     #[test]

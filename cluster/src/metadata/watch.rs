@@ -110,10 +110,7 @@ pub(crate) async fn run_watch(
                 run_blocking(move || Ok(serde_json::from_slice::<MetadataDelta>(&body))).await
             }
             Ok(Err(error)) => Err(error),
-            Err(_) => Err(Error::PeerFailed {
-                node: member.to_string(),
-                reason: "request timed out".to_owned(),
-            }),
+            Err(_) => Err(Error::peer_failed(member, "request timed out")),
         };
         match delta {
             Ok(Ok(delta)) => published.apply_delta(delta),

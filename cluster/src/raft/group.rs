@@ -29,6 +29,7 @@ use openraft::{
 use storage::log_entry::{ApplyOutcome, Entry};
 
 use super::network::{GroupNetwork, LocalMemberState};
+use crate::error::Component;
 use crate::raft::log_store::{LogStore, RaftLog};
 use crate::state::command::{Command, CommandResult};
 use crate::{Error, Result};
@@ -311,7 +312,7 @@ where
     SM: RaftStateMachine<TypeConfig, SnapshotData = Bytes>,
 {
     let stopped_error = |reason: String| Error::Stopped {
-        group: name.to_owned(),
+        component: Component::Other(name.to_owned()),
         reason,
     };
     let config = Config {

@@ -36,6 +36,7 @@ use storage::wal::{Syncer, WalOptions};
 use crate::cluster::Cluster;
 use crate::data_dir::identity::Identity;
 use crate::data_dir::state_file::{self, StateFileKind};
+use crate::error::Component;
 use crate::health::Health;
 use crate::metadata::{
     ClusterState, MetadataClient, MetadataReplica, MetadataSnapshot, MetadataStateMachine,
@@ -130,10 +131,7 @@ impl Cluster {
                         "the node is running but did not report its metadata status, so it was \
                          not removed"
                             .to_owned();
-                    return Err(Error::PeerFailed {
-                        node: node.to_string(),
-                        reason,
-                    });
+                    return Err(Error::peer_failed(node, reason));
                 }
             }
             Ok(())
@@ -244,10 +242,8 @@ async fn call_metadata<T: serde::de::DeserializeOwned>(
             body,
         )
         .await?;
-    serde_json::from_slice(&response).map_err(|e| Error::PeerFailed {
-        node: node.to_string(),
-        reason: format!("invalid response: {e}"),
-    })
+    serde_json::from_slice(&response)
+        .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))
 }
 
 impl MetadataClient {
@@ -274,7 +270,7 @@ impl MetadataClient {
     pub(crate) async fn force_single_voter(&self, me: &NodeInfo, lost: &[NodeId]) -> Result<u64> {
         let MetadataReplica { raft, log, .. } = self.member()?;
         let failed = |reason: String| Error::Stopped {
-            group: log.name().to_owned(),
+            component: Component::Other(log.name().to_owned()),
             reason,
         };
         let (mut state, next_index) = self.latest_reachable_state().await;
@@ -442,7 +438,7 @@ pub async fn recover_metadata_offline(
         health,
     )?;
     let failed = |reason: String| Error::Stopped {
-        group: METADATA_GROUP_NAME.to_owned(),
+        component: Component::Other(METADATA_GROUP_NAME.to_owned()),
         reason,
     };
     // Opening the log has completed any operation that a crash interrupted.

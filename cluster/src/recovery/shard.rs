@@ -43,6 +43,7 @@ use storage::log_entry::Entry;
 use super::pause_detector::{PAUSE_THRESHOLD, abort_on_pause};
 use crate::cluster::Cluster;
 use crate::data_dir::blocking::run_blocking;
+use crate::error::Component;
 use crate::raft::group::{
     self, GroupId, GroupMember, Membership, PLACEHOLDER_NODE_ID, TypeConfig, Vote, log_id,
 };
@@ -198,10 +199,7 @@ impl Cluster {
             if let Some(node) = reachable.into_iter().flatten().next() {
                 let reason = "node is reachable but has not reported its replica of the shard, so no node \
                      was removed; retry, or stop the node if it never does";
-                return Err(Error::PeerFailed {
-                    node: name(&node),
-                    reason: reason.to_owned(),
-                });
+                return Err(Error::peer_failed(name(&node), reason));
             }
             let node = match survivor {
                 Some(node) => node,
@@ -352,10 +350,8 @@ impl Cluster {
             };
             match response {
                 Ok(log_end) => {
-                    let invalid_response = |e| Error::PeerFailed {
-                        node: node.to_string(),
-                        reason: format!("invalid response: {e}"),
-                    };
+                    let invalid_response =
+                        |e| Error::peer_failed(node, format!("invalid response: {e}"));
                     return serde_json::from_slice(&log_end).map_err(invalid_response);
                 }
                 Err(error) if tokio::time::Instant::now() > deadline => return Err(error),
@@ -525,7 +521,7 @@ where
 {
     let id = *raft.node_id();
     let to_error = |reason: String| Error::Stopped {
-        group: log.name().to_owned(),
+        component: Component::Other(log.name().to_owned()),
         reason,
     };
     raft.runtime_config().elect(true);
@@ -583,7 +579,7 @@ impl Replica {
             );
             let result = group::inject_membership(raft, vote, last, id, single_voter).await;
             result.map_err(|reason| Error::Stopped {
-                group: self.name().to_owned(),
+                component: Component::Shard(self.shard()),
                 reason,
             })
         };

@@ -129,10 +129,7 @@ pub(crate) async fn fetch_missing_files(
     from: NodeId,
 ) -> Result<MissingData> {
     let path = format!("/peer/v1/shards/{}/snapshot", replica.shard());
-    let timed_out = |_| Error::PeerFailed {
-        node: from.to_string(),
-        reason: "timed out fetching its file list".to_owned(),
-    };
+    let timed_out = |_| Error::peer_failed(from, "timed out fetching its file list");
     let snapshot = Snapshot::decode(
         &tokio::time::timeout(
             IDLE_TIMEOUT,
@@ -273,10 +270,7 @@ async fn receive(
     file: FileMeta,
     mut transfer: TransferGuard,
 ) -> Result<()> {
-    let timed_out = move |_| Error::PeerFailed {
-        node: from.to_string(),
-        reason: "file transfer stalled".to_owned(),
-    };
+    let timed_out = move |_| Error::peer_failed(from, "file transfer stalled");
     let path = format!("/peer/v1/shards/{}/file", replica.shard());
     let request = Request::post(path)
         .body(full_body(file.path.clone()))
@@ -289,10 +283,10 @@ async fn receive(
     .map_err(timed_out)??;
     if !response.status().is_success() {
         crate::rpc::client::read_response(&from.to_string(), response).await?;
-        return Err(Error::PeerFailed {
-            node: from.to_string(),
-            reason: format!("failed to fetch file {}", file.path),
-        });
+        return Err(Error::peer_failed(
+            from,
+            format!("failed to fetch file {}", file.path),
+        ));
     }
     let (store, handle, mut body) = (
         replica.store().clone(),
@@ -309,10 +303,7 @@ async fn receive(
                 .map_err(timed_out)
         };
         while let Some(frame) = next()? {
-            let frame = frame.map_err(|e| Error::PeerFailed {
-                node: from.to_string(),
-                reason: e.to_string(),
-            })?;
+            let frame = frame.map_err(|e| Error::peer_failed(from, e))?;
             if let Ok(data) = frame.into_data() {
                 receiver.write(&data)?;
                 transfer.record_bytes(data.len());
@@ -333,10 +324,8 @@ impl Cluster {
         from: NodeId,
         body: &[u8],
     ) -> Result<Bytes> {
-        let files: Vec<FileMeta> = serde_json::from_slice(body).map_err(|e| Error::PeerFailed {
-            node: from.to_string(),
-            reason: format!("invalid file list: {e}"),
-        })?;
+        let files: Vec<FileMeta> = serde_json::from_slice(body)
+            .map_err(|e| Error::peer_failed(from, format!("invalid file list: {e}")))?;
         let (slot, peers) = (
             self.replica_manager.require(shard)?,
             self.peers.as_ref().ok_or(Error::ShuttingDown)?,

@@ -34,6 +34,7 @@ pub(crate) use self::membership::PARTITION_TIMEOUT;
 use self::write_queue::WriteQueue;
 use crate::cluster::Clock;
 use crate::data_dir::disk_space::DiskSpaceMonitor;
+use crate::error::Component;
 use crate::health::{GroupHealth, Health};
 use crate::metrics::Metrics;
 use crate::raft::group::TypeConfig;
@@ -157,7 +158,7 @@ impl Replica {
     pub(crate) fn ensure_running(&self) -> Result<()> {
         match self.stop_reason() {
             Some(reason) => Err(Error::Stopped {
-                group: self.parts.name.clone(),
+                component: Component::Shard(self.shard()),
                 reason,
             }),
             None => Ok(()),

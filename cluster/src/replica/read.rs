@@ -18,6 +18,7 @@ use openraft::ReadPolicy;
 use openraft::errors::{Fatal, LinearizableReadError, RaftError};
 use storage::ReadView;
 
+use crate::error::Component;
 use crate::raft::group::leader_term;
 use crate::replica::Replica;
 use crate::{Error, Result};
@@ -127,7 +128,7 @@ impl Replica {
                 self.not_leader_error()
             }
             RaftError::Fatal(error) => Error::Stopped {
-                group: self.name().to_owned(),
+                component: Component::Shard(self.shard()),
                 reason: self.stop_reason().unwrap_or_else(|| error.to_string()),
             },
         })

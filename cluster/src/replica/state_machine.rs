@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 
 use crate::Result;
 use crate::data_dir::blocking::run_blocking_in_place;
+use crate::error::Component;
 use crate::health::GroupHealth;
 use crate::maintenance::MaintenanceRequest;
 use crate::raft::group::{
@@ -101,7 +102,7 @@ impl ShardStateMachine {
         health: Arc<GroupHealth>,
     ) -> Result<ShardStateMachine> {
         let meta = flushed_meta(&shard).map_err(|e| crate::Error::Stopped {
-            group: name.clone(),
+            component: Component::Other(name.clone()),
             reason: e.to_string(),
         })?;
         Ok(ShardStateMachine {

@@ -20,6 +20,7 @@ use super::write_queue::{
     CompletionGuard, PendingWrite, ResultReceiver, WritePayload, form_group_when_ready,
 };
 use crate::cluster::ApplyResult;
+use crate::error::Component;
 use crate::raft::group::{ApplyResponse, Proposal, TypeConfig};
 use crate::{Error, Result};
 
@@ -147,7 +148,7 @@ impl Replica {
             .reserve(bytes.len() + WRITE_OVERHEAD_BYTES)
             .map_err(|error| self.error_or_redirect(error))?;
         let stopped_error = |reason: String| Error::Stopped {
-            group: self.parts.name.clone(),
+            component: Component::Shard(self.shard()),
             reason,
         };
         match self

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use storage::Shard;
 
 use crate::cluster::Cluster;
+use crate::error::Component;
 use crate::maintenance::ShardMaintenance;
 use crate::metadata::Placement;
 use crate::raft::group::GroupId;
@@ -63,7 +64,7 @@ impl ReplicaSlot {
     /// Returns the running replica, or the error with which it failed to open.
     pub(crate) fn running(&self) -> Result<&RunningReplica> {
         let stopped_error = |reason: &String| Error::Stopped {
-            group: GroupId::Shard(self.shard).name(),
+            component: Component::Shard(self.shard),
             reason: reason.clone(),
         };
         self.state.as_ref().map_err(stopped_error)

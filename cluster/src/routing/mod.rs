@@ -32,7 +32,8 @@ use self::retry_queue::{RETRY_INTERVAL, RetryQueues};
 use self::write_batcher::WriteBatcher;
 use crate::cluster::{ApplyResult, Cluster};
 use crate::data_dir::blocking::run_blocking;
-use crate::raft::group::{self, GroupId};
+use crate::error::Component;
+use crate::raft::group;
 use crate::replica::Replica;
 use crate::replica::chunked_write::{WRITE_OVERHEAD_BYTES, encoded_size};
 use crate::rpc::ConnectionClass;
@@ -374,7 +375,7 @@ impl Cluster {
         // A stopped replica is replaced as leader by another one, if the shard has any.
         let has_others = self.peers.is_some() && self.replicas(shard).len() > 1;
         let is_retryable = |error: &Error| {
-            let is_shard_stopped = matches!(error, Error::Stopped { group, .. } if *group == GroupId::Shard(shard).name());
+            let is_shard_stopped = matches!(error, Error::Stopped { component, .. } if *component == Component::Shard(shard));
             (is_leadership_error(error) && self.peers.is_some()) || (has_others && is_shard_stopped)
         };
         let result = loop {
@@ -481,10 +482,7 @@ impl Cluster {
 
     /// Proposes an entry that another node has forwarded.
     pub(crate) async fn handle_propose(&self, shard: ShardId, body: Bytes) -> Result<Bytes> {
-        let entry = Entry::decode(&body).map_err(|e| Error::PeerFailed {
-            node: "a peer".to_owned(),
-            reason: e.to_string(),
-        })?;
+        let entry = Entry::decode(&body).map_err(|e| Error::peer_failed("a peer", e))?;
         let slot = self.replica_manager.require(shard)?;
         slot.replica()?.propose(entry).await.map(|_| Bytes::new())
     }

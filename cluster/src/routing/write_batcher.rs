@@ -136,21 +136,18 @@ impl Cluster {
                 response = trace::with_trace(traceparent, peers.call(node, ConnectionClass::Requests, &path, body.freeze())) => response,
                 leader = self.wait_for_new_leader(shard, node) => {
                     new_leader = leader;
-                    Err(Error::PeerFailed { node: node.to_string(), reason: "it accepted the writes but did not complete them".to_owned() })
+                    Err(Error::peer_failed(node, "it accepted the writes but did not complete them"))
                 }
             };
             let results = response.and_then(|body| {
-                let results: Vec<ForwardedWriteResult> =
-                    serde_json::from_slice(&body).map_err(|e| Error::PeerFailed {
-                        node: node.to_string(),
-                        reason: format!("invalid response: {e}"),
-                    })?;
+                let results: Vec<ForwardedWriteResult> = serde_json::from_slice(&body)
+                    .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))?;
                 match results.len() == message.len() {
                     true => Ok(results),
-                    false => Err(Error::PeerFailed {
-                        node: node.to_string(),
-                        reason: "response has the wrong number of results".to_owned(),
-                    }),
+                    false => Err(Error::peer_failed(
+                        node,
+                        "response has the wrong number of results",
+                    )),
                 }
             });
             match results {
@@ -205,9 +202,8 @@ impl Cluster {
     pub(crate) async fn handle_write(&self, shard: ShardId, mut body: Bytes) -> Result<Bytes> {
         let slot = self.replica_manager.require(shard)?;
         let replica = slot.replica()?;
-        let invalid = |detail: &str| Error::PeerFailed {
-            node: "a peer".to_owned(),
-            reason: format!("invalid forwarded write: {detail}"),
+        let invalid = |detail: &str| {
+            Error::peer_failed("a peer", format!("invalid forwarded write: {detail}"))
         };
         let catalog = self.catalog();
         let mut writes = Vec::new();

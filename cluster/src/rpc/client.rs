@@ -25,6 +25,8 @@ use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 
+use crate::error::TransportFailure;
+use crate::rpc::transport_error::classify;
 use crate::rpc::{
     CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER,
     full_body, read_to_end,
@@ -48,8 +50,6 @@ const ROWS_CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 pub(crate) const FRAME_BYTES: u32 = 256 << 10;
 /// Maximum size of a response that is read into memory.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
-/// Prefix of an error reason which indicates that the peer responded with an error status.
-pub(crate) const ERROR_STATUS_PREFIX: &str = "peer responded with";
 
 /// The kind of traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -181,7 +181,7 @@ struct ConnectionSlot {
 
 impl fmt::Debug for PeerClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Peers")
+        f.debug_struct("PeerClient")
             .field("me", &self.me)
             .field("addresses", &*self.addresses.read())
             .finish_non_exhaustive()
@@ -260,10 +260,7 @@ impl PeerClient {
         class: ConnectionClass,
         mut request: Request<PeerBody>,
     ) -> Result<Response<Incoming>> {
-        let unknown_address = || Error::Unreachable {
-            node: node.to_string(),
-            reason: "address is unknown".to_owned(),
-        };
+        let unknown_address = || Error::unreachable(node, "address is unknown");
         let address = self.address(node).ok_or_else(unknown_address)?;
         request.headers_mut().insert(
             TO_HEADER,
@@ -297,10 +294,7 @@ impl PeerClient {
             .authority(&*endpoint.name)
             .path_and_query(path)
             .build();
-        *request.uri_mut() = uri.map_err(|e| Error::Unreachable {
-            node: endpoint.to_string(),
-            reason: e.to_string(),
-        })?;
+        *request.uri_mut() = uri.map_err(|e| Error::unreachable(endpoint, e))?;
         let headers = request.headers_mut();
         headers.insert(
             NODE_HEADER,
@@ -324,6 +318,7 @@ impl PeerClient {
             .await
             .map_err(|e| Error::PeerFailed {
                 node: endpoint.to_string(),
+                cause: classify(&e),
                 reason: root_cause(&e),
             })
     }
@@ -402,10 +397,7 @@ impl PeerClient {
         node: NodeId,
         class: ConnectionClass,
     ) -> Result<u64> {
-        let unknown_address = || Error::Unreachable {
-            node: node.to_string(),
-            reason: "address is unknown".to_owned(),
-        };
+        let unknown_address = || Error::unreachable(node, "address is unknown");
         let address = self.address(node).ok_or_else(unknown_address)?;
         let endpoint = Endpoint::from_name(&address);
         let slot = self
@@ -435,15 +427,13 @@ impl PeerClient {
         }
         *sender = None;
         let name = endpoint.to_string();
-        let unreachable = move |reason: String| Error::Unreachable {
-            node: name.clone(),
-            reason,
-        };
+
         // Do not retry if another attempt failed while this caller waited: with an unresponsive
         // node, every attempt runs into the timeout.
         if slot.failed.load(Ordering::Relaxed) != failed_before {
-            return Err(unreachable(
-                "a concurrent connection attempt failed".to_owned(),
+            return Err(Error::unreachable(
+                name,
+                "a concurrent connection attempt failed",
             ));
         }
         // Connect in a separate task. Heartbeats time out after 100 ms, and a slower connection
@@ -454,11 +444,18 @@ impl PeerClient {
                 match tokio::time::timeout(CONNECT_TIMEOUT, connect(endpoint, class, security))
                     .await
                 {
-                    Ok(opened) => opened.map_err(|e| unreachable(e.to_string())),
-                    Err(_) => Err(unreachable(format!(
-                        "connection timed out after {} ms",
-                        CONNECT_TIMEOUT.as_millis()
-                    ))),
+                    Ok(opened) => opened.map_err(|e| Error::Unreachable {
+                        node: name,
+                        cause: classify(&e),
+                        reason: e.to_string(),
+                    }),
+                    Err(_) => Err(Error::unreachable(
+                        name,
+                        format!(
+                            "connection timed out after {} ms",
+                            CONNECT_TIMEOUT.as_millis()
+                        ),
+                    )),
                 };
             let counter = if opened.is_ok() {
                 &slot.opened
@@ -537,20 +534,28 @@ where
 /// Reads the entire body of a successful response, or converts an error response into an error.
 pub(crate) async fn read_response(address: &str, response: Response<Incoming>) -> Result<Bytes> {
     let status = response.status();
-    let failed = |reason: String| Error::PeerFailed {
+    let failed = |cause, reason| Error::PeerFailed {
         node: address.to_owned(),
+        cause,
         reason,
     };
     let body = read_to_end(response.into_body(), MAX_RESPONSE_BYTES)
         .await
-        .map_err(|e| failed(e.to_string()))?;
+        .map_err(|e| failed(classify(&e), e.to_string()))?;
     match status {
         StatusCode::OK => Ok(body),
         _ => Err(crate::rpc::error_codec::decode(&body).unwrap_or_else(|| {
-            failed(format!(
-                "{ERROR_STATUS_PREFIX} {status}: {}",
-                String::from_utf8_lossy(&body)
-            ))
+            let cause = match status {
+                StatusCode::UNAUTHORIZED => TransportFailure::WrongSecret,
+                _ => TransportFailure::ErrorStatus,
+            };
+            failed(
+                cause,
+                format!(
+                    "peer responded with {status}: {}",
+                    String::from_utf8_lossy(&body)
+                ),
+            )
         })),
     }
 }

@@ -6,10 +6,11 @@
 
 use bytes::Bytes;
 use model::schema::SchemaError;
-use model::{NodeId, ShardId};
+use model::{ErrorKind, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+use crate::error::Component;
 
 /// The wire representation of an [`Error`].
 #[derive(Serialize, Deserialize)]
@@ -36,6 +37,7 @@ pub(crate) enum RpcError {
     },
     DiskFull(String),
     Unavailable(String),
+    InvalidRequest(String),
     Splitting {
         shard: ShardId,
     },
@@ -43,8 +45,11 @@ pub(crate) enum RpcError {
     NoMetadataLeader {
         reason: String,
     },
+    NotMetadataLeader {
+        leader: NodeId,
+    },
     Stopped {
-        group: String,
+        component: Component,
         reason: String,
     },
     ClusterMismatch {
@@ -95,8 +100,9 @@ impl From<&Error> for RpcError {
                 reason: reason.clone(),
             },
             Error::Schema(error) => RpcError::Schema(error.clone()),
-            Error::Stopped { group, reason } => RpcError::Stopped {
-                group: group.clone(),
+            Error::NotMetadataLeader { leader } => RpcError::NotMetadataLeader { leader: *leader },
+            Error::Stopped { component, reason } => RpcError::Stopped {
+                component: component.clone(),
                 reason: reason.clone(),
             },
             Error::Storage(full @ storage::Error::DiskFull { .. }) => {
@@ -105,12 +111,13 @@ impl From<&Error> for RpcError {
             Error::Storage(storage::Error::Splitting { shard }) => {
                 RpcError::Splitting { shard: *shard }
             }
-            other if other.kind() == model::ErrorKind::Unavailable => {
-                RpcError::Unavailable(other.to_string())
-            }
-            other => RpcError::Stopped {
-                group: "a component of a peer".to_owned(),
-                reason: other.to_string(),
+            other => match other.kind() {
+                ErrorKind::InvalidRequest => RpcError::InvalidRequest(other.to_string()),
+                ErrorKind::Unavailable => RpcError::Unavailable(other.to_string()),
+                ErrorKind::Internal => RpcError::Stopped {
+                    component: Component::Other("a component of a peer".to_owned()),
+                    reason: other.to_string(),
+                },
             },
         }
     }
@@ -129,7 +136,9 @@ impl From<RpcError> for Error {
             RpcError::Splitting { shard } => storage::Error::Splitting { shard }.into(),
             RpcError::ShuttingDown => Error::ShuttingDown,
             RpcError::NoMetadataLeader { reason } => Error::NoMetadataLeader { reason },
-            RpcError::Stopped { group, reason } => Error::Stopped { group, reason },
+            RpcError::NotMetadataLeader { leader } => Error::NotMetadataLeader { leader },
+            RpcError::InvalidRequest(reason) => Error::InvalidRequest(reason),
+            RpcError::Stopped { component, reason } => Error::Stopped { component, reason },
             RpcError::ClusterMismatch { reason } => Error::ClusterMismatch { reason },
             RpcError::Schema(error) => Error::Schema(error),
         }
@@ -139,6 +148,17 @@ impl From<RpcError> for Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn invalid_request_stays_one_when_duplicated_or_sent() {
+        let error = Error::ShardNotFound { shard: ShardId(3) };
+        for copy in [error.duplicate(), decode(&encode(&error)).unwrap()] {
+            assert_eq!(
+                (copy.kind(), copy.to_string()),
+                (ErrorKind::InvalidRequest, error.to_string())
+            );
+        }
+    }
 
     #[test]
     fn errors_keep_their_meaning_across_rpc() {

@@ -1,50 +1,105 @@
 //! Classification of transport errors: whether the peer is running, and what the operator can do.
 //!
-//! The network stack, TLS and the peer report their reasons as strings, so classification matches
-//! on message text.
+//! Library errors are classified once, where they enter this crate. All later decisions use the
+//! resulting [`TransportFailure`].
+
+use std::io;
+
+use rustls::{AlertDescription, InvalidMessage};
 
 use crate::Error;
-use crate::rpc::WRONG_SECRET;
-use crate::rpc::client::ERROR_STATUS_PREFIX;
+use crate::error::TransportFailure;
 
-/// Error fragments that occur when only one side uses TLS.
-const TLS_MISMATCH_ERRORS: [&str; 2] = ["frame with invalid size", "InvalidContentType"];
+/// The alerts with which a peer rejects this node's certificate.
+const CERTIFICATE_ALERTS: [AlertDescription; 9] = [
+    AlertDescription::NoCertificate,
+    AlertDescription::BadCertificate,
+    AlertDescription::UnsupportedCertificate,
+    AlertDescription::CertificateRevoked,
+    AlertDescription::CertificateExpired,
+    AlertDescription::CertificateUnknown,
+    AlertDescription::CertificateRequired,
+    AlertDescription::UnknownCA,
+    AlertDescription::DecryptError,
+];
 
-/// Formats an error, adding a hint if its cause is a known misconfiguration.
-pub(crate) fn describe_with_hint(failure: &Error) -> String {
-    let reason = failure.to_string();
-    match failure {
-        Error::PeerFailed { node, .. } if reason.contains(WRONG_SECRET) => {
-            format!(
-                "{node} rejected this node: the cluster secret differs, or this node has none \
-                 (--cluster-secret-file)"
-            )
+/// Classifies an error from the socket, TLS or HTTP/2 layer by its chain of causes.
+pub(crate) fn classify(error: &(dyn std::error::Error + 'static)) -> TransportFailure {
+    if let Some(error) = error.downcast_ref::<rustls::Error>() {
+        return match error {
+            rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
+                TransportFailure::TlsMismatch
+            }
+            rustls::Error::InvalidCertificate(_) => TransportFailure::PeerCertificateRejected,
+            rustls::Error::AlertReceived(alert) if CERTIFICATE_ALERTS.contains(alert) => {
+                TransportFailure::OwnCertificateRejected
+            }
+            _ => TransportFailure::Other,
+        };
+    }
+    if let Some(error) = error.downcast_ref::<h2::Error>() {
+        return match (error.reason(), error.get_io()) {
+            // A TLS record was read as an HTTP/2 frame.
+            (Some(h2::Reason::FRAME_SIZE_ERROR), _) => TransportFailure::TlsMismatch,
+            (_, Some(error)) => classify(error),
+            _ => TransportFailure::Other,
+        };
+    }
+    let cause = match error.downcast_ref::<io::Error>() {
+        Some(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            return TransportFailure::ConnectionRefused;
         }
-        _ if TLS_MISMATCH_ERRORS
-            .iter()
-            .any(|fragment| reason.contains(fragment)) =>
-        {
-            format!(
-                "{reason}: one side uses TLS and the other does not (--rpc-tls-cert, \
-                 --rpc-tls-key, --rpc-ca)"
-            )
+        Some(error) if is_flattened_certificate_alert(error) => {
+            return TransportFailure::OwnCertificateRejected;
         }
-        _ if let Some(hint) = certificate_hint(&reason) => format!("{reason}: {hint}"),
-        _ => reason,
+        // `io::Error::source` skips the wrapped error.
+        Some(error) => error
+            .get_ref()
+            .map(|inner| inner as &(dyn std::error::Error + 'static)),
+        None => error.source(),
+    };
+    cause.map_or(TransportFailure::Other, classify)
+}
+
+/// Returns whether `error` is the text of a certificate alert. In TLS 1.3 the alert arrives after
+/// the client's handshake, and h2 retains only the kind and the text of an I/O error.
+fn is_flattened_certificate_alert(error: &io::Error) -> bool {
+    let has_text_of = |alert| rustls::Error::AlertReceived(alert).to_string() == error.to_string();
+    error.kind() == io::ErrorKind::InvalidData && CERTIFICATE_ALERTS.into_iter().any(has_text_of)
+}
+
+/// Returns the class of a failed request, or `None` if the error did not come from the transport.
+fn cause_of(error: &Error) -> Option<TransportFailure> {
+    match error {
+        Error::Unreachable { cause, .. } | Error::PeerFailed { cause, .. } => Some(*cause),
+        _ => None,
     }
 }
 
-/// Returns a hint that names the rejected certificate and its requirements, if `reason` is a
+/// Formats an error, adding a hint if its cause is a known misconfiguration.
+pub(crate) fn describe_with_hint(error: &Error) -> String {
+    match (error, cause_of(error)) {
+        (Error::PeerFailed { node, .. }, Some(TransportFailure::WrongSecret)) => format!(
+            "{node} rejected this node: the cluster secret differs, or this node has none \
+             (--cluster-secret-file)"
+        ),
+        (_, Some(TransportFailure::TlsMismatch)) => format!(
+            "{error}: one side uses TLS and the other does not (--rpc-tls-cert, --rpc-tls-key, \
+             --rpc-ca)"
+        ),
+        (_, cause) => match cause.and_then(certificate_hint) {
+            Some(hint) => format!("{error}: {hint}"),
+            None => error.to_string(),
+        },
+    }
+}
+
+/// Returns a hint that names the rejected certificate and its requirements, if `cause` is a
 /// certificate error.
-pub(crate) fn certificate_hint(reason: &str) -> Option<String> {
-    let is_certificate_alert = |alert: &str| {
-        ["Certificate", "UnknownCA", "DecryptError"]
-            .iter()
-            .any(|word| alert.contains(word))
-    };
-    let (owner, verifier) = match reason.split_once("received fatal alert: ") {
-        Some((_, alert)) if is_certificate_alert(alert) => ("this node's", "the peer's"),
-        _ if reason.contains("invalid peer certificate") => ("a peer's", "this node's"),
+pub(crate) fn certificate_hint(cause: TransportFailure) -> Option<String> {
+    let (owner, verifier) = match cause {
+        TransportFailure::OwnCertificateRejected => ("this node's", "the peer's"),
+        TransportFailure::PeerCertificateRejected => ("a peer's", "this node's"),
         _ => return None,
     };
     Some(format!(
@@ -54,22 +109,16 @@ pub(crate) fn certificate_hint(reason: &str) -> Option<String> {
 }
 
 /// Returns whether the error proves that the peer is running.
-pub(crate) fn is_peer_response(failure: &Error) -> bool {
-    match failure {
-        Error::Unreachable { reason, .. } | Error::PeerFailed { reason, .. } => {
-            reason.starts_with(ERROR_STATUS_PREFIX)
-                || TLS_MISMATCH_ERRORS
-                    .iter()
-                    .any(|fragment| reason.contains(fragment))
-                || certificate_hint(reason).is_some()
-        }
-        _ => true,
-    }
+pub(crate) fn is_peer_response(error: &Error) -> bool {
+    !matches!(
+        cause_of(error),
+        Some(TransportFailure::ConnectionRefused | TransportFailure::Other)
+    )
 }
 
 /// Returns whether nothing listens on the peer's port, which means that its process has exited.
-pub(crate) fn is_peer_down(failure: &Error) -> bool {
-    matches!(failure, Error::Unreachable { reason, .. } if reason.contains("Connection refused"))
+pub(crate) fn is_peer_down(error: &Error) -> bool {
+    cause_of(error) == Some(TransportFailure::ConnectionRefused)
 }
 
 #[cfg(test)]
@@ -82,6 +131,40 @@ mod tests {
     use crate::rpc::client::Runtimes;
     use crate::rpc::{ConnectionClass, PeerClient, PeerSecurity, PeerServer};
     use crate::rpc_server::listener;
+
+    #[test]
+    fn library_errors_are_classified_through_their_wrappers() {
+        let alert = rustls::Error::AlertReceived(AlertDescription::UnknownCA);
+        let tls = |error: rustls::Error| io::Error::new(io::ErrorKind::InvalidData, error);
+        for (error, expected) in [
+            (
+                io::Error::new(io::ErrorKind::InvalidData, alert.to_string()),
+                TransportFailure::OwnCertificateRejected,
+            ),
+            (
+                io::Error::other(tls(alert)),
+                TransportFailure::OwnCertificateRejected,
+            ),
+            (
+                tls(rustls::CertificateError::Expired.into()),
+                TransportFailure::PeerCertificateRejected,
+            ),
+            (
+                tls(InvalidMessage::InvalidContentType.into()),
+                TransportFailure::TlsMismatch,
+            ),
+            (
+                io::Error::other(h2::Error::from(h2::Reason::FRAME_SIZE_ERROR)),
+                TransportFailure::TlsMismatch,
+            ),
+            (
+                io::Error::other("Connection refused"),
+                TransportFailure::Other,
+            ),
+        ] {
+            assert_eq!(classify(&error), expected, "{error}");
+        }
+    }
 
     #[tokio::test]
     async fn wrong_secret_is_reported_and_proves_that_the_peer_is_running() {

@@ -29,7 +29,7 @@ use tokio::task::AbortHandle;
 use crate::rpc::client::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW_BYTES,
 };
-use crate::rpc::transport_error::certificate_hint;
+use crate::rpc::transport_error::{certificate_hint, classify};
 use crate::rpc::{PeerBody, PeerServer};
 
 /// Maximum number of concurrent connections.
@@ -91,7 +91,7 @@ pub async fn serve<F, Fut>(
                         result = serve_connection(stream, tls, auth, handler) => result,
                     };
                     if let Err(error) = result {
-                        match certificate_hint(&error.to_string())
+                        match certificate_hint(classify(&error))
                             .filter(|_| server.should_log_rejection())
                         {
                             Some(hint) => tracing::warn!(%peer, %error, "{hint}"),

@@ -21,6 +21,7 @@ use openraft::raft::{
 };
 
 use super::handlers::{AdmittedEntries, GroupHandle, PeerHandlers, RegisteredGroup};
+use crate::error::Component;
 use crate::raft::codec;
 use crate::raft::group::{GroupId, GroupKind, Snapshot, TypeConfig, Vote};
 use crate::rpc::PeerBody;
@@ -45,31 +46,28 @@ pub(crate) async fn route(
         staleness: tracker,
     }) = handlers.group(group)
     else {
-        return Err(Error::Unreachable {
-            node: "this node".to_owned(),
-            reason: format!("no member of group {group} is running yet"),
-        });
+        return Err(Error::unreachable(
+            "this node",
+            format!("no member of group {group} is running yet"),
+        ));
     };
     if replica.is_some_and(|replica| replica != log.replica()) {
         let reason = format!("the requested replica of group {group} has been replaced");
-        return Err(Error::Unreachable {
-            node: "this node".to_owned(),
-            reason,
-        });
+        return Err(Error::unreachable("this node", reason));
     }
     // A removed node may come back; reject its messages (`recovery::shard`).
     let is_removed = handlers
         .metadata()
         .is_ok_and(|metadata| metadata.state().is_removed(peer.node));
     if is_removed {
-        return Err(Error::Unreachable {
-            node: "this node".to_owned(),
-            reason: format!("node {} was removed from the cluster", peer.node),
-        });
+        return Err(Error::unreachable(
+            "this node",
+            format!("node {} was removed from the cluster", peer.node),
+        ));
     }
     let malformed = |e: io::Error| malformed_request(peer, e);
     let stopped_error = |e: String| Error::Stopped {
-        group: format!("group {group}"),
+        component: Component::Other(format!("group {group}")),
         reason: e,
     };
     match method {

@@ -459,10 +459,10 @@ async fn route(
 }
 
 pub(crate) fn malformed_request(peer: PeerIdentity, detail: impl ToString) -> Error {
-    Error::PeerFailed {
-        node: format!("node {}", peer.node),
-        reason: format!("malformed request: {}", detail.to_string()),
-    }
+    Error::peer_failed(
+        format!("node {}", peer.node),
+        format!("malformed request: {}", detail.to_string()),
+    )
 }
 
 pub(crate) async fn read_body(peer: PeerIdentity, body: Incoming) -> Result<Bytes> {

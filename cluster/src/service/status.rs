@@ -299,10 +299,7 @@ impl Cluster {
         if map.is_empty() {
             return Ok(self.local_stats());
         }
-        let invalid_map = |e: serde_json::Error| Error::PeerFailed {
-            node: "a peer".to_owned(),
-            reason: e.to_string(),
-        };
+        let invalid_map = |e: serde_json::Error| Error::peer_failed("a peer", e);
         self.local_stats_for_map(&serde_json::from_slice(map).map_err(invalid_map)?)
             .await
     }

@@ -252,7 +252,7 @@ mod tests {
             ),
             (
                 cluster(cluster::Error::Stopped {
-                    group: subject,
+                    component: cluster::Component::Other(subject),
                     reason: reason.clone(),
                 }),
                 false,

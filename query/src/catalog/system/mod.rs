@@ -96,7 +96,7 @@ impl SystemTables {
                             continue;
                         }
                         (PartialResults::Reject, Some(reason)) => cluster::Error::Stopped {
-                            group: format!("shard {shard}"),
+                            component: cluster::Component::Shard(shard),
                             reason,
                         },
                         (PartialResults::Reject, None) => cluster::Error::NoLeader { shard },
