@@ -230,7 +230,7 @@ impl Cluster {
         expected: Vec<NodeId>,
         replicas: Vec<NodeId>,
     ) -> Result<()> {
-        let requested_at = Some((self.context.options.clock)());
+        let requested_at = (self.context.options.clock)();
         match self
             .metadata
             .propose(Command::SetPlacement {

@@ -19,11 +19,11 @@
 //! coordinator's next hello response.
 //!
 //! ```text
-//! POST /peer/v1/hello    HelloRequest     -> HelloResponse   exchange identities
-//! POST /peer/v1/found    BootstrapPromise -> {}              request a promise
-//! POST /peer/v1/begin    BootstrapPromise -> {}              commit the bootstrap
-//! POST /peer/v1/release  BootstrapPromise -> {}              abort the bootstrap
-//! POST /peer/v1/join     NodeInfo         -> JoinResponse    join an existing cluster
+//! POST /peer/v1/hello              HelloRequest     -> HelloResponse   exchange identities
+//! POST /peer/v1/bootstrap/promise  BootstrapPromise -> {}              request a promise
+//! POST /peer/v1/bootstrap/commit   BootstrapPromise -> {}              commit the bootstrap
+//! POST /peer/v1/bootstrap/release  BootstrapPromise -> {}              abort the bootstrap
+//! POST /peer/v1/join               NodeInfo         -> JoinResponse    join an existing cluster
 //! ```
 
 use std::collections::BTreeSet;
@@ -275,7 +275,7 @@ impl Discovery {
     }
 
     /// Handles a hello request and records the sender's address.
-    pub(crate) fn hello(
+    pub(crate) fn handle_hello(
         &self,
         hello: &HelloRequest,
         nodes: Vec<NodeInfo>,
@@ -299,7 +299,7 @@ impl Discovery {
     }
 
     /// Promises this node to a cluster. Fails if it belongs or is promised to a different one.
-    pub(crate) fn promise(&self, promise: &BootstrapPromise) -> Result<()> {
+    pub(crate) fn grant_promise(&self, promise: &BootstrapPromise) -> Result<()> {
         promise
             .nodes
             .iter()
@@ -324,7 +324,7 @@ impl Discovery {
     /// Makes this node a member of the cluster, either because the bootstrap was committed or
     /// because the node has joined it.
     pub(crate) fn commit_bootstrap(&self, promise: &BootstrapPromise) -> Result<()> {
-        self.promise(promise)?;
+        self.grant_promise(promise)?;
         self.update_identity(|identity| {
             identity.bootstrap_committed = true;
             identity.promised_to = None;
@@ -514,15 +514,15 @@ impl Discovery {
             _ => vec![None],
         };
         join_all(addresses.into_iter().map(|address| async move {
-            let (lane, path, hello) = (ConnectionClass::Votes, "/peer/v1/hello", hello.to_vec());
+            let (class, path, hello) = (ConnectionClass::Votes, "/peer/v1/hello", hello.to_vec());
             let call = async {
                 match address {
                     Some(address) => {
                         self.peers
-                            .call_resolved(name, address, lane, path, hello)
+                            .call_resolved(name, address, class, path, hello)
                             .await
                     }
-                    None => self.peers.call_address(name, lane, path, hello).await,
+                    None => self.peers.call_address(name, class, path, hello).await,
                 }
             };
             let to_error = |reason: String| {
@@ -621,7 +621,7 @@ impl Discovery {
         while !waiting.is_empty() {
             let mut remaining = Vec::new();
             for node in waiting {
-                match self.send_bootstrap_message(node, "found", &promise).await {
+                match self.send_bootstrap_message(node, "promise", &promise).await {
                     Ok(()) => {}
                     Err(Error::ClusterMismatch { reason }) => {
                         tracing::info!(
@@ -656,7 +656,7 @@ impl Discovery {
         );
         for node in others {
             // A node that misses this message learns of the commit in its next discovery round.
-            let _ = self.send_bootstrap_message(node, "begin", &promise).await;
+            let _ = self.send_bootstrap_message(node, "commit", &promise).await;
         }
         Ok(true)
     }
@@ -683,7 +683,7 @@ impl Discovery {
         promise: &BootstrapPromise,
     ) -> Result<()> {
         let body = serde_json::to_vec(promise).expect("in-memory serialization cannot fail");
-        let path = format!("/peer/v1/{endpoint}");
+        let path = format!("/peer/v1/bootstrap/{endpoint}");
         let call = self
             .peers
             .call_address(&node.rpc, ConnectionClass::Votes, &path, body);

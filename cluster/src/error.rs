@@ -1,6 +1,7 @@
 //! The error type of the cluster crate.
 
 use std::fmt;
+use std::path::PathBuf;
 
 use model::schema::SchemaError;
 use model::{ErrorKind, NodeId, ShardId};
@@ -251,6 +252,21 @@ pub enum Error {
         /// The first error.
         reason: String,
     },
+    /// The data directory was written in a format that is no longer supported.
+    #[error(
+        "unsupported format in {}: found version {found}, this binary requires {supported} and \
+         cannot migrate it; export the data with the version of alluvium that wrote it, and start \
+         this one with an empty --data-dir",
+        path.display()
+    )]
+    OlderFormat {
+        /// The file.
+        path: PathBuf,
+        /// The file's format version.
+        found: u32,
+        /// The format version that this binary reads.
+        supported: u32,
+    },
     /// An error from the storage layer.
     #[error(transparent)]
     Storage(#[from] storage::Error),
@@ -410,7 +426,9 @@ impl Error {
             | Error::InvalidRequest(_)
             | Error::ShardNotFound { .. }
             | Error::InvalidSplitPoint { .. } => ErrorKind::InvalidRequest,
-            Error::Stopped { .. } | Error::ClusterMismatch { .. } => ErrorKind::Internal,
+            Error::Stopped { .. } | Error::ClusterMismatch { .. } | Error::OlderFormat { .. } => {
+                ErrorKind::Internal
+            }
             Error::Storage(e) => e.kind(),
         }
     }

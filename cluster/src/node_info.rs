@@ -123,17 +123,14 @@ pub struct NodeInfo {
     pub rpc: String,
     /// The number of times the node has started.
     pub incarnation: u64,
-    /// The time of the last start, by the node's own clock. Older versions omit it.
-    #[serde(default)]
+    /// The time of the last start, by the node's own clock.
     pub started: Option<Timestamp>,
     /// The version of the node's binary.
     pub version: String,
     /// Whether shards may be placed on the node.
-    #[serde(default)]
     pub state: NodeState,
     /// Whether the node was permanently removed, by an operator or because another node took its
     /// name. All groups reject its messages.
-    #[serde(default)]
     pub is_removed: bool,
 }
 

@@ -22,7 +22,7 @@ pub const TRACEPARENT: &str = "traceparent";
 
 /// Suffix that marks a `traceparent` between nodes as started by a node rather than a client. A
 /// collector may sample such a trace, but it is not logged as sampled.
-const INTERNAL_SUFFIX: &str = "-unasked";
+const INTERNAL_SUFFIX: &str = "-internal";
 
 tokio::task_local! {
     static TRACE: HeaderValue;

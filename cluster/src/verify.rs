@@ -89,7 +89,7 @@ fn find_missing_files(
     }
     let mut expected: BTreeSet<ShardId> = known_replicas.into_iter().collect();
     // The replica list is exact, whereas the local metadata may be stale if this node has left the
-    // metadata group. Use the metadata only if an older version wrote no list.
+    // metadata group. Use the metadata only if the list is missing.
     if has_metadata
         && !path_exists(&**disk, &data_dir.join("replicas"))?
         && let (Ok(Some(identity)), Ok(stored)) = (

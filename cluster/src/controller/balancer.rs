@@ -544,7 +544,7 @@ impl Cluster {
             let (shard, replicas) = change;
             tracing::info!(%shard, ?replicas, "moving replicas");
             let previous = state.placements[&shard].replicas.clone();
-            let requested_at = Some((self.context.options.clock)());
+            let requested_at = (self.context.options.clock)();
             self.metadata
                 .propose(Command::SetPlacement {
                     shard,

@@ -161,7 +161,7 @@ mod tests {
                 shard: placed,
                 expected: previous,
                 replicas,
-                requested_at: None
+                requested_at: model::Timestamp(0)
             }),
             CommandResult::Done
         );

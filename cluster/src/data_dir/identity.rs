@@ -2,9 +2,10 @@
 //!
 //! ```text
 //! DIR/identity          JSON {"cluster": u128 or null, "node": u64, "name": string,
-//!                             "incarnation": u64, "begun": bool, "founders": [node …]?,
-//!                             "promised_to": u64?, "has_metadata": bool?, "rpc": string?}
-//! DIR/shards/N/replica  replica id (u128 LE), shard id (u32 LE; omitted by older versions)
+//!                             "incarnation": u64, "bootstrap_committed": bool,
+//!                             "initial_voters": [node …]?, "promised_to": u64?,
+//!                             "has_metadata": bool?, "rpc": string?}
+//! DIR/shards/N/replica  replica id (u128 LE), shard id (u32 LE)
 //! DIR/replicas          JSON {"N": u128 …}: replicas opened here and not removed since
 //! ```
 //!
@@ -41,13 +42,10 @@ pub(crate) struct Identity {
     pub(crate) incarnation: u64,
     /// Whether the bootstrap of `cluster` is committed. Until then, this node is only promised to
     /// that cluster.
-    #[serde(default = "default_bootstrap_committed")]
-    #[serde(rename = "begun")]
     pub(crate) bootstrap_committed: bool,
     /// Initial voters of the new cluster. Set only on the bootstrap coordinator, until the cluster
     /// is initialized.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[serde(rename = "founders")]
     pub(crate) initial_voters: Vec<NodeInfo>,
     /// The bootstrap coordinator that holds this node's promise, until the bootstrap is committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -59,11 +57,6 @@ pub(crate) struct Identity {
     /// RPC address at the most recent startup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rpc: Option<String>,
-}
-
-/// Directories written before the promise protocol existed always belong to a bootstrapped cluster.
-fn default_bootstrap_committed() -> bool {
-    true
 }
 
 /// Number of random bits in a node id: short enough to read out, long enough to make collisions
@@ -202,17 +195,18 @@ pub(crate) fn load_or_create_replica_id(
     let (id_bytes, rest) = payload
         .split_first_chunk()
         .ok_or_else(|| corrupt("invalid replica id".to_owned()))?;
-    match rest
+    let shard_bytes = rest
         .first_chunk()
-        .map(|stored_shard| ShardId(u32::from_le_bytes(*stored_shard)))
-    {
-        Some(stored_shard) if stored_shard != shard => Err(corrupt(format!(
-            "directory belongs to shard {stored_shard}; move it back and restore the \
-                     directory of shard {shard} here"
+        .ok_or_else(|| corrupt("invalid shard id".to_owned()))?;
+    let stored_shard = ShardId(u32::from_le_bytes(*shard_bytes));
+    if stored_shard != shard {
+        return Err(corrupt(format!(
+            "directory belongs to shard {stored_shard}; move it back and restore the directory of \
+             shard {shard} here"
         ))
-        .into()),
-        _ => Ok(ReplicaId(u128::from_le_bytes(*id_bytes))),
+        .into());
     }
+    Ok(ReplicaId(u128::from_le_bytes(*id_bytes)))
 }
 
 /// The replicas that were opened in a data directory and not removed since, stored in
@@ -227,7 +221,7 @@ pub(crate) struct KnownReplicas {
 const ANY_REPLICA: ReplicaId = ReplicaId(0);
 
 impl KnownReplicas {
-    /// Loads the list. It is empty for a data directory written by an older version.
+    /// Loads the list. It is empty if the file does not exist.
     pub(crate) fn open(disk: Arc<dyn FileSystem>, dir: &Path) -> Result<KnownReplicas> {
         let path = dir.join("replicas");
         let replica_ids = match load(&*disk, &path, StateFileKind::Replicas)? {

@@ -32,8 +32,10 @@ pub(crate) enum StateFileKind {
     Replicas = 4,
 }
 
-/// Latest format version that this binary reads and writes.
-const FORMAT_VERSION: u32 = 1;
+/// The only format version that this binary reads and writes. Version 2 renamed the fields of the
+/// identity and the metadata. Startup reads the identity first, so it rejects an older data
+/// directory before modifying anything in it.
+const FORMAT_VERSION: u32 = 2;
 
 /// Replaces the file atomically and durably.
 pub(crate) fn save(
@@ -132,6 +134,13 @@ pub(crate) fn load(
         }
         .into());
     }
+    if read_u32(12) < FORMAT_VERSION {
+        return Err(crate::Error::OlderFormat {
+            path: path.to_owned(),
+            found: read_u32(12),
+            supported: FORMAT_VERSION,
+        });
+    }
     if read_u32(8) != kind as u32 {
         return Err(corrupt(8, "unexpected state file kind").into());
     }
@@ -194,6 +203,25 @@ mod tests {
     use storage::fs::FaultInjectionFileSystem;
 
     use super::*;
+
+    #[test]
+    fn file_of_the_previous_format_is_rejected_with_a_remedy() {
+        let (disk, path) = (
+            FaultInjectionFileSystem::new(1),
+            Path::new("/data/snapshot"),
+        );
+        save(&disk, path, StateFileKind::Metadata, b"{}").unwrap();
+        let mut bytes = disk.read(path).unwrap().to_vec();
+        let end = bytes.len() - CHECKSUM_BYTES;
+        bytes[12..16].copy_from_slice(&(FORMAT_VERSION - 1).to_le_bytes());
+        let checksum = xxh3_64(&bytes[..end]);
+        bytes[end..].copy_from_slice(&checksum.to_le_bytes());
+        disk.remove(path).unwrap();
+        disk.create(path).unwrap().write_all(&bytes).unwrap();
+        let error = load(&disk, path, StateFileKind::Metadata).unwrap_err();
+        assert!(matches!(error, crate::Error::OlderFormat { .. }), "{error}");
+        assert!(error.to_string().contains("empty --data-dir"), "{error}");
+    }
 
     /// This includes the format version, where a flipped bit would otherwise suggest that a newer
     /// binary is needed.

@@ -10,7 +10,7 @@ use std::path::Path;
 use storage::fs::FileSystem;
 
 /// The name of the tombstone file in the replica's directory.
-const TOMBSTONE_FILE: &str = "departed";
+const TOMBSTONE_FILE: &str = "tombstone";
 
 /// Returns whether `dir` contains a tombstone.
 pub(crate) fn is_tombstoned(fs: &dyn FileSystem, dir: &Path) -> io::Result<bool> {

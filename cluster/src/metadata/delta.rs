@@ -2,14 +2,11 @@
 //! cached, and a full snapshot otherwise.
 //!
 //! ```text
-//! POST /peer/v1/metadata/after/N?commands
+//! POST /peer/v1/metadata/after/N
 //!   -> {"age_ms": 5, "snapshot": null,
 //!       "committed": {"first_index": N, "next_index": M, "entries": [[N, [command, …]], …]}}
-//! POST /peer/v1/metadata/after/N
-//!   -> {"age_ms": 5, "snapshot": {"next_index": M, "state": …}}
+//!   or {"age_ms": 5, "snapshot": {"next_index": M, "state": …}}
 //! ```
-//!
-//! The first request may also get the second response. Older versions support only the second form.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -37,7 +34,6 @@ pub(crate) struct MetadataDelta {
     /// The full state, if it is newer and the commands are no longer cached.
     pub(crate) snapshot: Option<MetadataSnapshot>,
     /// The commands that lead to the latest state.
-    #[serde(default)]
     pub(crate) committed: Option<CommittedEntries>,
 }
 
@@ -54,26 +50,6 @@ pub(crate) struct CommittedEntries {
 
 /// An entry's index and commands.
 type CommandEntry = (u64, Arc<[Command]>);
-
-/// The response format that a watcher supports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DeltaFormat {
-    /// Commands or a snapshot.
-    Commands,
-    /// Only snapshots, as in older versions.
-    SnapshotOnly,
-}
-
-impl DeltaFormat {
-    /// Determines the format from the request's query string.
-    pub(crate) fn from_query(query: Option<&str>) -> DeltaFormat {
-        if query == Some("commands") {
-            DeltaFormat::Commands
-        } else {
-            DeltaFormat::SnapshotOnly
-        }
-    }
-}
 
 impl MetadataClient {
     /// Returns a receiver that is notified of each state change with the new next index.
@@ -123,7 +99,7 @@ impl MetadataClient {
     ///
     /// Fails if the leader has not confirmed this node's state recently. Otherwise nodes that watch
     /// each other would stay stale forever.
-    pub(crate) async fn handle_watch(&self, after: u64, format: DeltaFormat) -> Result<Vec<Bytes>> {
+    pub(crate) async fn handle_watch(&self, after: u64) -> Result<Vec<Bytes>> {
         let too_old = || Error::NoMetadataLeader {
             reason: "this node has not received metadata updates for too long".to_owned(),
         };
@@ -135,10 +111,7 @@ impl MetadataClient {
         .await;
         // Include the encoding time in the reported age.
         let (age, started) = (self.age().ok_or_else(too_old)?, Instant::now());
-        let committed = self
-            .published
-            .commands_since(after)
-            .filter(|_| format == DeltaFormat::Commands);
+        let committed = self.published.commands_since(after);
         let snapshot = match &committed {
             Some(_) => None,
             None => self.encoded_snapshot_after(after).await?,

@@ -223,7 +223,6 @@ impl MetadataClient {
                 self.propose(Command::AddColumns {
                     database: database.clone(),
                     tables,
-                    all_or_none: true,
                 })
                 .await?,
             );
@@ -279,7 +278,7 @@ impl MetadataClient {
                                 .call(
                                     node,
                                     ConnectionClass::Requests,
-                                    "/peer/v1/metadata/decide",
+                                    "/peer/v1/metadata/propose",
                                     bytes,
                                 )
                                 .await?;
@@ -640,10 +639,10 @@ impl MetadataClient {
     async fn poll_all_nodes(&self) {
         let Some(peers) = &self.peers else { return };
         let state = self.state().clone();
-        // A node responds once it has newer state than this, or after `follow::LONG_POLL_TIMEOUT`,
+        // A node responds once it has newer state than this, or after `watch::LONG_POLL_TIMEOUT`,
         // which exceeds the timeout here.
         let path = &format!(
-            "/peer/v1/metadata/after/{}?commands",
+            "/peer/v1/metadata/after/{}",
             self.published.next_index().saturating_sub(1)
         );
         let others = state.nodes.values().filter(|node| {

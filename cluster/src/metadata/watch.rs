@@ -95,10 +95,7 @@ pub(crate) async fn run_watch(
             }
             continue;
         }
-        let path = format!(
-            "/peer/v1/metadata/after/{}?commands",
-            published.next_index()
-        );
+        let path = format!("/peer/v1/metadata/after/{}", published.next_index());
         let response = tokio::time::timeout(
             LONG_POLL_TIMEOUT * 2,
             peers.call(member, ConnectionClass::Requests, &path, ""),
@@ -139,7 +136,7 @@ mod tests {
 
     use super::*;
     use crate::metadata::ClusterState;
-    use crate::metadata::delta::DeltaFormat;
+
     use crate::rpc::PeerSecurity;
     use crate::rpc::client::Runtimes;
     use crate::shard_map::ShardMap;
@@ -156,13 +153,14 @@ mod tests {
         )
     }
 
-    async fn fetch_delta(
-        source: &MetadataClient,
-        after: u64,
-        format: DeltaFormat,
-    ) -> crate::Result<MetadataDelta> {
-        let text = source.handle_watch(after, format).await?.concat();
+    async fn fetch_delta(source: &MetadataClient, after: u64) -> crate::Result<MetadataDelta> {
+        let text = source.handle_watch(after).await?.concat();
         Ok(serde_json::from_slice(&text).expect("the delta decodes"))
+    }
+
+    async fn decode_snapshot(source: &MetadataClient) -> crate::metadata::MetadataSnapshot {
+        let text = source.encoded_snapshot_after(0).await.unwrap().unwrap();
+        serde_json::from_slice(&text).expect("the snapshot decodes")
     }
 
     #[tokio::test]
@@ -172,7 +170,7 @@ mod tests {
         for round in 0..9 {
             let ((watcher, _), (_, source)) = (&ring[round % 3], &ring[(round + 1) % 3]);
             watcher.apply_delta(
-                fetch_delta(source, 0, DeltaFormat::Commands)
+                fetch_delta(source, 0)
                     .await
                     .expect("the state is not too old yet"),
             );
@@ -186,9 +184,7 @@ mod tests {
         }
         let (_, source) = new_watcher(MAX_STATE_AGE);
         assert!(
-            fetch_delta(&source, 0, DeltaFormat::Commands)
-                .await
-                .is_err(),
+            fetch_delta(&source, 0).await.is_err(),
             "stale state must not circulate forever"
         );
     }
@@ -254,19 +250,18 @@ mod tests {
                 Command::AddColumns {
                     database,
                     tables: vec![(name(rng, "t"), columns)],
-                    all_or_none: rng.random(),
                 }
             }
         }
     }
 
-    /// The first watcher follows a member, the second follows the first, and a third runs an older
-    /// version.
+    /// The first watcher follows a member, the second follows the first, and a third receives only
+    /// snapshots.
     #[tokio::test]
     async fn deltas_and_snapshots_produce_the_same_state() {
         for seed in 0..20 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let [(member, source), (first, relay), (second, _), (older, _)] =
+            let [(member, source), (first, relay), (second, _), (third, _)] =
                 [Duration::ZERO; 4].map(new_watcher);
             let mut state = ClusterState::default();
             for index in 1..200 {
@@ -278,23 +273,18 @@ mod tests {
                     .iter()
                     .for_each(|command| drop(state.apply(command)));
                 member.publish_entry(Arc::new(state.clone()), index, &commands);
-                for (watcher, source, format) in [
-                    (&first, &source, DeltaFormat::Commands),
-                    (&second, &relay, DeltaFormat::Commands),
-                    (&older, &source, DeltaFormat::SnapshotOnly),
-                ] {
+                third.publish(
+                    Arc::new(decode_snapshot(&source).await.state.after_load()),
+                    index + 1,
+                );
+                assert_eq!(**third.state.load(), state, "seed {seed}, entry {index}");
+                for (watcher, source) in [(&first, &source), (&second, &relay)] {
                     if watcher.next_index() == source.published.next_index() || rng.random_bool(0.7)
                     {
                         continue;
                     }
-                    let delta = fetch_delta(source, watcher.next_index(), format)
-                        .await
-                        .unwrap();
-                    assert_eq!(
-                        delta.snapshot.is_some(),
-                        format == DeltaFormat::SnapshotOnly,
-                        "seed {seed}"
-                    );
+                    let delta = fetch_delta(source, watcher.next_index()).await.unwrap();
+                    assert!(delta.snapshot.is_none(), "seed {seed}");
                     watcher.apply_delta(delta);
                     assert_eq!(watcher.next_index(), source.published.next_index());
                     assert_eq!(
@@ -329,7 +319,6 @@ mod tests {
             let command = Command::AddColumns {
                 database: "d".into(),
                 tables,
-                all_or_none: true,
             };
             state.apply(&command);
             member.publish_entry(Arc::new(state.clone()), index, &[command]);
@@ -338,9 +327,7 @@ mod tests {
         // The loop above may have taken long enough for the state to become stale.
         let refresh = || *member.confirmed_at.lock() = Some(Instant::now());
         refresh();
-        let delta = fetch_delta(&source, watcher.next_index(), DeltaFormat::Commands)
-            .await
-            .unwrap();
+        let delta = fetch_delta(&source, watcher.next_index()).await.unwrap();
         assert!(delta.snapshot.is_some() && delta.committed.is_none());
         watcher.apply_delta(delta);
         assert_eq!(
@@ -351,7 +338,7 @@ mod tests {
         member.publish_entry(Arc::new(state), index, &[]);
         refresh();
         assert!(
-            fetch_delta(&source, index, DeltaFormat::Commands)
+            fetch_delta(&source, index)
                 .await
                 .unwrap()
                 .snapshot

@@ -109,7 +109,7 @@ impl LeadershipChecker {
             let replica = membership.get_node(&id).and_then(|member| {
                 required_replica(self.group, &membership, NodeId(id), member.replica)
             });
-            let path = rpc_path(self.group, "voted", replica);
+            let path = rpc_path(self.group, "current-vote", replica);
             async move {
                 let response = peers
                     .call(NodeId(id), ConnectionClass::Votes, &path, Bytes::new())

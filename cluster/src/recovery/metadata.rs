@@ -14,7 +14,7 @@
 //!
 //! ```text
 //! POST /peer/v1/metadata/member              -> JSON ReplicaStatus of the local replica
-//! POST /peer/v1/metadata/shown/N             -> JSON MetadataSnapshot if newer than N, else null
+//! POST /peer/v1/metadata/snapshot/N          -> JSON MetadataSnapshot if newer than N, else null
 //! POST /peer/v1/metadata/recover  [node, …]  -> JSON u64: last entry retained; removes the nodes
 //! ```
 
@@ -218,7 +218,7 @@ pub(crate) async fn fetch_snapshot(
     node: NodeId,
     after: u64,
 ) -> Option<MetadataSnapshot> {
-    let path = format!("shown/{after}");
+    let path = format!("snapshot/{after}");
     tokio::time::timeout(
         REQUEST_TIMEOUT,
         call_metadata(peers, node, &path, Bytes::new()),

@@ -82,11 +82,8 @@ impl NodeContext {
         if is_dir_missing {
             tracing::error!(%shard, dir = %self.shard_dir(shard).display(), "replica directory is missing; creating a new, empty replica");
         }
-        let is_bootstrapped = is_dir_missing
-            || placement.has_moved
-            || placement.split_from.is_some()
-            // Metadata that predates `has_moved` reveals a move only through the placement.
-            || !placement.replicas.iter().all(|replica| placement.initial_voters.contains(replica));
+        let is_bootstrapped =
+            is_dir_missing || placement.has_moved || placement.split_from.is_some();
         let new_id = match is_initial_voter && !is_dir_missing {
             true => self.initial_replica_id(group, node),
             false => ReplicaId(self.id_generator.lock().next_id()),

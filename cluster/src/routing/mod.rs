@@ -59,26 +59,19 @@ pub(crate) struct ReplicaStatus {
     /// quorum of each is required.
     pub(crate) voter_sets: Vec<BTreeSet<NodeId>>,
     /// All nodes in that membership, including learners.
-    #[serde(default)]
     pub(crate) members: Vec<NodeId>,
     /// Whether that membership contains this node's replica id.
-    #[serde(default = "default_in_membership")]
     pub(crate) is_in_membership: bool,
     /// Term and index of the last entry in this node's log, if any.
-    #[serde(default)]
     pub(crate) last_log_id: Option<(u64, u64)>,
-    /// Catch-up progress of this node's replica. Older versions omit it.
-    #[serde(default)]
+    /// Catch-up progress of this node's replica.
     pub(crate) progress: Option<ReplicaProgress>,
     /// The reason why this node's replica has stopped, if it has.
-    #[serde(default)]
     pub(crate) stop_reason: Option<String>,
     /// The version of the replica's hash range, and whether the replica still holds the half that
-    /// was split off. Older versions omit it.
-    #[serde(default)]
+    /// was split off.
     pub(crate) range: Option<(Epoch, bool)>,
     /// Whether this node had a replica whose directory is now missing.
-    #[serde(default)]
     pub(crate) is_dir_missing: bool,
 }
 
@@ -99,11 +92,6 @@ impl ReplicaProgress {
             received_bytes: self.received_bytes.max(other.received_bytes),
         }
     }
-}
-
-/// The default for responses from older versions, which omit the field.
-fn default_in_membership() -> bool {
-    true
 }
 
 /// The leader cache and the queues of requests that are waiting to be forwarded.

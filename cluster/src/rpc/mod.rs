@@ -39,10 +39,8 @@ pub(crate) const NODE_HEADER: &str = "alluvium-node";
 pub(crate) const TO_HEADER: &str = "alluvium-to";
 /// The peer protocol version.
 pub(crate) const FORMAT_HEADER: &str = "alluvium-format";
-/// The current peer protocol version. Version 2 added trace contexts to entries, 3 added Raft RPCs
-/// addressed to a specific replica, and 4 changed the partial states of variance and related
-/// aggregates.
-pub(crate) const PEER_FORMAT: &str = "4";
+/// The current peer protocol version. Nodes with different versions reject each other's requests.
+pub(crate) const PEER_FORMAT: &str = "5";
 /// The response body for a request without the correct secret.
 pub(crate) const WRONG_SECRET: &str =
     "the cluster secret is missing or wrong (--cluster-secret-file)";

@@ -180,17 +180,17 @@ impl PeerHandlers {
     }
 
     /// Responds to a discovery request with this node's identity.
-    pub(crate) fn handle_hello(&self, handle_hello: &HelloRequest) -> Result<HelloResponse> {
+    pub(crate) fn handle_hello(&self, request: &HelloRequest) -> Result<HelloResponse> {
         let state = self.metadata.get().map(|metadata| metadata.state().clone());
         let is_bootstrapped = state.as_ref().is_some_and(|state| state.cluster.is_some());
         let nodes = state
             .map(|state| state.nodes.values().cloned().collect())
             .unwrap_or_default();
-        self.discovery.hello(handle_hello, nodes, is_bootstrapped)
+        self.discovery.handle_hello(request, nodes, is_bootstrapped)
     }
 
     /// Adds a node to the cluster and returns the chunks of an encoded
-    /// [`Taken`](crate::discovery::Taken).
+    /// [`JoinResponse`](crate::discovery::JoinResponse).
     pub(crate) async fn handle_join(&self, node: NodeInfo) -> Result<Vec<Bytes>> {
         let metadata = self.metadata()?;
         metadata.register(node, Some(&self.peers)).await?;

@@ -136,7 +136,7 @@ pub(crate) async fn route(
                 &handle.pre_vote(request).await.map_err(stopped_error)?,
             ))
         }
-        "voted" => {
+        "current-vote" => {
             let vote = log
                 .vote()
                 .ok_or_else(|| malformed_request(peer, "this member has not voted yet"))?;

@@ -5,13 +5,14 @@
 //! binary owns the port and passes each request in.
 //!
 //! ```text
-//! hello, found, begin, release, join               discovery
+//! hello, join                                      discovery
+//! bootstrap/{promise, commit, release}             discovery
 //! alive                                            liveness; the body "rests" means cordoned
-//! metadata/{decide, read, voters, after/N}         metadata
-//! metadata/{member, shown/N, recover}              recovery::metadata
+//! metadata/{propose, read, voters, after/N}        metadata
+//! metadata/{member, snapshot/N, recover}           recovery::metadata
 //! raft/GROUP/{append, stream, vote, pre-vote}      rpc_server::raft, raft::network
 //! raft/GROUP/{snapshot, transfer}                  rpc_server::raft, raft::network
-//! raft/GROUP/voted                                 raft::read_index
+//! raft/GROUP/current-vote                          raft::read_index
 //! raft/GROUP/METHOD/REPLICA                        the same, for one specific replica
 //! shards/N/{write, propose, leader}                routing
 //! shards/N/{flush, compact}                        maintenance
@@ -39,7 +40,7 @@ use subtle::ConstantTimeEq;
 use super::handlers::PeerHandlers;
 use crate::controller::membership::CORDONED_RESPONSE;
 use crate::maintenance::MaintenanceJob;
-use crate::metadata::delta::DeltaFormat;
+
 use crate::raft::group::GroupId;
 use crate::rpc::{
     CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER,
@@ -297,10 +298,7 @@ async fn route(
     peer: PeerIdentity,
     request: Request<Incoming>,
 ) -> Result<Response<PeerBody>> {
-    let (path, format) = (
-        request.uri().path().to_owned(),
-        DeltaFormat::from_query(request.uri().query()),
-    );
+    let path = request.uri().path().to_owned();
     let Some(path) = path.strip_prefix("/peer/v1/") else {
         return Ok(status_response(
             StatusCode::NOT_FOUND,
@@ -321,24 +319,26 @@ async fn route(
                 ""
             },
         ),
-        ["found"] => {
-            handlers.discovery.promise(&read_json(peer, body).await?)?;
+        ["bootstrap", "promise"] => {
+            handlers
+                .discovery
+                .grant_promise(&read_json(peer, body).await?)?;
             ok_response("")
         }
-        ["begin"] => {
+        ["bootstrap", "commit"] => {
             handlers
                 .discovery
                 .commit_bootstrap(&read_json(peer, body).await?)?;
             ok_response("")
         }
-        ["release"] => {
+        ["bootstrap", "release"] => {
             handlers
                 .discovery
                 .release_promise(&read_json(peer, body).await?)?;
             ok_response("")
         }
         ["join"] => chunked_response(handlers.handle_join(read_json(peer, body).await?).await?),
-        ["metadata", "decide"] => json_response(
+        ["metadata", "propose"] => json_response(
             &handlers
                 .metadata()?
                 .handle_propose(&read_body(peer, body).await?)
@@ -352,10 +352,10 @@ async fn route(
             let index = index
                 .parse()
                 .map_err(|_| malformed_request(peer, "invalid log index"))?;
-            chunked_response(handlers.metadata()?.handle_watch(index, format).await?)
+            chunked_response(handlers.metadata()?.handle_watch(index).await?)
         }
         ["metadata", "member"] => json_response(&handlers.metadata()?.local_replica_status()),
-        ["metadata", "shown", index] => {
+        ["metadata", "snapshot", index] => {
             let index = index
                 .parse()
                 .map_err(|_| malformed_request(peer, "invalid log index"))?;
@@ -426,9 +426,7 @@ async fn route(
                 ),
                 ("snapshot", []) => ok_response(cluster.handle_get_snapshot(shard).await?),
                 ("recover", []) => {
-                    // Older versions send no term.
-                    let latest_term =
-                        serde_json::from_slice(&read_body(peer, body).await?).unwrap_or_default();
+                    let latest_term = read_json(peer, body).await?;
                     ok_response(cluster.recover_local_replica(shard, latest_term).await?)
                 }
                 ("leader", []) => json_response(&cluster.local_replica_status(shard).await?),

@@ -52,9 +52,7 @@ pub struct ShardStatus {
     /// The reason why the shard has stopped, if it has. In cluster-wide results, lists each stopped
     /// replica with its node; the other replicas keep running.
     pub stopped: Option<String>,
-    /// The nodes whose replicas currently cannot accept writes, with the reason for each. Older
-    /// versions omit it.
-    #[serde(default)]
+    /// The nodes whose replicas currently cannot accept writes, with the reason for each.
     pub stalled: BTreeMap<String, String>,
 }
 
@@ -63,8 +61,7 @@ pub struct ShardStatus {
 pub(crate) struct NodeStats {
     shards: Vec<ShardStatus>,
     files: Vec<(ShardId, FileMeta)>,
-    /// The epoch of the node's shard map at the time. Older versions omit it.
-    #[serde(default)]
+    /// The epoch of the node's shard map at the time.
     epoch: Epoch,
 }
 

@@ -1,7 +1,7 @@
 //! Commands of the metadata group, their results and their encoding.
 //!
 //! ```text
-//! entry = | format u8 = 1 | JSON array of commands |
+//! entry = | format u8 = 2 | JSON array of commands |
 //! ```
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::node_info::{NodeInfo, NodeState};
 use crate::shard_map::ShardMap;
 use crate::{Error, Result};
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 /// Approximate maximum bytes of names per entry. With JSON overhead, the entry stays below the size
 /// limit of a shard entry.
 pub(crate) const MAX_ENTRY_NAME_BYTES: usize = 128 << 10;
@@ -33,10 +33,8 @@ pub(crate) enum Command {
         /// The initial shards.
         shards: ShardMap,
         /// The replication factor, provided that there are enough storage nodes.
-        #[serde(default = "default_replication")]
         replication: u32,
         /// The initial nodes.
-        #[serde(default)]
         nodes: Vec<NodeInfo>,
     },
     /// Registers a new node, or updates the record of one that has restarted.
@@ -56,9 +54,8 @@ pub(crate) enum Command {
         shard: ShardId,
         expected: Vec<NodeId>,
         replicas: Vec<NodeId>,
-        /// The request time by the proposer's clock. Older versions omit it.
-        #[serde(default)]
-        requested_at: Option<Timestamp>,
+        /// The request time by the proposer's clock.
+        requested_at: Timestamp,
     },
     /// Marks a move as complete, provided that `replicas` is still the shard's placement.
     CompleteMove {
@@ -96,20 +93,16 @@ pub(crate) enum Command {
         /// `None` retains rows forever, or matches any existing database.
         retention_ns: Option<i64>,
     },
-    /// Adds tables and columns. Identical existing ones are accepted.
+    /// Adds tables and columns. Identical existing ones are accepted. A conflict prevents all of a
+    /// table's columns from being added.
     AddColumns {
         database: Arc<str>,
         tables: Vec<(Arc<str>, Vec<NewColumn>)>,
-        /// Whether a conflict prevents all of a table's columns from being added. `false` in
-        /// commands from older versions, which must replay with their original result.
-        #[serde(default)]
-        all_or_none: bool,
     },
     /// Drops a database.
     DropDatabase {
         name: Arc<str>,
         /// A random id chosen by the proposer. A retry with the same id gets the same result.
-        #[serde(default)]
         request_id: u128,
     },
     /// Drops a table.
@@ -117,7 +110,6 @@ pub(crate) enum Command {
         database: Arc<str>,
         table: Arc<str>,
         /// See [`DropDatabase`](Command::DropDatabase).
-        #[serde(default)]
         request_id: u128,
     },
     /// Sets a database's retention period.
@@ -202,11 +194,6 @@ impl CommandResult {
     }
 }
 
-/// Clusters created before replication was supported have one replica per shard.
-fn default_replication() -> u32 {
-    1
-}
-
 impl Command {
     /// Encodes commands in order.
     pub(crate) fn encode(commands: &[Command]) -> Bytes {
@@ -223,7 +210,8 @@ impl Command {
                 offset: 1 + e.column(),
             }),
             _ => Err(DecodeError {
-                element: "metadata command format (upgrade alluvium)",
+                element: "metadata command format (use the version of alluvium that wrote it, or \
+                          an empty --data-dir)",
                 offset: 0,
             }),
         }
@@ -295,7 +283,6 @@ mod tests {
             let command = Command::AddColumns {
                 database: "d".into(),
                 tables: list.clone(),
-                all_or_none: true,
             };
             assert!(estimated_size(&command) <= MAX_ENTRY_NAME_BYTES);
         }

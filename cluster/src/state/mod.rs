@@ -43,33 +43,24 @@ pub(crate) struct ClusterState {
     /// The retention cutoff of each database: the earliest timestamp retained.
     pub(crate) cutoffs: Arc<BTreeMap<DatabaseId, Timestamp>>,
     /// The last persisted time of the retention clock (`clock`).
-    #[serde(default)]
     pub(crate) persisted_time: Option<Timestamp>,
-    /// Access tokens by name. Absent in snapshots that predate tokens.
-    #[serde(default)]
+    /// Access tokens by name.
     pub(crate) tokens: Arc<BTreeMap<Arc<str>, Arc<Token>>>,
     /// All nodes, including dead ones.
-    #[serde(default)]
     pub(crate) nodes: Arc<BTreeMap<NodeId, NodeInfo>>,
     /// The desired placement of each shard.
-    #[serde(default)]
     pub(crate) placements: Arc<BTreeMap<ShardId, Placement>>,
     /// The replication factor, provided that there are enough storage nodes.
-    #[serde(default)]
     pub(crate) replication: u32,
     /// Splits in progress, by parent shard.
-    #[serde(default)]
     pub(crate) splits: Arc<BTreeMap<ShardId, PendingSplit>>,
     /// Running and completed moves and splits.
-    #[serde(default)]
     pub(crate) operations: Arc<OperationHistory>,
     /// The most recent drops by request id, oldest first.
-    #[serde(default)]
     recent_drops: Arc<VecDeque<(u128, Vec<TableId>)>>,
     next_database: u32,
     next_table: u32,
     /// The lower bound for new shard ids.
-    #[serde(default)]
     next_shard: u32,
     /// Total size of the catalog's tables and columns, per [`database_size`]. Computed by
     /// [`after_load`](ClusterState::after_load) and updated on each change.
@@ -105,7 +96,7 @@ impl Default for ClusterState {
 
 impl ClusterState {
     /// Finishes a state that was loaded from disk or received from a peer. Recomputes derived
-    /// fields, and upgrades state from versions that did not track dropped tables in the catalog.
+    /// fields.
     pub(crate) fn after_load(mut self) -> ClusterState {
         self.schema_bytes = self
             .catalog
@@ -113,14 +104,7 @@ impl ClusterState {
             .values()
             .map(|database| database_size(database))
             .sum();
-        if self.catalog.next_table < self.next_table {
-            Arc::make_mut(&mut self.catalog).next_table = self.next_table;
-            // In those versions, every dead node was permanently removed.
-            Arc::make_mut(&mut self.nodes)
-                .values_mut()
-                .filter(|n| n.state == NodeState::Gone)
-                .for_each(|n| n.is_removed = true);
-        }
+
         self
     }
 
@@ -271,11 +255,7 @@ impl ClusterState {
                 routing_tag,
                 retention_ns,
             } => self.create_database(name, routing_tag.as_ref(), *retention_ns),
-            Command::AddColumns {
-                database,
-                tables,
-                all_or_none,
-            } => self.add_columns(database, tables, *all_or_none),
+            Command::AddColumns { database, tables } => self.add_columns(database, tables),
             Command::DropDatabase { request_id, .. } | Command::DropTable { request_id, .. }
                 if self.previous_drop(*request_id).is_some() =>
             {
@@ -380,13 +360,7 @@ impl ClusterState {
         if self.is_removed(node.id) {
             return CommandResult::PreconditionFailed;
         }
-        if self.placements.is_empty()
-            && node.roles.storage
-            && let Some(shards) = &self.shards
-        {
-            // The data directory predates node registration, so this node holds all shards.
-            self.placements = Arc::new(placement_policy::initial_placements(shards, &[node.id], 1));
-        }
+
         let nodes = Arc::make_mut(&mut self.nodes);
         for other in nodes
             .values_mut()

@@ -70,7 +70,7 @@ pub struct ShardOperation {
     pub to: Vec<NodeId>,
     /// Progress of the operation.
     pub state: OperationState,
-    /// Start time, by the clock of the proposing node. `None` if an older version proposed it.
+    /// Start time, by the clock of the proposing node.
     pub started: Option<Timestamp>,
     /// Completion time, by the clock of the node that observed it.
     pub finished: Option<Timestamp>,

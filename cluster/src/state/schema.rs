@@ -73,7 +73,6 @@ impl ClusterState {
         &mut self,
         database: &Arc<str>,
         tables: &[(Arc<str>, Vec<NewColumn>)],
-        all_or_none: bool,
     ) -> CommandResult {
         let Some(current) = self.catalog.databases.get(database) else {
             return CommandResult::DatabaseNotFound;
@@ -121,10 +120,8 @@ impl ClusterState {
             }
             // Lines with a conflict are rejected, and the columns of the other lines are requested
             // again. Columns that occur only in rejected lines are therefore never created.
-            if changed && !(conflicts && all_or_none) {
-                // Older versions had no such limit, and their commands must replay with their
-                // original result.
-                if all_or_none && schema_bytes >= MAX_SCHEMA_BYTES {
+            if changed && !conflicts {
+                if schema_bytes >= MAX_SCHEMA_BYTES {
                     rejected.push(SchemaError::SchemaTooLarge {
                         limit: MAX_SCHEMA_BYTES,
                     });
@@ -192,10 +189,9 @@ impl ClusterState {
 
     /// Returns the result of an earlier drop with the same request id.
     pub(super) fn previous_drop(&self, request_id: u128) -> Option<&[TableId]> {
-        // Id 0 comes from older versions, which do not assign ids to drops.
         self.recent_drops
             .iter()
-            .find(|(id, _)| *id == request_id && request_id != 0)
+            .find(|(id, _)| *id == request_id)
             .map(|(_, tables)| &tables[..])
     }
 

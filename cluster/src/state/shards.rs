@@ -19,7 +19,6 @@ pub(crate) struct Placement {
     pub(crate) replicas: Vec<NodeId>,
     /// Whether the shard has ever moved. If so, its group exists and must not be bootstrapped
     /// again.
-    #[serde(default)]
     pub(crate) has_moved: bool,
     /// The parent shard and this shard's first range version, if a split created it. Such a group
     /// is never bootstrapped.
@@ -61,7 +60,7 @@ impl ClusterState {
         shard: ShardId,
         expected: &[NodeId],
         replicas: &[NodeId],
-        requested_at: Option<Timestamp>,
+        requested_at: Timestamp,
     ) -> CommandResult {
         match Arc::make_mut(&mut self.placements).get_mut(&shard) {
             // A retry after a lost response.
@@ -89,7 +88,7 @@ impl ClusterState {
             from,
             to,
             state: OperationState::Running,
-            started: requested_at,
+            started: Some(requested_at),
             finished: None,
         });
         CommandResult::Done

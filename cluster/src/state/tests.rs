@@ -39,7 +39,6 @@ fn add(
     state.apply(&Command::AddColumns {
         database: "d".into(),
         tables: vec![(table.into(), columns)],
-        all_or_none: true,
     })
 }
 
@@ -75,22 +74,13 @@ fn first_type_wins_and_columns_next_to_a_conflict_need_a_retry() {
     assert!(has_w(&state));
 }
 
-/// Column ids are stored in the rows of every shard, so a log entry must replay with its original
-/// result.
 #[test]
-fn legacy_command_adds_columns_despite_a_conflict() {
-    let mut state = ClusterState::default();
-    create(&mut state, "d");
-    add(&mut state, "t", &[("v", Some(ColumnType::F64))]);
-    let entry = br#"[{"AddColumns":{"database":"d","tables":[["t",[{"name":"v","field":"i64"},{"name":"w","field":"i64"}]]]}}]"#;
-    for command in Command::decode(&[b"\x01", &entry[..]].concat()).unwrap() {
-        assert_eq!(rejected(state.apply(&command)).len(), 1);
+fn command_of_another_format_is_rejected() {
+    assert_eq!(Command::decode(b"\x02[]").unwrap(), []);
+    for entry in [b"\x01[]", b"\x03[]"] {
+        let error = Command::decode(entry).unwrap_err().to_string();
+        assert!(error.contains("--data-dir"), "{error}");
     }
-    assert!(
-        state.catalog.databases["d"].tables["t"]
-            .column("w")
-            .is_some()
-    );
 }
 
 #[test]
@@ -202,7 +192,6 @@ fn table_limit_is_enforced() {
     let many = state.apply(&Command::AddColumns {
         database: "d".into(),
         tables,
-        all_or_none: true,
     });
     let rejected = rejected(many);
     assert_eq!(rejected.len(), 1);
@@ -418,13 +407,10 @@ fn last_admin_token_is_protected_and_token_count_is_limited() {
 }
 
 #[test]
-fn snapshot_without_tokens_decodes() {
+fn snapshot_with_a_missing_field_is_rejected() {
     let mut saved = serde_json::to_value(ClusterState::default()).unwrap();
     saved.as_object_mut().unwrap().remove("tokens");
-    assert_eq!(
-        serde_json::from_value::<ClusterState>(saved).unwrap(),
-        ClusterState::default()
-    );
+    assert!(serde_json::from_value::<ClusterState>(saved).is_err());
 }
 
 #[test]
@@ -578,7 +564,6 @@ fn commands_and_state_round_trip() {
                     field: None,
                 }],
             )],
-            all_or_none: true,
         },
         Command::SetRetention {
             database: "d".into(),
@@ -608,7 +593,6 @@ fn commands_and_state_round_trip() {
             .after_load(),
         state
     );
-    assert!(Command::decode(b"\x02[]").is_err());
 }
 
 #[test]

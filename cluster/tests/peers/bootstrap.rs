@@ -13,7 +13,7 @@ async fn three_nodes_bootstrap_one_consistent_cluster() {
     for host in &cluster.hosts {
         let identity = host.disk.bytes(&PathBuf::from("/data/identity"));
         assert!(
-            !identity.windows(8).any(|text| text == b"founders"),
+            !identity.windows(14).any(|text| text == b"initial_voters"),
             "{} would bootstrap again at its next startup",
             host.name
         );

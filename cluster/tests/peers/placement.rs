@@ -222,7 +222,7 @@ async fn running_query_completes_after_its_shard_moves_away() {
             .collect()
     };
     wait_for("the shard to leave", || async {
-        (shard_files().is_empty() || shard_files().iter().any(|path| path.ends_with("departed")))
+        (shard_files().is_empty() || shard_files().iter().any(|path| path.ends_with("tombstone")))
             .then_some(())
     })
     .await;

@@ -118,7 +118,7 @@ async fn start(
                 let path = request.uri().path().to_owned();
                 if matches!(
                     &*path,
-                    "/peer/v1/metadata/read" | "/peer/v1/metadata/decide"
+                    "/peer/v1/metadata/read" | "/peer/v1/metadata/propose"
                 ) {
                     metadata_paused.send_replace(false);
                 }
