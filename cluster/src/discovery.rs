@@ -179,8 +179,8 @@ impl Discovery {
     pub(crate) fn record_name(&self) -> Result<()> {
         self.update_identity(|identity| {
             tracing::info!(
-                was = identity.name,
-                is = self.local_node.name,
+                old_name = identity.name,
+                new_name = self.local_node.name,
                 "node renamed"
             );
             identity.name.clone_from(&self.local_node.name);

@@ -57,7 +57,7 @@ impl GroupHealth {
         if self.reason.set(reason).is_ok() {
             tracing::error!(
                 group = group_name,
-                why = self.reason.get(),
+                reason = self.reason.get(),
                 "group stopped; other groups keep running"
             );
         }

@@ -113,7 +113,7 @@ impl Identity {
         }
         // In a cluster, a new name takes effect only after the metadata group has accepted it.
         if identity.name != name && (!has_peers || identity.cluster.is_none()) {
-            tracing::info!(was = identity.name, is = name, "node renamed");
+            tracing::info!(old_name = identity.name, new_name = name, "node renamed");
             identity.name = name.to_owned();
         }
         identity.incarnation += 1;

@@ -2,41 +2,68 @@
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use model::ErrorKind;
 use tokio::time::Instant;
 
 use crate::Error;
 
 /// Minimum and maximum delay after a failure.
-pub(crate) const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
-pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// Time for which I/O errors may persist before the replica stops, so that one with a different
 /// disk takes over.
 const IO_ERROR_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// An endless series of delays that double up to a limit.
+#[derive(Debug)]
+pub(crate) struct RetryDelays(ExponentialBackoff);
+
+impl RetryDelays {
+    /// Creates a series from `min` to `max`.
+    pub(crate) fn new(min: Duration, max: Duration) -> RetryDelays {
+        let builder = ExponentialBuilder::new()
+            .with_min_delay(min)
+            .with_max_delay(max);
+        RetryDelays(builder.without_max_times().build())
+    }
+
+    /// Returns the delay before the next attempt.
+    pub(crate) fn next_delay(&mut self) -> Duration {
+        self.0.next().expect("the number of attempts is unlimited")
+    }
+}
+
+impl Default for RetryDelays {
+    fn default() -> RetryDelays {
+        RetryDelays::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
+    }
+}
+
 /// The state of a series of consecutive failures.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Backoff {
     /// The delay before the next attempt.
     pub(crate) delay: Duration,
+    delays: RetryDelays,
     /// The time since which every attempt has failed with an I/O error other than a full disk.
-    pub(crate) io_errors_since: Option<Instant>,
+    io_errors_since: Option<Instant>,
 }
 
 impl Backoff {
     /// Returns the state after another failure.
     pub(crate) fn after_failure(error: &Error, previous: Option<Backoff>, now: Instant) -> Backoff {
         let is_io_error = matches!(error, Error::Storage(storage::Error::Io { .. }));
-        Backoff {
-            delay: previous.map_or(MIN_RETRY_DELAY, |previous| {
-                (previous.delay * 2).min(MAX_RETRY_DELAY)
-            }),
-            io_errors_since: is_io_error.then(|| {
-                previous
-                    .and_then(|previous| previous.io_errors_since)
-                    .unwrap_or(now)
-            }),
-        }
+        let mut backoff = previous.unwrap_or_default();
+        backoff.delay = backoff.delays.next_delay();
+        backoff.io_errors_since = is_io_error.then(|| backoff.io_errors_since.unwrap_or(now));
+        backoff
+    }
+
+    /// Switches to the maximum delay.
+    pub(crate) fn saturate(&mut self) {
+        self.delay = MAX_RETRY_DELAY;
+        self.delays = RetryDelays::new(MAX_RETRY_DELAY, MAX_RETRY_DELAY);
     }
 
     /// Returns whether the latest failure, `error`, must stop the replica.

@@ -58,14 +58,16 @@ impl MaintenanceContext {
         };
         while let Some(waiters) = self.wait_for_requests(
             requests,
-            backoff.map_or(POLL_INTERVAL * 12, |backoff| backoff.delay),
+            backoff
+                .as_ref()
+                .map_or(POLL_INTERVAL * 12, |backoff| backoff.delay),
         ) {
             let elapsed = std::mem::replace(&mut last_scrub, Instant::now()).elapsed();
             self.replica
                 .metrics()
                 .scrubbed_bytes
                 .inc_by(scrub.step(self.replica.store(), elapsed));
-            let mut next_backoff = None;
+            let mut has_failed = false;
             if !self.replica.raft().is_leader() {
                 pending_edit = None;
                 notify_waiters(waiters, &Err(self.replica.not_leader_error()));
@@ -84,10 +86,10 @@ impl MaintenanceContext {
                         || !result_tx.is_closed(),
                     )
                 });
-                next_backoff = next_backoff.or(result
-                    .as_ref()
-                    .err()
-                    .map(|error| self.record_failure(MaintenanceJob::Compact, error, backoff)));
+                if let Err(error) = &result {
+                    backoff = Some(self.record_failure(MaintenanceJob::Compact, error, backoff));
+                    has_failed = true;
+                }
                 let _ = result_tx.send(result);
             }
             // Interrupt background compaction as soon as a request arrives.
@@ -97,9 +99,10 @@ impl MaintenanceContext {
                 &mut pending_edit,
                 || requests.is_empty(),
             ) {
-                next_backoff = Some(self.record_failure(MaintenanceJob::Compact, &error, backoff));
+                backoff = Some(self.record_failure(MaintenanceJob::Compact, &error, backoff));
+            } else if !has_failed {
+                backoff = None;
             }
-            backoff = next_backoff;
         }
     }
 

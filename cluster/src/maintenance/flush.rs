@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use super::repair::FileRepairer;
 use super::{
-    Backoff, MAX_RETRY_DELAY, MIN_RETRY_DELAY, MaintenanceContext, MaintenanceJob,
-    MaintenanceRequest, POLL_INTERVAL, PendingEdit, ResultSender, edit_size, notify_waiters,
+    Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
+    ResultSender, RetryDelays, edit_size, notify_waiters,
 };
 use crate::metadata::ClusterState;
 use crate::raft::group;
@@ -54,7 +54,7 @@ pub(crate) struct FlushWorker {
 
 /// The backoff state for fetching missing files.
 struct FetchBackoff {
-    delay: Duration,
+    delays: RetryDelays,
     next_attempt: Instant,
 }
 
@@ -115,7 +115,7 @@ impl FlushWorker {
                 Err(error) => Some(self.context.record_failure(
                     MaintenanceJob::Flush,
                     error,
-                    self.backoff,
+                    self.backoff.take(),
                 )),
             };
             notify_waiters(waiters, &result.map(|_| ()));
@@ -130,6 +130,7 @@ impl FlushWorker {
                 .saturating_duration_since(Instant::now())
         });
         self.backoff
+            .as_ref()
             .map(|backoff| backoff.delay)
             .into_iter()
             .chain(fetch_backoff)
@@ -211,16 +212,13 @@ impl FlushWorker {
                 tracing::warn!(group, %error, "failed to fetch missing files; will retry")
             }
         }
+        let previous = self.fetch_backoff.take();
         self.fetch_backoff = is_behind().then(|| {
-            let delay = self
-                .fetch_backoff
-                .as_ref()
-                .map_or(MIN_RETRY_DELAY, |fetch_backoff| {
-                    (fetch_backoff.delay * 2).min(MAX_RETRY_DELAY)
-                });
+            let mut delays = previous.map(|previous| previous.delays).unwrap_or_default();
+            let next_attempt = Instant::now() + delays.next_delay();
             FetchBackoff {
-                delay,
-                next_attempt: Instant::now() + delay,
+                delays,
+                next_attempt,
             }
         });
     }

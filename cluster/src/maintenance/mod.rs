@@ -39,7 +39,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{SemaphorePermit, oneshot, watch};
 use tokio::time::Instant;
 
-use self::backoff::{Backoff, MAX_RETRY_DELAY, MIN_RETRY_DELAY};
+use self::backoff::Backoff;
+pub(crate) use self::backoff::RetryDelays;
 use self::flush::FlushWorker;
 pub(crate) use self::limiter::JobLimiter;
 use crate::cluster::Cluster;
@@ -286,7 +287,8 @@ impl Cluster {
         job: MaintenanceJob,
         table: Option<TableId>,
     ) -> Result<()> {
-        let (mut deadline, mut delay) = (None, MIN_JOB_RETRY_DELAY);
+        let mut deadline = None;
+        let mut delays = RetryDelays::new(MIN_JOB_RETRY_DELAY, MAX_JOB_RETRY_DELAY);
         loop {
             let Err(error) = self.run_job_on_leader(shard, job, table).await else {
                 return Ok(());
@@ -296,9 +298,8 @@ impl Cluster {
             {
                 return Err(error);
             }
-            tracing::debug!(%shard, %error, chore = job.name(), "retrying maintenance job");
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(MAX_JOB_RETRY_DELAY);
+            tracing::debug!(%shard, %error, job = job.name(), "retrying maintenance job");
+            tokio::time::sleep(delays.next_delay()).await;
         }
     }
 
@@ -541,10 +542,7 @@ impl MaintenanceContext {
             error,
             Error::ShuttingDown | Error::Storage(storage::Error::Splitting { .. })
         ) {
-            return Backoff {
-                delay: MIN_RETRY_DELAY,
-                io_errors_since: None,
-            };
+            return Backoff::after_failure(error, None, Instant::now());
         }
         match job {
             MaintenanceJob::Flush => self.replica.metrics().flush_failures.inc(),
@@ -555,17 +553,15 @@ impl MaintenanceContext {
         } else {
             previous
         };
-        let backoff = Backoff::after_failure(error, previous, Instant::now());
+        let mut backoff = Backoff::after_failure(error, previous, Instant::now());
         if backoff.is_fatal(error, self.replica.log().is_sole_voter(), Instant::now()) {
             self.replica
                 .health()
                 .stop(self.replica.name(), error.to_string());
-            return Backoff {
-                delay: MAX_RETRY_DELAY,
-                ..backoff
-            };
+            backoff.saturate();
+            return backoff;
         }
-        tracing::warn!(group = self.replica.name(), %error, pause = ?backoff.delay, "{} failed; will retry", job.name());
+        tracing::warn!(group = self.replica.name(), %error, delay = ?backoff.delay, "{} failed; will retry", job.name());
         backoff
     }
 }
