@@ -781,9 +781,9 @@ mod tests {
     use super::*;
     use crate::data_dir::disk_space::DiskSpaceMonitor;
     use crate::rpc::client::Runtimes;
+    use crate::rpc::listener;
     use crate::rpc::{PeerSecurity, PeerServer};
     use crate::rpc_server::handlers::PeerHandlers;
-    use crate::rpc_server::listener;
 
     /// Starts nodes behind a headless service: one name that resolves to all their addresses,
     /// including the caller's. They serve requests until the returned sender is dropped.

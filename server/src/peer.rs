@@ -12,8 +12,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cluster::rpc::listener::{ServerTls, serve};
 use cluster::rpc::{PeerBody, PeerServer, full_body};
-use cluster::rpc_server::listener::{ServerTls, serve};
 use cluster::trace;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;

@@ -492,7 +492,7 @@ mod tests {
             http::Response::new(StreamBody::new(nothing).boxed_unsync())
         };
         let (_open, closed) = watch::channel(false);
-        tokio::spawn(crate::rpc_server::listener::serve(
+        tokio::spawn(crate::rpc::listener::serve(
             listener,
             None,
             crate::rpc::PeerServer::new(PeerSecurity::default()),

@@ -20,6 +20,7 @@
 mod body;
 pub mod client;
 pub(crate) mod error_codec;
+pub mod listener;
 pub(crate) mod transport_error;
 
 use std::fmt;

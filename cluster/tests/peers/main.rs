@@ -18,8 +18,8 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use arrow::array::{AsArray, Float64Array, TimestampNanosecondArray};
+use cluster::rpc::listener;
 use cluster::rpc::{PeerSecurity, PeerServer, full_body};
-use cluster::rpc_server::listener;
 use cluster::shard_map::ShardRange;
 use cluster::{ApplyOutcome, Cluster, ClusterOptions, PeerOptions, Roles};
 use futures::{StreamExt, stream};

@@ -3,8 +3,8 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use cluster::rpc::listener;
 use cluster::rpc::{PeerSecurity, PeerServer};
-use cluster::rpc_server::listener;
 use cluster::{PeerOptions, Roles};
 use model::{NodeId, ShardId};
 use parking_lot::Mutex;

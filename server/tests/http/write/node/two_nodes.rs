@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use cluster::rpc::listener;
 use cluster::rpc::{PeerSecurity, PeerServer};
-use cluster::rpc_server::listener;
 use cluster::{OperationState, PeerOptions};
 use model::ShardId;
 use tokio::net::TcpListener;
