@@ -14,8 +14,6 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-use crate::cluster::Cluster;
-use crate::state::command::Command;
 use crate::{Error, Result};
 
 /// Maximum number of tokens per cluster. Authenticating a request may compare against all of them.
@@ -249,77 +247,6 @@ pub fn check_token_name(name: &str) -> Result<()> {
     {
         true => Err(Error::InvalidTokenName),
         false => Ok(()),
-    }
-}
-
-impl Cluster {
-    /// Creates an access token and waits until all reachable nodes know it. Succeeds if an
-    /// identical token exists.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::InvalidTokenName`], [`Error::TokenExists`] or [`Error::TooManyTokens`] if
-    /// the token cannot be added.
-    pub async fn create_token(&self, token: Token) -> Result<()> {
-        check_token_name(&token.name)?;
-        let name = token.name.to_string();
-        self.commit_token_command(&name, Command::CreateToken { token })
-            .await
-    }
-
-    /// Creates an access token, replacing any with the same name.
-    pub async fn reset_token(&self, token: Token) -> Result<()> {
-        let name = token.name.to_string();
-        self.commit_token_command(&name, Command::ResetToken { token })
-            .await
-    }
-
-    /// Revokes an access token. Once this returns, no reachable node accepts it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::TokenNotFound`] if it does not exist, and [`Error::LastAdminToken`] if it
-    /// is the last admin token for all databases.
-    pub async fn revoke_token(&self, name: &str) -> Result<()> {
-        let is_known = || self.metadata.state().tokens.contains_key(name);
-        if !is_known() {
-            // Another node may just have created it, and the caller would take "not found" to mean
-            // that it is revoked.
-            self.refresh().await?;
-        }
-        if !is_known() {
-            return Err(Error::TokenNotFound {
-                name: name.to_owned(),
-            });
-        }
-        self.commit_token_command(name, Command::RevokeToken { name: name.into() })
-            .await
-    }
-
-    /// Commits a token command and waits for it to propagate, since the client may present the
-    /// token to any node next.
-    async fn commit_token_command(&self, name: &str, command: Command) -> Result<()> {
-        self.metadata
-            .propose(command)
-            .await?
-            .into_result(name, None)?;
-        self.metadata.wait_for_propagation().await;
-        Ok(())
-    }
-
-    /// Returns all access tokens, sorted by name.
-    pub fn tokens(&self) -> Vec<Arc<Token>> {
-        self.metadata.state().tokens.values().cloned().collect()
-    }
-
-    /// Returns whether any token exists, in which case requests must present one.
-    pub fn has_tokens(&self) -> bool {
-        !self.metadata.state().tokens.is_empty()
-    }
-
-    /// Returns the token whose secret has this hash, if any.
-    pub fn authorize(&self, hash: &TokenHash) -> Option<Arc<Token>> {
-        find(self.metadata.state().tokens.values(), hash).cloned()
     }
 }
 

@@ -12,12 +12,14 @@
 //! this clock continues from the persisted time. The first synchronized reading is treated like the
 //! reading at startup.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use model::Timestamp;
 use parking_lot::Mutex;
 
-use crate::cluster::Clock;
+/// A source of wall-clock time. The binary provides the real one.
+pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
 /// Catch-up rate after downtime: one day per hour. Running for an hour with a clock that is far
 /// ahead expires one day of data.

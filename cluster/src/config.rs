@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use storage::fs::{FileSystem, LocalFileSystem};
 
-use crate::cluster::Clock;
+use crate::clock::Clock;
 use crate::node_info::Roles;
 use crate::rpc::PeerServer;
 

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use model::{NodeId, ReplicaId, ShardId};
+use model::{NodeId, ReplicaId, ShardId, Timestamp};
 use parking_lot::Mutex;
-use storage::compaction::CompactionBudget;
 use storage::fs::FileSystem;
 use storage::wal::{Syncer, WalOptions};
 use tokio::runtime::Handle;
@@ -20,13 +19,10 @@ use crate::data_dir::state_file::parse_shard_dir;
 use crate::data_dir::tombstone;
 use crate::data_dir::watchdog::DiskWatchdog;
 use crate::health::Health;
-use crate::maintenance::JobLimiter;
 use crate::metrics::Metrics;
 use crate::node_info::NodeInfo;
 use crate::raft::group::{GroupId, GroupMember};
-use crate::replica::write_buffer_manager::WriteBufferManager;
 use crate::rpc::PeerClient;
-use crate::rpc_server::handlers::PeerHandlers;
 
 /// Resources shared by all Raft groups of this node.
 pub(crate) struct NodeContext {
@@ -35,25 +31,27 @@ pub(crate) struct NodeContext {
     pub(crate) cluster_id: u128,
     pub(crate) health: Arc<Health>,
     /// `None` on a standalone node.
-    pub(crate) peer_handlers: Option<Arc<PeerHandlers>>,
+    pub(crate) peers: Option<Arc<PeerClient>>,
     pub(crate) disk_space: Arc<DiskSpaceMonitor>,
     pub(crate) watchdog: Arc<DiskWatchdog>,
-    pub(crate) compaction_budget: CompactionBudget,
-    pub(crate) write_buffer_manager: Arc<WriteBufferManager>,
-    pub(crate) job_limiter: Arc<JobLimiter>,
+
     pub(crate) syncer: Syncer,
     pub(crate) metrics: Metrics,
     pub(crate) id_generator: Mutex<IdGenerator>,
     /// The replicas that were opened in this data directory.
     pub(crate) known_replicas: KnownReplicas,
+    /// The Raft runtime. Its tasks must not block.
     pub(crate) runtime: Handle,
 }
 
 impl NodeContext {
-    pub(crate) fn peers(&self) -> Option<&Arc<PeerClient>> {
-        self.peer_handlers
-            .as_ref()
-            .map(|peer_handlers| peer_handlers.peers())
+    pub(crate) fn node_id(&self) -> NodeId {
+        self.local_node.id
+    }
+
+    /// Returns this node's wall-clock time.
+    pub(crate) fn now(&self) -> Timestamp {
+        (self.options.clock)()
     }
 
     pub(crate) fn wal_options(&self, dir: PathBuf, (first, max): (u64, u64)) -> WalOptions {
@@ -91,6 +89,27 @@ impl NodeContext {
 
     pub(crate) fn shard_dir(&self, shard: ShardId) -> PathBuf {
         self.options.data_dir.join("shards").join(shard.to_string())
+    }
+
+    /// Returns whether this node has a replica of the shard on disk that is not tombstoned.
+    pub(crate) fn has_replica_of(&self, shard: ShardId) -> bool {
+        let (fs, dir) = (&self.options.fs, self.shard_dir(shard));
+        fs.list(&dir)
+            .is_ok_and(|names| names.contains(&dir.join("replica")))
+            && tombstone::is_tombstoned(&**fs, &dir).is_ok_and(|is_tombstoned| !is_tombstoned)
+    }
+
+    /// Returns whether a replica of the shard was opened here before and its directory has since
+    /// disappeared without the replica being removed.
+    pub(crate) fn is_dir_missing(&self, shard: ShardId) -> Result<bool> {
+        let dir = self.shard_dir(shard);
+        let list_error = |e| storage::Error::io("list", dir.clone(), e);
+        let names = self.options.fs.list(&dir).map_err(list_error)?;
+        if tombstone::is_tombstoned(&*self.options.fs, &dir).map_err(list_error)? {
+            // The replica was being removed.
+            self.known_replicas.remove(shard)?;
+        }
+        Ok(self.known_replicas.get(shard).is_some() && !names.contains(&dir.join("replica")))
     }
 
     /// Writes a tombstone for the directory of `shard`. The next startup removes the directory if

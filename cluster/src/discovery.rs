@@ -551,7 +551,7 @@ impl Discovery {
             )
             .await?;
         let joined: JoinResponse = serde_json::from_slice(&body).map_err(|e| {
-            Error::peer_failed(response.node.name.clone(), format!("invalid response: {e}"))
+            Error::peer_failed(&response.node.name, format!("invalid response: {e}"))
         })?;
         if joined.cluster != cluster {
             return Err(Error::ClusterMismatch {
@@ -689,7 +689,7 @@ impl Discovery {
             .call_address(&node.rpc, ConnectionClass::Votes, &path, body);
         match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
             Ok(response) => response.map(|_| ()),
-            Err(_) => Err(Error::peer_failed(node.name.clone(), "request timed out")),
+            Err(_) => Err(Error::peer_failed(&node.name, "request timed out")),
         }
     }
 }
@@ -781,8 +781,7 @@ mod tests {
     use super::*;
     use crate::data_dir::disk_space::DiskSpaceMonitor;
     use crate::rpc::client::Runtimes;
-    use crate::rpc::listener;
-    use crate::rpc::{PeerSecurity, PeerServer};
+    use crate::rpc::{PeerSecurity, PeerServer, listener};
     use crate::rpc_server::handlers::PeerHandlers;
 
     /// Starts nodes behind a headless service: one name that resolves to all their addresses,
@@ -831,7 +830,7 @@ mod tests {
                 PeerHandlers::new(discovery, peers, disk_space),
                 PeerServer::new(PeerSecurity::default()),
             );
-            server.set_handlers(handlers.clone());
+            server.set_handler(handlers.clone());
             let handler_server = server.clone();
             let handler = move |request| {
                 let server = handler_server.clone();

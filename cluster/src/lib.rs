@@ -4,33 +4,36 @@
 //! a single voter on a standalone node. The metadata group replicates databases, tables, columns,
 //! nodes and the shard map.
 //!
+//! A module imports only modules from its own row or the rows below it.
+//!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `cluster`, `config` | public API of a node; its options |
-//! | `startup`, `discovery`, `context` | node startup, peer discovery, shared node state |
-//! | `data_dir`, `verify` | data directory identity, disk monitoring, offline checks |
-//! | `routing` | leader lookup and request forwarding |
-//! | `replica` | group commit, reads, shard state machine, file transfer |
-//! | `replica_manager` | opening and closing local replicas |
-//! | `raft` | openraft types, log store, network, read index |
-//! | `maintenance` | seal, flush, log purge, compaction, file repair |
-//! | `metadata`, `state` | the metadata group and its replicated state |
-//! | `shard_map`, `node_info`, `auth` | hash ranges, node records, access tokens |
-//! | `controller` | membership, balancing, splits, retention, failure detection |
+//! | `cluster` | the facade: start, stop and access to the services |
+//! | `startup`, `verify` | startup stages and wiring; offline checks |
+//! | `rpc_server` | handlers for inbound peer RPC |
+//! | `service` | catalog, token, placement, maintenance and status operations |
 //! | `recovery` | operator-initiated recovery after quorum loss |
-//! | `service` | catalog operations and status reporting |
-//! | `rpc`, `rpc_server`, `trace` | outbound and inbound peer RPC; trace propagation |
-//! | `health`, `clock` | fatal-error state; the clock for retention |
+//! | `controller` | replicas, membership, balancing, splits, retention, failure detection |
+//! | `routing` | leader lookup, request forwarding, reads, peer probes |
+//! | `replica_manager` | opening and closing local replicas |
+//! | `maintenance` | seal, flush, log purge, compaction, file repair |
+//! | `replica` | group commit, reads, shard state machine, file transfer |
+//! | `discovery`, `metadata` | peer discovery and bootstrap; the metadata group |
+//! | `context`, `config` | resources shared by all groups; node options |
+//! | `raft` | openraft types, log store, network, read index, replica status |
+//! | `state`, `data_dir`, `rpc` | replicated state; identity and disk monitoring; peer transport |
+//! | `shard_map`, `node_info`, `auth` | hash ranges, node records, access tokens |
+//! | `health`, `clock`, `trace` | fatal-error state; the clock for retention; trace propagation |
 //! | `error`, `metrics` | the error type; Prometheus metrics |
 
 pub mod auth;
 mod clock;
-pub mod cluster;
+mod cluster;
 mod config;
 mod context;
 mod controller;
 mod data_dir;
-pub(crate) mod discovery;
+mod discovery;
 pub mod error;
 mod health;
 mod maintenance;
@@ -43,27 +46,36 @@ mod replica;
 mod replica_manager;
 mod routing;
 pub mod rpc;
-pub mod rpc_server;
+mod rpc_server;
 mod service;
 pub mod shard_map;
 mod startup;
 mod state;
 pub mod trace;
-pub(crate) mod verify;
+mod verify;
 
 pub use auth::{Access, Forbidden, Permission, Token, TokenHash};
-pub use cluster::{ApplyResult, Clock, Cluster};
+pub use clock::Clock;
+pub use cluster::Cluster;
 pub use config::{
     ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, PeerOptions,
 };
 pub use error::{Component, Error, TransportFailure};
-pub use metadata::{RecoveredMetadata, recover_metadata_offline};
+pub use metadata::MetadataClient;
 pub use metrics::Metrics;
 pub use node_info::{NodeInfo, NodeState, Roles};
+pub use recovery::UnsafeRecovery;
+pub use recovery::metadata::{RecoveredMetadata, recover_metadata_offline};
 pub use recovery::shard::{RecoveredLog, ShardRecoveryReport};
 pub use replica::read::LinearizableRead;
-pub use service::catalog::AddColumnsResult;
-pub use service::status::ShardStatus;
+pub use replica::write::ApplyResult;
+pub use routing::ShardRouter;
+pub use routing::probe::PeerProbe;
+pub use service::catalog::{AddColumnsResult, CatalogService};
+pub use service::maintenance::MaintenanceService;
+pub use service::placement::PlacementService;
+pub use service::status::{ShardStatus, StatusService};
+pub use service::tokens::TokenService;
 pub use shard_map::ShardMap;
 pub use state::operations::{OperationKind, OperationState, ShardOperation};
 pub use storage::log_entry::{ApplyOutcome, RetryWindow, ShardWrite};

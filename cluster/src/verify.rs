@@ -19,8 +19,9 @@ use storage::wal;
 use crate::data_dir::identity::{Identity, KnownReplicas};
 use crate::data_dir::state_file::{check_state_files, parse_shard_dir, path_exists};
 use crate::data_dir::tombstone;
-use crate::metadata::{ClusterState, MetadataStateMachine};
+use crate::metadata::MetadataStateMachine;
 use crate::raft::log_codec::HardState;
+use crate::state::ClusterState;
 use crate::state::operations::OperationKind;
 use crate::{Error, Result};
 
@@ -345,7 +346,10 @@ mod tests {
             peers: None,
         };
         let node = Cluster::start(options).await.unwrap();
-        node.create_database("fleet", None, None).await.unwrap();
+        node.catalog_service()
+            .create_database("fleet", None, None)
+            .await
+            .unwrap();
         node.shutdown().await;
         drop(node);
         KnownReplicas::open(disk.clone(), &data_dir)

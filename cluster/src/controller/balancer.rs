@@ -4,25 +4,28 @@
 //! (`controller/membership.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use model::{NodeId, ShardId};
 use tokio::time::Instant;
 
-use super::membership::{CORDONED_RESPONSE, PROBE_TIMEOUT, STEP_TIMEOUT};
+use super::membership::{MembershipController, STEP_TIMEOUT};
 use super::move_progress::{MoveAttempt, MoveProgress};
 use super::poll_schedule::{PROBE_BATCH_SIZE, PollSchedule};
-use crate::cluster::Cluster;
 use crate::config::DEFAULT_DEAD_NODE_TIMEOUT;
-use crate::metadata::ClusterState;
+use crate::context::NodeContext;
+use crate::controller::node_health::NodeHealth;
+use crate::metadata::MetadataClient;
 use crate::node_info::NodeState;
 use crate::raft::group::GroupId;
-use crate::routing::ReplicaProgress;
+use crate::raft::status::ReplicaProgress;
+use crate::routing::ShardRouter;
+use crate::routing::probe::{PROBE_TIMEOUT, PeerProbe};
 use crate::state::command::Command;
 use crate::state::operations::OperationKind;
-use crate::state::placement_policy;
+use crate::state::{ClusterState, placement_policy};
 use crate::{Error, Result};
 
 /// Interval between balancer passes.
@@ -40,27 +43,6 @@ const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const MAX_DOWNTIME_PER_ROUND: Duration = Duration::from_secs(10);
 /// Time for which a node is avoided as a destination after a move to it has stalled.
 const AVOID_PERIOD: Duration = Duration::from_secs(3_600);
-
-/// Runs the balancer whenever this node leads the metadata group, until the node is dropped.
-pub(crate) async fn run(cluster: Weak<Cluster>) {
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
-    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut balancer_state = BalancerState::default();
-    loop {
-        ticker.tick().await;
-        let Some(cluster) = cluster.upgrade() else {
-            return;
-        };
-        if !cluster.metadata.is_leader() {
-            // Observations from an earlier term as leader may be stale.
-            balancer_state.last_reachable.clear();
-            balancer_state.unreachable.clear();
-            balancer_state.moves.clear();
-        } else if let Err(error) = cluster.run_balancer_pass(&mut balancer_state).await {
-            tracing::debug!(%error, "balancer pass failed; retrying");
-        }
-    }
-}
 
 /// State that the balancer carries between polls.
 #[derive(Default)]
@@ -146,7 +128,35 @@ struct LeaderReport {
     progress: ReplicaProgress,
 }
 
-impl Cluster {
+/// Decides where replicas are placed, while this node leads the metadata group.
+pub(crate) struct Balancer {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) router: Arc<ShardRouter>,
+    pub(crate) probe: Arc<PeerProbe>,
+    pub(crate) node_health: Arc<NodeHealth>,
+    pub(crate) membership: Arc<MembershipController>,
+}
+
+impl Balancer {
+    /// Runs until the task is aborted.
+    pub(crate) async fn run(self) {
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut balancer_state = BalancerState::default();
+        loop {
+            ticker.tick().await;
+            if !self.metadata.is_leader() {
+                // Observations from an earlier term as leader may be stale.
+                balancer_state.last_reachable.clear();
+                balancer_state.unreachable.clear();
+                balancer_state.moves.clear();
+            } else if let Err(error) = self.run_balancer_pass(&mut balancer_state).await {
+                tracing::debug!(%error, "balancer pass failed; retrying");
+            }
+        }
+    }
+
     fn dead_node_timeout(&self) -> Duration {
         self.context
             .options
@@ -172,7 +182,8 @@ impl Cluster {
         let responses = join_all(reachable_nodes.map(|&node| async move {
             Some((
                 node,
-                self.probe_replica_status(report.shard, node)
+                self.probe
+                    .replica_status(report.shard, node)
                     .await?
                     .progress?,
             ))
@@ -180,7 +191,7 @@ impl Cluster {
         .await;
         let incarnation_sum = new_nodes
             .iter()
-            .filter_map(|node| self.node(*node))
+            .filter_map(|node| self.metadata.node(*node))
             .map(|node| node.incarnation)
             .sum();
         let (attempt, now) = (
@@ -211,7 +222,7 @@ impl Cluster {
         if let Some(member) = self
             .metadata
             .local_replica()
-            .filter(|_| self.should_step_down())
+            .filter(|_| self.node_health.should_step_down())
         {
             let staying_voters: Vec<NodeId> = member
                 .raft
@@ -220,6 +231,7 @@ impl Cluster {
                 .filter(|node| !placement_policy::is_departing(&state.nodes, node))
                 .collect();
             if self
+                .membership
                 .transfer_to_first_eligible(&member.raft, GroupId::Metadata, &staying_voters)
                 .await?
                 .is_some()
@@ -238,7 +250,7 @@ impl Cluster {
                 placement_policy::metadata_voters(&state.nodes, &voters, &candidates);
             let step = tokio::time::timeout(
                 STEP_TIMEOUT,
-                self.reconcile_group(
+                self.membership.reconcile_group(
                     &member.raft,
                     GroupId::Metadata,
                     &target_voters,
@@ -261,12 +273,13 @@ impl Cluster {
 
     /// Returns whether `node` is cordoned, or `None` if it is unreachable.
     async fn probe_cordoned(&self, node: NodeId) -> Option<bool> {
-        match node == self.node_id() {
-            true => Some(self.is_cordoned()),
+        match node == self.context.node_id() {
+            true => Some(self.node_health.is_cordoned()),
             false => self
-                .probe_liveness(node, PROBE_TIMEOUT)
+                .probe
+                .liveness(node, PROBE_TIMEOUT)
                 .await
-                .map(|response| response == CORDONED_RESPONSE),
+                .map(|liveness| liveness.is_cordoned),
         }
     }
 
@@ -378,15 +391,15 @@ impl Cluster {
         shard: ShardId,
         liveness: &NodeLiveness,
     ) -> Option<LeaderReport> {
-        let leader = self.find_leader(shard).await?;
+        let leader = self.router.find_leader(shard).await?;
         let status = if liveness.reachable.contains(&leader) {
-            self.probe_replica_status(shard, leader).await
+            self.probe.replica_status(shard, leader).await
         } else {
             None
         };
         let Some(status) = status.filter(|status| status.leader == Some(leader)) else {
             // The cached leader is stale, and no write through this node has invalidated it.
-            self.set_cached_leader(shard, None);
+            self.router.set_cached_leader(shard, None);
             return None;
         };
         Some(LeaderReport {
@@ -429,8 +442,7 @@ impl Cluster {
                     .running(OperationKind::Move, shard)
                     .is_some()
                 {
-                    let (replicas, at) =
-                        (placement.replicas.clone(), (self.context.options.clock)());
+                    let (replicas, at) = (placement.replicas.clone(), self.context.now());
                     self.metadata
                         .propose(Command::CompleteMove {
                             shard,
@@ -483,7 +495,13 @@ impl Cluster {
                     .extend(stalled_nodes.into_iter().map(|node| (node, liveness.at)));
                 let mut replicas = voters.clone();
                 replicas.sort_by_key(|node| *node != report.leader);
-                self.set_placement(shard, placement.replicas.clone(), replicas)
+                self.metadata
+                    .set_placement(
+                        shard,
+                        placement.replicas.clone(),
+                        replicas,
+                        self.context.now(),
+                    )
                     .await?;
                 return Ok(None);
             }
@@ -544,7 +562,7 @@ impl Cluster {
             let (shard, replicas) = change;
             tracing::info!(%shard, ?replicas, "moving replicas");
             let previous = state.placements[&shard].replicas.clone();
-            let requested_at = (self.context.options.clock)();
+            let requested_at = self.context.now();
             self.metadata
                 .propose(Command::SetPlacement {
                     shard,

@@ -9,7 +9,7 @@
 //! the lowest id campaigns at once and the others after staggered delays.
 
 use std::collections::BTreeMap;
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use model::NodeId;
@@ -18,9 +18,10 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 use tokio::time::Instant;
 
-use crate::cluster::Cluster;
+use crate::metadata::MetadataClient;
 use crate::raft::group::{LEADER_LEASE, TypeConfig};
 use crate::raft::log_store::RaftLog;
+use crate::replica_manager::ReplicaManager;
 use crate::rpc::{ConnectionClass, PeerClient};
 
 /// Interval between probes. Each probe of a suspected leader triggers a pre-vote.
@@ -32,34 +33,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(2 * LEADER_LEASE.as_millis() as u64);
 /// Additional campaign delay for each follower after the first.
 const CAMPAIGN_STAGGER: Duration = Duration::from_millis(150);
-
-/// Monitors the leaders of the groups that this node follows, until the node is dropped.
-pub(crate) async fn run(cluster: Weak<Cluster>) {
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut history: BTreeMap<NodeId, ProbeHistory> = BTreeMap::new();
-    loop {
-        ticks.tick().await;
-        let Some(cluster) = cluster.upgrade() else {
-            return;
-        };
-        let Some(peers) = cluster.peers() else { return };
-        let leaders = cluster.followed_leaders();
-        history.retain(|node, _| leaders.contains(node));
-        let probes = leaders
-            .into_iter()
-            .map(|node| async move { (node, probe(peers, node).await) });
-        for (node, result) in futures::future::join_all(probes).await {
-            let history = history.entry(node).or_default();
-            history.record(result, Instant::now());
-            if let Some(suspected_since) = history.suspected_since {
-                cluster
-                    .campaign_against(node, suspected_since.elapsed())
-                    .await;
-            }
-        }
-    }
-}
 
 /// The result of probing a leader's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,10 +91,40 @@ async fn probe(peers: &PeerClient, node: NodeId) -> ProbeResult {
     }
 }
 
-impl Cluster {
+/// Monitors the leaders of the groups that this node follows.
+pub(crate) struct FailureDetector {
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replicas: Arc<ReplicaManager>,
+    pub(crate) peers: Arc<PeerClient>,
+}
+
+impl FailureDetector {
+    /// Runs until the task is aborted.
+    pub(crate) async fn run(self) {
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut history: BTreeMap<NodeId, ProbeHistory> = BTreeMap::new();
+        loop {
+            ticks.tick().await;
+            let peers = &*self.peers;
+            let leaders = self.followed_leaders();
+            history.retain(|node, _| leaders.contains(node));
+            let probes = leaders
+                .into_iter()
+                .map(|node| async move { (node, probe(peers, node).await) });
+            for (node, result) in futures::future::join_all(probes).await {
+                let history = history.entry(node).or_default();
+                history.record(result, Instant::now());
+                if let Some(suspected_since) = history.suspected_since {
+                    self.campaign_against(node, suspected_since.elapsed()).await;
+                }
+            }
+        }
+    }
+
     /// Returns the leaders of the groups that this node follows.
     fn followed_leaders(&self) -> Vec<NodeId> {
-        let shards = self.replica_manager.running();
+        let shards = self.replicas.running();
         let leaders = shards
             .iter()
             .filter_map(|replica| followed_leader(replica.raft(), replica.log()));
@@ -140,7 +143,7 @@ impl Cluster {
     /// Starts a pre-vote in each group led by the suspected `node`, once this node's campaign delay
     /// has passed.
     async fn campaign_against(&self, node: NodeId, suspected_for: Duration) {
-        for replica in self.replica_manager.running() {
+        for replica in self.replicas.running() {
             start_pre_vote(replica.raft(), replica.log(), node, suspected_for).await;
         }
         if let Some(local) = self.metadata.local_replica() {

@@ -13,71 +13,41 @@
 //! The placement itself is chosen in `controller/balancer.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use futures::future::join_all;
 use model::{NodeId, ShardId};
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
-use openraft::{ChangeMembers, Raft, RaftMetrics};
+use openraft::{ChangeMembers, Raft};
 use tokio::time::Instant;
 
 use super::transfer_backoff::TransferBackoff;
-use crate::cluster::Cluster;
+use crate::context::NodeContext;
+use crate::controller::node_health::NodeHealth;
 use crate::controller::split::is_membership_frozen;
 use crate::error::Component;
-use crate::metadata::{self, ClusterState};
-use crate::node_info::{NodeInfo, NodeState};
-use crate::raft::group::{GroupId, GroupMember, Membership, TypeConfig};
-use crate::recovery::shard::is_superseded;
+use crate::metadata::{self, MetadataClient};
+use crate::node_info::NodeInfo;
+use crate::raft::group::{self, GroupId, GroupMember, Membership, TypeConfig};
+use crate::raft::status::{is_caught_up, is_superseded};
 use crate::replica::{PARTITION_TIMEOUT, Replica};
-use crate::routing::ReplicaStatus;
-use crate::rpc::ConnectionClass;
+use crate::replica_manager::ReplicaManager;
+use crate::routing::probe::PeerProbe;
 use crate::state::command::Command;
-use crate::state::placement_policy;
+use crate::state::{ClusterState, placement_policy};
 use crate::{Error, Result};
 
 /// Interval between reconciliation passes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between warnings about the same shard.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum lag, in log entries, at which a member may be promoted to voter or become the leader.
-const MAX_LAG_ENTRIES: u64 = 64;
-/// Liveness probe response of a cordoned node, which accepts neither leadership nor new replicas.
-/// Other nodes respond with an empty body.
-pub(crate) const CORDONED_RESPONSE: &str = "rests";
-/// Timeout of a probe request to another node.
-pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that one group's step may delay the other groups. A change that has started
 /// continues in the background.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The replica ids of voters are verified once in this many polls.
 const POLLS_PER_REPLICA_ID_CHECK: u64 = 20;
-
-/// Reconciles the groups that this node leads, until the node is dropped.
-pub(crate) async fn run(cluster: Weak<Cluster>) {
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
-    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut controller_state = MembershipState::default();
-    loop {
-        ticker.tick().await;
-        let Some(cluster) = cluster.upgrade() else {
-            return;
-        };
-        if cluster.metadata.state().is_removed(cluster.node_id()) {
-            // The node was removed while it was unreachable. Any group that it still leads consists
-            // of other removed nodes.
-            cluster.context.health.stop(metadata::removed_node_message(
-                &cluster.context.local_node.name,
-            ));
-        }
-        cluster.reconcile_shards(&mut controller_state).await;
-        cluster.reregister_if_dropped().await;
-        // The leader saves snapshots when it proposes, but a follower's log grows too.
-        cluster.metadata.maybe_snapshot().await;
-    }
-}
 
 /// State that the membership controller carries between polls.
 #[derive(Default)]
@@ -91,7 +61,66 @@ struct MembershipState {
     polls: u64,
 }
 
-impl Cluster {
+/// Changes the members and transfers the leadership of the groups that this node leads.
+pub(crate) struct MembershipController {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replicas: Arc<ReplicaManager>,
+    pub(crate) probe: Arc<PeerProbe>,
+    pub(crate) node_health: Arc<NodeHealth>,
+}
+
+impl MembershipController {
+    /// Reconciles the groups that this node leads, until the task is aborted.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut controller_state = MembershipState::default();
+        loop {
+            ticker.tick().await;
+            if self.metadata.state().is_removed(self.context.node_id()) {
+                // The node was removed while it was unreachable. Any group that it still leads
+                // consists of other removed nodes.
+                self.context.health.stop(metadata::removed_node_message(
+                    &self.context.local_node.name,
+                ));
+            }
+            self.reconcile_shards(&mut controller_state).await;
+            self.reregister_if_dropped().await;
+            // The leader saves snapshots when it proposes, but a follower's log grows too.
+            self.metadata.maybe_snapshot().await;
+        }
+    }
+
+    /// Transfers the leadership of all groups to other nodes where possible, in preparation for
+    /// shutdown. The node is cordoned for a while, so that leadership does not move back.
+    pub(crate) async fn transfer_leadership(&self) {
+        if self.context.peers.is_none() {
+            return;
+        }
+        self.node_health.cordon();
+        if self.replicas.led_groups().is_empty() {
+            return;
+        }
+        let candidates: BTreeSet<u64> = self
+            .probe
+            .eligible_leaders()
+            .await
+            .into_iter()
+            .map(|node| node.0)
+            .collect();
+        let shards = self.replicas.running().into_iter().map(|replica| {
+            let candidates = &candidates;
+            async move { group::transfer_leadership(replica.raft(), candidates).await }
+        });
+        let metadata = async {
+            if let Some(local) = self.metadata.local_replica() {
+                group::transfer_leadership(&local.raft, &candidates).await;
+            }
+        };
+        futures::future::join(join_all(shards), metadata).await;
+    }
+
     async fn reconcile_shards(&self, controller_state: &mut MembershipState) {
         let state = self.metadata.state().clone();
         controller_state.polls += 1;
@@ -105,13 +134,13 @@ impl Cluster {
             .set_dispensable(storage_nodes.min(state.replication as usize) >= 3);
         // Probe all nodes once, concurrently. Otherwise an unresponsive node would delay every
         // shard.
-        let should_step_down = self.should_step_down();
+        let should_step_down = self.node_health.should_step_down();
         let eligible = if should_step_down {
-            self.eligible_leaders().await
+            self.probe.eligible_leaders().await
         } else {
             BTreeSet::new()
         };
-        for slot in self.replica_manager.all() {
+        for slot in self.replicas.all() {
             let Ok(running) = &slot.state else { continue };
             let (shard, replica) = (slot.shard, &running.replica);
             if !replica.raft().is_leader() {
@@ -125,7 +154,7 @@ impl Cluster {
             // either.
             if replica.stop_reason().is_some() || !replica.is_in_membership() {
                 replica.raft().runtime_config().elect(false);
-                crate::raft::group::transfer_leadership(replica.raft(), &BTreeSet::new()).await;
+                group::transfer_leadership(replica.raft(), &BTreeSet::new()).await;
                 continue;
             }
             let check_all = controller_state
@@ -211,7 +240,7 @@ impl Cluster {
     /// it again under its actual id. Returns `true` if a member was removed.
     ///
     /// Until then, such a replica receives nothing in a group of three. In a group of two it
-    /// follows and votes (see `network::meant`). The id is never updated in place, because the
+    /// follows and votes (see `raft::network`). The id is never updated in place, because the
     /// entries that the member is believed to have acknowledged may have been acknowledged by an
     /// earlier replica on its node.
     async fn remove_mismatched_replica(
@@ -223,7 +252,7 @@ impl Cluster {
         let (raft, group, local_id) = (
             replica.raft(),
             GroupId::Shard(replica.shard()),
-            self.node_id(),
+            self.context.node_id(),
         );
         let metrics = raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership().clone();
@@ -254,10 +283,10 @@ impl Cluster {
                 continue;
             }
             // The remaining voters must commit this change and all later entries.
-            let reachable = futures::future::join_all(
+            let reachable = join_all(
                 remaining_voters
                     .iter()
-                    .map(|id| self.is_reachable(NodeId(*id))),
+                    .map(|id| self.probe.is_reachable(NodeId(*id))),
             )
             .await;
             if reachable.contains(&false) {
@@ -293,7 +322,7 @@ impl Cluster {
     where
         SM: RaftStateMachine<TypeConfig>,
     {
-        let local_id = self.node_id();
+        let local_id = self.context.node_id();
         let to_error = |what: &str, reason: String| Error::Stopped {
             component: Component::Other(format!("{what} of group {group}")),
             reason,
@@ -422,9 +451,9 @@ impl Cluster {
                 .any(|voter| voter == node.0)
         };
         for &to in nodes.iter().filter(|node| {
-            **node != self.node_id() && is_voter(**node) && is_caught_up(&metrics, node.0)
+            **node != self.context.node_id() && is_voter(**node) && is_caught_up(&metrics, node.0)
         }) {
-            if self.is_leader_eligible(to).await
+            if self.probe.is_leader_eligible(to).await
                 && self
                     .members_with_all_files(group, &BTreeSet::from([to.0]))
                     .await
@@ -432,7 +461,7 @@ impl Cluster {
             {
                 // After a transfer this node is no longer the leader, even if no successor is
                 // elected.
-                if self.cannot_vote()
+                if self.node_health.cannot_vote()
                     && !self
                         .others_have_quorum(metrics.membership_config.membership())
                         .await
@@ -457,14 +486,12 @@ impl Cluster {
 
     /// Returns `true` if the other reachable voters form a quorum.
     async fn others_have_quorum(&self, membership: &Membership) -> bool {
-        let others = membership.voter_ids().filter(|id| *id != self.node_id().0);
+        let others = membership
+            .voter_ids()
+            .filter(|id| *id != self.context.node_id().0);
         let probes =
-            others.map(|id| async move { self.is_reachable(NodeId(id)).await.then_some(id) });
-        let reachable: BTreeSet<u64> = futures::future::join_all(probes)
-            .await
-            .into_iter()
-            .flatten()
-            .collect();
+            others.map(|id| async move { self.probe.is_reachable(NodeId(id)).await.then_some(id) });
+        let reachable: BTreeSet<u64> = join_all(probes).await.into_iter().flatten().collect();
         membership
             .get_joint_config()
             .iter()
@@ -479,10 +506,7 @@ impl Cluster {
         let probes = voters.map(|(node, replica)| async move {
             self.probe_replica_id(group, node).await == Some(replica)
         });
-        futures::future::join_all(probes)
-            .await
-            .into_iter()
-            .all(|matches| matches)
+        join_all(probes).await.into_iter().all(|matches| matches)
     }
 
     /// Returns the subset of `members` that have all data files of the shard. A complete log does
@@ -496,28 +520,24 @@ impl Cluster {
             return members.clone();
         };
         let latest_files_index = self
-            .replica_manager
+            .replicas
             .get(shard)
             .and_then(|slot| slot.replica().ok()?.last_manifest_index());
         let Some(latest_files_index) = latest_files_index else {
             return BTreeSet::new();
         };
         let probes = members.iter().map(|&id| async move {
-            let status = self.probe_replica_status(shard, NodeId(id)).await?;
+            let status = self.probe.replica_status(shard, NodeId(id)).await?;
             (status.replica.is_some()
                 && status
                     .progress
                     .is_none_or(|progress| progress.complete_index >= Some(latest_files_index)))
             .then_some(id)
         });
-        futures::future::join_all(probes)
-            .await
-            .into_iter()
-            .flatten()
-            .collect()
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
-    /// Like [`probe_replica_id`](Cluster::probe_replica_id), for a group whose leader is in `term`.
+    /// Like [`probe_replica_id`](Self::probe_replica_id), for a group whose leader is in `term`.
     /// Fails if the replica predates an unsafe recovery and must be rebuilt first.
     async fn probe_joinable_replica(
         &self,
@@ -528,7 +548,7 @@ impl Cluster {
         let GroupId::Shard(shard) = group else {
             return Ok(self.probe_replica_id(group, node.id).await);
         };
-        let Some(status) = self.probe_replica_status(shard, node.id).await else {
+        let Some(status) = self.probe.replica_status(shard, node.id).await else {
             return Ok(None);
         };
         if status
@@ -537,7 +557,7 @@ impl Cluster {
         {
             let reason = "its replica predates the recovery of the shard; if it is not rebuilt \
                  automatically, move the shard to another node";
-            return Err(Error::peer_failed(node.name.clone(), reason));
+            return Err(Error::peer_failed(&node.name, reason));
         }
         Ok(status.replica)
     }
@@ -546,77 +566,8 @@ impl Cluster {
     async fn probe_replica_id(&self, group: GroupId, node: NodeId) -> Option<model::ReplicaId> {
         match group {
             GroupId::Metadata => Some(self.context.initial_replica_id(group, node)),
-            GroupId::Shard(shard) => self.probe_replica_status(shard, node).await?.replica,
+            GroupId::Shard(shard) => self.probe.replica_status(shard, node).await?.replica,
         }
-    }
-
-    /// Returns the status of the replica of `shard` on `node`, or `None` if the probe fails.
-    pub(crate) async fn probe_replica_status(
-        &self,
-        shard: ShardId,
-        node: NodeId,
-    ) -> Option<ReplicaStatus> {
-        self.probe_replica_status_with_timeout(shard, node, PROBE_TIMEOUT)
-            .await
-    }
-
-    pub(crate) async fn probe_replica_status_with_timeout(
-        &self,
-        shard: ShardId,
-        node: NodeId,
-        timeout: Duration,
-    ) -> Option<ReplicaStatus> {
-        if node == self.node_id() {
-            return self.local_replica_status(shard).await.ok();
-        }
-        let peers = self.peers.as_ref()?;
-        let path = format!("/peer/v1/shards/{shard}/leader");
-        let response = tokio::time::timeout(
-            timeout,
-            peers.call(node, ConnectionClass::Requests, &path, ""),
-        )
-        .await
-        .ok()?
-        .ok()?;
-        serde_json::from_slice(&response).ok()
-    }
-
-    /// Returns `true` if `node` responds to a liveness probe.
-    pub(crate) async fn is_reachable(&self, node: NodeId) -> bool {
-        node == self.node_id() || self.probe_liveness(node, PROBE_TIMEOUT).await.is_some()
-    }
-
-    /// Returns `true` if the peer `node` is reachable and not cordoned.
-    pub(crate) async fn is_leader_eligible(&self, node: NodeId) -> bool {
-        self.probe_liveness(node, PROBE_TIMEOUT)
-            .await
-            .is_some_and(|response| response != CORDONED_RESPONSE)
-    }
-
-    /// Returns the other storage nodes that are reachable and not cordoned.
-    pub(crate) async fn eligible_leaders(&self) -> BTreeSet<NodeId> {
-        let is_other = |node: &NodeInfo| {
-            node.roles.storage && node.state != NodeState::Gone && node.id != self.node_id()
-        };
-        let probes = self
-            .nodes()
-            .into_iter()
-            .filter(is_other)
-            .map(|node| async move { (node.id, self.is_leader_eligible(node.id).await) });
-        futures::future::join_all(probes)
-            .await
-            .into_iter()
-            .filter_map(|(node, is_leader_eligible)| is_leader_eligible.then_some(node))
-            .collect()
-    }
-
-    /// Sends a liveness probe to `node`. Returns the response body, or `None` if the probe fails.
-    pub(crate) async fn probe_liveness(&self, node: NodeId, timeout: Duration) -> Option<Bytes> {
-        let call = self
-            .peers
-            .as_ref()?
-            .call(node, ConnectionClass::Votes, "/peer/v1/alive", "");
-        tokio::time::timeout(timeout, call).await.ok()?.ok()
     }
 
     /// Registers this node again if it was dropped from the metadata, which happens to a node
@@ -639,17 +590,5 @@ impl Cluster {
         {
             tracing::debug!(%error, "failed to re-register this node; retrying");
         }
-    }
-}
-
-/// Returns `true` if member `id` lags the leader by at most `MAX_LAG_ENTRIES`.
-pub(crate) fn is_caught_up(metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
-    let Some(replication) = &metrics.replication else {
-        return false;
-    };
-    let last = metrics.last_log_index.unwrap_or(0);
-    match replication.get(&id) {
-        Some(Some(matched)) => matched.index + MAX_LAG_ENTRIES >= last,
-        _ => false,
     }
 }

@@ -1,10 +1,14 @@
 //! Background controllers that move the cluster towards its desired state.
+//!
+//! Each `run` method is one task on the Raft runtime, which the node aborts when it stops.
 
 pub(crate) mod balancer;
 pub(crate) mod failure_detector;
 pub(crate) mod membership;
 mod move_progress;
+pub(crate) mod node_health;
 mod poll_schedule;
+pub(crate) mod replicas;
 pub(crate) mod retention;
 pub(crate) mod split;
 mod transfer_backoff;

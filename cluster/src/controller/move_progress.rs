@@ -10,7 +10,7 @@ use std::time::Duration;
 use model::NodeId;
 use tokio::time::Instant;
 
-use crate::routing::ReplicaProgress;
+use crate::raft::status::ReplicaProgress;
 
 /// Source and destination of a move. The stall timer restarts when any field changes.
 #[derive(Debug, PartialEq, Eq)]

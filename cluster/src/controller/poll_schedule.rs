@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use model::{NodeId, ShardId};
 
-use crate::metadata::ClusterState;
+use crate::state::ClusterState;
 use crate::state::operations::{OperationKind, OperationState};
 
 /// Maximum number of nodes, and of shard leaders, in one round-robin batch.

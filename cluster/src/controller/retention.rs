@@ -10,7 +10,7 @@
 //! ```
 
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,8 +19,11 @@ use model::{DatabaseId, NodeId, Timestamp};
 use storage::log_entry::Entry;
 
 use crate::clock::SteadyClock;
-use crate::cluster::Cluster;
+use crate::context::NodeContext;
+use crate::metadata::MetadataClient;
 use crate::node_info::NodeState;
+use crate::replica_manager::ReplicaManager;
+use crate::routing::ShardRouter;
 use crate::rpc::ConnectionClass;
 use crate::state::command::Command;
 use crate::{Error, Result};
@@ -39,19 +42,33 @@ const CLOCK_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Advances retention cutoffs and propagates them to all shards.
 pub(crate) struct RetentionController {
-    cluster: Weak<Cluster>,
+    context: Arc<NodeContext>,
+    metadata: Arc<MetadataClient>,
+    replicas: Arc<ReplicaManager>,
+    router: Arc<ShardRouter>,
     clock: SteadyClock,
     /// The cutoffs that all shards have applied since startup. The lock also serializes updates.
     propagated: tokio::sync::Mutex<HashMap<DatabaseId, Timestamp>>,
 }
 
 impl RetentionController {
-    pub(crate) fn new(cluster: Weak<Cluster>, clock: SteadyClock) -> Arc<RetentionController> {
-        Arc::new(RetentionController {
-            cluster,
-            clock,
+    pub(crate) fn new(
+        context: Arc<NodeContext>,
+        metadata: Arc<MetadataClient>,
+        replicas: Arc<ReplicaManager>,
+        router: Arc<ShardRouter>,
+    ) -> RetentionController {
+        RetentionController {
+            clock: SteadyClock::new(
+                context.options.clock.clone(),
+                metadata.state().persisted_time,
+            ),
+            context,
+            metadata,
+            replicas,
+            router,
             propagated: tokio::sync::Mutex::default(),
-        })
+        }
     }
 
     /// Advances the cutoffs to the current time and waits until every running shard has applied
@@ -61,8 +78,7 @@ impl RetentionController {
     /// If `only` is set, only the cutoff of that database advances now.
     pub(crate) async fn advance(&self, only: Option<&str>) -> Result<()> {
         let mut propagated = self.propagated.lock().await;
-        let cluster = self.cluster.upgrade().ok_or(Error::ShuttingDown)?;
-        let state = cluster.metadata.state().clone();
+        let state = self.metadata.state().clone();
         let is_time_persisted = state.persisted_time.is_some_and(|persisted| {
             self.local_time().0.saturating_sub(persisted.0) < PERSIST_INTERVAL_NS
         });
@@ -76,18 +92,15 @@ impl RetentionController {
         {
             return Ok(());
         }
-        let now = self.quorum_time(&cluster).await?;
+        let now = self.quorum_time().await?;
         if !is_time_persisted {
-            cluster
-                .metadata
-                .propose(Command::RecordTime { now })
-                .await?;
+            self.metadata.propose(Command::RecordTime { now }).await?;
         }
         // Refresh after reading the time, so that a retention applies only if it was still in
         // effect then. A node that was paused may know a retention that was lifted long ago, and
         // may still consider itself the leader.
-        cluster.metadata.refresh().await?;
-        let state = cluster.metadata.state().clone();
+        self.metadata.refresh().await?;
+        let state = self.metadata.state().clone();
         let advancing = state
             .catalog
             .databases
@@ -105,8 +118,8 @@ impl RetentionController {
             })
         });
         // Concurrent proposals are batched into one or two entries.
-        try_join_all(advancing.map(|command| cluster.metadata.propose(command))).await?;
-        let cutoffs = cluster.metadata.state().cutoffs.clone();
+        try_join_all(advancing.map(|command| self.metadata.propose(command))).await?;
+        let cutoffs = self.metadata.state().cutoffs.clone();
         propagated.retain(|database, _| cutoffs.contains_key(database));
         let is_new = |(database, cutoff): &(DatabaseId, Timestamp)| {
             propagated
@@ -119,14 +132,15 @@ impl RetentionController {
             .filter(is_new)
             .collect();
         // A stopped shard receives the cutoffs when it restarts.
-        let proposals = cluster.running_shards().into_iter().map(|shard| {
-            let (cluster, updates) = (&cluster, &updates);
+        let proposals = self.replicas.running_shards().into_iter().map(|shard| {
+            let updates = &updates;
             async move {
                 // Wait for a leaderless shard only once, not once per database, and without
                 // delaying other shards.
                 for batch in updates.chunks(PROPOSAL_BATCH_SIZE) {
                     try_join_all(batch.iter().map(|&(database, cutoff)| {
-                        cluster.propose(shard, Entry::Retention { database, cutoff })
+                        self.router
+                            .propose(shard, Entry::Retention { database, cutoff })
                     }))
                     .await?;
                 }
@@ -152,11 +166,12 @@ impl RetentionController {
     }
 
     /// Returns the latest time that the clocks of a quorum of storage nodes have reached.
-    async fn quorum_time(&self, cluster: &Cluster) -> Result<Timestamp> {
-        let Some(peers) = &cluster.peers else {
+    async fn quorum_time(&self) -> Result<Timestamp> {
+        let Some(peers) = &self.context.peers else {
             return Ok(self.local_time());
         };
-        let nodes = cluster
+        let nodes = self
+            .metadata
             .nodes()
             .into_iter()
             .filter(|node| node.roles.storage && node.state != NodeState::Gone);
@@ -191,17 +206,15 @@ impl RetentionController {
         })
     }
 
-    /// Advances the cutoffs once a minute until the runtime shuts down.
+    /// Advances the cutoffs once a minute until the task is aborted.
     pub(crate) async fn run(self: Arc<RetentionController>) {
         let mut ticks = tokio::time::interval(ADVANCE_INTERVAL);
         ticks.tick().await;
         loop {
             ticks.tick().await;
             // Only the metadata leader needs to do this.
-            match self.cluster.upgrade() {
-                None => return,
-                Some(cluster) if !cluster.metadata.is_leader() => continue,
-                Some(_) => {}
+            if !self.metadata.is_leader() {
+                continue;
             }
             if let Err(error) = self.advance(None).await {
                 tracing::warn!(%error, "failed to advance retention cutoffs; retrying in a minute");

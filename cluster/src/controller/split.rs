@@ -23,26 +23,26 @@
 //! again in their original order, each with the existing id of its child.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use model::{Epoch, NodeId, ShardId};
+use model::{NodeId, ShardId};
 use storage::log_entry::{ApplyOutcome, Entry};
 use storage::manifest::Manifest;
 use storage::{HashRange, Split, SplitChild};
-use tokio::time::Instant;
 
-use crate::cluster::Cluster;
+use crate::context::NodeContext;
 use crate::data_dir::blocking::run_blocking;
 use crate::data_dir::identity::load_or_create_replica_id;
 use crate::error::Component;
-use crate::metadata::{ClusterState, PendingSplit, Placement};
+use crate::metadata::MetadataClient;
 use crate::raft::group::{self, GroupId, GroupMember, Membership, log_id};
 use crate::raft::log_codec::{decode_membership, encode_membership};
 use crate::replica::Replica;
-use crate::replica_manager::ReplicaSlot;
+use crate::replica_manager::{ReplicaManager, ReplicaSlot};
 use crate::shard_map::ShardRange;
 use crate::state::command::{Command, CommandResult};
+use crate::state::{ClusterState, PendingSplit, Placement};
 use crate::{Error, Result};
 
 /// Poll intervals in the absence of metadata changes: when idle, during a split, and after a failed
@@ -57,26 +57,6 @@ const ELECTION_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time to wait for a step before the next poll. A flush continues in the background, and
 /// the node's other splits can proceed.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Drives splits until the node is dropped.
-pub(crate) async fn run(cluster: Weak<Cluster>) {
-    let Some(mut metadata_changes) = cluster
-        .upgrade()
-        .map(|cluster| cluster.metadata.subscribe())
-    else {
-        return;
-    };
-    loop {
-        let delay = {
-            let Some(cluster) = cluster.upgrade() else {
-                return;
-            };
-            cluster.advance_splits().await
-        };
-        // The sender is only dropped together with the node.
-        let _ = tokio::time::timeout(delay, metadata_changes.changed()).await;
-    }
-}
 
 /// Returns `true` if the membership of a locally led shard must not change. This is the case while
 /// each member has to bootstrap a child that is not in the shard map yet. It also holds while a new
@@ -142,79 +122,33 @@ fn find_first_split(
         .map(|(shard, part)| (shard, part.start))
 }
 
-impl Cluster {
-    /// Starts a split of `shard` at the hash `at`, or in the middle of its range, and returns the
-    /// id of the child shard. The split continues in the background; [`Cluster::operations`]
-    /// reports its progress.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the shard does not exist, if `at` is outside its range, or if it is already being
-    /// split.
-    pub async fn split_shard(&self, shard: ShardId, at: Option<u64>) -> Result<ShardId> {
-        let map = self.shard_map();
-        let outdated = |what: String| Error::PreconditionFailed { detail: what };
-        let range = map
-            .range_of_shard(shard)
-            .ok_or(Error::ShardNotFound { shard })?;
-        let at = at.unwrap_or(range.start + (range.last - range.start) / 2 + 1);
-        if at <= range.start || at > range.last {
-            return Err(Error::InvalidSplitPoint {
-                shard,
-                at,
-                first: range.start,
-                last: range.last,
-            });
-        }
-        let requested_at = (self.context.options.clock)();
-        match self
-            .metadata
-            .propose(Command::StartSplit {
-                shard,
-                at,
-                version: range.version,
-                requested_at,
-            })
-            .await?
-        {
-            CommandResult::SplitStarted { child } => Ok(child),
-            _ => Err(outdated(format!(
-                "shard {shard} is already being split or was just split"
-            ))),
-        }
-    }
+/// Takes the steps of running splits that this node can take.
+pub(crate) struct SplitController {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replicas: Arc<ReplicaManager>,
+}
 
-    /// Waits until the local shard map contains none of `ranges` in their given versions. Returns
-    /// `false` on timeout.
-    pub async fn wait_for_range_change(&self, ranges: &[ShardRange], timeout: Duration) -> bool {
+impl SplitController {
+    /// Runs until the task is aborted.
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut metadata_changes = self.metadata.subscribe();
-        let is_unchanged = |range: &ShardRange| {
-            self.shard_map()
-                .range_of_shard(range.shard)
-                .is_some_and(|latest| latest.version == range.version)
-        };
-        let deadline = Instant::now() + timeout;
-        while ranges.iter().any(is_unchanged) {
-            if tokio::time::timeout_at(deadline, metadata_changes.changed())
-                .await
-                .is_err()
-            {
-                return false;
-            }
+        loop {
+            let delay = self.advance_splits().await;
+            let _ = tokio::time::timeout(delay, metadata_changes.changed()).await;
         }
-        true
     }
 
     /// Takes all split steps that this node can take. Returns the delay until the next poll.
     async fn advance_splits(&self) -> Duration {
         let state = self.metadata.state().clone();
-        let running = self.replica_manager.running();
+        let running = self.replicas.running();
         let splitting: Vec<&Arc<Replica>> = running
             .iter()
             .filter(|replica| replica.store().is_splitting())
             .collect();
         self.restore_lost_splits(&running, &state).await;
-        let map = self.shard_map();
+        let map = self.metadata.shard_map();
         let has_stale_range = |r: &Arc<Replica>| {
             map.range_of_shard(r.shard())
                 .is_some_and(|range| range.version > r.store().range().version)
@@ -232,7 +166,7 @@ impl Cluster {
             if let Some(split) = replica
                 .store()
                 .pending_split()
-                .filter(|split| self.replica_manager.get(split.child).is_none())
+                .filter(|split| self.replicas.get(split.child).is_none())
                 && let Err(error) = self.bootstrap_child(replica, &split).await
             {
                 tracing::warn!(shard = %split.child, %error, "failed to bootstrap child shard; retrying");
@@ -269,7 +203,7 @@ impl Cluster {
 
     /// Proposes again the splits that have taken place but are missing from the metadata.
     async fn restore_lost_splits(&self, running: &[Arc<Replica>], state: &ClusterState) {
-        let map = self.shard_map();
+        let map = self.metadata.shard_map();
         for replica in running
             .iter()
             .filter(|r| r.raft().is_leader() && !state.splits.contains_key(&r.shard()))
@@ -294,8 +228,7 @@ impl Cluster {
         let Some((child, at)) = self.find_unmapped_child(replica, range) else {
             return Ok(());
         };
-        let (shard, version, requested_at) =
-            (range.shard, range.version, (self.context.options.clock)());
+        let (shard, version, requested_at) = (range.shard, range.version, self.context.now());
         if let CommandResult::SplitStarted { .. } = self
             .metadata
             .propose(Command::RestoreSplit {
@@ -320,7 +253,7 @@ impl Cluster {
         replica: &Replica,
         range: &ShardRange,
     ) -> Option<(ShardId, u64)> {
-        let (disk, map) = (&self.context.options.fs, self.shard_map());
+        let (disk, map) = (&self.context.options.fs, self.metadata.shard_map());
         let is_unknown = |shard: &ShardId| map.range_of_shard(*shard).is_none();
         let mut parts: Vec<(ShardId, HashRange)> = replica
             .store()
@@ -347,7 +280,7 @@ impl Cluster {
     /// Takes the next split step on the leader of a shard, which may be the parent or the child.
     async fn advance_split(&self, replica: &Arc<Replica>, state: &ClusterState) -> Result<()> {
         let (shard, store) = (replica.shard(), replica.store());
-        let map = self.shard_map();
+        let map = self.metadata.shard_map();
         // Finish the previous split first, since the next one cannot start before that.
         if let Some(split) = store.pending_split()
             && map.range_of_shard(split.child).is_some()
@@ -388,7 +321,7 @@ impl Cluster {
             // Once this leader has committed an entry of its own, a quorum has the child's initial
             // state.
             replica.read().await?;
-            let at = (self.context.options.clock)();
+            let at = self.context.now();
             self.metadata
                 .propose(Command::CompleteSplit {
                     shard: parent,
@@ -428,12 +361,7 @@ impl Cluster {
             let Ok(split_guard) = replica.split_lock().clone().try_lock_owned() else {
                 return Ok(());
             };
-            let maintenance = self
-                .replica_manager
-                .require(shard)?
-                .running()?
-                .maintenance
-                .clone();
+            let maintenance = self.replicas.require(shard)?.running()?.maintenance.clone();
             let PendingSplit {
                 child,
                 start,
@@ -451,7 +379,7 @@ impl Cluster {
             let task_replica = replica.clone();
             // Use a separate task. If this step timed out and were cancelled, the next one would
             // flush the rows written since, and the split might never be proposed.
-            let outcome = self.spawn(async move {
+            let outcome = self.context.runtime.spawn(async move {
                 let _split_guard = split_guard;
                 // Flush now to shorten the flush during which requests are blocked.
                 maintenance.flush(None).await?;
@@ -476,7 +404,7 @@ impl Cluster {
     /// Flushes the memtable that a split has sealed.
     async fn flush_split(&self, replica: &Replica) -> Result<()> {
         if replica.store().is_splitting() && replica.store().pending_split().is_none() {
-            self.replica_manager
+            self.replicas
                 .require(replica.shard())?
                 .running()?
                 .maintenance
@@ -489,7 +417,7 @@ impl Cluster {
 
     /// Bootstraps the child shard from the local replica of `parent` and opens it.
     async fn bootstrap_child(&self, parent: &Arc<Replica>, split: &SplitChild) -> Result<()> {
-        let _open_guard = self.replica_manager.open_lock.lock().await;
+        let _open_guard = self.replicas.open_lock.lock().await;
         let is_still_pending = parent
             .store()
             .pending_split()
@@ -497,12 +425,12 @@ impl Cluster {
         // If the child's directory has disappeared, it is no longer the replica that the group
         // knows. It is opened as a new replica instead.
         if !is_still_pending
-            || self.replica_manager.get(split.child).is_some()
+            || self.replicas.get(split.child).is_some()
             || self.context.is_dir_missing(split.child)?
         {
             return Ok(());
         }
-        let (node_ctx, child, store, split_off) = (
+        let (context, child, store, split_off) = (
             self.context.clone(),
             split.child,
             parent.store().clone(),
@@ -511,12 +439,11 @@ impl Cluster {
         let membership = self.child_membership(split)?;
         let bootstrap = run_blocking(move || {
             let (disk, dir, shards) = (
-                &node_ctx.options.fs,
-                node_ctx.shard_dir(child),
-                node_ctx.options.data_dir.join("shards"),
+                &context.options.fs,
+                context.shard_dir(child),
+                context.options.data_dir.join("shards"),
             );
-            let replica =
-                node_ctx.initial_replica_id(GroupId::Shard(child), node_ctx.local_node.id);
+            let replica = context.initial_replica_id(GroupId::Shard(child), context.local_node.id);
             store.create_child_shard(&split_off, &dir.join("data"), replica, membership)?;
             for path in [&dir, &shards] {
                 disk.sync_dir(path)
@@ -527,15 +454,14 @@ impl Cluster {
         });
         bootstrap.await?;
         let opened = self
-            .context
-            .clone()
-            .open_shard(child, Placement::default(), self.metadata.clone())
+            .replicas
+            .open_shard(child, Placement::default())
             .await?;
         if parent.raft().is_leader() {
-            self.spawn(campaign(opened.replica.clone()));
+            self.context.runtime.spawn(campaign(opened.replica.clone()));
         }
         tracing::info!(shard = %parent.shard(), %child, "bootstrapped child shard");
-        self.replica_manager.insert(ReplicaSlot {
+        self.replicas.insert(ReplicaSlot {
             shard: child,
             state: Ok(opened),
         });
@@ -576,37 +502,12 @@ impl Cluster {
             &membership,
         ))
     }
-
-    /// Returns `true` if the child of a split may be opened empty and filled from its peers. This
-    /// is not allowed while the local replica of the parent can still bootstrap it.
-    pub(crate) fn can_open_child_empty(
-        &self,
-        (parent, version): (ShardId, Epoch),
-        state: &ClusterState,
-    ) -> bool {
-        match self
-            .replica_manager
-            .get(parent)
-            .as_ref()
-            .map(|slot| slot.running())
-        {
-            // A corrupt or stopped parent cannot bootstrap the child.
-            Some(Err(_)) => true,
-            Some(Ok(running)) if running.replica.stop_reason().is_some() => true,
-            Some(Ok(running)) => {
-                running.replica.store().range().version >= version
-                    && !running.replica.store().is_splitting()
-            }
-            None => !state
-                .placements
-                .get(&parent)
-                .is_some_and(|placement| placement.replicas.contains(&self.node_id())),
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use model::Epoch;
+
     use super::*;
 
     /// Shard 0 started with 0..=99. Shard 1 was split off first, and shard 2 from shard 1. Shard 3

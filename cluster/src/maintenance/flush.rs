@@ -18,9 +18,9 @@ use super::{
     Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
     ResultSender, RetryDelays, edit_size, notify_waiters,
 };
-use crate::metadata::ClusterState;
 use crate::raft::group;
 use crate::replica::file_transfer::{self, MissingData};
+use crate::state::ClusterState;
 use crate::{Error, Result};
 
 /// Maximum time for which points stay unflushed.

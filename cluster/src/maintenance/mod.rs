@@ -28,10 +28,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use bytes::Bytes;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use futures::future::try_join_all;
-use model::{Catalog, ShardId, TableId};
+use model::{Catalog, TableId};
 use storage::log_entry::{ApplyOutcome, Entry};
 use storage::manifest::ManifestEdit;
 use storage::thread_priority::ThreadPriority;
@@ -43,20 +41,12 @@ use self::backoff::Backoff;
 pub(crate) use self::backoff::RetryDelays;
 use self::flush::FlushWorker;
 pub(crate) use self::limiter::JobLimiter;
-use crate::cluster::Cluster;
 use crate::config::{ClusterOptions, DEFAULT_RETAINED_LOG_BYTES};
 use crate::metadata::MetadataClient;
-use crate::replica::Replica;
-use crate::replica::file_transfer;
-use crate::routing::LeaderLocation;
+use crate::replica::{Replica, file_transfer};
 use crate::rpc::PeerClient;
 use crate::{Error, Result};
 
-/// Time for which FLUSH and COMPACT retry after a split or move has interrupted them, and the range
-/// of their backoff.
-const INTERRUPTED_JOB_TIMEOUT: Duration = Duration::from_secs(30);
-const MIN_JOB_RETRY_DELAY: Duration = Duration::from_millis(20);
-const MAX_JOB_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A log of this many times `flush_bytes` triggers a seal even if the memtable is small, as with
 /// many duplicate writes or retention entries.
 const SEAL_LOG_FACTOR: u64 = 4;
@@ -207,9 +197,16 @@ impl ShardMaintenance {
         }
     }
 
-    /// Returns the sender with which the state machine wakes the flush thread.
-    pub(crate) fn flush_sender(&self) -> Sender<MaintenanceRequest> {
-        self.flush.requests.clone()
+    /// Returns the function with which the state machine wakes the flush thread.
+    pub(crate) fn flush_waker(&self) -> Box<dyn Fn() + Send + Sync> {
+        let requests = self.flush.requests.clone();
+        Box::new(move || {
+            // Any queued request already wakes the thread. Leave the remaining capacity for
+            // explicit flush requests.
+            if requests.is_empty() {
+                let _ = requests.try_send(MaintenanceRequest::Poll);
+            }
+        })
     }
 
     /// Returns the flag that cancels the threads and any other long read of the shard's files.
@@ -227,172 +224,26 @@ impl ShardMaintenance {
         self.compact.run_now(table).await
     }
 
+    /// Signals the threads to exit, without waiting for them.
+    pub(crate) fn request_stop(&self) {
+        self.stopping
+            .send_replace(Some(Instant::now() + SHUTDOWN_TIMEOUT));
+        self.cancelled.store(true, Ordering::Relaxed);
+        for worker in [&self.flush, &self.compact] {
+            // If the queue is full, the thread wakes up anyway.
+            let _ = worker.requests.try_send(MaintenanceRequest::Stop);
+        }
+    }
+
     /// Stops the threads of all given shards and blocks until they exit. A running flush completes,
     /// and a running compaction is aborted.
     pub(crate) fn stop(all: &[ShardMaintenance]) {
-        for maintenance in all {
-            maintenance
-                .stopping
-                .send_replace(Some(Instant::now() + SHUTDOWN_TIMEOUT));
-            maintenance.cancelled.store(true, Ordering::Relaxed);
-            for worker in [&maintenance.flush, &maintenance.compact] {
-                // If the queue is full, the thread wakes up anyway.
-                let _ = worker.requests.try_send(MaintenanceRequest::Stop);
-            }
-        }
+        all.iter().for_each(ShardMaintenance::request_stop);
         for maintenance in all {
             maintenance.flush.join();
             maintenance.compact.join();
         }
     }
-}
-
-impl Cluster {
-    /// Flushes `table`, or all tables, on every shard. Returns once every write acknowledged before
-    /// the call is in a file listed in the manifest.
-    pub async fn flush(&self, table: Option<TableId>) -> Result<()> {
-        // Some of those writes may be in a shard that this node does not know yet.
-        self.refresh().await?;
-        let all = self
-            .shards()
-            .into_iter()
-            .map(|shard| self.run_job(shard, MaintenanceJob::Flush, table));
-        try_join_all(all).await.map(|_| ())
-    }
-
-    /// Flushes `table`, or all tables, and then compacts until every row is stored only once.
-    pub async fn compact(&self, table: Option<TableId>) -> Result<()> {
-        self.flush(table).await?;
-        let mut shards = self.shards();
-        loop {
-            try_join_all(
-                shards
-                    .iter()
-                    .map(|&shard| self.run_job(shard, MaintenanceJob::Compact, table)),
-            )
-            .await?;
-            // A shard that was split off meanwhile has inherited its parent's uncompacted files.
-            self.refresh().await?;
-            if std::mem::replace(&mut shards, self.shards()) == shards {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Runs a job on the shard's leader, and retries if a split or move interrupts it. Jobs are
-    /// idempotent.
-    async fn run_job(
-        &self,
-        shard: ShardId,
-        job: MaintenanceJob,
-        table: Option<TableId>,
-    ) -> Result<()> {
-        let mut deadline = None;
-        let mut delays = RetryDelays::new(MIN_JOB_RETRY_DELAY, MAX_JOB_RETRY_DELAY);
-        loop {
-            let Err(error) = self.run_job_on_leader(shard, job, table).await else {
-                return Ok(());
-            };
-            if Instant::now() >= *deadline.get_or_insert(Instant::now() + INTERRUPTED_JOB_TIMEOUT)
-                || !self.was_interrupted(shard, &error).await
-            {
-                return Err(error);
-            }
-            tracing::debug!(%shard, %error, job = job.name(), "retrying maintenance job");
-            tokio::time::sleep(delays.next_delay()).await;
-        }
-    }
-
-    /// Returns whether a job failed because its shard is being split or has a new leader, as
-    /// opposed to no leader.
-    async fn was_interrupted(&self, shard: ShardId, error: &Error) -> bool {
-        match error {
-            Error::Storage(storage::Error::Splitting { .. }) => true,
-            // A replica that is moved away shuts down.
-            Error::NotLeader { .. }
-            | Error::PeerFailed { .. }
-            | Error::OutcomeUnknown { .. }
-            | Error::ShuttingDown
-                if self.peers.is_some() =>
-            {
-                match self.find_leader(shard).await {
-                    Some(leader) => self.is_reachable(leader).await,
-                    None => false,
-                }
-            }
-            _ => false,
-        }
-    }
-
-    async fn run_job_on_leader(
-        &self,
-        shard: ShardId,
-        job: MaintenanceJob,
-        table: Option<TableId>,
-    ) -> Result<()> {
-        self.with_leader(shard, |location| async move {
-            match location {
-                LeaderLocation::Local(_) => self.run_job_locally(shard, job, table).await,
-                LeaderLocation::Remote(node) => {
-                    let body = table.map_or_else(String::new, |table| table.to_string());
-                    self.call_shard(node, shard, job.name(), Bytes::from(body))
-                        .await
-                }
-            }
-        })
-        .await
-    }
-
-    async fn run_job_locally(
-        &self,
-        shard: ShardId,
-        job: MaintenanceJob,
-        table: Option<TableId>,
-    ) -> Result<()> {
-        let slot = self.replica_manager.require(shard)?;
-        let running = slot.running()?;
-        // A newly elected leader may not have applied all acknowledged writes yet.
-        running.replica.read().await?;
-        let maintenance = running.maintenance.clone();
-        match job {
-            MaintenanceJob::Flush => maintenance.flush(table).await,
-            MaintenanceJob::Compact => maintenance.compact(table).await,
-        }
-    }
-
-    /// Runs a maintenance job at another node's request.
-    pub(crate) async fn handle_job(
-        &self,
-        shard: ShardId,
-        job: MaintenanceJob,
-        table: &[u8],
-    ) -> Result<Bytes> {
-        self.run_job_locally(shard, job, parse_table_id(table)?)
-            .await
-            .map(|()| Bytes::new())
-    }
-
-    /// Returns the maintenance handles of all local replicas.
-    pub(crate) fn maintenance_handles(&self) -> Vec<ShardMaintenance> {
-        self.replica_manager
-            .all()
-            .iter()
-            .filter_map(|slot| slot.state.as_ref().ok())
-            .map(|running| running.maintenance.clone())
-            .collect()
-    }
-}
-
-/// Parses the table id in a peer request. An empty body means all tables.
-fn parse_table_id(text: &[u8]) -> Result<Option<TableId>> {
-    if text.is_empty() {
-        return Ok(None);
-    }
-    let invalid = || Error::peer_failed("a peer", "invalid table id");
-    let table_id = std::str::from_utf8(text)
-        .ok()
-        .and_then(|text| text.parse().ok());
-    table_id.map(|id| Some(TableId(id))).ok_or_else(invalid)
 }
 
 /// The state and dependencies of a maintenance thread.

@@ -17,9 +17,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::state_machine::MetadataSnapshot;
-use super::{ClusterState, MetadataClient, MetadataReplica, watch};
+use super::{MetadataClient, MetadataReplica, watch};
 use crate::data_dir::blocking::run_blocking;
 use crate::raft::group;
+use crate::state::ClusterState;
 use crate::state::command::{Command, OVERHEAD_BYTES, estimated_size};
 use crate::{Error, Result};
 

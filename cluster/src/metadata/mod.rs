@@ -13,6 +13,7 @@
 pub(crate) mod delta;
 mod read_barrier;
 mod state_machine;
+mod view;
 pub(crate) mod watch;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -24,8 +25,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::join_all;
-use model::NodeId;
 use model::schema::NewColumn;
+use model::{NodeId, ShardId, Timestamp};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
 use openraft::{Raft, ReadPolicy};
@@ -42,15 +43,16 @@ use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::group::{self, ApplyResponse, METADATA_GROUP_NAME, Proposal, TypeConfig};
 use crate::raft::log_store::RaftLog;
 use crate::raft::read_index::LeadershipChecker;
-pub use crate::recovery::metadata::{RecoveredMetadata, recover_metadata_offline};
 use crate::rpc::transport_error::is_peer_down;
 use crate::rpc::{ConnectionClass, PeerClient};
+use crate::state::ClusterState;
 use crate::state::command::{
     Command, CommandResult, MAX_ENTRY_NAME_BYTES, estimated_size, split_columns,
 };
-pub(crate) use crate::state::{ClusterState, PendingSplit, Placement, missing_columns};
 use crate::{Error, Result};
 
+/// Sizes of the first and of the largest WAL segment of the metadata group.
+pub(crate) const METADATA_SEGMENT_BYTES: (u64, u64) = (1 << 20, 4 << 20);
 /// Maximum number of commands waiting to be proposed.
 const MAX_PENDING_COMMANDS: usize = 10_000;
 /// Log space reserved for openraft's small internal entries.
@@ -86,7 +88,7 @@ pub(crate) struct ProposeResponse {
 }
 
 /// This node's handle for reading and changing the cluster metadata.
-pub(crate) struct MetadataClient {
+pub struct MetadataClient {
     pub(crate) member: Option<MetadataReplica>,
     pub(crate) peers: Option<Arc<PeerClient>>,
     /// The member that last responded as leader.
@@ -230,6 +232,35 @@ impl MetadataClient {
         Ok(results)
     }
 
+    /// Sets a shard's placement to `replicas`. Returns once the change is committed; the replicas
+    /// then move in the background.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PreconditionFailed`] if the current placement differs from `expected`.
+    pub(crate) async fn set_placement(
+        self: &Arc<MetadataClient>,
+        shard: ShardId,
+        expected: Vec<NodeId>,
+        replicas: Vec<NodeId>,
+        requested_at: Timestamp,
+    ) -> Result<()> {
+        match self
+            .propose(Command::SetPlacement {
+                shard,
+                expected,
+                replicas,
+                requested_at,
+            })
+            .await?
+        {
+            CommandResult::PreconditionFailed => Err(Error::PreconditionFailed {
+                detail: format!("the placement of shard {shard} is not the expected one"),
+            }),
+            other => other.into_result("", None),
+        }
+    }
+
     async fn propose_pending(self: Arc<MetadataClient>) {
         loop {
             let (commands, senders): (Vec<Command>, Vec<_>) = {
@@ -346,7 +377,11 @@ impl MetadataClient {
     /// Waits until the local state reflects everything committed before the call.
     ///
     /// A sole voter is always up to date. Other nodes request a read index from the leader.
-    pub(crate) async fn refresh(&self) -> Result<()> {
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::NoMetadataLeader`] if the metadata leader cannot be reached in time.
+    pub async fn refresh(&self) -> Result<()> {
         if let Some(member) = &self.member
             && member.log.is_sole_voter()
         {
@@ -358,7 +393,6 @@ impl MetadataClient {
     async fn wait_for_read_index(&self) -> Result<()> {
         let next_index = self
             .with_leader(|location| async move {
-                let failed = |node: String, reason: &str| Error::peer_failed(node, reason);
                 let reading = async {
                     match location {
                         MetadataLeaderLocation::Local(member) => {
@@ -377,15 +411,15 @@ impl MetadataClient {
                                 .ok()
                                 .and_then(|index| index.parse().ok());
                             index.ok_or_else(|| {
-                                failed(node.to_string(), "invalid read index in response")
+                                Error::peer_failed(node, "invalid read index in response")
                             })
                         }
                     }
                 };
                 // A hung or partitioned leader must not use up the entire deadline.
                 let timed_out = |_| {
-                    Err(failed(
-                        "the metadata leader".to_owned(),
+                    Err(Error::peer_failed(
+                        "the metadata leader",
                         "request timed out",
                     ))
                 };
@@ -421,7 +455,7 @@ impl MetadataClient {
 
     /// Returns the nodes that may be needed for a quorum, according to the leader: the voters,
     /// including those whose removal is not yet committed.
-    pub(crate) async fn voters(&self) -> Result<BTreeSet<NodeId>> {
+    pub async fn voters(&self) -> Result<BTreeSet<NodeId>> {
         self.with_leader(|location| async move {
             match location {
                 MetadataLeaderLocation::Local(_) => self.handle_voters().await,

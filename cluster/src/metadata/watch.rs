@@ -16,17 +16,19 @@ use std::time::Duration;
 
 use model::NodeId;
 
+use super::MetadataSnapshot;
 use super::delta::MetadataDelta;
 use super::{MetadataClient, PublishedState};
 use crate::Error;
 use crate::data_dir::blocking::run_blocking;
 use crate::node_info::{NodeInfo, NodeState};
-use crate::recovery::metadata;
 use crate::rpc::{ConnectionClass, PeerClient};
 
 /// Maximum time for which a watch request waits for newer state before it returns an empty
 /// response.
 pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for fetching a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after every peer has been tried without success.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// State that the leader last confirmed longer ago than this is not served to watchers.
@@ -88,9 +90,7 @@ pub(crate) async fn run_watch(
         if is_leader {
             // Rotate through the peers, since some of them may have been removed as well.
             round = round.wrapping_add(1);
-            if let Some(snapshot) =
-                metadata::fetch_snapshot(&peers, member, published.next_index()).await
-            {
+            if let Some(snapshot) = fetch_snapshot(&peers, member, published.next_index()).await {
                 published.publish(Arc::new(snapshot.state.after_load()), snapshot.next_index);
             }
             continue;
@@ -124,6 +124,21 @@ pub(crate) async fn run_watch(
     }
 }
 
+/// Fetches a node's snapshot if it is newer than `after`.
+pub(crate) async fn fetch_snapshot(
+    peers: &PeerClient,
+    node: NodeId,
+    after: u64,
+) -> Option<MetadataSnapshot> {
+    let path = format!("/peer/v1/metadata/snapshot/{after}");
+    let call = peers.call(node, ConnectionClass::Requests, &path, "");
+    let response = tokio::time::timeout(SNAPSHOT_TIMEOUT, call)
+        .await
+        .ok()?
+        .ok()?;
+    serde_json::from_slice(&response).ok()?
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Instant;
@@ -135,11 +150,10 @@ mod tests {
     use tokio::runtime::Handle;
 
     use super::*;
-    use crate::metadata::ClusterState;
-
     use crate::rpc::PeerSecurity;
     use crate::rpc::client::Runtimes;
     use crate::shard_map::ShardMap;
+    use crate::state::ClusterState;
     use crate::state::command::Command;
 
     /// Creates a watcher whose state was last confirmed `age` ago.
@@ -158,7 +172,7 @@ mod tests {
         Ok(serde_json::from_slice(&text).expect("the delta decodes"))
     }
 
-    async fn decode_snapshot(source: &MetadataClient) -> crate::metadata::MetadataSnapshot {
+    async fn decode_snapshot(source: &MetadataClient) -> MetadataSnapshot {
         let text = source.encoded_snapshot_after(0).await.unwrap().unwrap();
         serde_json::from_slice(&text).expect("the snapshot decodes")
     }

@@ -633,9 +633,9 @@ mod tests {
 
     use super::*;
     use crate::health::Health;
-    use crate::metadata::{ClusterState, MetadataStateMachine};
+    use crate::metadata::MetadataStateMachine;
     use crate::raft::log_store::HealthHandles;
-
+    use crate::state::ClusterState;
     const REPLICA: ReplicaId = ReplicaId(7);
 
     /// Creates the empty log and state machine of a new member.

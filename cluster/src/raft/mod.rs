@@ -6,3 +6,4 @@ pub(crate) mod log_codec;
 pub(crate) mod log_store;
 pub(crate) mod network;
 pub(crate) mod read_index;
+pub(crate) mod status;

@@ -33,13 +33,14 @@ use serde::{Deserialize, Serialize};
 use storage::fs::FileSystem;
 use storage::wal::{Syncer, WalOptions};
 
-use crate::cluster::Cluster;
+use crate::context::initial_replica_id;
 use crate::data_dir::identity::Identity;
 use crate::data_dir::state_file::{self, StateFileKind};
 use crate::error::Component;
 use crate::health::Health;
+use crate::metadata::watch::fetch_snapshot;
 use crate::metadata::{
-    ClusterState, MetadataClient, MetadataReplica, MetadataSnapshot, MetadataStateMachine,
+    METADATA_SEGMENT_BYTES, MetadataClient, MetadataReplica, MetadataStateMachine,
 };
 use crate::node_info::NodeInfo;
 use crate::raft::group::{
@@ -47,11 +48,12 @@ use crate::raft::group::{
     ProposalContent, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id,
 };
 use crate::raft::log_store::{HealthHandles, LogStore};
+use crate::raft::status::ReplicaStatus;
+use crate::recovery::UnsafeRecovery;
 use crate::recovery::pause_detector::{PAUSE_THRESHOLD, abort_on_pause};
 use crate::recovery::shard::{assess_quorum, force_single_voter};
-use crate::routing::ReplicaStatus;
 use crate::rpc::{ConnectionClass, PeerClient};
-use crate::startup::{METADATA_SEGMENT_BYTES, initial_replica_id};
+use crate::state::ClusterState;
 use crate::{Error, Result};
 
 /// Timeout for a status request. There is no retry: a node that does not respond is removed.
@@ -73,7 +75,7 @@ pub struct RecoveredMetadata {
     pub shards: Vec<u32>,
 }
 
-impl Cluster {
+impl UnsafeRecovery {
     /// Removes the unreachable members of a metadata group that has lost its quorum. Committed
     /// changes may be lost.
     ///
@@ -83,7 +85,7 @@ impl Cluster {
     /// member that would be removed is running.
     pub async fn recover_metadata(&self) -> Result<RecoveredMetadata> {
         let group_name = || "the metadata".to_owned();
-        let Some(peers) = &self.peers else {
+        let Some(peers) = &self.context.peers else {
             return Err(Error::QuorumNotLost {
                 group: group_name(),
                 reachable: 1,
@@ -106,7 +108,7 @@ impl Cluster {
         .await
         .into_iter()
         .flatten()
-        .chain([(peers.me(), self.metadata.local_replica_status())])
+        .chain([(peers.me(), local_member_status(&self.metadata))])
         .collect();
         let choice = assess_quorum(&statuses, &[]);
         if choice.has_quorum {
@@ -143,11 +145,7 @@ impl Cluster {
         );
         tracing::warn!(lost = ?names, node = name, "removing lost members of the metadata group");
         let entry = match node == peers.me() {
-            true => {
-                self.metadata
-                    .force_single_voter(&self.context.local_node, &lost)
-                    .await?
-            }
+            true => recover_local_member(&self.metadata, &self.context.local_node, &lost).await?,
             false => {
                 call_metadata(
                     peers,
@@ -159,7 +157,7 @@ impl Cluster {
             }
         };
         self.metadata.set_cached_leader(node);
-        self.refresh().await?;
+        self.metadata.refresh().await?;
         Ok(RecoveredMetadata {
             lost: names,
             node: name,
@@ -174,11 +172,12 @@ impl Cluster {
             .replica_holders()
             .into_iter()
             .filter(|node| !state.is_removed(*node));
-        let reached: BTreeMap<NodeId, bool> =
-            join_all(holders.map(|node| async move { (node, self.is_reachable(node).await) }))
-                .await
-                .into_iter()
-                .collect();
+        let reached: BTreeMap<NodeId, bool> = join_all(
+            holders.map(|node| async move { (node, self.probe.is_reachable(node).await) }),
+        )
+        .await
+        .into_iter()
+        .collect();
         find_shards_without_quorum(&state, |node| reached.get(node).copied().unwrap_or(false))
     }
 }
@@ -212,22 +211,6 @@ fn find_shards_without_quorum(
         .collect()
 }
 
-/// Fetches a node's snapshot if it is newer than `after`.
-pub(crate) async fn fetch_snapshot(
-    peers: &PeerClient,
-    node: NodeId,
-    after: u64,
-) -> Option<MetadataSnapshot> {
-    let path = format!("snapshot/{after}");
-    tokio::time::timeout(
-        REQUEST_TIMEOUT,
-        call_metadata(peers, node, &path, Bytes::new()),
-    )
-    .await
-    .ok()?
-    .ok()?
-}
-
 async fn call_metadata<T: serde::de::DeserializeOwned>(
     peers: &PeerClient,
     node: NodeId,
@@ -246,99 +229,100 @@ async fn call_metadata<T: serde::de::DeserializeOwned>(
         .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))
 }
 
-impl MetadataClient {
-    /// Returns the status of the local metadata replica, or the default if there is none.
-    pub(crate) fn local_replica_status(&self) -> ReplicaStatus {
-        let Some(MetadataReplica { raft, log, .. }) = &self.member else {
-            return ReplicaStatus::default();
-        };
-        let metrics = raft.metrics().borrow_watched().clone();
-        ReplicaStatus {
-            leader: metrics.current_leader.map(NodeId),
-            term: Term(metrics.current_term),
-            replica: Some(log.replica()),
-            voters: raft.voter_ids().map(NodeId).collect(),
-            voter_sets: group::voter_sets(&group::membership(raft)),
-            is_in_membership: log.is_in_membership(&group::membership(raft)),
-            last_log_id: log.last().map(|last| (last.leader_id.term, last.index)),
-            ..ReplicaStatus::default()
-        }
+/// Returns the status of the local metadata replica, or the default if there is none.
+pub(crate) fn local_member_status(metadata: &MetadataClient) -> ReplicaStatus {
+    let Some(MetadataReplica { raft, log, .. }) = &metadata.member else {
+        return ReplicaStatus::default();
+    };
+    let metrics = raft.metrics().borrow_watched().clone();
+    ReplicaStatus {
+        leader: metrics.current_leader.map(NodeId),
+        term: Term(metrics.current_term),
+        replica: Some(log.replica()),
+        voters: raft.voter_ids().map(NodeId).collect(),
+        voter_sets: group::voter_sets(&group::membership(raft)),
+        is_in_membership: log.is_in_membership(&group::membership(raft)),
+        last_log_id: log.last().map(|last| (last.leader_id.term, last.index)),
+        ..ReplicaStatus::default()
     }
+}
 
-    /// Makes the local replica the group's only voter. Returns the last entry known to any
-    /// reachable node.
-    pub(crate) async fn force_single_voter(&self, me: &NodeInfo, lost: &[NodeId]) -> Result<u64> {
-        let MetadataReplica { raft, log, .. } = self.member()?;
-        let failed = |reason: String| Error::Stopped {
-            component: Component::Other(log.name().to_owned()),
-            reason,
-        };
-        let (mut state, next_index) = self.latest_reachable_state().await;
-        let end = log.last().map_or(0, |last| last.index + 1);
-        for entry in log
-            .read_all(next_index, end)
-            .map_err(|e| failed(e.to_string()))?
+/// Makes the local replica the group's only voter. Returns the last entry known to any
+/// reachable node.
+pub(crate) async fn recover_local_member(
+    metadata: &MetadataClient,
+    me: &NodeInfo,
+    lost: &[NodeId],
+) -> Result<u64> {
+    let MetadataReplica { raft, log, .. } = metadata.member()?;
+    let failed = |reason: String| Error::Stopped {
+        component: Component::Other(log.name().to_owned()),
+        reason,
+    };
+    let (mut state, next_index) = latest_reachable_state(metadata).await;
+    let end = log.last().map_or(0, |last| last.index + 1);
+    for entry in log
+        .read_all(next_index, end)
+        .map_err(|e| failed(e.to_string()))?
+    {
+        if let EntryPayload::Normal(proposal) = &entry.payload
+            && let ProposalContent::Metadata(commands) = proposal.content()
         {
-            if let EntryPayload::Normal(proposal) = &entry.payload
-                && let ProposalContent::Metadata(commands) = proposal.content()
-            {
-                commands
-                    .iter()
-                    .for_each(|command| drop(state.apply(command)));
-            }
+            commands
+                .iter()
+                .for_each(|command| drop(state.apply(command)));
         }
-        if state.cluster.is_none() {
-            return Err(failed(
-                "no committed metadata is available on this node".to_owned(),
-            ));
-        }
-        let next_index = next_index.max(end);
-        let member = group::GroupMember {
-            name: me.name.clone(),
-            replica: log.replica(),
-            rpc: me.rpc.clone(),
-        };
-        let install = |vote: Vote, membership| async move {
-            let response = raft
-                .install_full_snapshot(
-                    vote,
-                    recovery_snapshot(state, next_index, lost, vote, membership),
-                )
-                .await
-                .map_err(|e| failed(e.to_string()))?;
-            match response.vote == vote {
-                true => Ok(()),
-                false => Err(failed(format!(
-                    "the group is still active: {}",
-                    response.vote
-                ))),
-            }
-        };
-        force_single_voter(raft, log, member, Term::default(), install).await?;
-        Ok(next_index.saturating_sub(1))
     }
+    if state.cluster.is_none() {
+        return Err(failed(
+            "no committed metadata is available on this node".to_owned(),
+        ));
+    }
+    let next_index = next_index.max(end);
+    let member = group::GroupMember {
+        name: me.name.clone(),
+        replica: log.replica(),
+        rpc: me.rpc.clone(),
+    };
+    let install = |vote: Vote, membership| async move {
+        let response = raft
+            .install_full_snapshot(
+                vote,
+                recovery_snapshot(state, next_index, lost, vote, membership),
+            )
+            .await
+            .map_err(|e| failed(e.to_string()))?;
+        match response.vote == vote {
+            true => Ok(()),
+            false => Err(failed(format!(
+                "the group is still active: {}",
+                response.vote
+            ))),
+        }
+    };
+    force_single_voter(raft, log, member, Term::default(), install).await?;
+    Ok(next_index.saturating_sub(1))
+}
 
-    /// Returns the latest state on any reachable node, and the index after the last entry that it
-    /// covers.
-    async fn latest_reachable_state(&self) -> (ClusterState, u64) {
-        let local = self.snapshot();
-        let Some(peers) = &self.peers else {
-            return (local.state, local.next_index);
-        };
-        let known = peers
-            .known_nodes()
-            .into_iter()
-            .filter(|node| !local.state.is_removed(*node));
-        let snapshots =
-            join_all(known.map(|node| fetch_snapshot(peers, node, local.next_index))).await;
-        let latest = snapshots
-            .into_iter()
-            .flatten()
-            .chain([local])
-            .max_by_key(|snapshot| snapshot.next_index)
-            .expect("the local snapshot is included");
-        (latest.state.after_load(), latest.next_index)
-    }
+/// Returns the latest state on any reachable node, and the index after the last entry that it
+/// covers.
+async fn latest_reachable_state(metadata: &MetadataClient) -> (ClusterState, u64) {
+    let local = metadata.snapshot();
+    let Some(peers) = &metadata.peers else {
+        return (local.state, local.next_index);
+    };
+    let known = peers
+        .known_nodes()
+        .into_iter()
+        .filter(|node| !local.state.is_removed(*node));
+    let snapshots = join_all(known.map(|node| fetch_snapshot(peers, node, local.next_index))).await;
+    let latest = snapshots
+        .into_iter()
+        .flatten()
+        .chain([local])
+        .max_by_key(|snapshot| snapshot.next_index)
+        .expect("the local snapshot is included");
+    (latest.state.after_load(), latest.next_index)
 }
 
 /// Builds the snapshot from which the group restarts: `state`, which covers all entries before
@@ -365,8 +349,8 @@ fn recovery_snapshot(
     }
 }
 
-/// Offline variant of [`Cluster::recover_metadata`], for a stopped node that cannot start without
-/// the other members. On its next start, the node is the group's only voter.
+/// Offline variant of [`UnsafeRecovery::recover_metadata`], for a stopped node that cannot start
+/// without the other members. On its next start, the node is the group's only voter.
 ///
 /// No other node is contacted, either for newer state or to check whether it is running. All other
 /// members are removed.

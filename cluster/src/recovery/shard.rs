@@ -41,7 +41,6 @@ use storage::HashRange;
 use storage::log_entry::Entry;
 
 use super::pause_detector::{PAUSE_THRESHOLD, abort_on_pause};
-use crate::cluster::Cluster;
 use crate::data_dir::blocking::run_blocking;
 use crate::error::Component;
 use crate::raft::group::{
@@ -49,8 +48,9 @@ use crate::raft::group::{
 };
 use crate::raft::log_store::RaftLog;
 use crate::raft::network::may_vote_after_wipe;
+use crate::raft::status::{ReplicaStatus, TERMS_PER_GENERATION};
+use crate::recovery::UnsafeRecovery;
 use crate::replica::Replica;
-use crate::routing::ReplicaStatus;
 use crate::rpc::ConnectionClass;
 use crate::state::command::Command;
 use crate::state::placement_policy;
@@ -63,9 +63,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// must not be mistaken for a dead one. A probe of a closed port fails immediately.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_ATTEMPTS: usize = 3;
-/// A recovered shard continues at a multiple of this term. Elections never reach it: at one per
-/// second they would take 30 years.
-const TERMS_PER_GENERATION: u64 = 1_000_000_000;
 
 /// Result of the unsafe recovery of a shard, including the data loss as far as it is known.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +93,7 @@ pub struct RecoveredLog {
     pub arrived_ns: Option<i64>,
 }
 
-impl Cluster {
+impl UnsafeRecovery {
     /// Recovers a shard that has lost its quorum by permanently removing the nodes of its
     /// unreachable replicas. Acknowledged writes may be lost.
     ///
@@ -107,7 +104,10 @@ impl Cluster {
     pub async fn recover_shard(&self, shard: ShardId) -> Result<ShardRecoveryReport> {
         // Only the latest metadata lists every node that may hold a replica, and no node opens its
         // replicas before the metadata group has a leader.
-        self.refresh().await.map_err(add_metadata_recovery_hint)?;
+        self.metadata
+            .refresh()
+            .await
+            .map_err(add_metadata_recovery_hint)?;
         let state = self.metadata.state().clone();
         let no_such_shard = || Error::ShardNotFound { shard };
         // The child of a running split has no placement yet. It is on the same nodes as its parent.
@@ -119,6 +119,7 @@ impl Cluster {
         let (hash_start, hash_last) = match splitting {
             Some((_, split)) => (split.at, split.last),
             None => self
+                .metadata
                 .shard_map()
                 .range_of_shard(shard)
                 .map(|range| (range.start, range.last))
@@ -229,7 +230,13 @@ impl Cluster {
         };
         let node = abort_on_pause(PAUSE_THRESHOLD, remove_lost_nodes).await?;
         if splitting.is_none() && placement.replicas != [node] {
-            self.set_placement(shard, placement.replicas.clone(), vec![node])
+            self.metadata
+                .set_placement(
+                    shard,
+                    placement.replicas.clone(),
+                    vec![node],
+                    self.context.now(),
+                )
                 .await
                 .map_err(add_metadata_recovery_hint)?;
         }
@@ -247,7 +254,7 @@ impl Cluster {
             .map(|status| status.term)
             .fold(min_term, Term::max);
         let log_end = self.recover_on_node(shard, node, max_term).await?;
-        self.set_cached_leader(shard, Some(node));
+        self.router.set_cached_leader(shard, Some(node));
         Ok(ShardRecoveryReport {
             shard: shard.0,
             hash_start,
@@ -269,7 +276,10 @@ impl Cluster {
         split_from: Option<(ShardId, Epoch)>,
     ) -> Option<(ReplicaStatus, Option<ShardId>)> {
         let probe = |shard| {
-            with_retries(move || self.probe_replica_status_with_timeout(shard, node, PROBE_TIMEOUT))
+            with_retries(move || {
+                self.probe
+                    .replica_status_with_timeout(shard, node, PROBE_TIMEOUT)
+            })
         };
         // Probe the parent first: the rows move from parent to child, possibly between the two
         // probes.
@@ -299,8 +309,8 @@ impl Cluster {
 
     /// Returns `true` if `node` responds to a liveness probe within several attempts.
     pub(crate) async fn is_reachable_with_retries(&self, node: NodeId) -> bool {
-        node == self.node_id()
-            || with_retries(|| self.probe_liveness(node, PROBE_TIMEOUT))
+        node == self.context.node_id()
+            || with_retries(|| self.probe.liveness(node, PROBE_TIMEOUT))
                 .await
                 .is_some()
     }
@@ -335,8 +345,8 @@ impl Cluster {
     ) -> Result<Option<RecoveredLog>> {
         let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            let response = match &self.peers {
-                Some(peers) if node != self.node_id() => {
+            let response = match &self.context.peers {
+                Some(peers) if node != self.context.node_id() => {
                     peers
                         .call(
                             node,
@@ -371,7 +381,7 @@ impl Cluster {
         shard: ShardId,
         max_term: Term,
     ) -> Result<Bytes> {
-        let slot = self.replica_manager.require(shard)?;
+        let slot = self.replicas.require(shard)?;
         let replica = slot.replica()?;
         let local_node = &self.context.local_node;
         let member = GroupMember {
@@ -386,7 +396,7 @@ impl Cluster {
             let maintenance = slot.running()?.maintenance.clone();
             tokio::spawn(async move { maintenance.flush(None).await }); // Failures are logged and retried by the flush itself.
         }
-        let (map, local_range) = (self.shard_map(), replica.store().range());
+        let (map, local_range) = (self.metadata.shard_map(), replica.store().range());
         let range = map.range_of_shard(shard);
         // The split controller restores splits that the metadata has lost, provided that the other
         // half is on this node.
@@ -395,7 +405,7 @@ impl Cluster {
         if metadata_lost_split
             && !replica.store().is_splitting()
             && range
-                .and_then(|range| self.find_unmapped_child(replica, range))
+                .and_then(|range| self.splits.find_unmapped_child(replica, range))
                 .is_none()
         {
             tracing::error!(
@@ -496,13 +506,6 @@ fn longest_log(
     with_log
         .max_by_key(|(node, status)| (status.last_log_id, assessment.survivor == Some(**node)))
         .map(|(node, _)| *node)
-}
-
-/// Returns `true` if a log that ends in `last_term` predates the recovery of its shard, whose
-/// leader is now in `leader_term`. Such a replica may have applied entries that the recovery
-/// discarded, so its log cannot be continued.
-pub(crate) fn is_superseded(last_term: u64, leader_term: u64) -> bool {
-    last_term / TERMS_PER_GENERATION < leader_term / TERMS_PER_GENERATION
 }
 
 /// Makes the local member the only voter of its group, regardless of the previous membership, and

@@ -23,7 +23,7 @@ use futures::stream::{self, FuturesUnordered};
 use http::Request;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
-use model::{NodeId, ShardId};
+use model::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use storage::manifest::FileMeta;
@@ -31,9 +31,8 @@ use storage::{CatchUpResult, Snapshot};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::cluster::Cluster;
-use crate::controller::membership::is_caught_up;
 use crate::data_dir::blocking::run_blocking;
+use crate::raft::status::is_caught_up;
 use crate::replica::Replica;
 use crate::rpc::{ConnectionClass, PeerBody, PeerClient, full_body};
 use crate::{Error, Result};
@@ -316,67 +315,52 @@ async fn receive(
     .await
 }
 
-impl Cluster {
-    /// Fetches the files of an edit that the sender is about to propose.
-    pub(crate) async fn handle_fetch_files(
-        &self,
-        shard: ShardId,
-        from: NodeId,
-        body: &[u8],
-    ) -> Result<Bytes> {
-        let files: Vec<FileMeta> = serde_json::from_slice(body)
-            .map_err(|e| Error::peer_failed(from, format!("invalid file list: {e}")))?;
-        let (slot, peers) = (
-            self.replica_manager.require(shard)?,
-            self.peers.as_ref().ok_or(Error::ShuttingDown)?,
-        );
-        fetch(slot.replica()?, peers, from, &files).await?;
-        Ok(Bytes::new())
-    }
+/// Fetches the files of an edit that the sender is about to propose.
+pub(crate) async fn handle_fetch_files(
+    replica: &Replica,
+    peers: &Arc<PeerClient>,
+    from: NodeId,
+    body: &[u8],
+) -> Result<Bytes> {
+    let files: Vec<FileMeta> = serde_json::from_slice(body)
+        .map_err(|e| Error::peer_failed(from, format!("invalid file list: {e}")))?;
 
-    /// Fetches the files of a snapshot that Raft is about to install.
-    pub(crate) async fn fetch_snapshot_files(
-        &self,
-        shard: ShardId,
-        from: NodeId,
-        snapshot: Bytes,
-    ) -> Result<()> {
-        let (slot, peers) = (
-            self.replica_manager.require(shard)?,
-            self.peers.as_ref().ok_or(Error::ShuttingDown)?,
-        );
-        let (replica, bytes) = (slot.replica()?, snapshot.len() as u64);
-        let snapshot = Snapshot::decode(&snapshot)?;
-        fetch(replica, peers, from, snapshot.files()).await?;
-        // Running out of space for the manifest would stop this replica. Failing here makes the
-        // leader retry instead.
-        replica.disk_space().ensure_space_for(2 * bytes)
-    }
+    fetch(replica, peers, from, &files).await?;
+    Ok(Bytes::new())
+}
 
-    /// Returns the encoded state of the shard at its flushed index.
-    pub(crate) async fn handle_get_snapshot(&self, shard: ShardId) -> Result<Bytes> {
-        let store = self
-            .replica_manager
-            .require(shard)?
-            .replica()?
-            .store()
-            .clone();
-        run_blocking(move || Ok(store.snapshot()?.encode().into())).await
-    }
+/// Fetches the files of a snapshot that Raft is about to install.
+pub(crate) async fn fetch_snapshot_files(
+    replica: &Replica,
+    peers: &Arc<PeerClient>,
+    from: NodeId,
+    snapshot: Bytes,
+) -> Result<()> {
+    let bytes = snapshot.len() as u64;
+    let snapshot = Snapshot::decode(&snapshot)?;
+    fetch(replica, peers, from, snapshot.files()).await?;
+    // Running out of space for the manifest would stop this replica. Failing here makes the
+    // leader retry instead.
+    replica.disk_space().ensure_space_for(2 * bytes)
+}
 
-    /// Returns a body that streams the contents of a file.
-    pub(crate) fn handle_get_file(&self, shard: ShardId, path: &str) -> Result<PeerBody> {
-        let slot = self.replica_manager.require(shard)?;
-        let file = Arc::new(slot.replica()?.store().open_for_sending(path)?);
-        let chunks = stream::try_unfold((file, 0_u64), |(file, offset)| async move {
-            let reader = file.clone();
-            let read = tokio::task::spawn_blocking(move || reader.read(offset, CHUNK_BYTES))
-                .await
-                .map_err(io::Error::other)?;
-            let chunk = read.map_err(io::Error::other)?;
-            let next = offset + chunk.len() as u64;
-            Ok::<_, io::Error>((!chunk.is_empty()).then(|| (Frame::data(chunk), (file, next))))
-        });
-        Ok(StreamBody::new(chunks).boxed_unsync())
-    }
+/// Returns the encoded state of the shard at its flushed index.
+pub(crate) async fn handle_get_snapshot(replica: &Replica) -> Result<Bytes> {
+    let store = replica.store().clone();
+    run_blocking(move || Ok(store.snapshot()?.encode().into())).await
+}
+
+/// Returns a body that streams the contents of a file.
+pub(crate) fn handle_get_file(replica: &Replica, path: &str) -> Result<PeerBody> {
+    let file = Arc::new(replica.store().open_for_sending(path)?);
+    let chunks = stream::try_unfold((file, 0_u64), |(file, offset)| async move {
+        let reader = file.clone();
+        let read = tokio::task::spawn_blocking(move || reader.read(offset, CHUNK_BYTES))
+            .await
+            .map_err(io::Error::other)?;
+        let chunk = read.map_err(io::Error::other)?;
+        let next = offset + chunk.len() as u64;
+        Ok::<_, io::Error>((!chunk.is_empty()).then(|| (Frame::data(chunk), (file, next))))
+    });
+    Ok(StreamBody::new(chunks).boxed_unsync())
 }

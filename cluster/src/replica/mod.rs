@@ -14,7 +14,7 @@ mod membership;
 pub(crate) mod read;
 pub(crate) mod staleness;
 pub(crate) mod state_machine;
-mod write;
+pub(crate) mod write;
 pub(crate) mod write_buffer_manager;
 mod write_queue;
 
@@ -32,7 +32,7 @@ use tokio::sync::{Notify, RwLock};
 use self::backpressure::AppendRejection;
 pub(crate) use self::membership::PARTITION_TIMEOUT;
 use self::write_queue::WriteQueue;
-use crate::cluster::Clock;
+use crate::clock::Clock;
 use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::error::Component;
 use crate::health::{GroupHealth, Health};
@@ -40,9 +40,9 @@ use crate::metrics::Metrics;
 use crate::raft::group::TypeConfig;
 use crate::raft::log_store::RaftLog;
 use crate::raft::read_index::LeadershipChecker;
+use crate::raft::status::ReplicaProgress;
 use crate::replica::file_transfer::IncomingTransfers;
 use crate::replica::state_machine::{ApplyProgress, ShardStateMachine};
-use crate::routing::ReplicaProgress;
 use crate::{Error, Result};
 
 /// Log space reserved for maintenance and openraft's internal entries, which writes may not use.

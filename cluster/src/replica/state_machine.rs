@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use crossbeam::channel::Sender;
 use futures::{Stream, TryStreamExt};
 use model::{LogIndex, Term};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -27,7 +26,6 @@ use crate::Result;
 use crate::data_dir::blocking::run_blocking_in_place;
 use crate::error::Component;
 use crate::health::GroupHealth;
-use crate::maintenance::MaintenanceRequest;
 use crate::raft::group::{
     ApplyResponse, LogId, ProposalContent, RaftEntry, Snapshot, SnapshotMeta, StoredMembership,
     TypeConfig, log_id,
@@ -44,7 +42,6 @@ const MIN_ENTRY_COST_BYTES: usize = 1 << 10;
 
 /// State that the state machine shares with the replica's other components, updated after each
 /// entry.
-#[derive(Debug)]
 pub(crate) struct ApplyProgress {
     /// The memtable limit and usage.
     pub(crate) memory: WriteBufferShare,
@@ -55,7 +52,7 @@ pub(crate) struct ApplyProgress {
     /// Rows stored by all shards.
     pub(crate) applied_rows: Counter,
     /// Wakes the flush thread.
-    pub(crate) maintenance: OnceLock<Sender<MaintenanceRequest>>,
+    pub(crate) flush_waker: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl ApplyProgress {
@@ -65,20 +62,14 @@ impl ApplyProgress {
             memory_freed: Notify::new(),
             last_manifest_index: AtomicU64::new(0),
             applied_rows,
-            maintenance: OnceLock::new(),
+            flush_waker: OnceLock::new(),
         }
     }
 
     /// Wakes the flush thread to check for work.
     pub(crate) fn wake_maintenance(&self) {
-        // Any queued request already wakes the thread. Leave the remaining capacity for explicit
-        // flush requests.
-        if let Some(maintenance) = self
-            .maintenance
-            .get()
-            .filter(|maintenance| maintenance.is_empty())
-        {
-            let _ = maintenance.try_send(MaintenanceRequest::Poll);
+        if let Some(wake) = self.flush_waker.get() {
+            wake();
         }
     }
 }

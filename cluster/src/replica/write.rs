@@ -19,10 +19,23 @@ use super::chunked_write::{
 use super::write_queue::{
     CompletionGuard, PendingWrite, ResultReceiver, WritePayload, form_group_when_ready,
 };
-use crate::cluster::ApplyResult;
 use crate::error::Component;
 use crate::raft::group::{ApplyResponse, Proposal, TypeConfig};
 use crate::{Error, Result};
+
+/// Proof that a write is durable on a quorum, committed and applied. Only this value can produce an
+/// HTTP 204.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ApplyResult {
+    pub(crate) outcome: ApplyOutcome,
+}
+
+impl ApplyResult {
+    /// Returns the outcome of the write.
+    pub fn outcome(&self) -> &ApplyOutcome {
+        &self.outcome
+    }
+}
 
 impl Replica {
     /// Performs a shard write. Returns once it is durable on a quorum, committed and applied.

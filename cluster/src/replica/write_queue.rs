@@ -23,8 +23,8 @@ use tokio::sync::oneshot;
 use super::batching::{BatchItem, take_batch};
 use super::chunked_write::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES};
 use super::{LOG_SLACK_BYTES, Replica};
-use crate::cluster::ApplyResult;
 use crate::raft::group::{ApplyResponse, Proposal, ResponseCallback, TypeConfig};
+use crate::replica::write::ApplyResult;
 use crate::{Error, Result, trace};
 
 /// Maximum number of groups in flight per shard: one is synced while the other is copied and

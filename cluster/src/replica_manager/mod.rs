@@ -1,37 +1,33 @@
-//! The replicas on this node: opened as the metadata assigns them, and closed when they are
-//! removed.
+//! The replicas on this node: opening, lookup and closing.
 //!
 //! A corrupt shard does not prevent the others from being served. Its status reports the failure,
-//! and queries for its rows fail instead of silently omitting them. A replica that is assigned
-//! elsewhere is closed only after its group has removed it, and its directory is deleted once no
-//! query reads it.
+//! and queries for its rows fail instead of silently omitting them.
 //!
-//! `replica_manager::open` opens a replica, `replica::write_buffer_manager` assigns its memory, and
-//! `data_dir::tombstone` deletes its data.
+//! `open` opens a replica, `status` reports on the open ones, and `groups` makes them reachable for
+//! Raft RPCs. `controller::replicas` decides when a replica is closed and its data deleted.
 
+pub(crate) mod groups;
 mod open;
+mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use model::{ErrorKind, ShardId};
+use model::{Epoch, ErrorKind, ShardId};
 use parking_lot::Mutex;
-use storage::Shard;
+use storage::compaction::CompactionBudget;
 
-use crate::cluster::Cluster;
+use self::groups::GroupRegistry;
+use crate::context::NodeContext;
 use crate::error::Component;
-use crate::maintenance::ShardMaintenance;
-use crate::metadata::Placement;
+use crate::maintenance::{JobLimiter, ShardMaintenance};
+use crate::metadata::MetadataClient;
 use crate::raft::group::GroupId;
-use crate::recovery::shard::is_superseded;
 use crate::replica::Replica;
-use crate::state::operations::OperationKind;
+use crate::replica::write_buffer_manager::WriteBufferManager;
+use crate::state::{ClusterState, Placement};
 use crate::{Error, Result};
-
-/// Reconciliation interval when the metadata does not change.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The local state of one shard.
 pub(crate) struct ReplicaSlot {
@@ -45,6 +41,14 @@ pub(crate) struct ReplicaSlot {
 pub(crate) struct RunningReplica {
     pub(crate) replica: Arc<Replica>,
     pub(crate) maintenance: ShardMaintenance,
+}
+
+impl Drop for RunningReplica {
+    /// The threads hold the replica. If the node stops while a replica is being opened, nothing
+    /// else would stop them.
+    fn drop(&mut self) {
+        self.maintenance.request_stop();
+    }
 }
 
 impl ReplicaSlot {
@@ -72,8 +76,14 @@ impl ReplicaSlot {
 }
 
 /// The registry of this node's replicas.
-#[derive(Default)]
 pub(crate) struct ReplicaManager {
+    context: Arc<NodeContext>,
+    metadata: Arc<MetadataClient>,
+    /// `None` on a standalone node.
+    groups: Option<Arc<GroupRegistry>>,
+    compaction_budget: CompactionBudget,
+    write_buffer_manager: Arc<WriteBufferManager>,
+    job_limiter: Arc<JobLimiter>,
     /// Held from the check whether a replica is open until it has been opened, so that no shard is
     /// opened twice.
     pub(crate) open_lock: tokio::sync::Mutex<()>,
@@ -84,6 +94,31 @@ pub(crate) struct ReplicaManager {
 }
 
 impl ReplicaManager {
+    /// Creates a registry without replicas.
+    pub(crate) fn new(
+        context: Arc<NodeContext>,
+        metadata: Arc<MetadataClient>,
+        groups: Option<Arc<GroupRegistry>>,
+        compaction_budget: CompactionBudget,
+        job_limiter: JobLimiter,
+    ) -> ReplicaManager {
+        ReplicaManager {
+            write_buffer_manager: WriteBufferManager::new(
+                context.options.memtable_bytes,
+                context.options.flush_bytes as u64,
+                context.metrics.memtable_bytes.clone(),
+            ),
+            context,
+            metadata,
+            groups,
+            compaction_budget,
+            job_limiter: Arc::new(job_limiter),
+            open_lock: tokio::sync::Mutex::default(),
+            closing: Mutex::default(),
+            slots: ArcSwap::default(),
+        }
+    }
+
     /// Returns all slots in shard order.
     pub(crate) fn all(&self) -> Vec<Arc<ReplicaSlot>> {
         self.slots.load().values().cloned().collect()
@@ -120,75 +155,60 @@ impl ReplicaManager {
         });
     }
 
-    fn remove(&self, shard: ShardId) {
+    /// Removes the shard's slot. The shard is not opened again until [`Self::finish_close`].
+    pub(crate) fn begin_close(&self, shard: ShardId) {
+        self.closing.lock().insert(shard);
         self.slots.rcu(|slots| {
             let mut slots = BTreeMap::clone(slots);
             slots.remove(&shard);
             slots
         });
     }
-}
 
-/// Opens and closes replicas according to the metadata, until the node is dropped.
-pub(crate) async fn run_replica_controller(cluster: Weak<Cluster>) {
-    let Some(mut changes) = cluster
-        .upgrade()
-        .map(|cluster| cluster.metadata.subscribe())
-    else {
-        return;
-    };
-    loop {
-        {
-            let Some(cluster) = cluster.upgrade() else {
-                return;
-            };
-            cluster.open_assigned_replicas().await;
-            cluster.close_removed_replicas().await;
-        }
-        // The sender is only dropped together with the node.
-        let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
+    /// Allows a closed shard to be opened again.
+    pub(crate) fn finish_close(&self, shard: ShardId) {
+        self.closing.lock().remove(&shard);
     }
-}
 
-/// Deletes the data of a removed replica once no query reads it (docs/rules.md#9). Does not wait
-/// for queries if the shard has been assigned to this node again.
-async fn delete_when_unused(node: &Weak<Cluster>, shard: ShardId, store: Option<Arc<Shard>>) {
-    while let Some(cluster) = node.upgrade() {
-        let placement = cluster
-            .metadata
-            .state()
-            .placements
-            .get(&shard)
-            .cloned()
-            .unwrap_or_default();
-        if placement.replicas.contains(&cluster.node_id())
-            || store.as_ref().is_none_or(|store| !store.is_in_use())
-        {
-            let context = cluster.context.clone();
-            let removed = tokio::task::spawn_blocking(move || {
-                context.remove_tombstoned(&context.shard_dir(shard))
-            })
-            .await;
-            if let Ok(Err(error)) = removed {
-                tracing::warn!(%shard, %error, "failed to delete data of removed replica");
-            }
-            return;
+    /// Stops the Raft member and the maintenance threads of a slot, if it is open.
+    pub(crate) async fn stop_replica(&self, slot: &ReplicaSlot) {
+        if let Some(groups) = &self.groups {
+            groups.unregister(GroupId::Shard(slot.shard));
         }
-        drop(cluster);
-        tokio::time::sleep(POLL_INTERVAL).await;
+        if let Ok(running) = &slot.state {
+            // Stop Raft first, so that pending requests fail with an unknown outcome and retry on
+            // the current leader.
+            running.replica.shut_down().await;
+            let maintenance = running.maintenance.clone();
+            let _ =
+                tokio::task::spawn_blocking(move || ShardMaintenance::stop(&[maintenance])).await;
+        }
     }
-}
 
-impl Cluster {
+    /// Returns the local replica of a shard if its view of the group is reliable. A stopped replica
+    /// still reports its last leader.
+    pub(crate) fn running_replica(&self, shard: ShardId) -> Option<Arc<Replica>> {
+        let slot = self.get(shard)?;
+        let replica = slot.replica().ok()?;
+        (self.context.peers.is_none() || replica.stop_reason().is_none()).then(|| replica.clone())
+    }
+
+    /// Returns the maintenance handles of all local replicas.
+    pub(crate) fn maintenance_handles(&self) -> Vec<ShardMaintenance> {
+        self.all()
+            .iter()
+            .filter_map(|slot| slot.state.as_ref().ok())
+            .map(|running| running.maintenance.clone())
+            .collect()
+    }
+
     /// Concurrently opens all replicas that should be on this node and are not open.
-    pub(crate) async fn open_assigned_replicas(&self) {
-        let _open_guard = self.replica_manager.open_lock.lock().await;
+    pub(crate) async fn open_assigned_replicas(self: &Arc<Self>) {
+        let _open_guard = self.open_lock.lock().await;
         let state = self.metadata.state().clone();
-        let me = self.node_id();
-        let is_closed = |shard: ShardId| {
-            self.replica_manager.get(shard).is_none()
-                && !self.replica_manager.closing.lock().contains(&shard)
-        };
+        let me = self.context.node_id();
+        let is_closed =
+            |shard: ShardId| self.get(shard).is_none() && !self.closing.lock().contains(&shard);
         // The child of a running split has no placement yet, but may have been created before this
         // node stopped.
         let split_children = state
@@ -212,14 +232,16 @@ impl Cluster {
             .map(|(shard, placement)| (*shard, placement.clone()))
             .chain(split_children.map(|shard| (shard, Placement::default())))
             .collect();
-        if self.peers.is_none() && !state.catalog.databases.is_empty() {
+        if self.context.peers.is_none() && !state.catalog.databases.is_empty() {
             self.context
                 .assume_shards_known(missing.iter().map(|(shard, _)| *shard));
         }
         let opening = missing.into_iter().map(|(shard, placement)| {
-            let (context, metadata) = (self.context.clone(), self.metadata.clone());
-            let opening =
-                self.spawn(async move { context.open_shard(shard, placement, metadata).await });
+            let manager = self.clone();
+            let opening = self
+                .context
+                .runtime
+                .spawn(async move { manager.open_shard(shard, placement).await });
             async move { (shard, opening.await) }
         });
         for (shard, opened) in futures::future::join_all(opening).await {
@@ -236,7 +258,7 @@ impl Cluster {
                     continue;
                 }
             };
-            self.replica_manager.insert(ReplicaSlot { shard, state });
+            self.insert(ReplicaSlot { shard, state });
         }
     }
 
@@ -255,120 +277,25 @@ impl Cluster {
         }
     }
 
-    /// Closes the replicas that their groups have removed, and deletes their data.
-    async fn close_removed_replicas(self: &Arc<Self>) {
-        for slot in self.replica_manager.all() {
-            // The local child of a split is created from this replica's data, so wait for it. A
-            // replica that failed to open creates no child.
-            let split_off = slot
-                .state
-                .as_ref()
-                .ok()
-                .and_then(|running| running.replica.store().pending_split());
-            if split_off.is_some_and(|split| self.replica_manager.get(split.child).is_none())
-                || !self.is_replica_removed(&slot).await
-            {
-                continue;
+    /// Returns `true` if the child of a split may be opened empty and filled from its peers. This
+    /// is not allowed while the local replica of the parent can still bootstrap it.
+    fn can_open_child_empty(
+        &self,
+        (parent, version): (ShardId, Epoch),
+        state: &ClusterState,
+    ) -> bool {
+        match self.get(parent).as_ref().map(|slot| slot.running()) {
+            // A corrupt or stopped parent cannot bootstrap the child.
+            Some(Err(_)) => true,
+            Some(Ok(running)) if running.replica.stop_reason().is_some() => true,
+            Some(Ok(running)) => {
+                running.replica.store().range().version >= version
+                    && !running.replica.store().is_splitting()
             }
-            tracing::info!(shard = %slot.shard, "replica removed from this node");
-            self.replica_manager.closing.lock().insert(slot.shard);
-            self.replica_manager.remove(slot.shard);
-            // Stopping a compaction may take long, and must not delay the reconciliation of other
-            // shards.
-            let cluster = self.clone();
-            self.spawn(async move {
-                let shard = slot.shard;
-                let is_tombstoned = cluster.close_replica(&slot).await;
-                let store = slot
-                    .state
-                    .as_ref()
-                    .ok()
-                    .map(|running| running.replica.store().clone());
-                drop(slot);
-                // Queries may run for long, so do not keep the node alive while waiting for them.
-                let node = Arc::downgrade(&cluster);
-                drop(cluster);
-                if is_tombstoned {
-                    delete_when_unused(&node, shard, store).await;
-                }
-                if let Some(cluster) = node.upgrade() {
-                    cluster.replica_manager.closing.lock().remove(&shard);
-                }
-            });
+            None => !state
+                .placements
+                .get(&parent)
+                .is_some_and(|placement| placement.replicas.contains(&self.context.node_id())),
         }
-    }
-
-    /// Stops a replica, if it was open, and tombstones its directory. Returns `false` if the data
-    /// may still be needed or could not be tombstoned.
-    async fn close_replica(&self, slot: &ReplicaSlot) -> bool {
-        let shard = slot.shard;
-        if let Some(handlers) = &self.context.peer_handlers {
-            handlers.unregister_group(GroupId::Shard(shard));
-        }
-        if let Ok(running) = &slot.state {
-            // Stop Raft first, so that pending requests fail with an unknown outcome and retry on
-            // the current leader.
-            running.replica.shut_down().await;
-            let maintenance = running.maintenance.clone();
-            let _ =
-                tokio::task::spawn_blocking(move || ShardMaintenance::stop(&[maintenance])).await;
-        }
-        // The replica acknowledges nothing from here on. If it was re-added just before, its group
-        // may rely on its data, and it is reopened.
-        if self.refresh().await.is_err() || !self.is_replica_removed(slot).await {
-            tracing::info!(%shard, "replica may have been re-added; retaining its data");
-            return false;
-        }
-        let context = self.context.clone();
-        let tombstoned = tokio::task::spawn_blocking(move || context.mark_tombstoned(shard)).await;
-        if let Ok(Err(error)) = &tombstoned {
-            tracing::warn!(%shard, %error, "failed to tombstone replica directory");
-        }
-        matches!(tombstoned, Ok(Ok(())))
-    }
-
-    /// Returns whether the shard is assigned elsewhere and its leader confirms, with a committed
-    /// membership, that this node is not a member. The local log may not contain that change.
-    ///
-    /// Also returns `true` if the shard is moving to this node but has been recovered without this
-    /// replica's data.
-    async fn is_replica_removed(&self, slot: &ReplicaSlot) -> bool {
-        let (shard, state) = (slot.shard, self.metadata.state().clone());
-        let me = self.node_id();
-        let Some(placement) = state.placements.get(&shard) else {
-            return false;
-        };
-        let is_assigned = placement.replicas.contains(&me);
-        let last_term = slot
-            .state
-            .as_ref()
-            .ok()
-            .and_then(|running| running.replica.log().last())
-            .map(|last_term| last_term.leader_id.term);
-        if is_assigned
-            && (last_term.is_none()
-                || state
-                    .operations
-                    .running(OperationKind::Move, shard)
-                    .is_none())
-        {
-            return false;
-        }
-        let term = self.running_replica(shard).map(|replica| replica.term());
-        for &node in &placement.replicas {
-            let Some(status) = self.probe_replica_status(shard, node).await else {
-                continue;
-            };
-            // A partitioned leader has an older term and an outdated membership.
-            if status.leader == Some(node) && Some(status.term) >= term {
-                let is_excluded = !status.voters.is_empty()
-                    && !status.voters.contains(&me)
-                    && !status.members.contains(&me);
-                return is_excluded
-                    && (!is_assigned
-                        || last_term.is_some_and(|last| is_superseded(last, status.term.0)));
-            }
-        }
-        false
     }
 }

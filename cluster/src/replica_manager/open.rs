@@ -7,22 +7,22 @@ use std::time::Duration;
 use model::{LogIndex, ReplicaId, ShardId};
 use storage::{Shard, ShardOptions};
 
-use super::RunningReplica;
+use super::{ReplicaManager, RunningReplica};
 use crate::Result;
+use crate::context::{create_dir_durably, is_dir_empty};
 use crate::data_dir::blocking::run_blocking;
 use crate::data_dir::identity::load_or_create_replica_id;
 use crate::data_dir::tombstone;
 use crate::health::GroupHealth;
 use crate::maintenance::ShardMaintenance;
-use crate::metadata::{MetadataClient, Placement};
 use crate::raft::group::{self, BootstrapMode, GroupId, GroupKind};
 use crate::raft::log_store::{HealthHandles, LogStore};
 use crate::raft::network::GroupNetwork;
 use crate::raft::read_index::LeadershipChecker;
 use crate::replica::state_machine::{ApplyProgress, ShardStateMachine};
 use crate::replica::{Replica, ReplicaParts};
-use crate::rpc_server::handlers::GroupHandle;
-use crate::startup::{NodeContext, create_dir_durably, is_dir_empty};
+use crate::replica_manager::groups::GroupHandle;
+use crate::state::Placement;
 
 /// Sizes of the first and the largest segment of a shard's log.
 const SHARD_SEGMENT_BYTES: (u64, u64) = (4 << 20, 64 << 20);
@@ -35,66 +35,45 @@ const BOOTSTRAP_BYTES: usize = 64 << 10;
 /// they do so themselves.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl NodeContext {
-    /// Returns whether this node has a replica of the shard on disk that is not tombstoned.
-    pub(crate) fn has_replica_of(&self, shard: ShardId) -> bool {
-        let (fs, dir) = (&self.options.fs, self.shard_dir(shard));
-        fs.list(&dir)
-            .is_ok_and(|names| names.contains(&dir.join("replica")))
-            && tombstone::is_tombstoned(&**fs, &dir).is_ok_and(|is_tombstoned| !is_tombstoned)
-    }
-
-    /// Returns whether a replica of the shard was opened here before and its directory has since
-    /// disappeared without the replica being removed.
-    pub(crate) fn is_dir_missing(&self, shard: ShardId) -> Result<bool> {
-        let dir = self.shard_dir(shard);
-        let list_error = |e| storage::Error::io("list", dir.clone(), e);
-        let names = self.options.fs.list(&dir).map_err(list_error)?;
-        if tombstone::is_tombstoned(&*self.options.fs, &dir).map_err(list_error)? {
-            // The replica was being removed.
-            self.known_replicas.remove(shard)?;
-        }
-        Ok(self.known_replicas.get(shard).is_some() && !names.contains(&dir.join("replica")))
-    }
-
+impl ReplicaManager {
+    /// Opens or creates the shard's directory, and starts its Raft member and maintenance threads.
     pub(crate) async fn open_shard(
-        self: Arc<NodeContext>,
+        self: &Arc<Self>,
         shard: ShardId,
         placement: Placement,
-        metadata: Arc<MetadataClient>,
     ) -> Result<RunningReplica> {
         let group = GroupId::Shard(shard);
         let name = group.name();
-        let node = self.local_node.id;
+        let node = self.context.local_node.id;
         let is_initial_voter = placement.initial_voters.contains(&node);
-        let is_dir_missing = self.is_dir_missing(shard)?;
-        if is_dir_missing && self.options.peers.is_none() {
+        let is_dir_missing = self.context.is_dir_missing(shard)?;
+        if is_dir_missing && self.context.options.peers.is_none() {
             let message =
                 "shard directory is missing: restore it, since there is no other copy of its rows"
                     .to_owned();
             return Err(storage::Error::Corrupt {
-                path: self.shard_dir(shard),
+                path: self.context.shard_dir(shard),
                 offset: 0,
                 reason: message,
             }
             .into());
         }
         if is_dir_missing {
-            tracing::error!(%shard, dir = %self.shard_dir(shard).display(), "replica directory is missing; creating a new, empty replica");
+            tracing::error!(%shard, dir = %self.context.shard_dir(shard).display(), "replica directory is missing; creating a new, empty replica");
         }
         let is_bootstrapped =
             is_dir_missing || placement.has_moved || placement.split_from.is_some();
         let new_id = match is_initial_voter && !is_dir_missing {
-            true => self.initial_replica_id(group, node),
-            false => ReplicaId(self.id_generator.lock().next_id()),
+            true => self.context.initial_replica_id(group, node),
+            false => ReplicaId(self.context.id_generator.lock().next_id()),
         };
         let health = Arc::new(GroupHealth::default());
-        let (context, group_health) = (self.clone(), health.clone());
+        let (manager, group_health) = (self.clone(), health.clone());
         let (log, store, replica) =
-            run_blocking(move || context.open_dir(shard, new_id, group_health)).await?;
+            run_blocking(move || manager.open_dir(shard, new_id, group_health)).await?;
         let progress = Arc::new(ApplyProgress::new(
             self.write_buffer_manager.allocate_share(),
-            self.metrics.applied_rows.clone(),
+            self.context.metrics.applied_rows.clone(),
         ));
         let state_machine = ShardStateMachine::open(
             name.clone(),
@@ -103,14 +82,15 @@ impl NodeContext {
             health.clone(),
         )?;
         let raft_log = log.log();
-        let state = metadata.state().clone();
+        let state = self.metadata.state().clone();
         let voter_nodes = placement
             .initial_voters
             .iter()
             .filter_map(|id| state.nodes.get(id).cloned());
-        let initial_voters = self.initial_members(group, voter_nodes);
+        let initial_voters = self.context.initial_members(group, voter_nodes);
         // A replica that replaces a lost one never bootstraps the group, even after a restart.
-        let is_initial_voter = is_initial_voter && replica == self.initial_replica_id(group, node);
+        let is_initial_voter =
+            is_initial_voter && replica == self.context.initial_replica_id(group, node);
         let is_bootstrapped = is_bootstrapped || !is_initial_voter;
         let bootstrap = match placement.initial_voters.first() == Some(&node) && !is_bootstrapped {
             true => BootstrapMode::Initialize(initial_voters.clone()),
@@ -123,7 +103,7 @@ impl NodeContext {
         }
         let network = GroupNetwork {
             group,
-            peers: self.peers().cloned(),
+            peers: self.context.peers.clone(),
             local: Arc::default(),
         };
         let raft = group::start(&name, node.0, bootstrap, log, state_machine, network).await?;
@@ -133,11 +113,11 @@ impl NodeContext {
             // Files left by an interrupted compaction may occupy space that writes need.
             store.mark_replayed();
         }
-        if let Some(handlers) = &self.peer_handlers {
-            handlers.register_group(group, GroupHandle::Shard(raft.clone()), raft_log.clone());
+        if let Some(groups) = &self.groups {
+            groups.register(group, GroupHandle::Shard(raft.clone()), raft_log.clone());
         }
         if is_initial_voter && !is_bootstrapped {
-            self.runtime.spawn(group::bootstrap_after_timeout(
+            self.context.runtime.spawn(group::bootstrap_after_timeout(
                 raft.clone(),
                 raft_log.clone(),
                 initial_voters,
@@ -150,28 +130,27 @@ impl NodeContext {
             store,
             raft,
             log: raft_log,
-            leadership: LeadershipChecker::new(group, self.peers().cloned()),
+            leadership: LeadershipChecker::new(group, self.context.peers.clone()),
             progress: progress.clone(),
             health,
-            node_health: self.health.clone(),
-            disk_space: self.disk_space.clone(),
-            runtime: self.runtime.clone(),
-            metrics: self.metrics.clone(),
-            clock: self.options.clock.clone(),
-            max_waiting_bytes: self.options.max_waiting_bytes,
+            node_health: self.context.health.clone(),
+            disk_space: self.context.disk_space.clone(),
+            runtime: self.context.runtime.clone(),
+            metrics: self.context.metrics.clone(),
+            clock: self.context.options.clock.clone(),
+            max_waiting_bytes: self.context.options.max_waiting_bytes,
         });
         let maintenance = ShardMaintenance::start(
             replica.clone(),
-            metadata,
-            self.runtime.clone(),
-            self.peers().cloned(),
+            self.metadata.clone(),
+            self.context.runtime.clone(),
+            self.context.peers.clone(),
             self.job_limiter.clone(),
-            &self.options,
+            &self.context.options,
         );
         progress
-            .maintenance
-            .set(maintenance.flush_sender())
-            .expect("the maintenance sender is set only once");
+            .flush_waker
+            .get_or_init(|| maintenance.flush_waker());
         Ok(RunningReplica {
             replica,
             maintenance,
@@ -187,7 +166,7 @@ impl NodeContext {
         health: Arc<GroupHealth>,
     ) -> Result<(LogStore, Arc<Shard>, ReplicaId)> {
         let group = GroupId::Shard(shard);
-        let (options, dir) = (&self.options, self.shard_dir(shard));
+        let (options, dir) = (&self.context.options, self.context.shard_dir(shard));
         if tombstone::is_tombstoned(&*options.fs, &dir)
             .map_err(|e| storage::Error::io("list", dir.clone(), e))?
         {
@@ -196,7 +175,7 @@ impl NodeContext {
         }
         create_dir_durably(&*options.fs, &dir, &options.data_dir)?;
         let replica = load_or_create_replica_id(&*options.fs, &dir, shard, new_id)?;
-        if self.known_replicas.contains(shard, replica)
+        if self.context.known_replicas.contains(shard, replica)
             && is_dir_empty(&*options.fs, &dir.join("wal"))?
         {
             let message = format!(
@@ -213,7 +192,7 @@ impl NodeContext {
         }
         let (first, max) = SHARD_SEGMENT_BYTES;
         let segment_bytes = (options.flush_bytes as u64 / SEGMENTS_PER_FLUSH).clamp(first, max);
-        let wal = self.wal_options(
+        let wal = self.context.wal_options(
             dir.join("wal"),
             (
                 first,
@@ -230,13 +209,13 @@ impl NodeContext {
         })?;
         let health_handles = HealthHandles {
             group: health,
-            node: self.health.clone(),
+            node: self.context.health.clone(),
         };
         let log = LogStore::open(
             GroupKind::Shard,
             &group.name(),
             wal,
-            (self.local_node.id.0, replica),
+            (self.context.local_node.id.0, replica),
             health_handles,
         )?;
         if let Some(last) = log.log().last() {
@@ -258,7 +237,7 @@ impl NodeContext {
             }
             .into());
         }
-        self.known_replicas.insert(shard, replica)?;
+        self.context.known_replicas.insert(shard, replica)?;
         Ok((log, Arc::new(store), replica))
     }
 }

@@ -6,8 +6,10 @@
 //! is unknown.
 //!
 //! Writes to a remote leader are batched (`routing::write_batcher`). Requests that find no leader
-//! wait in `routing::retry_queue`.
+//! wait in `routing::retry_queue`. Reads are not forwarded (`routing::read`).
 
+pub(crate) mod probe;
+mod read;
 mod retry_queue;
 mod write_batcher;
 
@@ -20,9 +22,8 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use model::{Epoch, LogIndex, NodeId, ReplicaId, ShardId, Term};
+use model::{NodeId, ShardId, TableId};
 use parking_lot::{Mutex, RwLock};
-use serde::{Deserialize, Serialize};
 use storage::ShardWrite;
 use storage::log_entry::{Entry, encode_write};
 use tokio::sync::oneshot;
@@ -30,12 +31,15 @@ use tokio::time::Instant;
 
 use self::retry_queue::{RETRY_INTERVAL, RetryQueues};
 use self::write_batcher::WriteBatcher;
-use crate::cluster::{ApplyResult, Cluster};
-use crate::data_dir::blocking::run_blocking;
+use crate::context::NodeContext;
 use crate::error::Component;
-use crate::raft::group;
+use crate::metadata::MetadataClient;
+use crate::raft::status::ReplicaStatus;
 use crate::replica::Replica;
 use crate::replica::chunked_write::{WRITE_OVERHEAD_BYTES, encoded_size};
+use crate::replica::write::ApplyResult;
+use crate::replica_manager::ReplicaManager;
+use crate::routing::probe::PeerProbe;
 use crate::rpc::ConnectionClass;
 use crate::{Error, Result};
 
@@ -46,84 +50,48 @@ const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// After one node has named a leader, the time to wait for other nodes to name a newer one.
 const NEWER_LEADER_GRACE: Duration = Duration::from_millis(50);
 
-/// The status of a Raft group as seen by one node's replica.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct ReplicaStatus {
-    pub(crate) leader: Option<NodeId>,
-    pub(crate) term: Term,
-    /// The id of this node's replica, if it has one.
-    pub(crate) replica: Option<ReplicaId>,
-    /// The voters; empty during a membership change.
-    pub(crate) voters: Vec<NodeId>,
-    /// The voter sets of the latest membership in the log. During a change there are two, and a
-    /// quorum of each is required.
-    pub(crate) voter_sets: Vec<BTreeSet<NodeId>>,
-    /// All nodes in that membership, including learners.
-    pub(crate) members: Vec<NodeId>,
-    /// Whether that membership contains this node's replica id.
-    pub(crate) is_in_membership: bool,
-    /// Term and index of the last entry in this node's log, if any.
-    pub(crate) last_log_id: Option<(u64, u64)>,
-    /// Catch-up progress of this node's replica.
-    pub(crate) progress: Option<ReplicaProgress>,
-    /// The reason why this node's replica has stopped, if it has.
-    pub(crate) stop_reason: Option<String>,
-    /// The version of the replica's hash range, and whether the replica still holds the half that
-    /// was split off.
-    pub(crate) range: Option<(Epoch, bool)>,
-    /// Whether this node had a replica whose directory is now missing.
-    pub(crate) is_dir_missing: bool,
-}
-
-/// Catch-up progress of a replica.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReplicaProgress {
-    /// The last applied index, provided that all files referenced up to that index are present.
-    pub(crate) complete_index: Option<LogIndex>,
-    /// Bytes of files received since the replica was opened.
-    pub(crate) received_bytes: u64,
-}
-
-impl ReplicaProgress {
-    /// Returns the field-wise maximum.
-    pub(crate) fn field_max(self, other: ReplicaProgress) -> ReplicaProgress {
-        ReplicaProgress {
-            complete_index: self.complete_index.max(other.complete_index),
-            received_bytes: self.received_bytes.max(other.received_bytes),
-        }
-    }
-}
-
-/// The leader cache and the queues of requests that are waiting to be forwarded.
-#[derive(Default)]
-pub(crate) struct RoutingState {
+/// Routes shard requests to the shard's leader.
+pub struct ShardRouter {
+    context: Arc<NodeContext>,
+    metadata: Arc<MetadataClient>,
+    replicas: Arc<ReplicaManager>,
+    probe: Arc<PeerProbe>,
+    /// The last known leader of each shard without a running local replica.
     leaders: RwLock<HashMap<ShardId, NodeId>>,
-    pub(crate) batchers: Mutex<HashMap<(ShardId, NodeId), Arc<WriteBatcher>>>,
+    batchers: Mutex<HashMap<(ShardId, NodeId), Arc<WriteBatcher>>>,
     retry_queues: RetryQueues,
 }
 
-impl Cluster {
+impl ShardRouter {
+    pub(crate) fn new(
+        context: Arc<NodeContext>,
+        metadata: Arc<MetadataClient>,
+        replicas: Arc<ReplicaManager>,
+        probe: Arc<PeerProbe>,
+    ) -> ShardRouter {
+        ShardRouter {
+            context,
+            metadata,
+            replicas,
+            probe,
+            leaders: RwLock::default(),
+            batchers: Mutex::default(),
+            retry_queues: RetryQueues::default(),
+        }
+    }
+
     /// Returns the shard's leader, if this node knows it.
     pub fn leader(&self, shard: ShardId) -> Option<NodeId> {
-        match self.running_replica(shard) {
+        match self.replicas.running_replica(shard) {
             Some(replica) => replica.leader(),
             // If the local replica is not running, a cached entry that names this node is stale.
             None => self
-                .routing
                 .leaders
                 .read()
                 .get(&shard)
                 .copied()
-                .filter(|leader| *leader != self.node_id()),
+                .filter(|leader| *leader != self.context.node_id()),
         }
-    }
-
-    /// Returns the local replica of a shard if its view of the group is reliable. A stopped replica
-    /// still reports its last leader.
-    pub(crate) fn running_replica(&self, shard: ShardId) -> Option<Arc<Replica>> {
-        let slot = self.replica_manager.get(shard)?;
-        let replica = slot.replica().ok()?;
-        (self.peers.is_none() || replica.stop_reason().is_none()).then(|| replica.clone())
     }
 
     /// Returns the shard's leader, querying the nodes that hold replicas if it is not known
@@ -138,13 +106,16 @@ impl Cluster {
     /// Queries the other nodes that hold replicas of the shard, and returns the leader with the
     /// highest term.
     pub(crate) async fn discover_leader(&self, shard: ShardId) -> Option<NodeId> {
-        let peers = self.peers.as_ref()?;
+        let peers = self.context.peers.as_ref()?;
         // A moving shard is led from its old placement until the new replica has caught up.
-        let mut holders: BTreeSet<NodeId> = self.replicas(shard).into_iter().collect();
+        let mut holders: BTreeSet<NodeId> = self.metadata.replicas(shard).into_iter().collect();
         holders.extend(self.metadata.state().operations.possible_holders(shard));
         let others = holders.into_iter().filter(|node| *node != peers.me());
         let mut lookups: FuturesUnordered<_> = others
-            .map(|node| self.probe_replica_status_with_timeout(shard, node, LEADER_LOOKUP_TIMEOUT))
+            .map(|node| {
+                self.probe
+                    .replica_status_with_timeout(shard, node, LEADER_LOOKUP_TIMEOUT)
+            })
             .collect();
         let (mut latest, mut deadline) = (
             None::<ReplicaStatus>,
@@ -171,61 +142,15 @@ impl Cluster {
     /// Returns whether requests on this node have been waiting for the shard's leader for longer
     /// than an election takes.
     pub fn is_stalled(&self, shard: ShardId) -> bool {
-        self.routing.retry_queues.is_stalled(shard, Instant::now())
+        self.retry_queues.is_stalled(shard, Instant::now())
     }
 
     /// Sets the cached leader of a shard, or clears it if `leader` is `None`.
     pub fn set_cached_leader(&self, shard: ShardId, leader: Option<NodeId>) {
         match leader {
-            Some(node) => self.routing.leaders.write().insert(shard, node),
-            None => self.routing.leaders.write().remove(&shard),
+            Some(node) => self.leaders.write().insert(shard, node),
+            None => self.leaders.write().remove(&shard),
         };
-    }
-
-    /// Returns the status of this node's replica of a shard.
-    ///
-    /// Fails if the replica exists but is not open yet. Reporting no replica would allow recovery
-    /// to re-create the shard without it.
-    pub(crate) async fn local_replica_status(&self, shard: ShardId) -> Result<ReplicaStatus> {
-        if let Some(replica) = self.running_replica(shard) {
-            return Ok(ReplicaStatus {
-                leader: replica.leader(),
-                term: replica.term(),
-                replica: Some(replica.store().replica()),
-                voters: replica.committed_voters(),
-                voter_sets: group::voter_sets(&group::membership(replica.raft())),
-                members: replica.members(),
-                is_in_membership: replica.is_in_membership(),
-                last_log_id: replica
-                    .log()
-                    .last()
-                    .map(|last| (last.leader_id.term, last.index)),
-                progress: Some(replica.catch_up_progress()),
-                stop_reason: None,
-                // Read in this order, so that a split applied between the two calls shows in the
-                // second.
-                range: Some((
-                    replica.store().range().version,
-                    replica.store().is_splitting(),
-                )),
-                is_dir_missing: false,
-            });
-        }
-        let stop_reason = self
-            .replica_manager
-            .get(shard)
-            .and_then(|slot| slot.stop_reason());
-        let context = self.context.clone();
-        if stop_reason.is_none() && run_blocking(move || Ok(context.has_replica_of(shard))).await? {
-            return Err(Error::Unavailable(format!(
-                "the replica of shard {shard} is not open yet"
-            )));
-        }
-        Ok(ReplicaStatus {
-            stop_reason,
-            is_dir_missing: self.context.known_replicas.get(shard).is_some(),
-            ..ReplicaStatus::default()
-        })
     }
 
     /// Writes `shard_write` through the shard's leader. Returns once it is durable on a quorum,
@@ -240,9 +165,9 @@ impl Cluster {
         shard: ShardId,
         shard_write: ShardWrite,
     ) -> Result<ApplyResult> {
-        if self.peers.is_none() {
+        if self.context.peers.is_none() {
             return self
-                .replica_manager
+                .replicas
                 .require(shard)?
                 .replica()?
                 .write(shard_write)
@@ -252,7 +177,7 @@ impl Cluster {
         Box::pin(self.write_at_leader(shard, shard_write)).await
     }
 
-    /// Performs the shard writes of one request, each like [`write`](Cluster::write), and returns
+    /// Performs the shard writes of one request, each like [`write`](Self::write), and returns
     /// their results in order.
     ///
     /// On a standalone node the caller is woken only once, by the last result.
@@ -260,7 +185,7 @@ impl Cluster {
         self: &Arc<Self>,
         shard_writes: Vec<(ShardId, ShardWrite)>,
     ) -> Vec<Result<ApplyResult>> {
-        if self.peers.is_some() {
+        if self.context.peers.is_some() {
             return join_all(
                 shard_writes
                     .into_iter()
@@ -273,7 +198,7 @@ impl Cluster {
         let submit = |(shard, shard_write)| {
             let completion_guard = completion_guard.clone();
             async move {
-                let replica = self.replica_manager.require(shard)?.replica()?.clone();
+                let replica = self.replicas.require(shard)?.replica()?.clone();
                 let receiver = replica.submit(shard_write, Some(completion_guard)).await?;
                 Ok::<_, Error>((replica, receiver))
             }
@@ -350,6 +275,26 @@ impl Cluster {
         }
     }
 
+    /// Proposes any table drops that the shard has missed for the tables in `writes`. Otherwise the
+    /// shard would acknowledge invisible rows from a sender that has also missed the drop.
+    async fn apply_missed_drops(&self, replica: &Replica, writes: &[ShardWrite]) -> Result<()> {
+        let catalog = self.metadata.catalog();
+        let tables = writes
+            .iter()
+            .flat_map(|write| &write.batches)
+            .map(|batch| batch.table);
+        let mut missed: Vec<TableId> = tables
+            .filter(|table| catalog.is_dropped(*table) && !replica.store().is_table_dropped(*table))
+            .collect();
+        missed.sort_unstable();
+        missed.dedup();
+        for entry in Entry::drop_tables(&missed) {
+            // Box this cold path to keep the write future small.
+            Box::pin(replica.propose(entry)).await?;
+        }
+        Ok(())
+    }
+
     /// Runs `request` against the shard's leader, following leader changes, until it returns a
     /// result that is unrelated to leadership.
     pub(crate) async fn with_leader<T, F, Fut>(&self, shard: ShardId, mut request: F) -> Result<T>
@@ -357,19 +302,20 @@ impl Cluster {
         F: FnMut(LeaderLocation) -> Fut,
         Fut: Future<Output = Result<T>>,
     {
-        let me = self.node_id();
+        let me = self.context.node_id();
         let deadline = Instant::now() + LEADER_TIMEOUT;
         let (mut maybe_stored, mut queue) = (None, None);
         // A stopped replica is replaced as leader by another one, if the shard has any.
-        let has_others = self.peers.is_some() && self.replicas(shard).len() > 1;
+        let has_others = self.context.peers.is_some() && self.metadata.replicas(shard).len() > 1;
         let is_retryable = |error: &Error| {
             let is_shard_stopped = matches!(error, Error::Stopped { component, .. } if *component == Component::Shard(shard));
-            (is_leadership_error(error) && self.peers.is_some()) || (has_others && is_shard_stopped)
+            (is_leadership_error(error) && self.context.peers.is_some())
+                || (has_others && is_shard_stopped)
         };
         let result = loop {
             let error = match self.find_leader(shard).await {
                 Some(node) if node == me => match self
-                    .replica_manager
+                    .replicas
                     .require(shard)
                     .and_then(|slot| slot.replica().cloned())
                 {
@@ -401,8 +347,8 @@ impl Cluster {
                     result => break result,
                 },
                 // A standalone node knows the cause: its replica failed to open or has stopped.
-                None if self.peers.is_none() => {
-                    if let Some(slot) = self.replica_manager.get(shard) {
+                None if self.context.peers.is_none() => {
+                    if let Some(slot) = self.replicas.get(shard) {
                         slot.replica()?.ensure_running()?;
                     }
                     Error::NoLeader { shard }
@@ -416,8 +362,8 @@ impl Cluster {
                 maybe_stored = Some(error.duplicate());
             }
             let next_attempt = queue
-                .get_or_insert_with(|| self.routing.retry_queues.join(shard))
-                .wait_for_retry(&self.metrics.leaderless_requests);
+                .get_or_insert_with(|| self.retry_queues.join(shard))
+                .wait_for_retry(&self.context.metrics.leaderless_requests);
             // Check the deadline explicitly: after a slow attempt the next one is due at once, and
             // a ready future wins over a timeout.
             if Instant::now() + RETRY_INTERVAL >= deadline
@@ -471,7 +417,7 @@ impl Cluster {
     /// Proposes an entry that another node has forwarded.
     pub(crate) async fn handle_propose(&self, shard: ShardId, body: Bytes) -> Result<Bytes> {
         let entry = Entry::decode(&body).map_err(|e| Error::peer_failed("a peer", e))?;
-        let slot = self.replica_manager.require(shard)?;
+        let slot = self.replicas.require(shard)?;
         slot.replica()?.propose(entry).await.map(|_| Bytes::new())
     }
 
@@ -483,7 +429,7 @@ impl Cluster {
         method: &str,
         body: Bytes,
     ) -> Result<()> {
-        let peers = self.peers.as_ref().ok_or(Error::NotLeader {
+        let peers = self.context.peers.as_ref().ok_or(Error::NotLeader {
             shard,
             leader: None,
         })?;

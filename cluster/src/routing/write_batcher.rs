@@ -23,8 +23,7 @@ use storage::log_entry::{ApplyOutcome, Entry};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::LEADER_TIMEOUT;
-use crate::cluster::Cluster;
+use super::{LEADER_TIMEOUT, ShardRouter};
 use crate::replica::batching::{BatchItem, take_batch};
 use crate::rpc::ConnectionClass;
 use crate::rpc::error_codec::RpcError;
@@ -65,7 +64,7 @@ struct PendingForward {
     result_tx: oneshot::Sender<Result<ApplyOutcome>>,
 }
 
-impl Cluster {
+impl ShardRouter {
     /// Forwards an encoded shard write to the leader `node`, batched with other queued writes.
     pub(crate) async fn forward_write(
         self: &Arc<Self>,
@@ -74,7 +73,6 @@ impl Cluster {
         entry: Bytes,
     ) -> Result<ApplyOutcome> {
         let batcher = self
-            .routing
             .batchers
             .lock()
             .entry((shard, node))
@@ -83,12 +81,13 @@ impl Cluster {
         let (result_tx, outcome) = oneshot::channel();
         let message = {
             let mut queue = batcher.queue.lock();
-            if queue.bytes > 0 && queue.bytes + entry.len() > self.max_waiting_bytes {
-                self.metrics.writes_rejected.inc();
+            if queue.bytes > 0 && queue.bytes + entry.len() > self.context.options.max_waiting_bytes
+            {
+                self.context.metrics.writes_rejected.inc();
                 let resource = format!("the write queue of shard {shard}");
                 return Err(Error::Overloaded {
                     resource,
-                    limit: self.max_waiting_bytes as u64,
+                    limit: self.context.options.max_waiting_bytes as u64,
                 });
             }
             queue.bytes += entry.len();
@@ -100,7 +99,7 @@ impl Cluster {
             queue.next_message()
         };
         if let Some(message) = message {
-            self.spawn(
+            self.context.runtime.spawn(
                 self.clone()
                     .send_write_batches(shard, node, batcher, message),
             );
@@ -126,6 +125,7 @@ impl Cluster {
                 body.extend_from_slice(&pending.entry);
             }
             let peers = self
+                .context
                 .peers
                 .as_ref()
                 .expect("a standalone node never forwards writes");
@@ -200,12 +200,12 @@ impl Cluster {
 
     /// Executes shard writes that another node has forwarded.
     pub(crate) async fn handle_write(&self, shard: ShardId, mut body: Bytes) -> Result<Bytes> {
-        let slot = self.replica_manager.require(shard)?;
+        let slot = self.replicas.require(shard)?;
         let replica = slot.replica()?;
         let invalid = |detail: &str| {
             Error::peer_failed("a peer", format!("invalid forwarded write: {detail}"))
         };
-        let catalog = self.catalog();
+        let catalog = self.metadata.catalog();
         let mut writes = Vec::new();
         while body.has_remaining() {
             if body.remaining() < 4 {

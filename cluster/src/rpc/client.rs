@@ -427,7 +427,6 @@ impl PeerClient {
         }
         *sender = None;
         let name = endpoint.to_string();
-
         // Do not retry if another attempt failed while this caller waited: with an unresponsive
         // node, every attempt runs into the timeout.
         if slot.failed.load(Ordering::Relaxed) != failed_before {

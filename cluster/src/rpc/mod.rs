@@ -6,8 +6,8 @@
 //! | `rpc::body` | bodies that are sent and read in one piece |
 //! | `rpc::error_codec` | encoding of errors between nodes |
 //! | `rpc::transport_error` | classification of failed requests |
-//! | `rpc_server::listener` | the peer port |
-//! | `rpc_server::router` | authentication and the paths under `/peer/v1` |
+//! | `rpc::listener`, `rpc::server` | the peer port; authentication |
+//! | `rpc_server::router` | the paths under `/peer/v1` |
 //! | `rpc_server::handlers` | the components that serve requests |
 //! | `rpc_server::raft`, `raft::codec` | Raft RPC handlers and their wire format |
 //!
@@ -21,6 +21,7 @@ mod body;
 pub mod client;
 pub(crate) mod error_codec;
 pub mod listener;
+pub(crate) mod server;
 pub(crate) mod transport_error;
 
 use std::fmt;
@@ -30,7 +31,7 @@ use arc_swap::ArcSwap;
 
 pub use self::body::{PeerBody, full_body, read_to_end};
 pub use self::client::{ConnectionClass, PeerClient};
-pub use crate::rpc_server::router::PeerServer;
+pub use self::server::{PeerIdentity, PeerServer};
 
 /// The cluster id, in hexadecimal.
 pub(crate) const CLUSTER_HEADER: &str = "alluvium-cluster";

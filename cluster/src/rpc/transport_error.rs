@@ -129,8 +129,7 @@ mod tests {
 
     use super::*;
     use crate::rpc::client::Runtimes;
-    use crate::rpc::listener;
-    use crate::rpc::{ConnectionClass, PeerClient, PeerSecurity, PeerServer};
+    use crate::rpc::{ConnectionClass, PeerClient, PeerSecurity, PeerServer, listener};
 
     #[test]
     fn library_errors_are_classified_through_their_wrappers() {

@@ -1,41 +1,22 @@
 //! The components that serve peer requests: the local Raft groups, the metadata client and the
-//! node, each registered once it has started.
+//! services, each registered once it has started.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use openraft::Raft;
-use parking_lot::RwLock;
 
-use crate::cluster::Cluster;
 use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::discovery::{Discovery, HelloRequest, HelloResponse};
-use crate::metadata::{LOG_SLACK_BYTES, MetadataClient, MetadataStateMachine};
+use crate::metadata::{LOG_SLACK_BYTES, MetadataClient};
 use crate::node_info::NodeInfo;
-use crate::raft::group::{GroupId, LogId, RaftEntry, TypeConfig};
-use crate::raft::log_store::{RaftLog, payload_bytes};
+use crate::raft::group::{GroupId, LogId, RaftEntry};
+use crate::raft::log_store::payload_bytes;
 use crate::replica::LOG_SLACK_BYTES as SHARD_SLACK_BYTES;
-use crate::replica::staleness::StalenessTracker;
-use crate::replica::state_machine::ShardStateMachine;
+use crate::replica_manager::groups::GroupRegistry;
 use crate::rpc::PeerClient;
+use crate::service::Services;
 use crate::{Error, Result};
-
-/// The Raft handle of a local group member.
-#[derive(Clone)]
-pub(crate) enum GroupHandle {
-    Metadata(Raft<TypeConfig, MetadataStateMachine>),
-    Shard(Raft<TypeConfig, ShardStateMachine>),
-}
-
-/// A local group member that is registered for peer RPC.
-#[derive(Clone)]
-pub(crate) struct RegisteredGroup {
-    pub(crate) handle: GroupHandle,
-    pub(crate) log: Arc<RaftLog>,
-    /// Tracks the commit indexes in the leader's heartbeats.
-    pub(crate) staleness: Arc<StalenessTracker>,
-}
 
 /// Messages of one replication stream that were admitted but may not be appended yet, each as its
 /// last log id and its size in bytes.
@@ -57,9 +38,11 @@ pub(crate) struct PeerHandlers {
     pub(crate) discovery: Discovery,
     pub(crate) disk_space: Arc<DiskSpaceMonitor>,
     peers: Arc<PeerClient>,
-    groups: RwLock<HashMap<GroupId, RegisteredGroup>>,
+    pub(crate) groups: Arc<GroupRegistry>,
     metadata: OnceLock<Arc<MetadataClient>>,
-    cluster: OnceLock<Weak<Cluster>>,
+    /// Weak, because the services hold the peer server through their options, and because the
+    /// server may outlive the node.
+    services: OnceLock<Weak<Services>>,
 }
 
 impl PeerHandlers {
@@ -72,30 +55,15 @@ impl PeerHandlers {
             discovery,
             disk_space,
             peers,
-            groups: RwLock::default(),
+            groups: Arc::default(),
             metadata: OnceLock::new(),
-            cluster: OnceLock::new(),
+            services: OnceLock::new(),
         })
     }
 
     /// Returns the peer RPC client.
     pub(crate) fn peers(&self) -> &Arc<PeerClient> {
         &self.peers
-    }
-
-    pub(crate) fn register_group(&self, group: GroupId, handle: GroupHandle, log: Arc<RaftLog>) {
-        self.groups.write().insert(
-            group,
-            RegisteredGroup {
-                handle,
-                log,
-                staleness: Arc::default(),
-            },
-        );
-    }
-
-    pub(crate) fn unregister_group(&self, group: GroupId) {
-        self.groups.write().remove(&group);
     }
 
     pub(crate) fn register_metadata(&self, metadata: Arc<MetadataClient>) {
@@ -105,16 +73,11 @@ impl PeerHandlers {
         );
     }
 
-    pub(crate) fn register_cluster(&self, cluster: &Arc<Cluster>) {
+    pub(crate) fn register_services(&self, services: &Arc<Services>) {
         assert!(
-            self.cluster.set(Arc::downgrade(cluster)).is_ok(),
-            "the cluster is registered only once"
+            self.services.set(Arc::downgrade(services)).is_ok(),
+            "the services are registered only once"
         );
-    }
-
-    /// Returns the local member of a group.
-    pub(crate) fn group(&self, group: GroupId) -> Option<RegisteredGroup> {
-        self.groups.read().get(&group).cloned()
     }
 
     /// Checks that the local member has capacity for `entries` in addition to those in `pending`.
@@ -140,16 +103,15 @@ impl PeerHandlers {
             }
             GroupId::Shard(shard) => {
                 let slot = self
-                    .cluster
-                    .get()
-                    .and_then(Weak::upgrade)
-                    .and_then(|cluster| cluster.replica_manager.get(shard));
+                    .services()
+                    .ok()
+                    .and_then(|services| services.replicas.get(shard));
                 match slot.as_ref().and_then(|slot| slot.replica().ok()) {
                     Some(replica) => Some(
                         replica.admit_entries(pending.bytes_after(replica.log().last()) + bytes),
                     ),
                     // The node is still opening its other shards.
-                    None => self.group(group).map(|local| {
+                    None => self.groups.get(group).map(|local| {
                         local.log.reserve(
                             pending.bytes_after(local.log.last()) + bytes + SHARD_SLACK_BYTES,
                         )
@@ -171,9 +133,9 @@ impl PeerHandlers {
         })
     }
 
-    /// Returns the node, or an error if it is not running.
-    pub(crate) fn cluster(&self) -> Result<Arc<Cluster>> {
-        self.cluster
+    /// Returns the services, or an error if the node is not running.
+    pub(crate) fn services(&self) -> Result<Arc<Services>> {
+        self.services
             .get()
             .and_then(Weak::upgrade)
             .ok_or(Error::ShuttingDown)

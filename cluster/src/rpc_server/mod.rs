@@ -1,5 +1,5 @@
-//! Inbound peer RPC: the listener, routing and request handlers.
+//! Inbound peer RPC: routing and request handlers. The transport is in `rpc`.
 
 pub(crate) mod handlers;
 mod raft;
-pub mod router;
+mod router;

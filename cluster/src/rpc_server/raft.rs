@@ -20,14 +20,15 @@ use openraft::raft::{
     TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
-use super::handlers::{AdmittedEntries, GroupHandle, PeerHandlers, RegisteredGroup};
+use super::handlers::{AdmittedEntries, PeerHandlers};
 use crate::error::Component;
 use crate::raft::codec;
 use crate::raft::group::{GroupId, GroupKind, Snapshot, TypeConfig, Vote};
+use crate::replica::file_transfer;
+use crate::replica_manager::groups::{GroupHandle, RegisteredGroup};
 use crate::rpc::PeerBody;
-use crate::rpc_server::router::{
-    PeerIdentity, malformed_request, ok_response, read_body, status_response,
-};
+use crate::rpc::server::{PeerIdentity, status_response};
+use crate::rpc_server::router::{malformed_request, ok_response, read_body};
 use crate::{Error, Result};
 
 /// Dispatches a message to the local member of a group. If `replica` is set, only that replica may
@@ -44,7 +45,7 @@ pub(crate) async fn route(
         handle,
         log,
         staleness: tracker,
-    }) = handlers.group(group)
+    }) = handlers.groups.get(group)
     else {
         return Err(Error::unreachable(
             "this node",
@@ -153,10 +154,14 @@ pub(crate) async fn route(
                 codec::decode_snapshot(read_body(peer, body).await?).map_err(malformed)?;
             match group {
                 GroupId::Shard(shard) => {
-                    handlers
-                        .cluster()?
-                        .fetch_snapshot_files(shard, peer.node, snapshot.snapshot.clone())
-                        .await?
+                    let slot = handlers.services()?.replicas.require(shard)?;
+                    file_transfer::fetch_snapshot_files(
+                        slot.replica()?,
+                        handlers.peers(),
+                        peer.node,
+                        snapshot.snapshot.clone(),
+                    )
+                    .await?
                 }
                 // The snapshot is saved next to the previous one, and openraft treats a failure as
                 // fatal.

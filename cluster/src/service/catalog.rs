@@ -7,13 +7,16 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use model::schema::{NewColumn, SchemaError};
-use model::{Catalog, DatabaseSchema, TableId, Timestamp};
-use storage::log_entry::{Entry, ShardWrite};
+use model::{Catalog, DatabaseSchema, TableId};
+use storage::log_entry::Entry;
 
-use crate::cluster::Cluster;
-use crate::metadata::missing_columns;
-use crate::replica::Replica;
+use crate::context::NodeContext;
+use crate::controller::retention::RetentionController;
+use crate::metadata::MetadataClient;
+use crate::replica_manager::ReplicaManager;
+use crate::routing::ShardRouter;
 use crate::state::command::{Command, CommandResult};
+use crate::state::missing_columns;
 use crate::{Error, Result};
 
 /// The result of a request to add columns.
@@ -25,7 +28,16 @@ pub struct AddColumnsResult {
     pub rejected: Vec<SchemaError>,
 }
 
-impl Cluster {
+/// Creates, alters and drops databases and tables.
+pub struct CatalogService {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replicas: Arc<ReplicaManager>,
+    pub(crate) router: Arc<ShardRouter>,
+    pub(crate) retention: Arc<RetentionController>,
+}
+
+impl CatalogService {
     /// Creates a database. Succeeds if one with the same name and settings already exists.
     ///
     /// `retention_ns` is in nanoseconds; `None` retains rows forever.
@@ -52,7 +64,8 @@ impl Cluster {
         if retention_ns.is_some() {
             self.retention.advance(Some(name)).await?;
         }
-        self.catalog()
+        self.metadata
+            .catalog()
             .database(name)
             .cloned()
             .ok_or_else(|| Error::DatabaseNotFound {
@@ -71,7 +84,7 @@ impl Cluster {
         database: &str,
         tables: Vec<(Arc<str>, Vec<NewColumn>)>,
     ) -> Result<AddColumnsResult> {
-        let catalog = self.catalog();
+        let catalog = self.metadata.catalog();
         let Some(schema) = catalog.database(database) else {
             return Err(Error::DatabaseNotFound {
                 name: database.to_owned(),
@@ -92,15 +105,9 @@ impl Cluster {
             }
         }
         Ok(AddColumnsResult {
-            catalog: self.catalog(),
+            catalog: self.metadata.catalog(),
             rejected,
         })
-    }
-
-    /// Returns whether the total schema size has reached its limit, so that no tables or columns
-    /// can be added.
-    pub fn has_full_schema(&self) -> bool {
-        self.metadata.state().has_full_schema()
     }
 
     /// Drops a database and removes the rows of its tables from all shards.
@@ -152,24 +159,22 @@ impl Cluster {
         self.retention.advance(Some(database)).await
     }
 
-    /// Returns the retention cutoff of a database that has, or once had, a retention period. Older
-    /// rows are rejected on write and hidden from queries.
-    pub fn retention_cutoff(&self, database: &DatabaseSchema) -> Option<Timestamp> {
-        self.metadata.state().cutoffs.get(&database.id).copied()
-    }
-
     /// Proposes a drop entry for `tables` to every shard.
     ///
     /// Failures are only logged. The rows are already invisible, a shard that is unavailable now
     /// gets the entry from its next leader, and an error would make the client retry a drop that
     /// has succeeded.
     async fn drop_rows(&self, tables: &[TableId]) {
-        let proposals = self.running_shards().into_iter().map(|shard| async move {
-            for entry in Entry::drop_tables(tables) {
-                self.propose(shard, entry).await?;
-            }
-            Ok::<(), Error>(())
-        });
+        let proposals = self
+            .replicas
+            .running_shards()
+            .into_iter()
+            .map(|shard| async move {
+                for entry in Entry::drop_tables(tables) {
+                    self.router.propose(shard, entry).await?;
+                }
+                Ok::<(), Error>(())
+            });
         for error in join_all(proposals)
             .await
             .into_iter()
@@ -177,29 +182,5 @@ impl Cluster {
         {
             tracing::warn!(%error, "failed to propagate table drop to shard; will retry later");
         }
-    }
-
-    /// Proposes any table drops that the shard has missed for the tables in `writes`. Otherwise the
-    /// shard would acknowledge invisible rows from a sender that has also missed the drop.
-    pub(crate) async fn apply_missed_drops(
-        &self,
-        replica: &Replica,
-        writes: &[ShardWrite],
-    ) -> Result<()> {
-        let catalog = self.catalog();
-        let tables = writes
-            .iter()
-            .flat_map(|write| &write.batches)
-            .map(|batch| batch.table);
-        let mut missed: Vec<TableId> = tables
-            .filter(|table| catalog.is_dropped(*table) && !replica.store().is_table_dropped(*table))
-            .collect();
-        missed.sort_unstable();
-        missed.dedup();
-        for entry in Entry::drop_tables(&missed) {
-            // Box this cold path to keep the write future small.
-            Box::pin(replica.propose(entry)).await?;
-        }
-        Ok(())
     }
 }

@@ -1,4 +1,47 @@
 //! Operations that the cluster offers to other crates.
 
 pub(crate) mod catalog;
+pub(crate) mod maintenance;
+pub(crate) mod placement;
 pub(crate) mod status;
+pub(crate) mod tokens;
+
+use std::sync::Arc;
+
+use self::catalog::CatalogService;
+use self::maintenance::MaintenanceService;
+use self::placement::PlacementService;
+use self::status::StatusService;
+use self::tokens::TokenService;
+use crate::context::NodeContext;
+use crate::controller::membership::MembershipController;
+use crate::controller::node_health::NodeHealth;
+use crate::controller::retention::RetentionController;
+use crate::controller::split::SplitController;
+use crate::metadata::MetadataClient;
+use crate::recovery::UnsafeRecovery;
+use crate::replica_manager::ReplicaManager;
+use crate::routing::ShardRouter;
+use crate::routing::probe::PeerProbe;
+
+/// The components of a started node, for the facade and the peer RPC handlers.
+///
+/// Each component holds only the handles that it uses, all of them to lower layers. None holds this
+/// struct, so there is no reference cycle.
+pub(crate) struct Services {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replicas: Arc<ReplicaManager>,
+    pub(crate) probe: Arc<PeerProbe>,
+    pub(crate) router: Arc<ShardRouter>,
+    pub(crate) node_health: Arc<NodeHealth>,
+    pub(crate) membership: Arc<MembershipController>,
+    pub(crate) splits: Arc<SplitController>,
+    pub(crate) retention: Arc<RetentionController>,
+    pub(crate) recovery: UnsafeRecovery,
+    pub(crate) catalog: CatalogService,
+    pub(crate) maintenance: MaintenanceService,
+    pub(crate) placement: PlacementService,
+    pub(crate) status: StatusService,
+    pub(crate) tokens: TokenService,
+}

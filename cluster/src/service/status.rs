@@ -11,14 +11,17 @@ use serde::{Deserialize, Serialize};
 use storage::HashRange;
 use storage::manifest::FileMeta;
 
+use crate::context::NodeContext;
 use crate::data_dir::blocking::run_blocking;
-use crate::metadata::ClusterState;
+use crate::metadata::MetadataClient;
 use crate::node_info::NodeState;
-use crate::replica_manager::{ReplicaSlot, RunningReplica};
+use crate::replica_manager::{ReplicaManager, ReplicaSlot, RunningReplica};
+use crate::routing::ShardRouter;
 use crate::rpc::ConnectionClass;
 use crate::shard_map::{ShardMap, ShardRange};
+use crate::state::ClusterState;
 use crate::state::operations::OperationKind;
-use crate::{Cluster, Error, Result};
+use crate::{Error, Result};
 
 /// Time to wait for a node's statistics before omitting it from the result.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -68,7 +71,15 @@ pub(crate) struct NodeStats {
 /// The shard statuses and files of the entire cluster.
 type ClusterStats = (Vec<ShardStatus>, Vec<(ShardId, FileMeta)>);
 
-impl Cluster {
+/// Reports the status of shards and their files.
+pub struct StatusService {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replicas: Arc<ReplicaManager>,
+    pub(crate) router: Arc<ShardRouter>,
+}
+
+impl StatusService {
     /// Returns the status of every shard for `system.shards`, with the statistics of the local
     /// replicas.
     pub fn shard_status(&self) -> Vec<ShardStatus> {
@@ -79,14 +90,14 @@ impl Cluster {
             state
                 .placements
                 .get(&shard)
-                .is_some_and(|placement| placement.replicas.contains(&self.node_id()))
+                .is_some_and(|placement| placement.replicas.contains(&self.context.node_id()))
         };
         let status = |range: &ShardRange| {
             let mut status = ShardStatus {
                 shard: range.shard,
                 hash_start: range.start,
                 hash_last: range.last,
-                leader: self.leader(range.shard).map(name),
+                leader: self.router.leader(range.shard).map(name),
                 replicas: self
                     .current_voters(&state, range.shard)
                     .into_iter()
@@ -101,7 +112,7 @@ impl Cluster {
                 stalled: BTreeMap::new(),
             };
             match self
-                .replica_manager
+                .replicas
                 .get(range.shard)
                 .as_ref()
                 .map(|slot| &slot.state)
@@ -131,7 +142,12 @@ impl Cluster {
             }
             status
         };
-        self.shard_map().ranges.iter().map(status).collect()
+        self.metadata
+            .shard_map()
+            .ranges
+            .iter()
+            .map(status)
+            .collect()
     }
 
     /// Returns the voters of a shard, as far as this node knows. The nodes in its placement may not
@@ -142,7 +158,7 @@ impl Cluster {
             .get(&shard)
             .map(|placement| placement.replicas.clone())
             .unwrap_or_default();
-        let slot = self.replica_manager.get(shard);
+        let slot = self.replicas.get(shard);
         let voters = slot.and_then(|slot| {
             Some(
                 slot.replica()
@@ -188,7 +204,7 @@ impl Cluster {
         loop {
             // All nodes use the same map, so that each row is attributed to exactly one shard
             // during a split.
-            let map = self.shard_map();
+            let map = self.metadata.shard_map();
             let request = serde_json::to_vec(&*map).expect("serializing to memory cannot fail");
             let own = self.local_stats_for_map(&map).await?;
             let merged = self.gather_stats(own, request.into(), COUNT_TIMEOUT).await;
@@ -196,8 +212,8 @@ impl Cluster {
             // under that map, so retry. After metadata recovery, however, a node may report a newer
             // map that this node will never receive.
             if merged.epoch <= map.epoch
-                || self.refresh().await.is_err()
-                || self.shard_map().epoch <= map.epoch
+                || self.metadata.refresh().await.is_err()
+                || self.metadata.shard_map().epoch <= map.epoch
             {
                 return Ok((merged.shards, merged.files));
             }
@@ -207,9 +223,11 @@ impl Cluster {
     /// Requests statistics from the other nodes with the given `request` body and merges them with
     /// `own`.
     async fn gather_stats(&self, own: NodeStats, request: Bytes, timeout: Duration) -> NodeStats {
-        let Some(peers) = &self.peers else { return own };
+        let Some(peers) = &self.context.peers else {
+            return own;
+        };
         let holders = self.metadata.state().replica_holders();
-        let others = self.nodes().into_iter().filter(|node| {
+        let others = self.metadata.nodes().into_iter().filter(|node| {
             holders.contains(&node.id) && node.id != peers.me() && node.state != NodeState::Gone
         });
         let calls = others.map(|node| {
@@ -282,7 +300,7 @@ impl Cluster {
         let epoch = reports
             .iter()
             .map(|(_, stats)| stats.epoch)
-            .fold(self.shard_map().epoch, Epoch::max);
+            .fold(self.metadata.shard_map().epoch, Epoch::max);
         NodeStats {
             shards,
             files,
@@ -305,7 +323,7 @@ impl Cluster {
         NodeStats {
             shards: self.shard_status(),
             files: self.files(),
-            epoch: self.shard_map().epoch,
+            epoch: self.metadata.shard_map().epoch,
         }
     }
 
@@ -329,13 +347,8 @@ impl Cluster {
                 running.maintenance.cancelled().clone(),
             ))
         };
-        let stores: Vec<_> = self
-            .replica_manager
-            .all()
-            .iter()
-            .filter_map(store_of)
-            .collect();
-        let catalog = self.catalog();
+        let stores: Vec<_> = self.replicas.all().iter().filter_map(store_of).collect();
+        let catalog = self.metadata.catalog();
         let files = run_blocking(move || {
             let mut files = Vec::new();
             for (shard, range, store, stopped) in stores {
@@ -352,13 +365,13 @@ impl Cluster {
         Ok(NodeStats {
             shards,
             files,
-            epoch: self.shard_map().epoch,
+            epoch: self.metadata.shard_map().epoch,
         })
     }
 
     /// Returns the files of the local replicas, for `system.files`.
     pub fn files(&self) -> Vec<(ShardId, FileMeta)> {
-        let slots = self.replica_manager.all();
+        let slots = self.replicas.all();
         let running = slots.iter().filter_map(|slot| slot.state.as_ref().ok());
         running
             .flat_map(|s| {

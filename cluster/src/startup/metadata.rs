@@ -14,11 +14,13 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use tokio::time::Instant;
 
-use super::{NodeContext, create_dir_durably, is_dir_empty};
+use crate::context::{NodeContext, create_dir_durably, is_dir_empty};
 use crate::data_dir::blocking::run_blocking;
-use crate::discovery::{self, DiscoveryOutcome};
+use crate::discovery::{self, DiscoveryOutcome, HelloResponse};
 use crate::health::Health;
-use crate::metadata::{self, MetadataClient, MetadataStateMachine, PublishedState};
+use crate::metadata::{
+    self, METADATA_SEGMENT_BYTES, MetadataClient, MetadataStateMachine, PublishedState,
+};
 use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::group::{
     self, BootstrapMode, GroupId, GroupKind, METADATA_GROUP_NAME, TypeConfig,
@@ -26,14 +28,12 @@ use crate::raft::group::{
 use crate::raft::log_store::{HealthHandles, LogStore};
 use crate::raft::network::GroupNetwork;
 use crate::raft::read_index::LeadershipChecker;
+use crate::replica_manager::groups::GroupHandle;
 use crate::rpc::transport_error::{describe_with_hint, is_peer_response};
-use crate::rpc_server::handlers::{GroupHandle, PeerHandlers};
+use crate::rpc_server::handlers::PeerHandlers;
 use crate::shard_map::ShardMap;
 use crate::state::command::Command;
 use crate::{Error, Result};
-
-/// Sizes of the first and of the largest WAL segment of the metadata group.
-pub(crate) const METADATA_SEGMENT_BYTES: (u64, u64) = (1 << 20, 4 << 20);
 
 /// Default replication factor. A cluster with fewer nodes has fewer replicas.
 const DEFAULT_REPLICATION: u32 = 3;
@@ -59,11 +59,38 @@ const METADATA_UNAVAILABLE: &str =
 const RECOVERY_HINT: &str =
     "; if these nodes are permanently lost, see 'alluvium cluster recover --help'";
 
-impl NodeContext {
-    /// Opens the metadata on this node and initializes the cluster if it is new. Returns once this
-    /// node has the committed metadata.
-    pub(crate) async fn open_metadata(
-        self: &Arc<NodeContext>,
+/// The startup stage that opens the metadata and registers this node.
+pub(super) struct MetadataStartup {
+    pub(super) context: Arc<NodeContext>,
+    /// `None` on a standalone node.
+    pub(super) peer_handlers: Option<Arc<PeerHandlers>>,
+}
+
+impl MetadataStartup {
+    /// Returns once this node has the committed metadata and is registered in it.
+    pub(super) async fn run(
+        &self,
+        discovery_outcome: DiscoveryOutcome,
+    ) -> Result<Arc<MetadataClient>> {
+        let initial_voters = match (&discovery_outcome, &self.peer_handlers) {
+            (DiscoveryOutcome::Coordinator(initial_voters), _) => initial_voters.clone(),
+            // A standalone node is the only initial voter of its cluster.
+            (_, None) => vec![self.context.local_node.clone()],
+            _ => Vec::new(),
+        };
+        let metadata = self
+            .open_metadata(discovery_outcome, &initial_voters)
+            .await?;
+        self.announce_to_peers(&metadata).await?;
+        self.initialize_cluster(&metadata, &initial_voters).await?;
+        self.ensure_same_cluster(&metadata)?;
+        self.register(&metadata).await?;
+        Ok(metadata)
+    }
+
+    /// Opens this node's copy of the metadata, and starts watching its peers for changes.
+    async fn open_metadata(
+        &self,
         discovery_outcome: DiscoveryOutcome,
         initial_voters: &[NodeInfo],
     ) -> Result<Arc<MetadataClient>> {
@@ -77,8 +104,8 @@ impl NodeContext {
         }
         let metadata = MetadataClient::new(
             member,
-            self.peers().cloned(),
-            self.runtime.clone(),
+            self.context.peers.clone(),
+            self.context.runtime.clone(),
             published.clone(),
         );
         if let Some(handlers) = &self.peer_handlers {
@@ -88,27 +115,25 @@ impl NodeContext {
                 published,
                 handlers.peers().clone(),
             ));
-            self.announce_to_peers(&metadata).await?;
         }
-        self.initialize_cluster(&metadata, initial_voters).await?;
         Ok(metadata)
     }
 
     /// Opens the local member of the metadata group and returns it with its published state.
     /// Returns `None` if this node has no member.
     async fn open_metadata_member(
-        self: &Arc<NodeContext>,
+        &self,
         initial_voters: &[NodeInfo],
     ) -> Result<Option<(metadata::MetadataReplica, Arc<PublishedState>)>> {
-        let dir = self.options.data_dir.join("meta");
-        let has_log = !is_dir_empty(&*self.options.fs, &dir.join("wal"))?;
+        let dir = self.context.options.data_dir.join("meta");
+        let has_log = !is_dir_empty(&*self.context.options.fs, &dir.join("wal"))?;
         // A node that has lost the storage role keeps voting until the group removes it. Several
         // nodes may lose the role at once, and the group would have no quorum without them.
-        if !self.local_node.roles.storage && !has_log {
+        if !self.context.local_node.roles.storage && !has_log {
             return Ok(None);
         }
         // A standalone node has shards from its first startup on.
-        let had_metadata = self.known_replicas.has_replicas()
+        let had_metadata = self.context.known_replicas.has_replicas()
             || self
                 .peer_handlers
                 .as_ref()
@@ -126,26 +151,30 @@ impl NodeContext {
             }
             .into());
         }
-        create_dir_durably(&*self.options.fs, &dir, &self.options.data_dir)?;
-        let node_ctx = self.clone();
+        create_dir_durably(
+            &*self.context.options.fs,
+            &dir,
+            &self.context.options.data_dir,
+        )?;
+        let context = self.context.clone();
         let (log, (state_machine, published)) = run_blocking(move || {
-            let wal = node_ctx.wal_options(dir.join("wal"), METADATA_SEGMENT_BYTES);
+            let wal = context.wal_options(dir.join("wal"), METADATA_SEGMENT_BYTES);
             let failure_sinks = HealthHandles {
                 group: Arc::default(),
-                node: node_ctx.health.clone(),
+                node: context.health.clone(),
             };
             let log = LogStore::open(
                 GroupKind::Metadata,
                 METADATA_GROUP_NAME,
                 wal,
                 (
-                    node_ctx.local_node.id.0,
-                    node_ctx.initial_replica_id(GroupId::Metadata, node_ctx.local_node.id),
+                    context.local_node.id.0,
+                    context.initial_replica_id(GroupId::Metadata, context.local_node.id),
                 ),
                 failure_sinks,
             )?;
             let (state_machine, published) =
-                MetadataStateMachine::open(node_ctx.options.fs.clone(), dir.join("snapshot"))?;
+                MetadataStateMachine::open(context.options.fs.clone(), dir.join("snapshot"))?;
             state_machine.ensure_no_gap(log.log().purged_index())?;
             Ok((log, (state_machine, published)))
         })
@@ -159,18 +188,19 @@ impl NodeContext {
         let bootstrap_mode = match initial_voters.is_empty() {
             true => BootstrapMode::Join,
             false => BootstrapMode::Initialize(
-                self.initial_members(GroupId::Metadata, initial_voters.iter().cloned()),
+                self.context
+                    .initial_members(GroupId::Metadata, initial_voters.iter().cloned()),
             ),
         };
         let group_log = log.log();
         let network = GroupNetwork {
             group: GroupId::Metadata,
-            peers: self.peers().cloned(),
+            peers: self.context.peers.clone(),
             local: Arc::default(),
         };
         let raft = group::start(
             METADATA_GROUP_NAME,
-            self.local_node.id.0,
+            self.context.local_node.id.0,
             bootstrap_mode,
             log,
             state_machine,
@@ -178,15 +208,17 @@ impl NodeContext {
         )
         .await?;
         if let Some(handlers) = &self.peer_handlers {
-            handlers.register_group(
+            handlers.groups.register(
                 GroupId::Metadata,
                 GroupHandle::Metadata(raft.clone()),
                 group_log.clone(),
             );
         }
-        self.runtime
-            .spawn(stop_node_on_failure(raft.clone(), self.health.clone()));
-        let leadership = LeadershipChecker::new(GroupId::Metadata, self.peers().cloned());
+        self.context.runtime.spawn(stop_node_on_failure(
+            raft.clone(),
+            self.context.health.clone(),
+        ));
+        let leadership = LeadershipChecker::new(GroupId::Metadata, self.context.peers.clone());
         Ok(Some((
             metadata::MetadataReplica {
                 raft,
@@ -204,7 +236,8 @@ impl NodeContext {
     /// Fails if a peer reports that this node was removed, because removed nodes could otherwise
     /// form a quorum among themselves. Also fails if only nodes of another cluster respond.
     async fn announce_to_peers(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
-        let (Some(handlers), Some(peer_options)) = (&self.peer_handlers, &self.options.peers)
+        let (Some(handlers), Some(peer_options)) =
+            (&self.peer_handlers, &self.context.options.peers)
         else {
             return Ok(());
         };
@@ -220,35 +253,10 @@ impl NodeContext {
             .discovery
             .ensure_not_duplicate(&self.known_storage_addresses(metadata, &peer_options.join))
             .await?;
-        // A cached address may have been reassigned to any other process, so only failures of
-        // `join` addresses count.
-        let exchange_hellos = move |handlers: Arc<PeerHandlers>,
-                                    metadata: Arc<MetadataClient>,
-                                    join: Vec<String>,
-                                    local_id: NodeId| async move {
-            let cached_addresses = discovery::known_addresses(
-                &join,
-                metadata.state().nodes.values().cloned(),
-                local_id,
-            );
-            let discovery = &handlers.discovery;
-            let ((mut responses, failures), (more_responses, _)) = tokio::join!(
-                discovery.exchange_hellos(&join),
-                discovery.exchange_hellos(&cached_addresses)
-            );
-            responses.extend(more_responses);
-            (responses, failures)
-        };
-        let (handlers, metadata, join, local_id) = (
-            handlers.clone(),
-            metadata.clone(),
-            peer_options.join.clone(),
-            self.local_node.id,
-        );
+        let (join, local_id) = (&peer_options.join, self.context.local_node.id);
         let deadline = Instant::now() + CLUSTER_MISMATCH_TIMEOUT;
         let responses = loop {
-            let (responses, failures) =
-                exchange_hellos(handlers.clone(), metadata.clone(), join.clone(), local_id).await;
+            let (responses, failures) = exchange_hellos(handlers, metadata, join).await;
             let cluster_mismatch = failures.into_iter().find_map(|error| {
                 if let Error::ClusterMismatch { reason } = error {
                     Some(reason)
@@ -271,47 +279,19 @@ impl NodeContext {
         };
         if responses
             .iter()
-            .flat_map(|answer| &answer.nodes)
+            .flat_map(|response| &response.nodes)
             .any(|node| node.id == local_id && node.is_removed)
         {
             return Err(Error::ClusterMismatch {
-                reason: metadata::removed_node_message(&self.local_node.name),
+                reason: metadata::removed_node_message(&self.context.local_node.name),
             });
         }
-        tokio::spawn(async move {
-            let (mut metadata_changes, mut was_disconnected) = (metadata.subscribe(), false);
-            loop {
-                for node in metadata.state().nodes.values() {
-                    if committed_addresses
-                        .insert(node.id, node.rpc.clone())
-                        .as_ref()
-                        != Some(&node.rpc)
-                    {
-                        handlers.peers().set_address(node.id, &node.rpc);
-                    }
-                }
-                if metadata.state().cluster.is_none() {
-                    exchange_hellos(handlers.clone(), metadata.clone(), join.clone(), local_id)
-                        .await;
-                    let _ = tokio::time::timeout(RETRY_DELAY * 5, metadata_changes.changed()).await;
-                    continue;
-                }
-                let _ =
-                    tokio::time::timeout(REDISCOVERY_INTERVAL, metadata_changes.changed()).await;
-                // All storage nodes may have new addresses, and they do not know this node until
-                // they have elected a leader.
-                let is_disconnected =
-                    metadata.local_replica().is_none() && !metadata.is_state_fresh();
-                if is_disconnected {
-                    handlers.discovery.exchange_hellos(&join).await;
-                } else if was_disconnected {
-                    // Addresses learned from peers in the meantime may be older than those in the
-                    // metadata.
-                    committed_addresses.clear();
-                }
-                was_disconnected = is_disconnected;
-            }
-        });
+        tokio::spawn(track_addresses(
+            handlers.clone(),
+            metadata.clone(),
+            join.clone(),
+            committed_addresses,
+        ));
         Ok(())
     }
 
@@ -334,7 +314,7 @@ impl NodeContext {
         {
             addresses.insert(node.id, node.rpc.clone());
         }
-        addresses.remove(&self.local_node.id);
+        addresses.remove(&self.context.local_node.id);
         addresses
             .into_values()
             .filter(|rpc| !rpc.is_empty() && !join.contains(rpc))
@@ -362,15 +342,16 @@ impl NodeContext {
                 }
                 continue;
             }
-            let shards = ShardMap::even(self.options.shards);
+            let shards = ShardMap::even(self.context.options.shards);
             let replication = self
+                .context
                 .options
                 .peers
                 .as_ref()
                 .and_then(|peer_options| peer_options.replicas)
                 .unwrap_or(DEFAULT_REPLICATION);
             let command = Command::Bootstrap {
-                cluster: self.cluster_id,
+                cluster: self.context.cluster_id,
                 shards,
                 replication,
                 nodes: initial_voters.to_vec(),
@@ -398,7 +379,8 @@ impl NodeContext {
     /// Warns that the metadata is unavailable and lists the errors of some unreachable peers, which
     /// may be the cause. Unsafe recovery is suggested only if no storage node is reachable.
     async fn warn_metadata_unavailable(&self, reason: &str) {
-        let (Some(handlers), Some(peer_options)) = (&self.peer_handlers, &self.options.peers)
+        let (Some(handlers), Some(peer_options)) =
+            (&self.peer_handlers, &self.context.options.peers)
         else {
             return;
         };
@@ -413,7 +395,7 @@ impl NodeContext {
         );
         addresses.truncate(MAX_PROBED_PEERS);
         let (responses, failures) = handlers.discovery.exchange_hellos(&addresses).await;
-        let any_reachable = responses.iter().any(|answer| answer.node.roles.storage)
+        let any_reachable = responses.iter().any(|response| response.node.roles.storage)
             || failures.iter().any(is_peer_response);
         let hint = if any_reachable { "" } else { RECOVERY_HINT };
         let unreachable = failures
@@ -427,7 +409,7 @@ impl NodeContext {
 
     /// Registers this node in the metadata. If other nodes are still starting, waits until the
     /// metadata group has a leader.
-    pub(crate) async fn register(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
+    async fn register(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
         let mut next_warning = tokio::time::Instant::now();
         loop {
             match self.try_register(metadata).await {
@@ -450,7 +432,7 @@ impl NodeContext {
             .filter(|handlers| handlers.discovery.is_renamed())
         else {
             return metadata
-                .register(self.local_node.clone(), self.peers())
+                .register(self.context.local_node.clone(), self.context.peers.as_ref())
                 .await;
         };
         // Only a node with an empty directory may replace the node that has its name. This one may
@@ -465,42 +447,102 @@ impl NodeContext {
                     .any(|placement| placement.replicas.contains(&node.id))
         };
         let has_name = |node: &&NodeInfo| {
-            node.name == self.local_node.name
-                && node.id != self.local_node.id
+            node.name == self.context.local_node.name
+                && node.id != self.context.local_node.id
                 && node.roles.storage
                 && !node.is_removed
                 && is_needed(node)
         };
         if let (Some(local_node), Some(other)) = (
-            state.nodes.get(&self.local_node.id),
+            state.nodes.get(&self.context.local_node.id),
             state.nodes.values().find(has_name),
         ) {
             let reason = format!(
                 "node name conflict: {} is the data directory of node {}, and {} is a different \
                  node that would be removed; start with --node-id {1}, or with an unused name",
-                self.options.data_dir.display(),
+                self.context.options.data_dir.display(),
                 local_node.name,
                 other.name
             );
             return Err(Error::ClusterMismatch { reason });
         }
         metadata
-            .register(self.local_node.clone(), self.peers())
+            .register(self.context.local_node.clone(), self.context.peers.as_ref())
             .await?;
         run_blocking(move || handlers.discovery.record_name()).await
     }
 
-    pub(crate) fn ensure_same_cluster(&self, metadata: &MetadataClient) -> Result<()> {
-        if metadata.state().cluster == Some(self.cluster_id) {
+    fn ensure_same_cluster(&self, metadata: &MetadataClient) -> Result<()> {
+        if metadata.state().cluster == Some(self.context.cluster_id) {
             return Ok(());
         }
-        let path = self.options.data_dir.join("meta");
+        let path = self.context.options.data_dir.join("meta");
         let message = "metadata belongs to a different cluster than its data directory".to_owned();
         Err(Error::Storage(storage::Error::Corrupt {
             path,
             offset: 0,
             reason: message,
         }))
+    }
+}
+
+/// Exchanges hellos with the `join` addresses and all known nodes. A cached address may have been
+/// reassigned to any other process, so only the failures of `join` addresses are returned.
+async fn exchange_hellos(
+    handlers: &PeerHandlers,
+    metadata: &MetadataClient,
+    join: &[String],
+) -> (Vec<HelloResponse>, Vec<Error>) {
+    let cached_addresses = discovery::known_addresses(
+        join,
+        metadata.state().nodes.values().cloned(),
+        handlers.peers().me(),
+    );
+    let discovery = &handlers.discovery;
+    let ((mut responses, failures), (more_responses, _)) = tokio::join!(
+        discovery.exchange_hellos(join),
+        discovery.exchange_hellos(&cached_addresses)
+    );
+    responses.extend(more_responses);
+    (responses, failures)
+}
+
+/// Applies changes of the nodes' addresses, and repeats discovery when needed, until the runtime
+/// shuts down. `committed_addresses` holds the addresses last taken from the metadata.
+async fn track_addresses(
+    handlers: Arc<PeerHandlers>,
+    metadata: Arc<MetadataClient>,
+    join: Vec<String>,
+    mut committed_addresses: HashMap<NodeId, String>,
+) {
+    let (mut metadata_changes, mut was_disconnected) = (metadata.subscribe(), false);
+    loop {
+        for node in metadata.state().nodes.values() {
+            if committed_addresses
+                .insert(node.id, node.rpc.clone())
+                .as_ref()
+                != Some(&node.rpc)
+            {
+                handlers.peers().set_address(node.id, &node.rpc);
+            }
+        }
+        if metadata.state().cluster.is_none() {
+            exchange_hellos(&handlers, &metadata, &join).await;
+            let _ = tokio::time::timeout(RETRY_DELAY * 5, metadata_changes.changed()).await;
+            continue;
+        }
+        let _ = tokio::time::timeout(REDISCOVERY_INTERVAL, metadata_changes.changed()).await;
+        // All storage nodes may have new addresses, and they do not know this node until
+        // they have elected a leader.
+        let is_disconnected = metadata.local_replica().is_none() && !metadata.is_state_fresh();
+        if is_disconnected {
+            handlers.discovery.exchange_hellos(&join).await;
+        } else if was_disconnected {
+            // Addresses learned from peers in the meantime may be older than those in the
+            // metadata.
+            committed_addresses.clear();
+        }
+        was_disconnected = is_disconnected;
     }
 }
 

@@ -13,8 +13,9 @@
 //! Discovery and cluster bootstrap are in `discovery.rs`.
 
 mod metadata;
+mod services;
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use model::ErrorKind;
@@ -22,34 +23,27 @@ use parking_lot::Mutex;
 use storage::compaction::CompactionBudget;
 use storage::fs::MonitoredFileSystem;
 use storage::wal::Syncer;
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, Runtime};
+use tokio::task::JoinSet;
 
-pub(crate) use self::metadata::METADATA_SEGMENT_BYTES;
+use self::metadata::MetadataStartup;
 use crate::Result;
-use crate::clock::SteadyClock;
-use crate::cluster::Cluster;
 use crate::config::ClusterOptions;
-pub(crate) use crate::context::{
-    NodeContext, create_dir_durably, initial_replica_id, is_dir_empty,
-};
-use crate::controller::failure_detector;
-use crate::controller::retention::RetentionController;
-use crate::controller::split;
-use crate::controller::{balancer, membership};
+use crate::context::NodeContext;
 use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::data_dir::identity::{IdGenerator, Identity, KnownReplicas};
 use crate::data_dir::watchdog::DiskWatchdog;
 use crate::discovery::{Discovery, DiscoveryOutcome};
 use crate::health::Health;
 use crate::maintenance::JobLimiter;
+use crate::metadata::MetadataClient;
 use crate::metrics::Metrics;
 use crate::node_info::{NodeInfo, NodeState, Roles};
-use crate::replica::write_buffer_manager::WriteBufferManager;
-use crate::replica_manager::{self, ReplicaManager};
-use crate::routing::RoutingState;
+use crate::replica_manager::ReplicaManager;
 use crate::rpc::PeerClient;
 use crate::rpc::client::Runtimes;
 use crate::rpc_server::handlers::PeerHandlers;
+use crate::service::Services;
 
 /// Writes are rejected when free disk space falls below this size.
 const RESERVE_BYTES: u64 = 32 << 20;
@@ -67,33 +61,43 @@ fn core_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-pub(crate) async fn start(options: ClusterOptions) -> Result<Arc<Cluster>> {
+/// A node that has finished startup.
+pub(crate) struct StartedNode {
+    /// The Raft runtime.
+    pub(crate) runtime: Runtime,
+    pub(crate) services: Arc<Services>,
+    /// The tasks of the controllers, which run on `runtime`.
+    pub(crate) controllers: JoinSet<()>,
+}
+
+/// Creates the Raft runtime and starts the node on it.
+pub(crate) async fn start(options: ClusterOptions) -> Result<StartedNode> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(raft_thread_count())
         .thread_name("groups")
         .enable_all()
         .build()
         .map_err(|e| storage::Error::io("start threads for", &options.data_dir, e))?;
-    let mut runtime = RuntimeGuard(Some(runtime));
-    let handle = runtime
-        .0
-        .as_ref()
-        .expect("runtime was just created")
-        .handle()
-        .clone();
+    let handle = runtime.handle().clone();
+    let mut guard = RuntimeGuard(Some(runtime));
     let runtimes = Runtimes {
         raft: handle.clone(),
         clients: Handle::current(),
     };
     let started = handle.spawn(open(options, runtimes)).await;
-    let cluster = started.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
-    *cluster.runtime.lock() = runtime.0.take();
-    Ok(cluster)
+    let (services, controllers) =
+        started.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
+    let runtime = guard.0.take().expect("the guard holds the runtime");
+    Ok(StartedNode {
+        runtime,
+        services,
+        controllers,
+    })
 }
 
 /// Shuts a runtime down in the background when dropped. The startup future may be cancelled on a
 /// thread that must not block.
-struct RuntimeGuard(Option<tokio::runtime::Runtime>);
+struct RuntimeGuard(Option<Runtime>);
 
 impl Drop for RuntimeGuard {
     fn drop(&mut self) {
@@ -103,165 +107,177 @@ impl Drop for RuntimeGuard {
     }
 }
 
-async fn open(mut options: ClusterOptions, runtimes: Runtimes) -> Result<Arc<Cluster>> {
+/// Runs the stages of startup.
+async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<(Arc<Services>, JoinSet<()>)> {
     let runtime = runtimes.raft.clone();
-    let monitored_fs = options
-        .peers
-        .as_ref()
-        .map(|_| Arc::new(MonitoredFileSystem::new(options.fs.clone())));
-    if let Some(monitored_fs) = &monitored_fs {
-        options.fs = monitored_fs.clone();
-    }
-    let disk = options.fs.clone();
-    let mut id_generator = IdGenerator::new(options.seed);
-    disk.create_dir_all(&options.data_dir)
-        .map_err(|e| storage::Error::io("create", options.data_dir.clone(), e))?;
-    let identity = Identity::load_or_create(
-        &*disk,
-        &options.data_dir,
-        &options.node,
-        options.peers.is_some(),
-        &mut id_generator,
-    )?;
-    let local_node = local_node_info(&options, &identity);
-    let new_cluster_id = id_generator.next_id();
-    let disk_space = Arc::new(DiskSpaceMonitor::new(
-        disk.clone(),
-        options.data_dir.clone(),
-        RESERVE_BYTES,
-    ));
-    let (handlers, discovery_outcome) = match &options.peers {
-        None => (None, DiscoveryOutcome::AlreadyMember),
-        Some(peer_options) => {
-            let peers = PeerClient::new(
-                local_node.id,
-                peer_options.server.security().clone(),
-                runtimes,
-            );
-            let discovery = Discovery::new(
-                local_node.clone(),
-                identity.clone(),
-                disk.clone(),
-                options.data_dir.clone(),
-                peers.clone(),
-            );
-            let handlers = PeerHandlers::new(discovery, peers, disk_space.clone());
-            peer_options.server.set_handlers(handlers.clone());
-            handlers
-                .discovery
-                .ensure_not_duplicate(&peer_options.join)
-                .await?;
-            let discovery_outcome = handlers
-                .discovery
-                .discover(
-                    &peer_options.join,
-                    peer_options.bootstrap_expect,
-                    new_cluster_id,
-                )
-                .await?;
-            (Some(handlers), discovery_outcome)
-        }
+    let mut node = LocalNode::load(options)?;
+    let (peer_handlers, discovery_outcome) = node.discover_cluster(runtimes).await?;
+    let context = Arc::new(node.into_context(peer_handlers.as_deref(), runtime)?);
+    let metadata_startup = MetadataStartup {
+        context: context.clone(),
+        peer_handlers: peer_handlers.clone(),
     };
-    let initial_voters = match (&discovery_outcome, &handlers) {
-        (DiscoveryOutcome::Coordinator(initial_voters), _) => initial_voters.clone(),
-        // A standalone node is the only initial voter of its cluster.
-        (_, None) => vec![local_node.clone()],
-        _ => Vec::new(),
-    };
-    let syncer = Syncer::start();
-    let metrics = Metrics::new(syncer.metrics().clone());
-    let cluster_id = handlers
-        .as_ref()
-        .map_or(identity.cluster, |s| s.discovery.cluster())
-        .expect("node belongs to a cluster after discovery");
-    let health = Arc::new(Health::new());
-    let watchdog = DiskWatchdog::new(
-        options.data_dir.clone(),
-        health.clone(),
-        metrics.disk_stall_seconds.clone(),
-    );
-    if let Some(monitored_fs) = monitored_fs {
-        watchdog
-            .spawn(monitored_fs)
-            .map_err(|e| storage::Error::io("start threads for", &options.data_dir, e))?;
-    }
-    let node_ctx = Arc::new(NodeContext {
-        disk_space,
-        compaction_budget: CompactionBudget::new(RESERVE_BYTES),
-        write_buffer_manager: WriteBufferManager::new(
-            options.memtable_bytes,
-            options.flush_bytes as u64,
-            metrics.memtable_bytes.clone(),
-        ),
-        job_limiter: Arc::new(JobLimiter::new(core_count())),
-        health,
-        watchdog,
-        syncer,
-        metrics,
-        local_node,
-        cluster_id,
-        peer_handlers: handlers,
-        id_generator: Mutex::new(id_generator),
-        known_replicas: KnownReplicas::open(disk.clone(), &options.data_dir)?,
-        options,
-        runtime,
-    });
-    let metadata = node_ctx
-        .open_metadata(discovery_outcome, &initial_voters)
-        .await?;
-    node_ctx.ensure_same_cluster(&metadata)?;
-    node_ctx.register(&metadata).await?;
-
-    let cluster = Arc::new_cyclic(|weak: &Weak<Cluster>| Cluster {
-        metadata: metadata.clone(),
-        replica_manager: ReplicaManager::default(),
-        routing: RoutingState::default(),
-        peers: node_ctx.peers().cloned(),
-        retention: RetentionController::new(
-            weak.clone(),
-            SteadyClock::new(
-                node_ctx.options.clock.clone(),
-                metadata.state().persisted_time,
-            ),
-        ),
-        metrics: node_ctx.metrics.clone(),
-        max_waiting_bytes: node_ctx.options.max_waiting_bytes,
-        context: node_ctx.clone(),
-        leadership_transferred_at: Mutex::default(),
-        runtime: Mutex::new(None),
-    });
-    if let Some(handlers) = &node_ctx.peer_handlers {
-        handlers.register_cluster(&cluster);
-    }
-    cluster.delete_tombstoned_replicas();
-    cluster.open_assigned_replicas().await;
-    tokio::spawn(replica_manager::run_replica_controller(Arc::downgrade(
-        &cluster,
-    )));
-    tokio::spawn(split::run(Arc::downgrade(&cluster)));
-    if node_ctx.peer_handlers.is_some() {
-        tokio::spawn(membership::run(Arc::downgrade(&cluster)));
-        tokio::spawn(balancer::run(Arc::downgrade(&cluster)));
-        tokio::spawn(failure_detector::run(Arc::downgrade(&cluster)));
-        cluster.wait_for_leaders(LEADER_WAIT_TIMEOUT).await;
-    } else {
-        match cluster.retention.advance(None).await {
-            // Start even if the disk is full, so that existing data can be read.
-            Err(error) if error.kind() == ErrorKind::Unavailable => {
-                tracing::warn!(%error, "failed to advance retention cutoffs")
-            }
-            result => result?,
-        }
-    }
-    tokio::spawn(cluster.retention.clone().run());
+    let metadata = metadata_startup.run(discovery_outcome).await?;
+    let services = open_replicas(context, metadata, peer_handlers.as_deref()).await;
+    let mut controllers = services::spawn_controllers(&services);
+    wait_until_ready(&services).await?;
+    controllers.spawn(services.retention.clone().run());
+    let node = &services.context.local_node;
     tracing::info!(
-        node = node_ctx.local_node.name,
-        id = %node_ctx.local_node.id,
-        incarnation = node_ctx.local_node.incarnation,
-        shards = cluster.replica_manager.all().len(),
-        "raft groups opened"
+    node = node.name,
+    id = %node.id,
+    incarnation = node.incarnation,
+    shards = services.replicas.all().len(),
+    "raft groups opened"
     );
-    Ok(cluster)
+    Ok((services, controllers))
+}
+
+/// This node's identity and disk, before it belongs to a cluster.
+struct LocalNode {
+    options: ClusterOptions,
+    /// The file system of `options`, if disk stalls are monitored.
+    monitored_fs: Option<Arc<MonitoredFileSystem>>,
+    id_generator: IdGenerator,
+    identity: Identity,
+    info: NodeInfo,
+    disk_space: Arc<DiskSpaceMonitor>,
+}
+
+impl LocalNode {
+    /// Opens or creates the data directory and its identity.
+    fn load(mut options: ClusterOptions) -> Result<LocalNode> {
+        let has_peers = options.peers.is_some();
+        let monitored_fs =
+            has_peers.then(|| Arc::new(MonitoredFileSystem::new(options.fs.clone())));
+        if let Some(monitored_fs) = &monitored_fs {
+            options.fs = monitored_fs.clone();
+        }
+        let (fs, dir) = (&options.fs, &options.data_dir);
+        let mut id_generator = IdGenerator::new(options.seed);
+        fs.create_dir_all(dir)
+            .map_err(|e| storage::Error::io("create", dir, e))?;
+        let identity =
+            Identity::load_or_create(&**fs, dir, &options.node, has_peers, &mut id_generator)?;
+        Ok(LocalNode {
+            info: local_node_info(&options, &identity),
+            disk_space: Arc::new(DiskSpaceMonitor::new(
+                fs.clone(),
+                dir.clone(),
+                RESERVE_BYTES,
+            )),
+            options,
+            monitored_fs,
+            id_generator,
+            identity,
+        })
+    }
+
+    /// Starts serving peer requests, and returns once this node belongs to a cluster. A standalone
+    /// node has no handlers.
+    async fn discover_cluster(
+        &mut self,
+        runtimes: Runtimes,
+    ) -> Result<(Option<Arc<PeerHandlers>>, DiscoveryOutcome)> {
+        let new_cluster_id = self.id_generator.next_id();
+        let Some(options) = &self.options.peers else {
+            return Ok((None, DiscoveryOutcome::AlreadyMember));
+        };
+        let peers = PeerClient::new(self.info.id, options.server.security().clone(), runtimes);
+        let discovery = Discovery::new(
+            self.info.clone(),
+            self.identity.clone(),
+            self.options.fs.clone(),
+            self.options.data_dir.clone(),
+            peers.clone(),
+        );
+        let handlers = PeerHandlers::new(discovery, peers, self.disk_space.clone());
+        options.server.set_handler(handlers.clone());
+        let discovery = &handlers.discovery;
+        discovery.ensure_not_duplicate(&options.join).await?;
+        let outcome = discovery
+            .discover(&options.join, options.bootstrap_expect, new_cluster_id)
+            .await?;
+        Ok((Some(handlers), outcome))
+    }
+
+    /// Starts the WAL syncer and the disk watchdog, which all Raft groups share.
+    fn into_context(self, handlers: Option<&PeerHandlers>, runtime: Handle) -> Result<NodeContext> {
+        let dir = &self.options.data_dir;
+        let syncer = Syncer::start();
+        let metrics = Metrics::new(syncer.metrics().clone());
+        let cluster_id = handlers
+            .map_or(self.identity.cluster, |handlers| {
+                handlers.discovery.cluster()
+            })
+            .expect("node belongs to a cluster after discovery");
+        let health = Arc::new(Health::new());
+        let watchdog = DiskWatchdog::new(
+            dir.clone(),
+            health.clone(),
+            metrics.disk_stall_seconds.clone(),
+        );
+        if let Some(monitored_fs) = self.monitored_fs {
+            watchdog
+                .spawn(monitored_fs)
+                .map_err(|e| storage::Error::io("start threads for", dir, e))?;
+        }
+        Ok(NodeContext {
+            known_replicas: KnownReplicas::open(self.options.fs.clone(), dir)?,
+            options: self.options,
+            local_node: self.info,
+            cluster_id,
+            health,
+            peers: handlers.map(|handlers| handlers.peers().clone()),
+            disk_space: self.disk_space,
+            watchdog,
+            syncer,
+            metrics,
+            id_generator: Mutex::new(self.id_generator),
+            runtime,
+        })
+    }
+}
+
+/// Creates the services, makes them available to peers, and opens the assigned replicas.
+async fn open_replicas(
+    context: Arc<NodeContext>,
+    metadata: Arc<MetadataClient>,
+    handlers: Option<&PeerHandlers>,
+) -> Arc<Services> {
+    let replicas = ReplicaManager::new(
+        context.clone(),
+        metadata.clone(),
+        handlers.map(|handlers| handlers.groups.clone()),
+        CompactionBudget::new(RESERVE_BYTES),
+        JobLimiter::new(core_count()),
+    );
+    let services = Arc::new(services::build(context, metadata, Arc::new(replicas)));
+    if let Some(handlers) = handlers {
+        handlers.register_services(&services);
+    }
+    services.replicas.delete_tombstoned_replicas();
+    services.replicas.open_assigned_replicas().await;
+    services
+}
+
+/// Waits until the replicas have caught up or, on a standalone node, until expired rows are hidden.
+async fn wait_until_ready(services: &Services) -> Result<()> {
+    if services.context.peers.is_some() {
+        services
+            .replicas
+            .wait_for_leaders(LEADER_WAIT_TIMEOUT)
+            .await;
+        return Ok(());
+    }
+    match services.retention.advance(None).await {
+        // Start even if the disk is full, so that existing data can be read.
+        Err(error) if error.kind() == ErrorKind::Unavailable => {
+            tracing::warn!(%error, "failed to advance retention cutoffs");
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 fn local_node_info(options: &ClusterOptions, identity: &Identity) -> NodeInfo {

@@ -104,7 +104,6 @@ impl ClusterState {
             .values()
             .map(|database| database_size(database))
             .sum();
-
         self
     }
 
@@ -360,7 +359,6 @@ impl ClusterState {
         if self.is_removed(node.id) {
             return CommandResult::PreconditionFailed;
         }
-
         let nodes = Arc::make_mut(&mut self.nodes);
         for other in nodes
             .values_mut()

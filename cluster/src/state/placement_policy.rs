@@ -18,9 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{NodeId, ShardId};
 
-use crate::metadata::Placement;
 use crate::node_info::{NodeInfo, NodeState};
 use crate::shard_map::ShardMap;
+use crate::state::Placement;
 use crate::state::operations::OperationHistory;
 
 /// Returns the placements of a new cluster, assigned round-robin.

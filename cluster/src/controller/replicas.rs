@@ -1,0 +1,183 @@
+//! Replica controller: opens the replicas that the metadata assigns to this node, and closes those
+//! that were removed.
+//!
+//! A replica that is assigned elsewhere is closed only after its group has removed it, and its
+//! directory is deleted once no query reads it.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use model::ShardId;
+use storage::Shard;
+
+use crate::context::NodeContext;
+use crate::metadata::MetadataClient;
+use crate::raft::status::is_superseded;
+use crate::replica_manager::{ReplicaManager, ReplicaSlot};
+use crate::routing::probe::PeerProbe;
+use crate::state::operations::OperationKind;
+
+/// Reconciliation interval when the metadata does not change.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reconciles the local replicas with the placement in the metadata.
+pub(crate) struct ReplicaController {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replicas: Arc<ReplicaManager>,
+    pub(crate) probe: Arc<PeerProbe>,
+}
+
+impl ReplicaController {
+    /// Runs until the task is aborted.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut changes = self.metadata.subscribe();
+        loop {
+            self.replicas.open_assigned_replicas().await;
+            self.close_removed_replicas().await;
+            let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
+        }
+    }
+
+    /// Closes the replicas that their groups have removed, and deletes their data.
+    async fn close_removed_replicas(self: &Arc<Self>) {
+        for slot in self.replicas.all() {
+            // The local child of a split is created from this replica's data, so wait for it. A
+            // replica that failed to open creates no child.
+            let split_off = slot
+                .state
+                .as_ref()
+                .ok()
+                .and_then(|running| running.replica.store().pending_split());
+            if split_off.is_some_and(|split| self.replicas.get(split.child).is_none())
+                || !self.is_replica_removed(&slot).await
+            {
+                continue;
+            }
+            tracing::info!(shard = %slot.shard, "replica removed from this node");
+            self.replicas.begin_close(slot.shard);
+            // Stopping a compaction may take long, and must not delay the reconciliation of other
+            // shards.
+            let controller = self.clone();
+            self.context.runtime.spawn(async move {
+                let shard = slot.shard;
+                let is_tombstoned = controller.close_replica(&slot).await;
+                let store = slot
+                    .state
+                    .as_ref()
+                    .ok()
+                    .map(|running| running.replica.store().clone());
+                drop(slot);
+                // Queries may run for long, so do not keep the other replicas alive meanwhile.
+                let weak = Arc::downgrade(&controller);
+                drop(controller);
+                if is_tombstoned {
+                    delete_when_unused(&weak, shard, store).await;
+                }
+                if let Some(controller) = weak.upgrade() {
+                    controller.replicas.finish_close(shard);
+                }
+            });
+        }
+    }
+
+    /// Stops a replica, if it was open, and tombstones its directory. Returns `false` if the data
+    /// may still be needed or could not be tombstoned.
+    async fn close_replica(&self, slot: &ReplicaSlot) -> bool {
+        let shard = slot.shard;
+        self.replicas.stop_replica(slot).await;
+        // The replica acknowledges nothing from here on. If it was re-added just before, its group
+        // may rely on its data, and it is reopened.
+        if self.metadata.refresh().await.is_err() || !self.is_replica_removed(slot).await {
+            tracing::info!(%shard, "replica may have been re-added; retaining its data");
+            return false;
+        }
+        let context = self.context.clone();
+        let tombstoned = tokio::task::spawn_blocking(move || context.mark_tombstoned(shard)).await;
+        if let Ok(Err(error)) = &tombstoned {
+            tracing::warn!(%shard, %error, "failed to tombstone replica directory");
+        }
+        matches!(tombstoned, Ok(Ok(())))
+    }
+
+    /// Returns whether the shard is assigned elsewhere and its leader confirms, with a committed
+    /// membership, that this node is not a member. The local log may not contain that change.
+    ///
+    /// Also returns `true` if the shard is moving to this node but has been recovered without this
+    /// replica's data.
+    async fn is_replica_removed(&self, slot: &ReplicaSlot) -> bool {
+        let (shard, state) = (slot.shard, self.metadata.state().clone());
+        let me = self.context.node_id();
+        let Some(placement) = state.placements.get(&shard) else {
+            return false;
+        };
+        let is_assigned = placement.replicas.contains(&me);
+        let last_term = slot
+            .state
+            .as_ref()
+            .ok()
+            .and_then(|running| running.replica.log().last())
+            .map(|last_term| last_term.leader_id.term);
+        if is_assigned
+            && (last_term.is_none()
+                || state
+                    .operations
+                    .running(OperationKind::Move, shard)
+                    .is_none())
+        {
+            return false;
+        }
+        let term = self
+            .replicas
+            .running_replica(shard)
+            .map(|replica| replica.term());
+        for &node in &placement.replicas {
+            let Some(status) = self.probe.replica_status(shard, node).await else {
+                continue;
+            };
+            // A partitioned leader has an older term and an outdated membership.
+            if status.leader == Some(node) && Some(status.term) >= term {
+                let is_excluded = !status.voters.is_empty()
+                    && !status.voters.contains(&me)
+                    && !status.members.contains(&me);
+                return is_excluded
+                    && (!is_assigned
+                        || last_term.is_some_and(|last| is_superseded(last, status.term.0)));
+            }
+        }
+        false
+    }
+}
+
+/// Deletes the data of a removed replica once no query reads it (docs/rules.md#9). Does not wait
+/// for queries if the shard has been assigned to this node again.
+async fn delete_when_unused(
+    controller: &Weak<ReplicaController>,
+    shard: ShardId,
+    store: Option<Arc<Shard>>,
+) {
+    while let Some(controller) = controller.upgrade() {
+        let placement = controller
+            .metadata
+            .state()
+            .placements
+            .get(&shard)
+            .cloned()
+            .unwrap_or_default();
+        if placement.replicas.contains(&controller.context.node_id())
+            || store.as_ref().is_none_or(|store| !store.is_in_use())
+        {
+            let context = controller.context.clone();
+            let removed = tokio::task::spawn_blocking(move || {
+                context.remove_tombstoned(&context.shard_dir(shard))
+            })
+            .await;
+            if let Ok(Err(error)) = removed {
+                tracing::warn!(%shard, %error, "failed to delete data of removed replica");
+            }
+            return;
+        }
+        drop(controller);
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,101 @@
+//! Read access to the local copy of the cluster metadata.
+//!
+//! The copy may lag the metadata group. Call `MetadataClient::refresh` first if every committed
+//! change must be visible.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::{Catalog, DatabaseSchema, NodeId, ShardId, Timestamp};
+use tokio::time::Instant;
+
+use crate::metadata::MetadataClient;
+use crate::node_info::NodeInfo;
+use crate::shard_map::{ShardMap, ShardRange};
+use crate::state::operations::ShardOperation;
+
+impl MetadataClient {
+    /// Returns the current local catalog of databases, tables and columns. Cheap to call.
+    pub fn catalog(&self) -> Arc<Catalog> {
+        self.state().catalog.clone()
+    }
+
+    /// Returns the current local shard map. Cheap to call.
+    pub fn shard_map(&self) -> Arc<ShardMap> {
+        self.state()
+            .shards
+            .clone()
+            .expect("a node only starts in a bootstrapped cluster")
+    }
+
+    /// Returns all shards of the cluster.
+    pub fn shards(&self) -> Vec<ShardId> {
+        self.shard_map()
+            .ranges
+            .iter()
+            .map(|range| range.shard)
+            .collect()
+    }
+
+    /// Returns all nodes in the local metadata, including dead ones.
+    pub fn nodes(&self) -> Vec<NodeInfo> {
+        self.state().nodes.values().cloned().collect()
+    }
+
+    /// Returns a node's record from the local metadata.
+    pub fn node(&self, node: NodeId) -> Option<NodeInfo> {
+        self.state().nodes.get(&node).cloned()
+    }
+
+    /// Returns the nodes that are being drained.
+    pub fn draining_nodes(&self) -> Vec<NodeId> {
+        self.state().draining().collect()
+    }
+
+    /// Returns the nodes that should hold a shard's replicas. The first is the preferred leader.
+    pub fn replicas(&self, shard: ShardId) -> Vec<NodeId> {
+        self.state()
+            .placements
+            .get(&shard)
+            .map(|placement| placement.replicas.clone())
+            .unwrap_or_default()
+    }
+
+    /// Returns the running and completed replica moves and shard splits.
+    pub fn operations(&self) -> Vec<ShardOperation> {
+        self.state().operations.operations().to_vec()
+    }
+
+    /// Returns whether the total schema size has reached its limit, so that no tables or columns
+    /// can be added.
+    pub fn has_full_schema(&self) -> bool {
+        self.state().has_full_schema()
+    }
+
+    /// Returns the retention cutoff of a database that has, or once had, a retention period. Older
+    /// rows are rejected on write and hidden from queries.
+    pub fn retention_cutoff(&self, database: &DatabaseSchema) -> Option<Timestamp> {
+        self.state().cutoffs.get(&database.id).copied()
+    }
+
+    /// Waits until the local shard map contains none of `ranges` in their given versions. Returns
+    /// `false` on timeout.
+    pub async fn wait_for_range_change(&self, ranges: &[ShardRange], timeout: Duration) -> bool {
+        let mut metadata_changes = self.subscribe();
+        let is_unchanged = |range: &ShardRange| {
+            self.shard_map()
+                .range_of_shard(range.shard)
+                .is_some_and(|latest| latest.version == range.version)
+        };
+        let deadline = Instant::now() + timeout;
+        while ranges.iter().any(is_unchanged) {
+            if tokio::time::timeout_at(deadline, metadata_changes.changed())
+                .await
+                .is_err()
+            {
+                return false;
+            }
+        }
+        true
+    }
+}

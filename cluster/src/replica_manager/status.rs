@@ -1,0 +1,145 @@
+//! The status of the local replicas: availability, leadership and catch-up progress.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::ShardId;
+use tokio::time::Instant;
+
+use crate::data_dir::blocking::run_blocking;
+use crate::raft::group::{self, GroupId};
+use crate::raft::status::ReplicaStatus;
+use crate::replica::Replica;
+use crate::replica::staleness::StalenessTracker;
+use crate::replica_manager::ReplicaManager;
+use crate::{Error, Result};
+
+/// Interval for polling the catch-up progress of replicas at startup.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl ReplicaManager {
+    /// Returns all shards, except on a standalone node those whose replica has stopped.
+    pub(crate) fn running_shards(&self) -> Vec<ShardId> {
+        let is_stopped = |shard: &ShardId| {
+            self.context.peers.is_none()
+                && self.get(*shard).is_some_and(|slot| match &slot.state {
+                    Ok(running) => running.replica.stop_reason().is_some(),
+                    Err(_) => true,
+                })
+        };
+        self.metadata
+            .shards()
+            .into_iter()
+            .filter(|shard| !is_stopped(shard))
+            .collect()
+    }
+
+    /// Returns the names of the groups that this node leads.
+    pub(crate) fn led_groups(&self) -> Vec<String> {
+        let shards = self
+            .running()
+            .into_iter()
+            .filter(|replica| replica.raft().is_leader());
+        let metadata = self.metadata.is_leader().then(|| GroupId::Metadata.name());
+        shards
+            .map(|replica| replica.name().to_owned())
+            .chain(metadata)
+            .collect()
+    }
+
+    /// Returns the status of this node's replica of a shard.
+    ///
+    /// Fails if the replica exists but is not open yet. Reporting no replica would allow recovery
+    /// to re-create the shard without it.
+    pub(crate) async fn local_replica_status(&self, shard: ShardId) -> Result<ReplicaStatus> {
+        if let Some(replica) = self.running_replica(shard) {
+            return Ok(ReplicaStatus {
+                leader: replica.leader(),
+                term: replica.term(),
+                replica: Some(replica.store().replica()),
+                voters: replica.committed_voters(),
+                voter_sets: group::voter_sets(&group::membership(replica.raft())),
+                members: replica.members(),
+                is_in_membership: replica.is_in_membership(),
+                last_log_id: replica
+                    .log()
+                    .last()
+                    .map(|last| (last.leader_id.term, last.index)),
+                progress: Some(replica.catch_up_progress()),
+                stop_reason: None,
+                // Read in this order, so that a split applied between the two calls shows in the
+                // second.
+                range: Some((
+                    replica.store().range().version,
+                    replica.store().is_splitting(),
+                )),
+                is_dir_missing: false,
+            });
+        }
+        let stop_reason = self.get(shard).and_then(|slot| slot.stop_reason());
+        let context = self.context.clone();
+        if stop_reason.is_none() && run_blocking(move || Ok(context.has_replica_of(shard))).await? {
+            return Err(Error::Unavailable(format!(
+                "the replica of shard {shard} is not open yet"
+            )));
+        }
+        Ok(ReplicaStatus {
+            stop_reason,
+            is_dir_missing: self.context.known_replicas.get(shard).is_some(),
+            ..ReplicaStatus::default()
+        })
+    }
+
+    /// Returns the staleness tracker of the local replica of a shard.
+    pub(crate) fn staleness_tracker(&self, shard: ShardId) -> Option<Arc<StalenessTracker>> {
+        self.groups
+            .as_ref()?
+            .get(GroupId::Shard(shard))
+            .map(|member| member.staleness)
+    }
+
+    fn has_caught_up(&self, replica: &Replica) -> bool {
+        let applied = replica.store().stats().applied.map(|index| index.0);
+        replica.leader_staleness().is_some()
+            || self
+                .staleness_tracker(replica.shard())
+                .is_some_and(|tracker| tracker.has_caught_up(applied))
+    }
+
+    /// Waits until every local replica is the leader or has applied the commit index of the first
+    /// heartbeat that it received since opening. A persisted vote is not enough, since it may name
+    /// a dead leader.
+    ///
+    /// Also returns when no replica has made progress for `timeout`.
+    pub(crate) async fn wait_for_leaders(&self, timeout: Duration) {
+        let (mut last_progress, mut since) = (Vec::new(), Instant::now());
+        loop {
+            let mut behind = self.running();
+            behind.retain(|replica| !self.has_caught_up(replica));
+            if behind.is_empty() {
+                return;
+            }
+            let progress: Vec<_> = behind
+                .iter()
+                .map(|replica| {
+                    (
+                        replica.shard(),
+                        replica.store().stats().applied,
+                        replica.catch_up_progress().received_bytes,
+                    )
+                })
+                .collect();
+            if progress != last_progress {
+                (last_progress, since) = (progress, Instant::now());
+            } else if since.elapsed() >= timeout {
+                let groups: Vec<&str> = behind.iter().map(|replica| replica.name()).collect();
+                tracing::warn!(
+                    groups = groups.join(", "),
+                    "groups have no leader yet, or the local replicas are not catching up"
+                );
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}

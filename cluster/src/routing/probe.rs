@@ -1,0 +1,111 @@
+//! Probes of other nodes: liveness, and the status of their replicas.
+//!
+//! ```text
+//! POST /peer/v1/alive             -> JSON Liveness
+//! POST /peer/v1/shards/N/leader   -> JSON ReplicaStatus
+//! ```
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::{NodeId, ShardId};
+use serde::{Deserialize, Serialize};
+
+use crate::context::NodeContext;
+use crate::metadata::MetadataClient;
+use crate::node_info::{NodeInfo, NodeState};
+use crate::raft::status::ReplicaStatus;
+use crate::replica_manager::ReplicaManager;
+use crate::rpc::ConnectionClass;
+
+/// Timeout of a probe request to another node.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The response to a liveness probe.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Liveness {
+    /// Whether the node accepts neither leadership nor new replicas.
+    pub(crate) is_cordoned: bool,
+}
+
+/// Checks whether nodes are reachable, and requests the status of their replicas.
+pub struct PeerProbe {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replicas: Arc<ReplicaManager>,
+}
+
+impl PeerProbe {
+    /// Returns the status of the replica of `shard` on `node`, or `None` if the probe fails.
+    pub(crate) async fn replica_status(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+    ) -> Option<ReplicaStatus> {
+        self.replica_status_with_timeout(shard, node, PROBE_TIMEOUT)
+            .await
+    }
+
+    pub(crate) async fn replica_status_with_timeout(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Option<ReplicaStatus> {
+        if node == self.context.node_id() {
+            return self.replicas.local_replica_status(shard).await.ok();
+        }
+        let peers = self.context.peers.as_ref()?;
+        let path = format!("/peer/v1/shards/{shard}/leader");
+        let response = tokio::time::timeout(
+            timeout,
+            peers.call(node, ConnectionClass::Requests, &path, ""),
+        )
+        .await
+        .ok()?
+        .ok()?;
+        serde_json::from_slice(&response).ok()
+    }
+
+    /// Returns `true` if `node` responds to a liveness probe within one second.
+    pub async fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.context.node_id() || self.liveness(node, PROBE_TIMEOUT).await.is_some()
+    }
+
+    /// Returns `true` if the peer `node` is reachable and not cordoned.
+    pub(crate) async fn is_leader_eligible(&self, node: NodeId) -> bool {
+        self.liveness(node, PROBE_TIMEOUT)
+            .await
+            .is_some_and(|liveness| !liveness.is_cordoned)
+    }
+
+    /// Returns the other storage nodes that are reachable and not cordoned.
+    pub(crate) async fn eligible_leaders(&self) -> BTreeSet<NodeId> {
+        let is_other = |node: &NodeInfo| {
+            node.roles.storage && node.state != NodeState::Gone && node.id != self.context.node_id()
+        };
+        let probes = self
+            .metadata
+            .nodes()
+            .into_iter()
+            .filter(is_other)
+            .map(|node| async move { (node.id, self.is_leader_eligible(node.id).await) });
+        futures::future::join_all(probes)
+            .await
+            .into_iter()
+            .filter_map(|(node, is_leader_eligible)| is_leader_eligible.then_some(node))
+            .collect()
+    }
+
+    /// Sends a liveness probe to `node`. Returns `None` if the probe fails.
+    pub(crate) async fn liveness(&self, node: NodeId, timeout: Duration) -> Option<Liveness> {
+        let call =
+            self.context
+                .peers
+                .as_ref()?
+                .call(node, ConnectionClass::Votes, "/peer/v1/alive", "");
+        let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
+        serde_json::from_slice(&response).ok()
+    }
+}

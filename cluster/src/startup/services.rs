@@ -1,0 +1,141 @@
+//! Wiring of a node's services and controllers: which component receives which handles.
+
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
+
+use crate::context::NodeContext;
+use crate::controller::balancer::Balancer;
+use crate::controller::failure_detector::FailureDetector;
+use crate::controller::membership::MembershipController;
+use crate::controller::node_health::NodeHealth;
+use crate::controller::replicas::ReplicaController;
+use crate::controller::retention::RetentionController;
+use crate::controller::split::SplitController;
+use crate::metadata::MetadataClient;
+use crate::recovery::UnsafeRecovery;
+use crate::replica_manager::ReplicaManager;
+use crate::routing::ShardRouter;
+use crate::routing::probe::PeerProbe;
+use crate::service::Services;
+use crate::service::catalog::CatalogService;
+use crate::service::maintenance::MaintenanceService;
+use crate::service::placement::PlacementService;
+use crate::service::status::StatusService;
+use crate::service::tokens::TokenService;
+
+/// Creates the services, from the lowest layer up.
+pub(super) fn build(
+    context: Arc<NodeContext>,
+    metadata: Arc<MetadataClient>,
+    replicas: Arc<ReplicaManager>,
+) -> Services {
+    let probe = Arc::new(PeerProbe {
+        context: context.clone(),
+        metadata: metadata.clone(),
+        replicas: replicas.clone(),
+    });
+    let router = Arc::new(ShardRouter::new(
+        context.clone(),
+        metadata.clone(),
+        replicas.clone(),
+        probe.clone(),
+    ));
+    let node_health = Arc::new(NodeHealth::new(context.clone()));
+    let membership = Arc::new(MembershipController {
+        context: context.clone(),
+        metadata: metadata.clone(),
+        replicas: replicas.clone(),
+        probe: probe.clone(),
+        node_health: node_health.clone(),
+    });
+    let splits = Arc::new(SplitController {
+        context: context.clone(),
+        metadata: metadata.clone(),
+        replicas: replicas.clone(),
+    });
+    let retention = Arc::new(RetentionController::new(
+        context.clone(),
+        metadata.clone(),
+        replicas.clone(),
+        router.clone(),
+    ));
+    Services {
+        recovery: UnsafeRecovery {
+            context: context.clone(),
+            metadata: metadata.clone(),
+            replicas: replicas.clone(),
+            router: router.clone(),
+            probe: probe.clone(),
+            splits: splits.clone(),
+        },
+        catalog: CatalogService {
+            context: context.clone(),
+            metadata: metadata.clone(),
+            replicas: replicas.clone(),
+            router: router.clone(),
+            retention: retention.clone(),
+        },
+        maintenance: MaintenanceService {
+            context: context.clone(),
+            metadata: metadata.clone(),
+            replicas: replicas.clone(),
+            router: router.clone(),
+            probe: probe.clone(),
+        },
+        placement: PlacementService {
+            context: context.clone(),
+            metadata: metadata.clone(),
+        },
+        status: StatusService {
+            context: context.clone(),
+            metadata: metadata.clone(),
+            replicas: replicas.clone(),
+            router: router.clone(),
+        },
+        tokens: TokenService {
+            metadata: metadata.clone(),
+        },
+        context,
+        metadata,
+        replicas,
+        probe,
+        router,
+        node_health,
+        membership,
+        splits,
+        retention,
+    }
+}
+
+/// Spawns, on the current runtime, the controllers that must run before the node is ready.
+pub(super) fn spawn_controllers(services: &Services) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    let replica_controller = ReplicaController {
+        context: services.context.clone(),
+        metadata: services.metadata.clone(),
+        replicas: services.replicas.clone(),
+        probe: services.probe.clone(),
+    };
+    tasks.spawn(Arc::new(replica_controller).run());
+    tasks.spawn(services.splits.clone().run());
+    if let Some(peers) = &services.context.peers {
+        let balancer = Balancer {
+            context: services.context.clone(),
+            metadata: services.metadata.clone(),
+            router: services.router.clone(),
+            probe: services.probe.clone(),
+            node_health: services.node_health.clone(),
+            membership: services.membership.clone(),
+        };
+        let failure_detector = FailureDetector {
+            metadata: services.metadata.clone(),
+            replicas: services.replicas.clone(),
+            peers: peers.clone(),
+        };
+        tasks.spawn(services.membership.clone().run());
+        tasks.spawn(balancer.run());
+        tasks.spawn(failure_detector.run());
+    }
+    tasks
+}
