@@ -176,6 +176,31 @@ impl Replica {
         mut pending: Vec<PendingWrite>,
     ) -> Option<impl Future<Output = ()> + Send + use<>> {
         let trace = pending.iter_mut().find_map(|w| w.trace.take());
+        let (mut group, entry) = self.combine_writes(pending);
+        if let Err(error) = self.reserve_log_space(group.bytes) {
+            group.reject(&error);
+            return None;
+        }
+        let mut encoded = Vec::with_capacity(group.bytes + WRITE_OVERHEAD_BYTES);
+        entry.encode(&mut encoded);
+        self.parts.metrics.group_bytes.observe(encoded.len() as f64);
+        let proposal = Proposal::shard(encoded.into(), entry).with_trace(trace);
+        let raft = self.parts.raft.clone();
+        let callback = ResponseCallback::new(move |result: ClientWriteResult<TypeConfig>| {
+            group.complete(result)
+        });
+        // Unconstrained, so that a caller that has exhausted its cooperative scheduling budget does
+        // not delay the rest of the group.
+        let mut send = Box::pin(tokio::task::unconstrained(async move {
+            // An error means that the Raft group has stopped. The writers learn of it when openraft
+            // drops the callback.
+            let _ = raft.client_write_ff(proposal, Some(callback)).await;
+        }));
+        (&mut send).now_or_never().is_none().then_some(send)
+    }
+
+    /// Combines queued writes into one entry, and the group that waits for its outcome.
+    fn combine_writes(self: &Arc<Replica>, pending: Vec<PendingWrite>) -> (InFlightGroup, Entry) {
         let bytes = pending.iter().map(|w| w.bytes).sum();
         let oldest = pending.first().map_or_else(Instant::now, |w| w.enqueued_at);
         self.parts
@@ -201,47 +226,32 @@ impl Replica {
                 WritePayload::Chunk(single) => chunk = Some(single),
             }
         }
-        let mut group = InFlightGroup {
+        let group = InFlightGroup {
             replica: self.clone(),
             bytes,
             senders,
             completion_guards,
             oldest,
         };
-        if let Err(error) = self.parts.log.reserve(
-            MAX_GROUPS_IN_FLIGHT * (MAX_ENTRY_BYTES + WRITE_OVERHEAD_BYTES)
-                + bytes
-                + LOG_SLACK_BYTES,
-        ) {
-            if matches!(
-                error,
-                Error::DiskFull(_) | Error::Storage(storage::Error::DiskFull { .. })
-            ) {
-                self.parts.disk_space.record_disk_full();
-            }
-            group.reject(&error);
-            return None;
-        }
         let entry = match chunk {
             Some(chunk) => Entry::Chunk(chunk),
             None => Entry::Write(writes),
         };
-        let mut encoded = Vec::with_capacity(bytes + WRITE_OVERHEAD_BYTES);
-        entry.encode(&mut encoded);
-        self.parts.metrics.group_bytes.observe(encoded.len() as f64);
-        let proposal = Proposal::shard(encoded.into(), entry).with_trace(trace);
-        let raft = self.parts.raft.clone();
-        let callback = ResponseCallback::new(move |result: ClientWriteResult<TypeConfig>| {
-            group.complete(result)
-        });
-        // Unconstrained, so that a caller that has exhausted its cooperative scheduling budget does
-        // not delay the rest of the group.
-        let mut send = Box::pin(tokio::task::unconstrained(async move {
-            // An error means that the Raft group has stopped. The writers learn of it when openraft
-            // drops the callback.
-            let _ = raft.client_write_ff(proposal, Some(callback)).await;
-        }));
-        (&mut send).now_or_never().is_none().then_some(send)
+        (group, entry)
+    }
+
+    /// Reserves log space for a group of `bytes` and for those that may be in flight with it.
+    /// Inside openraft, a full disk would be fatal.
+    fn reserve_log_space(&self, bytes: usize) -> Result<()> {
+        let in_flight = MAX_GROUPS_IN_FLIGHT * (MAX_ENTRY_BYTES + WRITE_OVERHEAD_BYTES);
+        let reserved = self.parts.log.reserve(in_flight + bytes + LOG_SLACK_BYTES);
+        if matches!(
+            reserved,
+            Err(Error::DiskFull(_) | Error::Storage(storage::Error::DiskFull { .. }))
+        ) {
+            self.parts.disk_space.record_disk_full();
+        }
+        reserved
     }
 
     /// Rejects new writes and waits for the accepted ones to complete.

@@ -15,7 +15,7 @@ mod write_batcher;
 
 use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -218,48 +218,26 @@ impl ShardRouter {
         shard: ShardId,
         shard_write: ShardWrite,
     ) -> Result<ApplyResult> {
-        let mut entry: Option<Bytes> = None;
         // A partitioned leader may never complete the write.
         let deadline = Instant::now() + LEADER_TIMEOUT;
+        // The write is encoded only for a remote leader, and at most once.
+        let (write, encoded) = (&shard_write, &OnceLock::new());
+        let attempt = |location| async move {
+            match location {
+                LeaderLocation::Local(replica) => {
+                    self.apply_missed_drops(&replica, std::slice::from_ref(write))
+                        .await?;
+                    Ok(replica.write(write.clone()).await?.outcome)
+                }
+                LeaderLocation::Remote(node) => {
+                    let entry: &Bytes = encoded.get_or_init(|| encode_shard_write(write));
+                    self.forward_write(shard, node, entry.clone()).await
+                }
+            }
+        };
         let outcome = self
             .with_leader(shard, |location| {
-                let entry = match &location {
-                    LeaderLocation::Local(_) => None,
-                    LeaderLocation::Remote(_) => Some(
-                        entry
-                            .get_or_insert_with(|| encode_shard_write(&shard_write))
-                            .clone(),
-                    ),
-                };
-                let shard_write =
-                    matches!(location, LeaderLocation::Local(_)).then(|| shard_write.clone());
-                async move {
-                    let attempt = async {
-                        match (location, entry, shard_write) {
-                            (LeaderLocation::Local(replica), _, Some(shard_write)) => {
-                                self.apply_missed_drops(
-                                    &replica,
-                                    std::slice::from_ref(&shard_write),
-                                )
-                                .await?;
-                                Ok(replica.write(shard_write).await?.outcome)
-                            }
-                            (LeaderLocation::Remote(node), Some(entry), _) => {
-                                self.forward_write(shard, node, entry).await
-                            }
-                            _ => unreachable!("either the entry or the write is set"),
-                        }
-                    };
-                    let timed_out = || {
-                        Err(Error::OutcomeUnknown {
-                            shard,
-                            reason: "timed out waiting for the leader".to_owned(),
-                        })
-                    };
-                    tokio::time::timeout_at(deadline, attempt)
-                        .await
-                        .unwrap_or_else(|_| timed_out())
-                }
+                with_deadline(shard, deadline, attempt(location))
             })
             .await;
         match outcome {
@@ -302,58 +280,27 @@ impl ShardRouter {
         F: FnMut(LeaderLocation) -> Fut,
         Fut: Future<Output = Result<T>>,
     {
-        let me = self.context.node_id();
         let deadline = Instant::now() + LEADER_TIMEOUT;
         let (mut maybe_stored, mut queue) = (None, None);
         // A stopped replica is replaced as leader by another one, if the shard has any.
         let has_others = self.context.peers.is_some() && self.metadata.replicas(shard).len() > 1;
-        let is_retryable = |error: &Error| {
-            let is_shard_stopped = matches!(error, Error::Stopped { component, .. } if *component == Component::Shard(shard));
-            (is_leadership_error(error) && self.context.peers.is_some())
-                || (has_others && is_shard_stopped)
-        };
         let result = loop {
-            let error = match self.find_leader(shard).await {
-                Some(node) if node == me => match self
-                    .replicas
-                    .require(shard)
-                    .and_then(|slot| slot.replica().cloned())
-                {
-                    Ok(replica) => match request(LeaderLocation::Local(replica)).await {
-                        Err(error)
-                            if is_retryable(&error) && !matches!(error, Error::ShuttingDown) =>
-                        {
-                            if matches!(error, Error::Stopped { .. }) {
-                                self.set_cached_leader(shard, None);
-                            }
+            let error = match self.locate_leader(shard, has_others).await {
+                Ok(location) => {
+                    let remote = location.remote_node();
+                    match request(location).await {
+                        Err(error) if self.is_retryable(shard, remote, has_others, &error) => {
+                            self.update_leader_cache(shard, remote, &error);
                             error
                         }
                         result => break result,
-                    },
-                    Err(_) if has_others => Error::NoLeader { shard },
-                    Err(error) => error,
-                },
-                Some(node) => match request(LeaderLocation::Remote(node)).await {
-                    Err(error) if is_retryable(&error) => {
-                        let next = match &error {
-                            Error::NotLeader { leader, .. } => {
-                                leader.filter(|leader| *leader != node)
-                            }
-                            _ => None,
-                        };
-                        self.set_cached_leader(shard, next);
-                        error
                     }
-                    result => break result,
-                },
-                // A standalone node knows the cause: its replica failed to open or has stopped.
-                None if self.context.peers.is_none() => {
-                    if let Some(slot) = self.replicas.get(shard) {
-                        slot.replica()?.ensure_running()?;
-                    }
-                    Error::NoLeader { shard }
                 }
-                None => Error::NoLeader { shard },
+                // No other replica can take over on a standalone node.
+                Err(error @ Error::Stopped { .. }) if self.context.peers.is_none() => {
+                    return Err(error);
+                }
+                Err(error) => error,
             };
             if matches!(
                 error,
@@ -381,6 +328,65 @@ impl ShardRouter {
         result.map_err(|error| maybe_stored.unwrap_or(error))
     }
 
+    /// Returns the destination of the next attempt. `has_others` is whether the shard has more than
+    /// one replica.
+    async fn locate_leader(&self, shard: ShardId, has_others: bool) -> Result<LeaderLocation> {
+        match self.find_leader(shard).await {
+            Some(node) if node == self.context.node_id() => {
+                match self
+                    .replicas
+                    .require(shard)
+                    .and_then(|slot| slot.replica().cloned())
+                {
+                    Err(_) if has_others => Err(Error::NoLeader { shard }),
+                    replica => replica.map(LeaderLocation::Local),
+                }
+            }
+            Some(node) => Ok(LeaderLocation::Remote(node)),
+            None => {
+                // A standalone node knows the cause: its replica failed to open or has stopped.
+                if self.context.peers.is_none()
+                    && let Some(slot) = self.replicas.get(shard)
+                {
+                    slot.replica()?.ensure_running()?;
+                }
+                Err(Error::NoLeader { shard })
+            }
+        }
+    }
+
+    /// Returns whether a retry with the then-current leader might succeed, after an attempt on the
+    /// node `remote`, or on this node, has failed.
+    fn is_retryable(
+        &self,
+        shard: ShardId,
+        remote: Option<NodeId>,
+        has_others: bool,
+        error: &Error,
+    ) -> bool {
+        match error {
+            Error::NotLeader { .. }
+            | Error::NoLeader { .. }
+            | Error::Unreachable { .. }
+            | Error::PeerFailed { .. }
+            | Error::OutcomeUnknown { .. } => self.context.peers.is_some(),
+            Error::ShuttingDown => self.context.peers.is_some() && remote.is_some(),
+            Error::Stopped { component, .. } => has_others && *component == Component::Shard(shard),
+            _ => false,
+        }
+    }
+
+    /// Follows a redirect, or forgets a leader on which an attempt has failed.
+    fn update_leader_cache(&self, shard: ShardId, remote: Option<NodeId>, error: &Error) {
+        match (remote, error) {
+            (Some(node), Error::NotLeader { leader, .. }) => {
+                self.set_cached_leader(shard, leader.filter(|leader| *leader != node))
+            }
+            (Some(_), _) | (None, Error::Stopped { .. }) => self.set_cached_leader(shard, None),
+            (None, _) => {}
+        }
+    }
+
     /// Proposes a maintenance entry through the shard's leader and waits until it is applied.
     pub(crate) async fn propose(&self, shard: ShardId, entry: Entry) -> Result<()> {
         let mut bytes = Vec::new();
@@ -400,15 +406,7 @@ impl ShardRouter {
                         }
                     }
                 };
-                let timed_out = || {
-                    Err(Error::OutcomeUnknown {
-                        shard,
-                        reason: "timed out waiting for the leader".to_owned(),
-                    })
-                };
-                tokio::time::timeout(LEADER_TIMEOUT, attempt)
-                    .await
-                    .unwrap_or_else(|_| timed_out())
+                with_deadline(shard, Instant::now() + LEADER_TIMEOUT, attempt).await
             }
         })
         .await
@@ -453,17 +451,29 @@ pub(crate) enum LeaderLocation {
     Remote(NodeId),
 }
 
-/// Returns whether a retry with the then-current leader might succeed.
-fn is_leadership_error(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::NotLeader { .. }
-            | Error::NoLeader { .. }
-            | Error::Unreachable { .. }
-            | Error::PeerFailed { .. }
-            | Error::OutcomeUnknown { .. }
-            | Error::ShuttingDown
-    )
+impl LeaderLocation {
+    fn remote_node(&self) -> Option<NodeId> {
+        match self {
+            LeaderLocation::Local(_) => None,
+            LeaderLocation::Remote(node) => Some(*node),
+        }
+    }
+}
+
+/// Runs an attempt on the leader. Its outcome is unknown if it has not completed by `deadline`.
+async fn with_deadline<T>(
+    shard: ShardId,
+    deadline: Instant,
+    attempt: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    tokio::time::timeout_at(deadline, attempt)
+        .await
+        .unwrap_or_else(|_| {
+            Err(Error::OutcomeUnknown {
+                shard,
+                reason: "timed out waiting for the leader".to_owned(),
+            })
+        })
 }
 
 fn encode_shard_write(shard_write: &ShardWrite) -> Bytes {

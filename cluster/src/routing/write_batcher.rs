@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::HeaderValue;
-use model::{Epoch, NodeId, ShardId};
+use model::{Catalog, Epoch, NodeId, ShardId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use storage::log_entry::{ApplyOutcome, Entry};
+use storage::log_entry::{ApplyOutcome, Entry, ShardWrite};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -116,61 +116,11 @@ impl ShardRouter {
         first: Vec<PendingForward>,
     ) {
         let mut next = Some(first);
-        let path = format!("/peer/v1/shards/{shard}/write");
         while let Some(message) = next {
             let bytes: usize = message.iter().map(|pending| pending.entry.len()).sum();
-            let mut body = BytesMut::with_capacity(bytes + 4 * message.len());
-            for pending in &message {
-                body.put_u32_le(pending.entry.len() as u32);
-                body.extend_from_slice(&pending.entry);
-            }
-            let peers = self
-                .context
-                .peers
-                .as_ref()
-                .expect("a standalone node never forwards writes");
-            let traceparent = message.iter().find_map(|pending| pending.trace.clone());
-            let mut new_leader = None;
-            let response = tokio::select! {
-                biased;
-                response = trace::with_trace(traceparent, peers.call(node, ConnectionClass::Requests, &path, body.freeze())) => response,
-                leader = self.wait_for_new_leader(shard, node) => {
-                    new_leader = leader;
-                    Err(Error::peer_failed(node, "it accepted the writes but did not complete them"))
-                }
-            };
-            let results = response.and_then(|body| {
-                let results: Vec<ForwardedWriteResult> = serde_json::from_slice(&body)
-                    .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))?;
-                match results.len() == message.len() {
-                    true => Ok(results),
-                    false => Err(Error::peer_failed(
-                        node,
-                        "response has the wrong number of results",
-                    )),
-                }
-            });
-            match results {
-                Ok(results) => {
-                    for (pending, result) in message.into_iter().zip(results) {
-                        let _ = pending.result_tx.send(match result {
-                            ForwardedWriteResult::Stored { rows } => {
-                                Ok(ApplyOutcome::Stored { rows })
-                            }
-                            ForwardedWriteResult::WrongRange { current } => {
-                                Ok(ApplyOutcome::WrongRange { current })
-                            }
-                            ForwardedWriteResult::Dropped => Ok(ApplyOutcome::TableDropped),
-                            ForwardedWriteResult::Rejected(error) => Err(error.into()),
-                        });
-                    }
-                }
-                Err(error) => {
-                    for pending in message {
-                        let _ = pending.result_tx.send(Err(error.duplicate()));
-                    }
-                }
-            }
+            let (response, new_leader) = self.send_message(shard, node, &message).await;
+            let results = response.and_then(|body| decode_results(node, &body, message.len()));
+            deliver_results(message, results);
             let mut queue = batcher.queue.lock();
             queue.bytes -= bytes;
             queue.in_flight -= 1;
@@ -178,6 +128,37 @@ impl ShardRouter {
                 queue.redirect_pending(shard, leader);
             }
             next = queue.next_message();
+        }
+    }
+
+    /// Sends one message and waits for the response. If `node` is unresponsive and has been
+    /// replaced as leader, also returns its successor.
+    async fn send_message(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+        message: &[PendingForward],
+    ) -> (Result<Bytes>, Option<NodeId>) {
+        let peers = self
+            .context
+            .peers
+            .as_ref()
+            .expect("a standalone node never forwards writes");
+        let path = format!("/peer/v1/shards/{shard}/write");
+        let call = peers.call(
+            node,
+            ConnectionClass::Requests,
+            &path,
+            encode_message(message),
+        );
+        let traceparent = message.iter().find_map(|pending| pending.trace.clone());
+        tokio::select! {
+            biased;
+            response = trace::with_trace(traceparent, call) => (response, None),
+            leader = self.wait_for_new_leader(shard, node) => {
+                let reason = "it accepted the writes but did not complete them";
+                (Err(Error::peer_failed(node, reason)), leader)
+            }
         }
     }
 
@@ -199,37 +180,10 @@ impl ShardRouter {
     }
 
     /// Executes shard writes that another node has forwarded.
-    pub(crate) async fn handle_write(&self, shard: ShardId, mut body: Bytes) -> Result<Bytes> {
+    pub(crate) async fn handle_write(&self, shard: ShardId, body: Bytes) -> Result<Bytes> {
         let slot = self.replicas.require(shard)?;
         let replica = slot.replica()?;
-        let invalid = |detail: &str| {
-            Error::peer_failed("a peer", format!("invalid forwarded write: {detail}"))
-        };
-        let catalog = self.metadata.catalog();
-        let mut writes = Vec::new();
-        while body.has_remaining() {
-            if body.remaining() < 4 {
-                return Err(invalid("truncated message"));
-            }
-            let length = body.get_u32_le() as usize;
-            if body.remaining() < length {
-                return Err(invalid("truncated message"));
-            }
-            match Entry::decode(&body.split_to(length)).map_err(|e| invalid(&e.to_string()))? {
-                Entry::Write(decoded) if decoded.len() == 1 => {
-                    // Rows that do not match their table's schema would stop the shard on every
-                    // replica, and again on every restart.
-                    for batch in decoded.iter().flat_map(|write| &write.batches) {
-                        let schema = catalog.table(batch.table);
-                        schema
-                            .map_or(Ok(()), |(_, table)| batch.validate(table))
-                            .map_err(|e| invalid(&e.to_string()))?;
-                    }
-                    writes.extend(decoded);
-                }
-                _ => return Err(invalid("entry is not a single shard write")),
-            }
-        }
+        let writes = decode_message(body, &self.metadata.catalog())?;
         self.apply_missed_drops(replica, &writes).await?;
         let results =
             futures::future::join_all(writes.into_iter().map(|write| replica.write(write))).await;
@@ -248,6 +202,83 @@ impl ShardRouter {
         Ok(serde_json::to_vec(&results)
             .expect("serializing to memory cannot fail")
             .into())
+    }
+}
+
+fn encode_message(message: &[PendingForward]) -> Bytes {
+    let bytes = message.iter().map(|pending| 4 + pending.entry.len()).sum();
+    let mut body = BytesMut::with_capacity(bytes);
+    for pending in message {
+        body.put_u32_le(pending.entry.len() as u32);
+        body.extend_from_slice(&pending.entry);
+    }
+    body.freeze()
+}
+
+/// Decodes the shard writes of a message and validates them against `catalog`.
+fn decode_message(mut body: Bytes, catalog: &Catalog) -> Result<Vec<ShardWrite>> {
+    let invalid =
+        |detail: &str| Error::peer_failed("a peer", format!("invalid forwarded write: {detail}"));
+    let mut writes = Vec::new();
+    while body.has_remaining() {
+        if body.remaining() < 4 {
+            return Err(invalid("truncated message"));
+        }
+        let length = body.get_u32_le() as usize;
+        if body.remaining() < length {
+            return Err(invalid("truncated message"));
+        }
+        match Entry::decode(&body.split_to(length)).map_err(|e| invalid(&e.to_string()))? {
+            Entry::Write(decoded) if decoded.len() == 1 => {
+                // Rows that do not match their table's schema would stop the shard on every
+                // replica, and again on every restart.
+                for batch in decoded.iter().flat_map(|write| &write.batches) {
+                    let schema = catalog.table(batch.table);
+                    schema
+                        .map_or(Ok(()), |(_, table)| batch.validate(table))
+                        .map_err(|e| invalid(&e.to_string()))?;
+                }
+                writes.extend(decoded);
+            }
+            _ => return Err(invalid("entry is not a single shard write")),
+        }
+    }
+    Ok(writes)
+}
+
+/// Decodes the response of `node` to a message of `count` writes.
+fn decode_results(node: NodeId, body: &[u8], count: usize) -> Result<Vec<ForwardedWriteResult>> {
+    let results: Vec<ForwardedWriteResult> = serde_json::from_slice(body)
+        .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))?;
+    if results.len() != count {
+        return Err(Error::peer_failed(
+            node,
+            "response has the wrong number of results",
+        ));
+    }
+    Ok(results)
+}
+
+/// Sends each writer its own result, or the error of the entire message.
+fn deliver_results(message: Vec<PendingForward>, results: Result<Vec<ForwardedWriteResult>>) {
+    match results {
+        Ok(results) => {
+            for (pending, result) in message.into_iter().zip(results) {
+                let _ = pending.result_tx.send(match result {
+                    ForwardedWriteResult::Stored { rows } => Ok(ApplyOutcome::Stored { rows }),
+                    ForwardedWriteResult::WrongRange { current } => {
+                        Ok(ApplyOutcome::WrongRange { current })
+                    }
+                    ForwardedWriteResult::Dropped => Ok(ApplyOutcome::TableDropped),
+                    ForwardedWriteResult::Rejected(error) => Err(error.into()),
+                });
+            }
+        }
+        Err(error) => {
+            for pending in message {
+                let _ = pending.result_tx.send(Err(error.duplicate()));
+            }
+        }
     }
 }
 
