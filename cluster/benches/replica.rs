@@ -1,4 +1,4 @@
-//! Measures the overhead of Raft in a single-voter group: writes through [`Cluster::write`] are
+//! Measures the overhead of Raft in a single-voter group: writes through `ShardRouter::write` are
 //! compared with the same WAL and shard without Raft.
 //!
 //! Run with `cargo bench -p cluster --bench replica [-- SECONDS]`. There are two workloads, each
@@ -126,7 +126,8 @@ async fn run(dir: &Path, rows: usize, direct: bool, duration: Duration) {
 }
 
 async fn create_table(node: &Cluster) -> Arc<TableSchema> {
-    node.create_database("bench", None, None)
+    node.catalog_service()
+        .create_database("bench", None, None)
         .await
         .expect("create database");
     let mut columns = vec![NewColumn {
@@ -138,6 +139,7 @@ async fn create_table(node: &Cluster) -> Arc<TableSchema> {
         field: Some(ColumnType::F64),
     }));
     let snapshot = node
+        .catalog_service()
         .add_columns("bench", vec![("phone".into(), columns)])
         .await
         .expect("create table");
@@ -197,7 +199,7 @@ impl WritePath {
     /// Returns `true` if the write was stored. Rejected writes are not counted.
     async fn write(&self, part: ShardWrite) -> bool {
         match self {
-            WritePath::Raft(node) => match node.write(ShardId(0), part).await {
+            WritePath::Raft(node) => match node.router().write(ShardId(0), part).await {
                 Ok(applied) => matches!(applied.outcome(), ApplyOutcome::Stored { .. }),
                 Err(_) => {
                     tokio::task::yield_now().await;

@@ -23,6 +23,7 @@ async fn no_io_failure_loses_acknowledged_rows_or_invents_rows() {
         for i in 0..3 {
             attempted.extend([row("d", i, i as f64)]);
             let written = node
+                .router()
                 .write(SHARD, shard_write(&table, i as u64, "d", &[(i, i as f64)]))
                 .await;
             if written.is_ok() {
@@ -30,7 +31,7 @@ async fn no_io_failure_loses_acknowledged_rows_or_invents_rows() {
             }
             if i == 1 {
                 // The flush may fail, in which case it is retried or the node stops.
-                let _ = node.flush(None).await;
+                let _ = node.maintenance_service().flush(None).await;
             }
         }
         let fault_fired = disk.io_count() - before >= n;
@@ -40,7 +41,7 @@ async fn no_io_failure_loses_acknowledged_rows_or_invents_rows() {
         // A failed WAL sync leaves gaps that only another replica could fill, so startup may fail.
         // It must never succeed with data missing.
         if let Ok(node) = Cluster::start(options(&crashed_disk)).await
-            && node.shard_status()[0].stopped.is_none()
+            && node.status_service().shard_status()[0].stopped.is_none()
         {
             let actual = read_rows(&node, &table).await;
             assert!(
@@ -75,21 +76,24 @@ async fn flush_succeeds_on_retry_after_a_transient_io_error() {
     for n in 1.. {
         let disk = FaultInjectionFileSystem::new(n);
         let (node, table) = start_with_table(&disk).await;
-        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+        node.router()
+            .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
             .await
             .unwrap();
         let before = disk.io_count();
         disk.fail_once(n, ErrorKind::Other);
-        let flushed = node.flush(None).await;
+        let flushed = node.maintenance_service().flush(None).await;
         let fault_fired = disk.io_count() - before >= n;
         disk.clear_faults();
         if let Err(error) = flushed
             && error.to_string().contains("/shards/0/data")
         {
-            node.flush(None)
+            node.maintenance_service()
+                .flush(None)
                 .await
                 .unwrap_or_else(|retry_error| panic!("I/O {n}: {error}, then {retry_error}"));
-            node.write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)]))
+            node.router()
+                .write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)]))
                 .await
                 .unwrap();
             assert_eq!(
@@ -114,11 +118,13 @@ async fn failed_wal_sync_stops_the_node_and_is_never_retried() {
     for n in 1..=4 {
         let disk = FaultInjectionFileSystem::new(n);
         let (node, table) = start_with_table(&disk).await;
-        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+        node.router()
+            .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
             .await
             .unwrap();
         disk.fail_once(n, ErrorKind::Other);
         let Err(error) = node
+            .router()
             .write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)]))
             .await
         else {
@@ -133,8 +139,9 @@ async fn failed_wal_sync_stops_the_node_and_is_never_retried() {
             "the outcome must be unknown: {error}"
         );
         assert!(reason.contains("could not sync"), "{reason}");
-        assert!(node.shard_status()[0].stopped.is_some());
+        assert!(node.status_service().shard_status()[0].stopped.is_some());
         let rejected = node
+            .router()
             .write(SHARD, shard_write(&table, 3, "d", &[(3, 3.0)]))
             .await
             .unwrap_err();
@@ -154,7 +161,8 @@ async fn transient_read_error_at_startup_is_repaired_without_a_restart() {
     let flush_and_crash = |free_bytes: Option<u64>| async move {
         let disk = FaultInjectionFileSystem::new(5);
         let (node, table) = start_with_table(&disk).await;
-        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+        node.router()
+            .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
             .await
             .unwrap();
         if let Some(free_bytes) = free_bytes {
@@ -162,9 +170,9 @@ async fn transient_read_error_at_startup_is_repaired_without_a_restart() {
                 disk.files().iter().map(|(_, bytes)| bytes).sum::<u64>() + free_bytes,
             );
         }
-        let result = node.flush(None).await;
+        let result = node.maintenance_service().flush(None).await;
         assert_eq!(result.is_err(), free_bytes.is_some(), "{result:?}");
-        (disk.kill(), node.files()[0].1.bytes)
+        (disk.kill(), node.status_service().files()[0].1.bytes)
     };
     let (_, bytes) = flush_and_crash(None).await;
     // Leave space for the data file but not for the manifest.
@@ -178,10 +186,11 @@ async fn transient_read_error_at_startup_is_repaired_without_a_restart() {
         let fault_fired = disk.io_count() >= n;
         disk.clear_faults();
         if let Ok(node) = node
-            && node.shard_status()[0].stopped.is_none()
+            && node.status_service().shard_status()[0].stopped.is_none()
         {
             started += 1;
-            node.flush(None)
+            node.maintenance_service()
+                .flush(None)
                 .await
                 .unwrap_or_else(|error| panic!("I/O {n}: {error}"));
             assert_eq!(
@@ -204,8 +213,9 @@ async fn corrupt_shard_is_isolated_and_reports_the_reason() {
     two_shards.shards = 2;
     let node = Cluster::start(two_shards.clone()).await.unwrap();
     let table = create_table(&node).await;
-    for shard in node.shards() {
-        node.write(shard, shard_write(&table, 1, "d", &[(1, 1.0)]))
+    for shard in node.metadata().shards() {
+        node.router()
+            .write(shard, shard_write(&table, 1, "d", &[(1, 1.0)]))
             .await
             .unwrap();
     }
@@ -214,7 +224,7 @@ async fn corrupt_shard_is_isolated_and_reports_the_reason() {
     let replica = PathBuf::from("/data/shards/1/replica");
     disk.flip_bit(&replica, 30, 3);
     let node = Cluster::start(two_shards).await.unwrap();
-    let status = node.shard_status();
+    let status = node.status_service().shard_status();
     assert_eq!(status[0].stopped, None);
     assert!(
         status[1]
@@ -225,20 +235,28 @@ async fn corrupt_shard_is_isolated_and_reports_the_reason() {
         "{:?}",
         status[1].stopped
     );
-    node.write(ShardId(0), shard_write(&table, 2, "d", &[(2, 2.0)]))
+    node.router()
+        .write(ShardId(0), shard_write(&table, 2, "d", &[(2, 2.0)]))
         .await
         .unwrap();
     assert!(matches!(
-        node.write(ShardId(1), shard_write(&table, 2, "d", &[(2, 2.0)]))
+        node.router()
+            .write(ShardId(1), shard_write(&table, 2, "d", &[(2, 2.0)]))
             .await,
         Err(Error::Stopped { .. })
     ));
     assert!(
-        matches!(node.read(ShardId(1)).await, Err(Error::Stopped { .. })),
+        matches!(
+            node.router().read(ShardId(1)).await,
+            Err(Error::Stopped { .. })
+        ),
         "reads must fail instead of omitting rows"
     );
     assert!(
-        matches!(node.flush(None).await, Err(Error::Stopped { .. })),
+        matches!(
+            node.maintenance_service().flush(None).await,
+            Err(Error::Stopped { .. })
+        ),
         "the error must be the stop reason, not a missing leader"
     );
 }
@@ -252,8 +270,10 @@ async fn writes_over_the_queue_limit_are_rejected_and_not_stored() {
     let mut small_queue = options(&disk);
     small_queue.max_waiting_bytes = 2_000;
     let node = Cluster::start(small_queue).await.unwrap();
-    let writes =
-        (0..3_000).map(|i| node.write(SHARD, shard_write(&table, i, "d", &[(i as i64, i as f64)])));
+    let writes = (0..3_000).map(|i| {
+        node.router()
+            .write(SHARD, shard_write(&table, i, "d", &[(i as i64, i as f64)]))
+    });
     let mut expected = Rows::new();
     let mut rejected = 0;
     for (i, written) in join_all(writes).await.into_iter().enumerate() {

@@ -15,7 +15,7 @@ fn used_bytes(disk: &FaultInjectionFileSystem) -> u64 {
 
 async fn write_when_space_is_available(node: &Arc<Cluster>, request: ShardWrite) {
     let retry_loop = async {
-        while let Err(error) = node.write(SHARD, request.clone()).await {
+        while let Err(error) = node.router().write(SHARD, request.clone()).await {
             assert_eq!(error.kind(), model::ErrorKind::Unavailable, "{error}");
             tokio::task::yield_now().await;
         }
@@ -30,10 +30,11 @@ async fn write_when_space_is_available(node: &Arc<Cluster>, request: ShardWrite)
 async fn fill_wal(node: &Arc<Cluster>, table: &TableSchema, bytes: u64) {
     let points: Vec<(i64, f64)> = (0..20_000).map(|i| (i, 1.0)).collect();
     for sequence in 0.. {
-        node.write(SHARD, shard_write(table, sequence, "d", &points))
+        node.router()
+            .write(SHARD, shard_write(table, sequence, "d", &points))
             .await
             .unwrap();
-        if node.shard_status()[0].wal_bytes >= bytes {
+        if node.status_service().shard_status()[0].wal_bytes >= bytes {
             return;
         }
     }
@@ -59,6 +60,7 @@ async fn full_disk_rejects_writes_serves_reads_and_recovers() {
     let mut written = 0;
     let rejection = loop {
         match node
+            .router()
             .write(
                 SHARD,
                 shard_write(&table, written, &format!("d{written}"), &points),
@@ -100,15 +102,15 @@ async fn wal_is_purged_without_new_writes_after_a_failed_manifest_save() {
         (disk, node)
     };
     let (_, node) = start_with_filled_wal().await;
-    node.flush(None).await.unwrap();
-    let file_bytes = node.files()[0].1.bytes;
+    node.maintenance_service().flush(None).await.unwrap();
+    let file_bytes = node.status_service().files()[0].1.bytes;
     let (disk, node) = start_with_filled_wal().await;
     disk.set_capacity(used_bytes(&disk) + file_bytes);
-    node.flush(None).await.unwrap_err();
+    node.maintenance_service().flush(None).await.unwrap_err();
     disk.set_capacity(u64::MAX);
-    node.flush(None).await.unwrap();
+    node.maintenance_service().flush(None).await.unwrap();
     wait_until("the WAL is purged", || {
-        node.shard_status()[0].wal_bytes < 6 << 20
+        node.status_service().shard_status()[0].wal_bytes < 6 << 20
     })
     .await;
 }
@@ -126,7 +128,7 @@ async fn pooled_segments_are_deleted_when_space_is_low() {
     .await
     .unwrap();
     fill_wal(&node, &table, 14 << 20).await;
-    node.flush(None).await.unwrap();
+    node.maintenance_service().flush(None).await.unwrap();
     let is_pooled_segment = |path: &PathBuf| {
         path.starts_with("/data/shards") && path.to_string_lossy().contains("spare-")
     };
@@ -155,12 +157,13 @@ async fn pooled_segments_are_deleted_when_space_is_low() {
 async fn output_of_a_killed_compaction_is_reclaimed_without_new_writes() {
     let disk = FaultInjectionFileSystem::new(8);
     let (node, table) = start_with_table(&disk).await;
-    node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+    node.router()
+        .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
         .await
         .unwrap();
-    node.flush(None).await.unwrap();
+    node.maintenance_service().flush(None).await.unwrap();
     let orphan = PathBuf::from("/data/shards/0/data")
-        .join(&node.files()[0].1.path)
+        .join(&node.status_service().files()[0].1.path)
         .with_file_name("half.parquet");
     let disk = disk.kill();
     drop(node);
@@ -191,10 +194,12 @@ async fn shard_that_could_not_be_created_opens_once_space_is_available() {
 async fn node_with_a_full_metadata_log_starts_and_serves_reads() {
     let disk = FaultInjectionFileSystem::new(10);
     let (node, table) = start_with_table(&disk).await;
-    node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+    node.router()
+        .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
         .await
         .unwrap();
-    node.set_retention(DATABASE, Some(Timestamp::DAY))
+    node.catalog_service()
+        .set_retention(DATABASE, Some(Timestamp::DAY))
         .await
         .unwrap();
     disk.set_capacity(used_bytes(&disk));
@@ -208,6 +213,7 @@ async fn node_with_a_full_metadata_log_starts_and_serves_reads() {
     };
     let mut n = 0;
     while node
+        .catalog_service()
         .add_columns(DATABASE, vec![(format!("t{n}").into(), columns(n))])
         .await
         .is_ok()
@@ -215,6 +221,7 @@ async fn node_with_a_full_metadata_log_starts_and_serves_reads() {
         n += 1;
     }
     while node
+        .catalog_service()
         .create_database(&format!("d{n}"), None, None)
         .await
         .is_ok()

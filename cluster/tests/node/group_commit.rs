@@ -16,7 +16,7 @@ use model::LogIndex;
 use super::*;
 
 fn applied_index(node: &Cluster) -> u64 {
-    node.shard_status()[0]
+    node.status_service().shard_status()[0]
         .applied
         .map_or(0, |LogIndex(index)| index)
 }
@@ -26,9 +26,10 @@ async fn concurrent_writes_share_one_log_entry() {
     let disk = FaultInjectionFileSystem::new(5);
     let (node, table) = start_with_table(&disk).await;
     let before = applied_index(&node);
-    for written in join_all(
-        (0..20).map(|i| node.write(SHARD, shard_write(&table, i, "d", &[(i as i64, 1.0)]))),
-    )
+    for written in join_all((0..20).map(|i| {
+        node.router()
+            .write(SHARD, shard_write(&table, i, "d", &[(i as i64, 1.0)]))
+    }))
     .await
     {
         written.unwrap();
@@ -41,8 +42,14 @@ async fn concurrent_writes_share_one_log_entry() {
 async fn cancelled_write_does_not_affect_the_rest_of_its_batch() {
     let disk = FaultInjectionFileSystem::new(6);
     let (node, table) = start_with_table(&disk).await;
-    let mut first = Box::pin(node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)])));
-    let mut second = Box::pin(node.write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)])));
+    let mut first = Box::pin(
+        node.router()
+            .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)])),
+    );
+    let mut second = Box::pin(
+        node.router()
+            .write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)])),
+    );
     assert!((&mut first).now_or_never().is_none());
     assert!((&mut second).now_or_never().is_none());
     drop(first);
@@ -83,6 +90,7 @@ async fn multi_shard_write_is_woken_only_by_the_last_ack() {
     let table = create_table(&node).await;
     for i in 0..10 {
         let shard_writes = node
+            .metadata()
             .shards()
             .into_iter()
             .map(|shard| (shard, shard_write(&table, i, "d", &[(i as i64, 1.0)])))
@@ -93,7 +101,7 @@ async fn multi_shard_write_is_woken_only_by_the_last_ack() {
             task: AtomicWaker::new(),
         });
         let waker = Waker::from(counter.clone());
-        let mut written = pin!(node.write_all(shard_writes));
+        let mut written = pin!(node.router().write_all(shard_writes));
         let results = poll_fn(|cx| {
             counter.task.register(cx.waker());
             written.as_mut().poll(&mut Context::from_waker(&waker))
@@ -110,7 +118,7 @@ async fn rejection_by_one_shard_does_not_affect_others() {
     let shard_writes =
         [ShardId(9), SHARD].map(|shard| (shard, shard_write(&table, 1, "d", &[(1, 1.0)])));
     assert!(matches!(
-        node.write_all(shard_writes.into()).await[..],
+        node.router().write_all(shard_writes.into()).await[..],
         [Err(Error::NotLeader { .. }), Ok(_)]
     ));
     assert_eq!(read_rows(&node, &table).await.len(), 1);

@@ -52,7 +52,10 @@ async fn start_with_table(disk: &FaultInjectionFileSystem) -> (Arc<Cluster>, Arc
 }
 
 async fn create_table(node: &Cluster) -> Arc<TableSchema> {
-    node.create_database(DATABASE, None, None).await.unwrap();
+    node.catalog_service()
+        .create_database(DATABASE, None, None)
+        .await
+        .unwrap();
     let columns = vec![
         NewColumn {
             name: "device_id".into(),
@@ -64,6 +67,7 @@ async fn create_table(node: &Cluster) -> Arc<TableSchema> {
         },
     ];
     let result = node
+        .catalog_service()
         .add_columns(DATABASE, vec![(TABLE.into(), columns)])
         .await
         .unwrap();
@@ -105,8 +109,8 @@ fn shard_write(
 /// Returns all rows that a query would see.
 async fn read_rows(node: &Cluster, table: &Arc<TableSchema>) -> Rows {
     let mut rows = Rows::new();
-    for shard in node.shards() {
-        let view = node.read(shard).await.expect("shard is readable");
+    for shard in node.metadata().shards() {
+        let view = node.router().read(shard).await.expect("shard is readable");
         let device = table.column("device_id").unwrap().id;
         let celsius = table.column("celsius").unwrap().id;
         let request = ScanRequest {

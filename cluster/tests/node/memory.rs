@@ -37,7 +37,7 @@ async fn node_memtable_budget_triggers_flushes_before_the_shard_limit() {
         let points: Vec<(i64, f64)> = (0..POINTS).map(|i| (sequence * POINTS + i, 1.0)).collect();
         let shard = ShardId(sequence as u32 % SHARDS);
         let request = shard_write(&table, sequence as u64, &format!("d{shard}"), &points);
-        while let Err(error) = node.write(shard, request.clone()).await {
+        while let Err(error) = node.router().write(shard, request.clone()).await {
             assert!(
                 matches!(error, cluster::Error::Overloaded { .. }),
                 "{error}"

@@ -13,12 +13,13 @@ async fn read_view_contains_all_previously_acknowledged_writes() {
         tokio::spawn(async move {
             let device = format!("d{writer}");
             for i in 0..60 {
-                node.write(
-                    SHARD,
-                    shard_write(&table, writer * 1_000 + i, &device, &[(i as i64, i as f64)]),
-                )
-                .await
-                .unwrap();
+                node.router()
+                    .write(
+                        SHARD,
+                        shard_write(&table, writer * 1_000 + i, &device, &[(i as i64, i as f64)]),
+                    )
+                    .await
+                    .unwrap();
                 let visible = read_rows(&node, &table).await;
                 let own_rows = visible.keys().filter(|(d, _)| *d == device).count() as u64;
                 assert_eq!(own_rows, i + 1, "{device} does not see its own write");
@@ -28,8 +29,8 @@ async fn read_view_contains_all_previously_acknowledged_writes() {
     let writers: Vec<_> = writers.collect();
     // Concurrent flushes and compactions must not affect the result.
     for _ in 0..5 {
-        node.flush(None).await.unwrap();
-        node.compact(None).await.unwrap();
+        node.maintenance_service().flush(None).await.unwrap();
+        node.maintenance_service().compact(None).await.unwrap();
     }
     for writer in join_all(writers).await {
         writer.unwrap();
@@ -44,24 +45,26 @@ async fn full_compaction_terminates_under_continuous_writes() {
     let disk = FaultInjectionFileSystem::new(4);
     let (node, table) = start_with_table(&disk).await;
     let points: Vec<(i64, f64)> = (0..100_000).map(|i| (i, i as f64)).collect();
-    node.write(SHARD, shard_write(&table, 1, "d", &points))
+    node.router()
+        .write(SHARD, shard_write(&table, 1, "d", &points))
         .await
         .unwrap();
     let flushing = tokio::spawn({
         let (node, table) = (node.clone(), table.clone());
         async move {
             for i in 2.. {
-                node.write(
-                    SHARD,
-                    shard_write(&table, i, "busy", &[(i as i64, i as f64)]),
-                )
-                .await
-                .unwrap();
-                node.flush(None).await.unwrap();
+                node.router()
+                    .write(
+                        SHARD,
+                        shard_write(&table, i, "busy", &[(i as i64, i as f64)]),
+                    )
+                    .await
+                    .unwrap();
+                node.maintenance_service().flush(None).await.unwrap();
             }
         }
     });
-    tokio::time::timeout(TIMEOUT, node.compact(None))
+    tokio::time::timeout(TIMEOUT, node.maintenance_service().compact(None))
         .await
         .expect("compaction terminates")
         .unwrap();
@@ -79,15 +82,17 @@ async fn full_compaction_terminates_under_continuous_writes() {
 async fn read_view_is_immutable() {
     let disk = FaultInjectionFileSystem::new(2);
     let (node, table) = start_with_table(&disk).await;
-    node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+    node.router()
+        .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
         .await
         .unwrap();
-    let view = node.read(SHARD).await.unwrap();
-    node.write(SHARD, shard_write(&table, 2, "d", &[(1, 10.0), (2, 2.0)]))
+    let view = node.router().read(SHARD).await.unwrap();
+    node.router()
+        .write(SHARD, shard_write(&table, 2, "d", &[(1, 10.0), (2, 2.0)]))
         .await
         .unwrap();
-    node.flush(None).await.unwrap();
-    node.compact(None).await.unwrap();
+    node.maintenance_service().flush(None).await.unwrap();
+    node.maintenance_service().compact(None).await.unwrap();
     let request = ScanRequest {
         table: table.clone(),
         projection: Vec::new(),
@@ -126,7 +131,14 @@ async fn chunked_write_is_atomic() {
     };
     let writing = tokio::spawn({
         let (node, large) = (node.clone(), shard_write(&table, 1, "d", &points));
-        async move { node.write(SHARD, large).await.unwrap().outcome().clone() }
+        async move {
+            node.router()
+                .write(SHARD, large)
+                .await
+                .unwrap()
+                .outcome()
+                .clone()
+        }
     });
     // Each drop would abort a chunked write whose chunks it interrupted.
     let dropping = tokio::spawn({
@@ -137,16 +149,20 @@ async fn chunked_write_is_atomic() {
                     name: "x".into(),
                     field: Some(ColumnType::F64),
                 };
-                node.add_columns(DATABASE, vec![("other".into(), vec![column])])
+                node.catalog_service()
+                    .add_columns(DATABASE, vec![("other".into(), vec![column])])
                     .await
                     .unwrap();
-                node.drop_table(DATABASE, "other").await.unwrap();
+                node.catalog_service()
+                    .drop_table(DATABASE, "other")
+                    .await
+                    .unwrap();
             }
         }
     });
     let mut crash_images = Vec::new();
     while !writing.is_finished() {
-        let visible = count(node.read(SHARD).await.unwrap());
+        let visible = count(node.router().read(SHARD).await.unwrap());
         assert!(visible == 0 || visible == points.len(), "{visible} rows");
         if crash_images.len() < 8 {
             crash_images.push(disk.kill());
@@ -159,9 +175,12 @@ async fn chunked_write_is_atomic() {
             rows: points.len() as u32
         }
     );
-    assert_eq!(count(node.read(SHARD).await.unwrap()), points.len());
+    assert_eq!(
+        count(node.router().read(SHARD).await.unwrap()),
+        points.len()
+    );
     for disk in crash_images {
-        let visible = count(start(&disk).await.read(SHARD).await.unwrap());
+        let visible = count(start(&disk).await.router().read(SHARD).await.unwrap());
         assert!(
             visible == 0 || visible == points.len(),
             "{visible} rows after a kill"

@@ -11,7 +11,7 @@ async fn acknowledged_writes_survive_a_kill() {
     let (node, table) = start_with_table(&disk).await;
     let requests =
         (0..200).map(|i| shard_write(&table, i, &format!("d{}", i % 7), &[(i as i64, i as f64)]));
-    for applied in join_all(requests.map(|request| node.write(SHARD, request))).await {
+    for applied in join_all(requests.map(|request| node.router().write(SHARD, request))).await {
         assert_eq!(
             applied.unwrap().outcome(),
             &ApplyOutcome::Stored { rows: 1 }
@@ -33,12 +33,13 @@ async fn acknowledged_writes_survive_a_power_loss() {
         let (node, table) = start_with_table(&disk).await;
         let mut expected = Rows::new();
         for i in 0..30 {
-            node.write(SHARD, shard_write(&table, i, "d", &[(i as i64, i as f64)]))
+            node.router()
+                .write(SHARD, shard_write(&table, i, "d", &[(i as i64, i as f64)]))
                 .await
                 .unwrap();
             expected.extend([row("d", i as i64, i as f64)]);
             if i == 10 {
-                node.flush(None).await.unwrap();
+                node.maintenance_service().flush(None).await.unwrap();
             }
         }
         let crashed_disk = disk.power_loss(seed);
@@ -55,12 +56,14 @@ async fn acknowledged_writes_survive_a_power_loss() {
 async fn files_and_wal_together_yield_each_row_once() {
     let disk = FaultInjectionFileSystem::new(2);
     let (node, table) = start_with_table(&disk).await;
-    node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0), (2, 2.0)]))
+    node.router()
+        .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0), (2, 2.0)]))
         .await
         .unwrap();
-    node.flush(None).await.unwrap();
-    assert!(!node.files().is_empty());
-    node.write(SHARD, shard_write(&table, 2, "d", &[(2, 20.0), (3, 3.0)]))
+    node.maintenance_service().flush(None).await.unwrap();
+    assert!(!node.status_service().files().is_empty());
+    node.router()
+        .write(SHARD, shard_write(&table, 2, "d", &[(2, 20.0), (3, 3.0)]))
         .await
         .unwrap();
     let expected: Rows = [row("d", 1, 1.0), row("d", 2, 20.0), row("d", 3, 3.0)].into();
@@ -68,8 +71,8 @@ async fn files_and_wal_together_yield_each_row_once() {
     node.shutdown().await;
     let node = start(&disk).await;
     assert_eq!(read_rows(&node, &table).await, expected);
-    node.compact(None).await.unwrap();
-    assert_eq!(node.files().len(), 1);
+    node.maintenance_service().compact(None).await.unwrap();
+    assert_eq!(node.status_service().files().len(), 1);
     assert_eq!(read_rows(&node, &table).await, expected);
 }
 
@@ -79,21 +82,23 @@ async fn flush_purges_the_wal() {
     let (node, table) = start_with_table(&disk).await;
     let points: Vec<(i64, f64)> = (0..20_000).map(|i| (i, i as f64)).collect();
     for sequence in 0..20 {
-        node.write(
-            SHARD,
-            shard_write(&table, sequence, &format!("d{sequence}"), &points),
-        )
-        .await
-        .unwrap();
+        node.router()
+            .write(
+                SHARD,
+                shard_write(&table, sequence, &format!("d{sequence}"), &points),
+            )
+            .await
+            .unwrap();
     }
-    let before = node.shard_status()[0].wal_bytes;
-    node.flush(None).await.unwrap();
+    let before = node.status_service().shard_status()[0].wal_bytes;
+    node.maintenance_service().flush(None).await.unwrap();
     // The WAL is purged asynchronously after the flush. Write another entry before checking its
     // size.
-    node.write(SHARD, shard_write(&table, 99, "d", &[(0, 0.0)]))
+    node.router()
+        .write(SHARD, shard_write(&table, 99, "d", &[(0, 0.0)]))
         .await
         .unwrap();
-    let after = node.shard_status()[0].wal_bytes;
+    let after = node.status_service().shard_status()[0].wal_bytes;
     assert!(after < before, "WAL still has {after} of {before} bytes");
     let node = {
         node.shutdown().await;
@@ -107,12 +112,13 @@ async fn retry_returns_the_original_outcome_across_restarts() {
     let mut disk = FaultInjectionFileSystem::new(4);
     let (mut node, table) = start_with_table(&disk).await;
     let first = shard_write(&table, 1, "d", &[(5, 1.0)]);
-    node.write(SHARD, first.clone()).await.unwrap();
-    node.write(SHARD, shard_write(&table, 2, "d", &[(5, 2.0)]))
+    node.router().write(SHARD, first.clone()).await.unwrap();
+    node.router()
+        .write(SHARD, shard_write(&table, 2, "d", &[(5, 2.0)]))
         .await
         .unwrap();
     for should_flush in [false, true, false] {
-        let retry = node.write(SHARD, first.clone()).await.unwrap();
+        let retry = node.router().write(SHARD, first.clone()).await.unwrap();
         assert_eq!(retry.outcome(), &ApplyOutcome::Stored { rows: 1 });
         assert_eq!(
             read_rows(&node, &table).await,
@@ -120,7 +126,7 @@ async fn retry_returns_the_original_outcome_across_restarts() {
             "a retry must not overwrite newer data"
         );
         if should_flush {
-            node.flush(None).await.unwrap();
+            node.maintenance_service().flush(None).await.unwrap();
         }
         let killed = disk.kill();
         drop(node);
@@ -141,14 +147,22 @@ async fn write_larger_than_an_entry_is_stored_and_deduplicated() {
     let large = shard_write(&table, 1, "d", &points);
     let stored = ApplyOutcome::Stored { rows: 150_000 };
     assert_eq!(
-        node.write(SHARD, large.clone()).await.unwrap().outcome(),
+        node.router()
+            .write(SHARD, large.clone())
+            .await
+            .unwrap()
+            .outcome(),
         &stored
     );
     let newer: Vec<(i64, f64)> = points.iter().map(|&(t, v)| (t, v + 1.0)).collect();
-    node.write(SHARD, shard_write(&table, 2, "d", &newer))
+    node.router()
+        .write(SHARD, shard_write(&table, 2, "d", &newer))
         .await
         .unwrap();
-    assert_eq!(node.write(SHARD, large).await.unwrap().outcome(), &stored);
+    assert_eq!(
+        node.router().write(SHARD, large).await.unwrap().outcome(),
+        &stored
+    );
     let rows = read_rows(&node, &table).await;
     assert_eq!(rows.len(), 150_000);
     assert!(
@@ -161,13 +175,20 @@ async fn write_larger_than_an_entry_is_stored_and_deduplicated() {
 async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
     let disk = FaultInjectionFileSystem::new(9);
     let (node, table) = start_with_table(&disk).await;
-    node.write(SHARD, shard_write(&table, 1, "d", &[(0, 1.0)]))
+    node.router()
+        .write(SHARD, shard_write(&table, 1, "d", &[(0, 1.0)]))
         .await
         .unwrap();
-    node.flush(None).await.unwrap();
+    node.maintenance_service().flush(None).await.unwrap();
     let week = 7 * Timestamp::DAY;
-    node.set_retention(DATABASE, Some(week)).await.unwrap();
-    node.create_database("other", None, None).await.unwrap();
+    node.catalog_service()
+        .set_retention(DATABASE, Some(week))
+        .await
+        .unwrap();
+    node.catalog_service()
+        .create_database("other", None, None)
+        .await
+        .unwrap();
     node.shutdown().await;
     let ahead = ClusterOptions {
         clock: Arc::new(|| Timestamp(NOW.0 + 400 * Timestamp::DAY)),
@@ -175,7 +196,10 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
     };
     let node = Cluster::start(ahead).await.unwrap();
     // A newly set retention must be protected from a wrong clock just like an existing one.
-    node.set_retention("other", Some(week)).await.unwrap();
+    node.catalog_service()
+        .set_retention("other", Some(week))
+        .await
+        .unwrap();
     node.shutdown().await;
     let node = start(&disk).await;
     assert_eq!(
@@ -183,7 +207,7 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
         Rows::from([row("d", 0, 1.0)])
     );
     for database in node.catalog().databases.values() {
-        let cutoff = node.retention_cutoff(database).unwrap();
+        let cutoff = node.metadata().retention_cutoff(database).unwrap();
         assert!(
             cutoff.0 < NOW.0 - week + Timestamp::DAY,
             "{} rejects rows older than {cutoff:?}",
@@ -196,14 +220,17 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
 async fn shutdown_completes_accepted_writes_and_rejects_new_ones() {
     let disk = FaultInjectionFileSystem::new(6);
     let (node, table) = start_with_table(&disk).await;
-    let writes =
-        (0..50).map(|i| node.write(SHARD, shard_write(&table, i, "d", &[(i as i64, 0.0)])));
+    let writes = (0..50).map(|i| {
+        node.router()
+            .write(SHARD, shard_write(&table, i, "d", &[(i as i64, 0.0)]))
+    });
     let (written, ()) = tokio::join!(join_all(writes), node.shutdown());
     assert!(
         written.iter().all(Result::is_ok),
         "writes accepted before shutdown must complete"
     );
     let late = node
+        .router()
         .write(SHARD, shard_write(&table, 99, "d", &[(0, 0.0)]))
         .await
         .unwrap_err();
@@ -224,11 +251,13 @@ async fn missing_directory_is_reported_and_not_recreated() {
     ] {
         let disk = FaultInjectionFileSystem::new(7);
         let (node, table) = start_with_table(&disk).await;
-        node.write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
+        node.router()
+            .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
             .await
             .unwrap();
-        node.flush(None).await.unwrap();
-        node.write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)]))
+        node.maintenance_service().flush(None).await.unwrap();
+        node.router()
+            .write(SHARD, shard_write(&table, 2, "d", &[(2, 2.0)]))
             .await
             .unwrap();
         node.shutdown().await;
@@ -240,13 +269,14 @@ async fn missing_directory_is_reported_and_not_recreated() {
                 .unwrap();
         }
         let node = start(&disk).await;
-        let Err(error) = node.read(SHARD).await else {
+        let Err(error) = node.router().read(SHARD).await else {
             panic!("the shard must not serve reads")
         };
         assert_eq!(error.kind(), model::ErrorKind::Internal);
         assert!(error.to_string().contains(expected_message), "{error}");
         assert!(
-            node.write(SHARD, shard_write(&table, 3, "d", &[(3, 3.0)]))
+            node.router()
+                .write(SHARD, shard_write(&table, 3, "d", &[(3, 3.0)]))
                 .await
                 .is_err()
         );
@@ -292,7 +322,7 @@ async fn directory_of_another_shard_is_rejected() {
     start().await.shutdown().await;
     swap();
     let node = start().await;
-    let Err(error) = node.read(SHARD).await else {
+    let Err(error) = node.router().read(SHARD).await else {
         panic!("the shard must not serve the rows of another shard")
     };
     assert!(
@@ -304,6 +334,7 @@ async fn directory_of_another_shard_is_rejected() {
     swap();
     start()
         .await
+        .router()
         .read(SHARD)
         .await
         .expect("the directory was restored");

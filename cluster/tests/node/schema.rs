@@ -17,9 +17,12 @@ fn field(name: &str, kind: ColumnType) -> NewColumn {
 async fn concurrent_conflicting_column_types_have_one_winner() {
     let disk = FaultInjectionFileSystem::new(1);
     let node = start(&disk).await;
-    node.create_database(DATABASE, None, None).await.unwrap();
+    node.catalog_service()
+        .create_database(DATABASE, None, None)
+        .await
+        .unwrap();
     let add_columns = |kind| {
-        node.add_columns(
+        node.catalog_service().add_columns(
             DATABASE,
             vec![(
                 TABLE.into(),
@@ -50,9 +53,12 @@ async fn concurrent_conflicting_column_types_have_one_winner() {
 async fn concurrent_identical_schema_changes_create_one_table() {
     let disk = FaultInjectionFileSystem::new(2);
     let node = start(&disk).await;
-    node.create_database(DATABASE, None, None).await.unwrap();
+    node.catalog_service()
+        .create_database(DATABASE, None, None)
+        .await
+        .unwrap();
     let add_columns = || {
-        node.add_columns(
+        node.catalog_service().add_columns(
             DATABASE,
             vec![(TABLE.into(), vec![field("v", ColumnType::F64)])],
         )
@@ -74,19 +80,21 @@ async fn concurrent_identical_schema_changes_create_one_table() {
 async fn catalog_survives_restarts_and_log_purging() {
     let disk = FaultInjectionFileSystem::new(3);
     let mut node = start(&disk).await;
-    node.create_database(DATABASE, Some("host"), Some(5))
+    node.catalog_service()
+        .create_database(DATABASE, Some("host"), Some(5))
         .await
         .unwrap();
     for round in 0..3 {
         for i in 0..700 {
             let name = format!("c{}", (round * 700 + i) % 990);
             let table = format!("t{round}");
-            node.add_columns(
-                DATABASE,
-                vec![(table.as_str().into(), vec![field(&name, ColumnType::F64)])],
-            )
-            .await
-            .unwrap();
+            node.catalog_service()
+                .add_columns(
+                    DATABASE,
+                    vec![(table.as_str().into(), vec![field(&name, ColumnType::F64)])],
+                )
+                .await
+                .unwrap();
         }
         let before = node.catalog();
         node.shutdown().await;
@@ -126,28 +134,40 @@ async fn catalog_survives_restarts_and_log_purging() {
 async fn unknown_and_reserved_names_are_rejected() {
     let disk = FaultInjectionFileSystem::new(4);
     let node = start(&disk).await;
-    let unknown = node.add_columns("nowhere", vec![]).await.unwrap_err();
+    let unknown = node
+        .catalog_service()
+        .add_columns("nowhere", vec![])
+        .await
+        .unwrap_err();
     assert_eq!(unknown.to_string(), "database not found: \"nowhere\"");
     for name in ["system", "information_schema"] {
-        let rejection = node.create_database(name, None, None).await.unwrap_err();
+        let rejection = node
+            .catalog_service()
+            .create_database(name, None, None)
+            .await
+            .unwrap_err();
         assert!(matches!(
             rejection,
             Error::Schema(SchemaError::InvalidName { .. })
         ));
         assert_eq!(rejection.kind(), ErrorKind::InvalidRequest);
     }
-    node.create_database(DATABASE, None, None).await.unwrap();
+    node.catalog_service()
+        .create_database(DATABASE, None, None)
+        .await
+        .unwrap();
     let other = node
+        .catalog_service()
         .create_database(DATABASE, Some("host"), None)
         .await
         .unwrap_err();
     assert!(matches!(other, Error::DatabaseExists { .. }));
     assert!(matches!(
-        node.drop_table(DATABASE, "none").await,
+        node.catalog_service().drop_table(DATABASE, "none").await,
         Err(Error::TableNotFound { .. })
     ));
     assert!(matches!(
-        node.drop_database("none").await,
+        node.catalog_service().drop_database("none").await,
         Err(Error::DatabaseNotFound { .. })
     ));
 }
@@ -156,17 +176,23 @@ async fn unknown_and_reserved_names_are_rejected() {
 async fn recreated_table_has_no_rows_of_the_dropped_one() {
     let disk = FaultInjectionFileSystem::new(5);
     let (node, old) = start_with_table(&disk).await;
-    node.write(SHARD, shard_write(&old, 1, "d", &[(1, 1.0)]))
+    node.router()
+        .write(SHARD, shard_write(&old, 1, "d", &[(1, 1.0)]))
         .await
         .unwrap();
-    node.flush(None).await.unwrap();
-    node.write(SHARD, shard_write(&old, 2, "d", &[(2, 2.0)]))
+    node.maintenance_service().flush(None).await.unwrap();
+    node.router()
+        .write(SHARD, shard_write(&old, 2, "d", &[(2, 2.0)]))
         .await
         .unwrap();
-    node.drop_table(DATABASE, TABLE).await.unwrap();
+    node.catalog_service()
+        .drop_table(DATABASE, TABLE)
+        .await
+        .unwrap();
     // A writer with a stale schema is notified, and no rows are stored that no query could return.
     assert_eq!(
-        node.write(SHARD, shard_write(&old, 3, "d", &[(3, 3.0)]))
+        node.router()
+            .write(SHARD, shard_write(&old, 3, "d", &[(3, 3.0)]))
             .await
             .unwrap()
             .outcome(),
@@ -181,7 +207,13 @@ async fn recreated_table_has_no_rows_of_the_dropped_one() {
         batch_rows: 1,
         cancelled: Arc::default(),
     };
-    let rejection = node.read(SHARD).await.unwrap().scan(&request).err();
+    let rejection = node
+        .router()
+        .read(SHARD)
+        .await
+        .unwrap()
+        .scan(&request)
+        .err();
     assert!(
         matches!(
             rejection,
@@ -196,7 +228,8 @@ async fn recreated_table_has_no_rows_of_the_dropped_one() {
         },
         field("celsius", ColumnType::F64),
     ];
-    node.add_columns(DATABASE, vec![(TABLE.into(), columns)])
+    node.catalog_service()
+        .add_columns(DATABASE, vec![(TABLE.into(), columns)])
         .await
         .unwrap();
     let new = table(&node);
@@ -212,7 +245,10 @@ async fn dropping_a_database_does_not_take_one_entry_per_table() {
     const TABLES: usize = 100;
     let disk = FaultInjectionFileSystem::new(7);
     let node = start(&disk).await;
-    node.create_database(DATABASE, None, None).await.unwrap();
+    node.catalog_service()
+        .create_database(DATABASE, None, None)
+        .await
+        .unwrap();
     let columns = vec![
         NewColumn {
             name: "device_id".into(),
@@ -223,7 +259,10 @@ async fn dropping_a_database_does_not_take_one_entry_per_table() {
     let new: Vec<(Arc<str>, Vec<NewColumn>)> = (0..TABLES)
         .map(|i| (format!("t{i}").into(), columns.clone()))
         .collect();
-    node.add_columns(DATABASE, new).await.unwrap();
+    node.catalog_service()
+        .add_columns(DATABASE, new)
+        .await
+        .unwrap();
     let tables: Vec<Arc<TableSchema>> = node
         .catalog()
         .database(DATABASE)
@@ -243,17 +282,29 @@ async fn dropping_a_database_does_not_take_one_entry_per_table() {
             ..write_for(&tables[0])
         }
     };
-    node.write(SHARD, write_to_all_tables(1)).await.unwrap();
-    node.flush(None).await.unwrap();
-    node.write(SHARD, write_to_all_tables(2)).await.unwrap();
-    let before = node.shard_status().remove(0);
+    node.router()
+        .write(SHARD, write_to_all_tables(1))
+        .await
+        .unwrap();
+    node.maintenance_service().flush(None).await.unwrap();
+    node.router()
+        .write(SHARD, write_to_all_tables(2))
+        .await
+        .unwrap();
+    let before = node.status_service().shard_status().remove(0);
     assert_eq!(
-        (before.rows_in_memory, node.files().len()),
+        (before.rows_in_memory, node.status_service().files().len()),
         (TABLES as u64, TABLES)
     );
-    node.drop_database(DATABASE).await.unwrap();
-    let after = node.shard_status().remove(0);
-    assert_eq!((after.rows_in_memory, node.files().len()), (0, 0));
+    node.catalog_service()
+        .drop_database(DATABASE)
+        .await
+        .unwrap();
+    let after = node.status_service().shard_status().remove(0);
+    assert_eq!(
+        (after.rows_in_memory, node.status_service().files().len()),
+        (0, 0)
+    );
     // The shard's maintenance task may have proposed the same drop concurrently.
     let entries = after.applied.unwrap().0 - before.applied.unwrap().0;
     assert!(entries < TABLES as u64 / 10, "{entries} entries");
@@ -264,16 +315,20 @@ async fn retention_applies_immediately_and_survives_a_clock_regression() {
     let disk = FaultInjectionFileSystem::new(6);
     let (node, schema) = start_with_table(&disk).await;
     let hour = 3_600_000_000_000;
-    node.write(
-        SHARD,
-        shard_write(&schema, 1, "d", &[(-2 * hour, 1.0), (0, 2.0)]),
-    )
-    .await
-    .unwrap();
+    node.router()
+        .write(
+            SHARD,
+            shard_write(&schema, 1, "d", &[(-2 * hour, 1.0), (0, 2.0)]),
+        )
+        .await
+        .unwrap();
     let database = node.catalog().database(DATABASE).unwrap().clone();
-    assert_eq!(node.retention_cutoff(&database), None);
-    node.set_retention(DATABASE, Some(hour)).await.unwrap();
-    let cutoff = node.retention_cutoff(&database).unwrap();
+    assert_eq!(node.metadata().retention_cutoff(&database), None);
+    node.catalog_service()
+        .set_retention(DATABASE, Some(hour))
+        .await
+        .unwrap();
+    let cutoff = node.metadata().retention_cutoff(&database).unwrap();
     assert!((NOW.0 - hour..NOW.0).contains(&cutoff.0));
     assert_eq!(
         read_rows(&node, &schema).await,
@@ -283,7 +338,7 @@ async fn retention_applies_immediately_and_survives_a_clock_regression() {
     let mut earlier = options(&disk);
     earlier.clock = Arc::new(move || Timestamp(NOW.0 - 100 * hour));
     let node = Cluster::start(earlier).await.unwrap();
-    assert_eq!(node.retention_cutoff(&database), Some(cutoff));
+    assert_eq!(node.metadata().retention_cutoff(&database), Some(cutoff));
     assert_eq!(
         read_rows(&node, &schema).await,
         Rows::from([row("d", 0, 2.0)])
@@ -294,7 +349,7 @@ async fn retention_applies_immediately_and_survives_a_clock_regression() {
 async fn tokens_can_be_created_and_revoked_and_survive_a_restart() {
     let disk = FaultInjectionFileSystem::new(6);
     let mut node = start(&disk).await;
-    assert!(!node.has_tokens());
+    assert!(!node.token_service().has_tokens());
     let root = Token::admin(
         "root",
         TokenHash::from_secret("secret of root"),
@@ -308,56 +363,74 @@ async fn tokens_can_be_created_and_revoked_and_survive_a_restart() {
             Timestamp(8),
         )
     };
-    node.create_token(root.clone()).await.unwrap();
-    node.create_token(device.clone()).await.unwrap();
+    node.token_service()
+        .create_token(root.clone())
+        .await
+        .unwrap();
+    node.token_service()
+        .create_token(device.clone())
+        .await
+        .unwrap();
     for name in ["", "a\nb", &"x".repeat(256)] {
         let bad = Token {
             name: name.into(),
             ..device.clone()
         };
         assert!(
-            matches!(node.create_token(bad).await, Err(Error::InvalidTokenName)),
+            matches!(
+                node.token_service().create_token(bad).await,
+                Err(Error::InvalidTokenName)
+            ),
             "{name:?}"
         );
     }
     node.shutdown().await;
     node = start(&disk).await;
-    assert!(node.has_tokens());
+    assert!(node.token_service().has_tokens());
     assert_eq!(
         *node
+            .token_service()
             .authorize(&TokenHash::from_secret("secret of device"))
             .unwrap(),
         device
     );
     assert!(
-        node.authorize(&TokenHash::from_secret("secret of dev"))
+        node.token_service()
+            .authorize(&TokenHash::from_secret("secret of dev"))
             .is_none()
     );
-    node.revoke_token("device").await.unwrap();
+    node.token_service().revoke_token("device").await.unwrap();
     assert!(
-        node.authorize(&TokenHash::from_secret("secret of device"))
+        node.token_service()
+            .authorize(&TokenHash::from_secret("secret of device"))
             .is_none()
     );
     assert!(matches!(
-        node.revoke_token("device").await,
+        node.token_service().revoke_token("device").await,
         Err(Error::TokenNotFound { .. })
     ));
     assert!(matches!(
-        node.revoke_token("root").await,
+        node.token_service().revoke_token("root").await,
         Err(Error::LastAdminToken)
     ));
-    node.reset_token(Token {
-        hash: TokenHash::from_secret("new"),
-        ..root
-    })
-    .await
-    .unwrap();
+    node.token_service()
+        .reset_token(Token {
+            hash: TokenHash::from_secret("new"),
+            ..root
+        })
+        .await
+        .unwrap();
     assert!(
-        node.authorize(&TokenHash::from_secret("secret of root"))
+        node.token_service()
+            .authorize(&TokenHash::from_secret("secret of root"))
             .is_none()
     );
     assert_eq!(
-        &*node.authorize(&TokenHash::from_secret("new")).unwrap().name,
+        &*node
+            .token_service()
+            .authorize(&TokenHash::from_secret("new"))
+            .unwrap()
+            .name,
         "root"
     );
 }
@@ -377,14 +450,16 @@ async fn creating_a_database_advances_only_its_own_retention_cutoff() {
     .await
     .unwrap();
     let first = node
+        .catalog_service()
         .create_database("first", None, Some(Timestamp::DAY))
         .await
         .unwrap();
-    let before = node.retention_cutoff(&first).unwrap();
+    let before = node.metadata().retention_cutoff(&first).unwrap();
     let second = node
+        .catalog_service()
         .create_database("second", None, Some(Timestamp::DAY))
         .await
         .unwrap();
-    assert!(node.retention_cutoff(&second) > Some(before));
-    assert_eq!(node.retention_cutoff(&first), Some(before));
+    assert!(node.metadata().retention_cutoff(&second) > Some(before));
+    assert_eq!(node.metadata().retention_cutoff(&first), Some(before));
 }

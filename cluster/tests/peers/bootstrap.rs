@@ -29,7 +29,7 @@ async fn three_nodes_bootstrap_one_consistent_cluster() {
                 .cloned()
         })
         .await;
-        assert_eq!(node.nodes().len(), 3);
+        assert_eq!(node.metadata().nodes().len(), 3);
     }
     let mut rows = Rows::new();
     for i in 0..3 {
@@ -46,7 +46,7 @@ async fn nodes_without_storage_receive_metadata_and_forward_writes() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     let ingest = cluster.node(1).clone();
-    ingest.refresh().await.unwrap();
+    ingest.metadata().refresh().await.unwrap();
     assert!(
         ingest
             .catalog()
@@ -57,9 +57,9 @@ async fn nodes_without_storage_receive_metadata_and_forward_writes() {
     );
     write_points(&ingest, &table, 0, 0..50, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
-    let shard = ingest.shards()[0];
+    let shard = ingest.metadata().shards()[0];
     assert!(matches!(
-        ingest.read(shard).await,
+        ingest.router().read(shard).await,
         Err(cluster::Error::NotLeader { .. })
     ));
 }
@@ -70,6 +70,7 @@ async fn token_changes_take_effect_on_all_nodes_before_returning() {
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
     cluster
         .node(0)
+        .token_service()
         .create_token(Token::admin("root", TokenHash::from_secret("root"), NOW))
         .await
         .unwrap();
@@ -83,18 +84,20 @@ async fn token_changes_take_effect_on_all_nodes_before_returning() {
     };
     let accepting_nodes = |cluster: &TestCluster| {
         (0..4)
-            .filter(|&i| cluster.node(i).authorize(&hash).is_some())
+            .filter(|&i| cluster.node(i).token_service().authorize(&hash).is_some())
             .count()
     };
     for round in 0..40 {
         cluster
             .node(round % 4)
+            .token_service()
             .create_token(token.clone())
             .await
             .unwrap();
         assert_eq!(accepting_nodes(&cluster), 4, "round {round}");
         cluster
             .node((round + 1) % 4)
+            .token_service()
             .revoke_token("gate")
             .await
             .unwrap();
@@ -102,8 +105,13 @@ async fn token_changes_take_effect_on_all_nodes_before_returning() {
     }
     // An unreachable node must not block the change for long.
     cluster.kill(2);
-    cluster.node(0).create_token(token).await.unwrap();
-    assert!(cluster.node(0).authorize(&hash).is_some());
+    cluster
+        .node(0)
+        .token_service()
+        .create_token(token)
+        .await
+        .unwrap();
+    assert!(cluster.node(0).token_service().authorize(&hash).is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -133,7 +141,11 @@ async fn node_that_lost_its_metadata_log_does_not_start() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let follower = (cluster.wait_for_leader(ShardId(0)).await + 1) % 3;
     assert!(
-        cluster.node(follower).read_stale(ShardId(0)).is_err(),
+        cluster
+            .node(follower)
+            .router()
+            .read_stale(ShardId(0))
+            .is_err(),
         "the node must have no shard"
     );
     cluster.kill(follower);
@@ -193,7 +205,11 @@ async fn node_names_are_unique_and_a_removed_node_cannot_return() {
         error.contains("belongs to a node that was removed from the cluster"),
         "{error}"
     );
-    let info = cluster.node(0).node(new).expect("node is registered");
+    let info = cluster
+        .node(0)
+        .metadata()
+        .node(new)
+        .expect("node is registered");
     assert_eq!((info.name.as_str(), info.is_removed), ("n3", false));
 }
 
@@ -258,10 +274,11 @@ async fn renamed_node_does_not_replace_a_stopped_node() {
     }
     cluster.hosts[2].name = "new".to_owned();
     cluster.start(&[1, 2], None).await;
-    assert!(!cluster.node(1).node(stopped).unwrap().is_removed);
+    assert!(!cluster.node(1).metadata().node(stopped).unwrap().is_removed);
     assert_eq!(
         cluster
             .node(2)
+            .metadata()
             .node(cluster.node(2).node_id())
             .unwrap()
             .name,
@@ -310,7 +327,7 @@ async fn sole_node_is_not_replaced_by_a_node_with_its_name() {
         error.to_string().contains("node n1 is already running"),
         "{error}"
     );
-    assert!(!cluster.node(0).nodes()[0].is_removed);
+    assert!(!cluster.node(0).metadata().nodes()[0].is_removed);
     cluster.create_table().await;
 }
 

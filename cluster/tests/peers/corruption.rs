@@ -14,15 +14,21 @@ async fn three_replicas_with_one_file() -> (TestCluster, Arc<TableSchema>, FileM
     let (table, mut rows) = (cluster.create_table().await, Rows::new());
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let leader = cluster.wait_for_leader(SHARD).await;
-    cluster.node(leader).flush(None).await.unwrap();
+    cluster
+        .node(leader)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
     let (_, file) = cluster
         .node(leader)
+        .status_service()
         .files()
         .pop()
         .expect("flush wrote a file");
     wait_for("all replicas to have the file", || async {
         (0..3)
-            .all(|i| cluster.node(i).files().len() == 1)
+            .all(|i| cluster.node(i).status_service().files().len() == 1)
             .then_some(())
     })
     .await;
@@ -36,7 +42,11 @@ fn file_path(file: &FileMeta) -> PathBuf {
 /// Reads the rows of the node's local replica.
 fn read_local(node: &Cluster, table: &Arc<TableSchema>) -> storage::Result<Rows> {
     try_scan_rows(
-        &node.read_stale(SHARD).expect("node has a replica").0,
+        &node
+            .router()
+            .read_stale(SHARD)
+            .expect("node has a replica")
+            .0,
         table,
     )
 }
@@ -117,8 +127,8 @@ async fn many_corrupt_files_are_repaired_in_quick_succession() {
     }
     let leader = cluster.wait_for_leader(SHARD).await;
     let (node, disk) = (cluster.node(leader), &cluster.hosts[leader].disk);
-    node.flush(None).await.unwrap();
-    let files = node.files();
+    node.maintenance_service().flush(None).await.unwrap();
+    let files = node.status_service().files();
     assert_eq!(files.len(), tables.len());
     files
         .iter()
@@ -145,6 +155,7 @@ async fn file_corrupt_on_all_replicas_fails_its_reads_but_not_writes() {
     }
     let node = cluster.node(leader);
     let error = node
+        .maintenance_service()
         .compact(None)
         .await
         .expect_err("compaction reads the corrupt file");
@@ -156,11 +167,11 @@ async fn file_corrupt_on_all_replicas_fails_its_reads_but_not_writes() {
     };
     wait_for("the repair from peers to fail", permanent_error).await;
     write_points(node, &table, 1, 0..40, &mut rows).await;
-    node.flush(None).await.unwrap();
-    assert_eq!(node.shard_status()[0].stopped, None);
+    node.maintenance_service().flush(None).await.unwrap();
+    assert_eq!(node.status_service().shard_status()[0].stopped, None);
     assert_eq!(cluster.wait_for_leader(SHARD).await, leader);
     // Scans that do not need the corrupt file are unaffected.
-    let view = node.read(SHARD).await.unwrap();
+    let view = node.router().read(SHARD).await.unwrap();
     let request = ScanRequest {
         times: NOW.0 + 1..=i64::MAX,
         ..full_scan(&table)
@@ -188,7 +199,8 @@ async fn all_nodes_report_a_follower_with_a_corrupt_wal() {
     for host in &cluster.hosts {
         let node = &host.running.as_ref().expect("node is running").node;
         let status = wait_for("a leader", || async {
-            node.cluster_shard_stats()
+            node.status_service()
+                .cluster_shard_stats()
                 .await
                 .0
                 .pop()
@@ -216,7 +228,7 @@ async fn replica_that_fails_to_open_can_be_replaced() {
     let node = cluster.node(leader).clone();
     let (ids, original) = (
         [0, 1, 2, 3].map(|i| cluster.node(i).node_id()),
-        node.replicas(SHARD),
+        node.metadata().replicas(SHARD),
     );
     let corrupt = (0..4)
         .find(|i| *i != leader && original.contains(&ids[*i]))
@@ -229,13 +241,18 @@ async fn replica_that_fails_to_open_can_be_replaced() {
         .disk
         .flip_bit(&PathBuf::from("/data/shards/0/replica"), 30, 3);
     cluster.start(&[corrupt], None).await;
-    assert!(cluster.node(corrupt).shard_status()[0].stopped.is_some());
+    assert!(
+        cluster.node(corrupt).status_service().shard_status()[0]
+            .stopped
+            .is_some()
+    );
 
     let moved: Vec<_> = original
         .iter()
         .map(|id| if *id == ids[corrupt] { ids[other] } else { *id })
         .collect();
-    node.set_placement(SHARD, original.clone(), moved.clone())
+    node.placement_service()
+        .set_placement(SHARD, original.clone(), moved.clone())
         .await
         .unwrap();
     let has_shard_files = || {
@@ -249,7 +266,10 @@ async fn replica_that_fails_to_open_can_be_replaced() {
         (!has_shard_files()).then_some(())
     })
     .await;
-    node.set_placement(SHARD, moved, original).await.unwrap();
+    node.placement_service()
+        .set_placement(SHARD, moved, original)
+        .await
+        .unwrap();
     wait_for_rows(cluster.node(corrupt), &table, &rows).await;
 }
 
@@ -259,5 +279,5 @@ async fn leader_with_a_corrupt_wal_stops_and_is_replaced() {
     let stopped = cluster.corrupt_leader_wal(SHARD, &table).await;
     write_points(cluster.node(stopped), &table, 1, 0..40, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
-    assert!(cluster.node(stopped).read_stale(SHARD).is_err());
+    assert!(cluster.node(stopped).router().read_stale(SHARD).is_err());
 }

@@ -22,6 +22,7 @@ impl TestCluster {
     /// Returns the files listed in the manifest of host `i`.
     fn live_files(&self, i: usize) -> BTreeSet<String> {
         self.node(i)
+            .status_service()
             .files()
             .into_iter()
             .map(|(_, file)| file.path)
@@ -35,7 +36,12 @@ async fn start_with_file_and_memtable() -> (TestCluster, Arc<TableSchema>, Rows)
     cluster.start(&[0, 1, 2], Some(3)).await;
     let (table, mut rows) = (cluster.create_table().await, Rows::new());
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    cluster.node(0).flush(None).await.unwrap();
+    cluster
+        .node(0)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
     write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
     (cluster, table, rows)
 }
@@ -60,19 +66,25 @@ async fn follower_that_cannot_fetch_files_applies_backpressure() {
     for round in 0.. {
         assert!(round < 40, "the follower never applied backpressure");
         let points: Vec<(i64, f64)> = (0..2_000).map(|i| (2_000 * round + i, 0.5)).collect();
-        node.write(
-            SHARD,
-            shard_write(node, &table, round as u64, "phone-1", &points).1,
-        )
-        .await
-        .unwrap();
+        node.router()
+            .write(
+                SHARD,
+                shard_write(node, &table, round as u64, "phone-1", &points).1,
+            )
+            .await
+            .unwrap();
         rows.extend(
             points
                 .into_iter()
                 .map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)),
         );
-        node.flush(None).await.unwrap();
-        if scan_rows(&cluster.node(full).read_stale(SHARD).unwrap().0, &table).len() + 6_000
+        node.maintenance_service().flush(None).await.unwrap();
+        if scan_rows(
+            &cluster.node(full).router().read_stale(SHARD).unwrap().0,
+            &table,
+        )
+        .len()
+            + 6_000
             < rows.len()
         {
             break;
@@ -101,20 +113,21 @@ async fn follower_resumes_after_its_missing_files_are_compacted() {
         .send_modify(|blocked| _ = blocked.insert(cluster.node(lagging).node_id().to_string()));
     for round in 0..2 {
         let points: Vec<(i64, f64)> = (0..10_000).map(|i| (10_000 * round + i, 0.5)).collect();
-        node.write(
-            SHARD,
-            shard_write(&node, &table, round as u64, "phone-1", &points).1,
-        )
-        .await
-        .unwrap();
+        node.router()
+            .write(
+                SHARD,
+                shard_write(&node, &table, round as u64, "phone-1", &points).1,
+            )
+            .await
+            .unwrap();
         rows.extend(
             points
                 .into_iter()
                 .map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)),
         );
-        node.flush(None).await.unwrap();
+        node.maintenance_service().flush(None).await.unwrap();
     }
-    let applied = |node: &Cluster| node.shard_status()[0].applied;
+    let applied = |node: &Cluster| node.status_service().shard_status()[0].applied;
     wait_for("the follower to apply all entries", || async {
         (applied(cluster.node(lagging)) == applied(&node)).then_some(())
     })
@@ -127,7 +140,10 @@ async fn follower_resumes_after_its_missing_files_are_compacted() {
     })
     .await;
     cluster.file_requests_to_fail.store(0, Relaxed);
-    wait_for("a compaction", || async { node.compact(None).await.ok() }).await;
+    wait_for("a compaction", || async {
+        node.maintenance_service().compact(None).await.ok()
+    })
+    .await;
     // A file is not deleted while it is being sent.
     cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
     cluster.heal();
@@ -143,10 +159,13 @@ async fn follower_resumes_after_its_missing_files_are_compacted() {
     cluster.file_requests_to_fail.store(0, Relaxed);
     let request = shard_write(&node, &table, 2, "phone-2", &[(0, 0.5)]).1;
     let writes = || async {
-        tokio::time::timeout(Duration::from_secs(5), node.write(SHARD, request.clone()))
-            .await
-            .ok()?
-            .ok()
+        tokio::time::timeout(
+            Duration::from_secs(5),
+            node.router().write(SHARD, request.clone()),
+        )
+        .await
+        .ok()?
+        .ok()
     };
     wait_for("the two remaining replicas to accept a write", writes).await;
     rows.insert(("phone-2".to_owned(), NOW.0), 0.5);
@@ -164,9 +183,10 @@ async fn leader_with_missing_files_steps_down() {
         wait_for("the placement change", || async {
             cluster
                 .node(0)
+                .placement_service()
                 .set_placement(
                     SHARD,
-                    cluster.node(0).replicas(SHARD),
+                    cluster.node(0).metadata().replicas(SHARD),
                     order.map(id).to_vec(),
                 )
                 .await
@@ -182,9 +202,14 @@ async fn leader_with_missing_files_steps_down() {
     cluster
         .blocked_downloads
         .send_modify(|blocked| _ = blocked.insert(id(lagging).to_string()));
-    cluster.node(first).flush(None).await.unwrap();
+    cluster
+        .node(first)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
     place([lagging, other, first]).await;
-    let applied = |i: usize| cluster.node(i).shard_status()[0].applied;
+    let applied = |i: usize| cluster.node(i).status_service().shard_status()[0].applied;
     wait_for("the follower to apply all entries", || async {
         (applied(lagging) == applied(first)).then_some(())
     })
@@ -212,7 +237,7 @@ async fn unresponsive_follower_does_not_block_wal_purging() {
     for sequence in 0..40 {
         let request = shard_write(&node, &table, sequence, "phone-1", &points).1;
         wait_for("memtable capacity", || async {
-            node.write(SHARD, request.clone()).await.ok()
+            node.router().write(SHARD, request.clone()).await.ok()
         })
         .await;
     }
@@ -222,7 +247,7 @@ async fn unresponsive_follower_does_not_block_wal_purging() {
             .map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)),
     );
     wait_for("the WAL to be purged", || async {
-        (node.shard_status()[0].wal_bytes < 8 << 20).then_some(())
+        (node.status_service().shard_status()[0].wal_bytes < 8 << 20).then_some(())
     })
     .await;
     cluster.heal();
@@ -239,9 +264,17 @@ async fn flush_completes_across_a_leader_change() {
         let flushes = (0..3).map(|i| {
             let (nodes, table, written) = (&nodes, table.id, rows.len() as u64);
             async move {
-                nodes[i].flush(Some(table)).await.unwrap();
+                nodes[i]
+                    .maintenance_service()
+                    .flush(Some(table))
+                    .await
+                    .unwrap();
                 let rows_in_files = |node: &Arc<Cluster>| {
-                    node.files().iter().map(|(_, file)| file.rows).sum::<u64>()
+                    node.status_service()
+                        .files()
+                        .iter()
+                        .map(|(_, file)| file.rows)
+                        .sum::<u64>()
                 };
                 let max_rows = nodes.iter().map(rows_in_files).max();
                 assert_eq!(
@@ -270,12 +303,13 @@ async fn table_flush_includes_entries_not_yet_applied() {
     );
     let points: Vec<(i64, f64)> = (0..30_000).map(|time| (time, 0.5)).collect();
     for (sequence, table) in [&other, &other, &other, &table].into_iter().enumerate() {
-        node.write(
-            SHARD,
-            shard_write(&node, table, sequence as u64, "phone-1", &points).1,
-        )
-        .await
-        .unwrap();
+        node.router()
+            .write(
+                SHARD,
+                shard_write(&node, table, sequence as u64, "phone-1", &points).1,
+            )
+            .await
+            .unwrap();
     }
     drop(node);
     for i in 0..3 {
@@ -283,8 +317,12 @@ async fn table_flush_includes_entries_not_yet_applied() {
     }
     cluster.start(&[0, 1, 2], None).await;
     let leader = cluster.node(cluster.wait_for_leader(SHARD).await);
-    leader.flush(Some(table.id)).await.unwrap();
-    let files = leader.files();
+    leader
+        .maintenance_service()
+        .flush(Some(table.id))
+        .await
+        .unwrap();
+    let files = leader.status_service().files();
     let rows: u64 = files
         .iter()
         .filter(|(_, file)| file.table == table.id)
@@ -299,9 +337,9 @@ async fn files_that_no_quorum_fetched_are_reused_on_retry() {
     for (is_compaction, files) in [(false, 2), (true, 1)] {
         let run_job = |node: Arc<Cluster>| async move {
             if is_compaction {
-                node.compact(None).await
+                node.maintenance_service().compact(None).await
             } else {
-                node.flush(None).await
+                node.maintenance_service().flush(None).await
             }
         };
         cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
@@ -342,9 +380,9 @@ async fn unreplicated_files_are_deleted_after_a_leader_change() {
         let leader = cluster.wait_for_leader(SHARD).await;
         let run_job = |node: Arc<Cluster>| async move {
             if is_compaction {
-                node.compact(None).await
+                node.maintenance_service().compact(None).await
             } else {
-                node.flush(None).await
+                node.maintenance_service().flush(None).await
             }
         };
         cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
@@ -378,14 +416,15 @@ async fn no_repeated_seal_when_the_wal_cannot_shrink() {
     let points: Vec<(i64, f64)> = (0..10_000)
         .map(|time| (time, (time as f64).sin()))
         .collect();
-    node.write(SHARD, shard_write(node, &table, 0, "phone-1", &points).1)
+    node.router()
+        .write(SHARD, shard_write(node, &table, 0, "phone-1", &points).1)
         .await
         .unwrap();
-    node.flush(None).await.unwrap();
-    let applied_index = || node.shard_status()[0].applied.unwrap().0;
+    node.maintenance_service().flush(None).await.unwrap();
+    let applied_index = || node.status_service().shard_status()[0].applied.unwrap().0;
     let before = applied_index();
     for _ in 0..50 {
-        node.flush(None).await.unwrap();
+        node.maintenance_service().flush(None).await.unwrap();
     }
     assert!(
         applied_index() < before + 10,

@@ -33,6 +33,7 @@ async fn retention_change_waits_only_once_for_a_leaderless_shard() {
     for i in 0..10 {
         cluster
             .node(0)
+            .catalog_service()
             .create_database(&format!("fleet-{i}"), None, week)
             .await
             .unwrap();
@@ -40,14 +41,19 @@ async fn retention_change_waits_only_once_for_a_leaderless_shard() {
     cluster.kill(2);
     // Use a node other than the one that sent the earlier retention cutoffs to the shards.
     let node = cluster.node(1).clone();
-    let result =
-        tokio::time::timeout(TIMEOUT, node.set_retention("fleet-0", Some(Timestamp::DAY))).await;
+    let result = tokio::time::timeout(
+        TIMEOUT,
+        node.catalog_service()
+            .set_retention("fleet-0", Some(Timestamp::DAY)),
+    )
+    .await;
     result
         .expect("the dead shard is waited for only once")
         .expect("the change commits, and the shard receives it once it has a leader");
     let database = node.catalog().database("fleet-0").unwrap().clone();
     assert!(
-        node.retention_cutoff(&database)
+        node.metadata()
+            .retention_cutoff(&database)
             .is_some_and(|cutoff| cutoff.0 > NOW.0 - 2 * Timestamp::DAY),
         "{database:?}"
     );
@@ -59,23 +65,26 @@ async fn retention_removed_during_a_process_pause_expires_nothing() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let database = cluster
         .node(0)
+        .catalog_service()
         .create_database(DATABASE, None, None)
         .await
         .unwrap();
     let other = cluster.node(1).clone();
     ON_NEXT_CLOCK_READ.set(Some(Box::new(move || {
         tokio::task::block_in_place(|| {
-            tokio::runtime::Handle::current().block_on(other.set_retention(DATABASE, None))
+            tokio::runtime::Handle::current()
+                .block_on(other.catalog_service().set_retention(DATABASE, None))
         })
         .unwrap();
     })));
     cluster
         .node(0)
+        .catalog_service()
         .set_retention(DATABASE, Some(Timestamp::DAY))
         .await
         .unwrap();
     assert!(ON_NEXT_CLOCK_READ.take().is_none(), "the clock was read");
-    assert_eq!(cluster.node(0).retention_cutoff(&database), None);
+    assert_eq!(cluster.node(0).metadata().retention_cutoff(&database), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,21 +100,21 @@ async fn writes_waiting_for_a_leader_share_their_probes() {
     cluster.kill(1);
     cluster.kill(2);
     wait_for("the last replica to lose leadership", || async {
-        cluster.node(0).read(shard).await.err()
+        cluster.node(0).router().read(shard).await.err()
     })
     .await;
     let (before, start) = (cluster.status_probes.load(Relaxed), Instant::now());
     let writes = (0..WRITES).map(|i| {
-        node.write(
+        node.router().write(
             shard,
             shard_write(&node, &table, i as u64, "phone-1", &[(1, 1.0)]).1,
         )
     });
     let stalled = wait_for("the shard to be stalled", || async {
-        node.is_stalled(shard).then_some(())
+        node.router().is_stalled(shard).then_some(())
     });
     let (results, ()) = tokio::join!(futures::future::join_all(writes), stalled);
-    assert!(results.iter().all(Result::is_err) && !node.is_stalled(shard));
+    assert!(results.iter().all(Result::is_err) && !node.router().is_stalled(shard));
     // Each write probes four times itself, and one of them probes every 20 ms. The margin covers
     // the nodes' background probes.
     let (probes, limit) = (
@@ -123,7 +132,7 @@ async fn cordoned_node_gets_no_leadership_until_it_restarts() {
     let (shard, other) = (ShardId(0), ShardId(1));
     let preferred_leader = |cluster: &TestCluster, shard| {
         (0..3)
-            .find(|i| cluster.node(*i).node_id() == cluster.node(0).replicas(shard)[0])
+            .find(|i| cluster.node(*i).node_id() == cluster.node(0).metadata().replicas(shard)[0])
             .unwrap()
     };
     let wait_for_leader = async |cluster: &TestCluster, shard, node: usize| {
@@ -148,17 +157,19 @@ async fn cordoned_node_gets_no_leadership_until_it_restarts() {
     // Move the other shard's leadership away and back. By then, the first shard would have been
     // transferred back too.
     let node = cluster.node(cordoned).clone();
-    let original = node.replicas(other);
+    let original = node.metadata().replicas(other);
     let third = (0..3)
         .find(|i| ![cordoned, other_leader].contains(i))
         .unwrap();
     let mut reordered = original.clone();
     reordered.sort_by_key(|id| *id != cluster.node(third).node_id());
-    node.set_placement(other, original.clone(), reordered.clone())
+    node.placement_service()
+        .set_placement(other, original.clone(), reordered.clone())
         .await
         .unwrap();
     wait_for_leader(&cluster, other, third).await;
-    node.set_placement(other, reordered, original)
+    node.placement_service()
+        .set_placement(other, reordered, original)
         .await
         .unwrap();
     wait_for_leader(&cluster, other, other_leader).await;
@@ -207,7 +218,7 @@ async fn node_is_ready_only_after_catching_up() {
         wait_for("the replica to open", is_open).await;
         delayed_links.send_replace(HashSet::new());
     });
-    let (view, _) = cluster.node(offline).read_stale(shard).unwrap();
+    let (view, _) = cluster.node(offline).router().read_stale(shard).unwrap();
     assert_eq!(scan_rows(&view, &table), rows);
 }
 
@@ -227,7 +238,7 @@ async fn quickly_restarted_leader_reads_all_acknowledged_writes() {
         let view = wait_for("a successful read", || async {
             let mut reads: Vec<_> = nodes
                 .iter()
-                .map(|node| Box::pin(node.read(shard)))
+                .map(|node| Box::pin(node.router().read(shard)))
                 .collect();
             while !reads.is_empty() {
                 let (read, _, others) = futures::future::select_all(reads).await;
@@ -278,7 +289,7 @@ async fn reads_are_linearizable_during_leadership_transfers() {
             if before == usize::MAX {
                 return;
             }
-            match node.read(shard).await {
+            match node.router().read(shard).await {
                 Ok(view) => {
                     let rows = scan_rows(&view, &table).len();
                     assert!(
@@ -316,7 +327,12 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
     let (mut round, node) = (1, cluster.node(leader).clone());
     let follower_rows = |cluster: &TestCluster| {
         scan_rows(
-            &cluster.node(full).read_stale(ShardId(0)).unwrap().0,
+            &cluster
+                .node(full)
+                .router()
+                .read_stale(ShardId(0))
+                .unwrap()
+                .0,
             &table,
         )
         .len()
@@ -326,14 +342,21 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
             write_points(&node, &table, round, 0..400, &mut rows).await;
             round += 1;
         }
-        node.flush(None).await.unwrap();
+        node.maintenance_service().flush(None).await.unwrap();
         if follower_rows(&cluster) + 4_000 < rows.len() {
             break;
         }
         assert!(round < 10_000, "the follower's disk never filled up");
     }
     assert_eq!(cluster.read_rows(&table).await.len(), rows.len());
-    let stalled = async || node.cluster_shard_stats().await.0.swap_remove(0).stalled;
+    let stalled = async || {
+        node.status_service()
+            .cluster_shard_stats()
+            .await
+            .0
+            .swap_remove(0)
+            .stalled
+    };
     let reports = wait_for("the stall to be reported", || async {
         Some(stalled().await).filter(|reports| !reports.is_empty())
     })
@@ -354,7 +377,7 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
     for sequence in 0..30 {
         let request = shard_write(&node, &table, 1_000_000_000 + sequence, "phone-x", &points).1;
         wait_for("memtable capacity", || async {
-            node.write(ShardId(0), request.clone()).await.ok()
+            node.router().write(ShardId(0), request.clone()).await.ok()
         })
         .await;
     }
@@ -363,7 +386,7 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
             .into_iter()
             .map(|(time, celsius)| (("phone-x".to_owned(), NOW.0 + time), celsius)),
     );
-    let wal_bytes = || node.shard_status()[0].wal_bytes;
+    let wal_bytes = || node.status_service().shard_status()[0].wal_bytes;
     wait_for("the leader to purge its WAL", || async {
         (wal_bytes() < 7 << 20).then_some(())
     })
@@ -385,7 +408,7 @@ async fn leader_with_a_stalled_disk_steps_down_until_it_recovers() {
     let (table, mut rows, shard) = (cluster.create_table().await, Rows::new(), ShardId(0));
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let preferred = (0..3)
-        .find(|&i| cluster.node(i).node_id() == cluster.node(i).replicas(shard)[0])
+        .find(|&i| cluster.node(i).node_id() == cluster.node(i).metadata().replicas(shard)[0])
         .unwrap();
     let (node, other) = (
         cluster.node(preferred).clone(),
@@ -397,17 +420,20 @@ async fn leader_with_a_stalled_disk_steps_down_until_it_recovers() {
     })
     .await;
     let stall = cluster.hosts[preferred].sync_gate.close();
-    let flush = tokio::spawn(async move { node.flush(None).await });
+    let flush = tokio::spawn(async move { node.maintenance_service().flush(None).await });
     wait_for("a new leader", || async {
         (!preferred_is_leader().await).then_some(())
     })
     .await;
     write_points(other, &table, 1, 0..40, &mut rows).await;
     wait_for("a flush by the new leader", || async {
-        tokio::time::timeout(Duration::from_secs(10), other.flush(None))
-            .await
-            .ok()?
-            .ok()
+        tokio::time::timeout(
+            Duration::from_secs(10),
+            other.maintenance_service().flush(None),
+        )
+        .await
+        .ok()?
+        .ok()
     })
     .await;
     drop(stall);
@@ -439,12 +465,17 @@ async fn leader_without_inbound_connectivity_steps_down() {
     );
     wait_for("a new leader", || async {
         other
+            .router()
             .leader(shard)
             .filter(|leader| *leader != firewalled_id)
     })
     .await;
     wait_for("a metadata commit", || async {
-        other.create_database("another", None, None).await.ok()
+        other
+            .catalog_service()
+            .create_database("another", None, None)
+            .await
+            .ok()
     })
     .await;
     write_points(other, &table, 0, 0..40, &mut rows).await;
@@ -468,6 +499,7 @@ async fn stateless_node_skips_an_unresponsive_storage_node() {
     wait_for("a metadata commit", || async {
         cluster
             .node(3)
+            .catalog_service()
             .create_database(DATABASE, None, None)
             .await
             .ok()
@@ -492,7 +524,7 @@ async fn running_node_rediscovers_storage_nodes_at_new_addresses() {
     cluster.hosts[2].address = cluster.hosts[0].address.clone();
     cluster.start(&[0, 1], None).await;
     wait_for("the storage nodes to be rediscovered", || async {
-        cluster.node(2).refresh().await.ok()
+        cluster.node(2).metadata().refresh().await.ok()
     })
     .await;
 }
@@ -513,6 +545,7 @@ async fn stateless_node_follows_metadata_leader_changes() {
     for name in ["one", "two", "three"] {
         cluster
             .node(2)
+            .catalog_service()
             .create_database(name, None, None)
             .await
             .expect("the metadata leader is found");
@@ -525,6 +558,7 @@ async fn stateless_node_follows_metadata_leader_changes() {
     }
     cluster
         .node(2)
+        .catalog_service()
         .create_database("four", None, None)
         .await
         .expect("the metadata leader is found");
@@ -568,7 +602,7 @@ async fn leader_that_is_out_of_inodes_steps_down() {
     );
     wait_for("another leader", || async {
         // Flushes fail on this node but succeed on the next leader.
-        let _ = cluster.node(full).flush(None).await;
+        let _ = cluster.node(full).maintenance_service().flush(None).await;
         (cluster.wait_for_leader(shard).await != full).then_some(())
     })
     .await;
@@ -590,7 +624,12 @@ async fn concurrent_requests_for_a_file_download_it_once() {
         .send_replace(HashSet::from([cluster.node(slow).node_id().to_string()]));
     for round in 0..2 {
         write_points(cluster.node(0), &table, round, 0..40, &mut rows).await;
-        cluster.node(leader).flush(None).await.unwrap();
+        cluster
+            .node(leader)
+            .maintenance_service()
+            .flush(None)
+            .await
+            .unwrap();
     }
     let files = cluster.hosts[slow].disk.files();
     let incoming = files
@@ -600,12 +639,19 @@ async fn concurrent_requests_for_a_file_download_it_once() {
     cluster.blocked_downloads.send_replace(HashSet::new());
     assert_eq!(incoming, 2, "{files:?}");
     wait_for("the slow follower to have both files", || async {
-        (cluster.node(slow).files() == cluster.node(leader).files()).then_some(())
+        (cluster.node(slow).status_service().files()
+            == cluster.node(leader).status_service().files())
+        .then_some(())
     })
     .await;
     assert_eq!(
         scan_rows(
-            &cluster.node(slow).read_stale(ShardId(0)).unwrap().0,
+            &cluster
+                .node(slow)
+                .router()
+                .read_stale(ShardId(0))
+                .unwrap()
+                .0,
             &table
         ),
         rows
@@ -621,21 +667,32 @@ async fn member_behind_the_purged_log_catches_up_from_files() {
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let offline = (0..3)
-        .find(|i| Some(cluster.node(*i).node_id()) != cluster.node(0).leader(shard))
+        .find(|i| Some(cluster.node(*i).node_id()) != cluster.node(0).router().leader(shard))
         .unwrap();
     cluster.kill(offline);
     let online = (offline + 1) % 3;
     for round in 1..4 {
         write_points(cluster.node(online), &table, round, 0..40, &mut rows).await;
-        cluster.node(online).flush(None).await.unwrap();
+        cluster
+            .node(online)
+            .maintenance_service()
+            .flush(None)
+            .await
+            .unwrap();
     }
-    cluster.node(online).compact(None).await.unwrap();
+    cluster
+        .node(online)
+        .maintenance_service()
+        .compact(None)
+        .await
+        .unwrap();
     write_points(cluster.node(online), &table, 9, 0..40, &mut rows).await;
     cluster.start(&[offline], None).await;
     let node = cluster.node(offline).clone();
     wait_for("the member to catch up", || async {
-        let (view, _) = node.read_stale(shard).ok()?;
-        (scan_rows(&view, &table) == rows && !node.files().is_empty()).then_some(())
+        let (view, _) = node.router().read_stale(shard).ok()?;
+        (scan_rows(&view, &table) == rows && !node.status_service().files().is_empty())
+            .then_some(())
     })
     .await;
 }
@@ -656,15 +713,18 @@ async fn only_the_quorum_side_of_a_partition_acknowledges_writes() {
     cluster.partition(&[&others, &[isolated, 3]]);
     let pending_write = shard_write(cluster.node(3), &table, 77_000, "phone-77", &[(77, 1.5)]).1;
     let (at_leader, at_ingest) = tokio::join!(
-        cluster.node(isolated).write(shard, pending_write.clone()),
-        cluster.node(3).write(shard, pending_write.clone())
+        cluster
+            .node(isolated)
+            .router()
+            .write(shard, pending_write.clone()),
+        cluster.node(3).router().write(shard, pending_write.clone())
     );
     assert!(
         at_leader.is_err() && at_ingest.is_err(),
         "a minority acknowledged a write"
     );
     assert!(
-        cluster.node(isolated).read(shard).await.is_err(),
+        cluster.node(isolated).router().read(shard).await.is_err(),
         "a minority served a linearizable read"
     );
     for round in 1..4 {
@@ -673,7 +733,7 @@ async fn only_the_quorum_side_of_a_partition_acknowledges_writes() {
 
     // No side has a quorum.
     cluster.partition(&[&[0, 3], &[1, 4], &[2]]);
-    let writes = [3, 4].map(|i| cluster.node(i).write(shard, pending_write.clone()));
+    let writes = [3, 4].map(|i| cluster.node(i).router().write(shard, pending_write.clone()));
     assert!(
         futures::future::join_all(writes)
             .await
@@ -685,6 +745,7 @@ async fn only_the_quorum_side_of_a_partition_acknowledges_writes() {
     wait_for("the retried write to succeed", || async {
         cluster
             .node(3)
+            .router()
             .write(shard, pending_write.clone())
             .await
             .ok()
@@ -731,7 +792,8 @@ async fn leader_partitioned_during_a_flush_can_shut_down() {
     let leader = cluster.wait_for_leader(ShardId(0)).await;
     let node = cluster.node(leader).clone();
     cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
-    node.flush(None)
+    node.maintenance_service()
+        .flush(None)
         .await
         .expect_err("no follower can fetch files");
     cluster.partition(&[&[leader], &[(leader + 1) % 3, (leader + 2) % 3]]);
@@ -750,7 +812,7 @@ async fn shutdown_with_a_write_in_flight_is_not_a_replica_failure() {
     write_points(&node, &table, 0, 0..1, &mut Rows::new()).await;
     cluster.partition(&[&[leader], &[(leader + 1) % 3, (leader + 2) % 3]]);
     let (written, ()) = tokio::join!(
-        node.write(
+        node.router().write(
             shard,
             shard_write(&node, &table, 1, "phone-1", &[(1, 1.0)]).1
         ),
@@ -760,7 +822,7 @@ async fn shutdown_with_a_write_in_flight_is_not_a_replica_failure() {
         written.expect_err("the write was not replicated").kind(),
         model::ErrorKind::Unavailable
     );
-    let read = node.read_stale(shard).err();
+    let read = node.router().read_stale(shard).err();
     assert!(
         !matches!(read, Some(cluster::Error::Stopped { .. })),
         "{read:?}"
@@ -783,12 +845,12 @@ async fn heartbeats_of_a_deposed_leader_do_not_reset_staleness() {
     cluster.set_connectivity(|from, to| (from, to) == (new, follower));
     let [at_old, at_new, at_follower] = [old, new, follower].map(|i| cluster.node(i).clone());
     wait_for("another leader", || async {
-        (at_follower.leader(shard) == Some(at_new.node_id())).then_some(())
+        (at_follower.router().leader(shard) == Some(at_new.node_id())).then_some(())
     })
     .await;
     // The old leader does not have this entry, so it cannot be re-elected.
     write_points(&at_new, &table, 0, 0..1, &mut rows).await;
-    let age = || at_follower.read_stale(shard).unwrap().1;
+    let age = || at_follower.router().read_stale(shard).unwrap().1;
     // Wait for a heartbeat from the new leader. Otherwise the old leader's last heartbeat could
     // satisfy the next wait while a newer one is in transit.
     let written = Instant::now();
@@ -805,7 +867,7 @@ async fn heartbeats_of_a_deposed_leader_do_not_reset_staleness() {
     let since = Instant::now();
     cluster.set_connectivity(|from, to| (from, to) == (old, follower));
     wait_for("the old leader to step down", || async {
-        (at_old.leader(shard) != Some(at_old.node_id())).then_some(())
+        (at_old.router().leader(shard) != Some(at_old.node_id())).then_some(())
     })
     .await;
     let elapsed = since.elapsed();
@@ -830,7 +892,8 @@ async fn staleness_grows_when_the_leader_loses_its_quorum() {
     for i in [leader, others[0]] {
         let node = cluster.node(i);
         wait_for("staleness to exceed one second", || async {
-            node.read_stale(shard)
+            node.router()
+                .read_stale(shard)
                 .unwrap()
                 .1
                 .filter(|age| *age > Duration::from_secs(1))
@@ -858,11 +921,13 @@ async fn empty_disk_under_an_old_name_is_a_new_replica() {
         let node = cluster.node(2).clone();
         wait_for("the new replicas to catch up", || async {
             let mut local_rows = Rows::new();
-            for shard in node.shards() {
-                if !node.replicas(shard).contains(&new) || node.replicas(shard).contains(&old) {
+            for shard in node.metadata().shards() {
+                if !node.metadata().replicas(shard).contains(&new)
+                    || node.metadata().replicas(shard).contains(&old)
+                {
                     return None;
                 }
-                local_rows.extend(scan_rows(&node.read_stale(shard).ok()?.0, &table));
+                local_rows.extend(scan_rows(&node.router().read_stale(shard).ok()?.0, &table));
             }
             (local_rows == rows).then_some(())
         })

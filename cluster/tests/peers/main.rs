@@ -402,8 +402,8 @@ impl TestCluster {
         wait_for("a leader", || async {
             let running = self.hosts.iter().filter_map(|host| host.running.as_ref());
             let mut leaders = running
-                .filter(|r| r.node.read_stale(shard).is_ok())
-                .map(|r| r.node.leader(shard));
+                .filter(|r| r.node.router().read_stale(shard).is_ok())
+                .map(|r| r.node.router().leader(shard));
             let first = leaders.next()??;
             let leader = self.hosts.iter().position(|h| {
                 h.running
@@ -428,12 +428,13 @@ impl TestCluster {
             .map(|time| (time, (time as f64).sin()))
             .collect();
         for i in 0..70 {
-            node.write(
-                shard,
-                shard_write(&node, table, 0, &format!("rotten-{i}"), &points).1,
-            )
-            .await
-            .expect("a quorum is available");
+            node.router()
+                .write(
+                    shard,
+                    shard_write(&node, table, 0, &format!("rotten-{i}"), &points).1,
+                )
+                .await
+                .expect("a quorum is available");
         }
         let disk = &self.hosts[leader].disk;
         let (path, offset) =
@@ -441,7 +442,8 @@ impl TestCluster {
         disk.flip_bit(&path, offset, 3);
         self.start(&[offline], None).await;
         let reason = wait_for("the leader to detect the corruption", || async {
-            node.shard_status()
+            node.status_service()
+                .shard_status()
                 .into_iter()
                 .find(|s| s.shard == shard)?
                 .stopped
@@ -458,7 +460,10 @@ impl TestCluster {
 
     async fn create_table_named(&self, name: &str) -> Arc<TableSchema> {
         let node = self.node(0);
-        node.create_database(DATABASE, None, None).await.unwrap();
+        node.catalog_service()
+            .create_database(DATABASE, None, None)
+            .await
+            .unwrap();
         let columns = vec![
             NewColumn {
                 name: "device_id".into(),
@@ -470,12 +475,18 @@ impl TestCluster {
             },
         ];
         let result = node
+            .catalog_service()
             .add_columns(DATABASE, vec![(name.into(), columns)])
             .await
             .unwrap();
         // Refresh all nodes, because a node routes writes by its local copy of the catalog.
         for running in self.hosts.iter().filter_map(|host| host.running.as_ref()) {
-            running.node.refresh().await.expect("metadata has a leader");
+            running
+                .node
+                .metadata()
+                .refresh()
+                .await
+                .expect("metadata has a leader");
         }
         result.catalog.database(DATABASE).unwrap().tables[name].clone()
     }
@@ -489,11 +500,12 @@ impl TestCluster {
             .find_map(|h| h.running.as_ref())
             .unwrap()
             .node
+            .metadata()
             .shards()
         {
             let view = wait_for("a read view on the leader", || async {
                 let leader = self.wait_for_leader(shard).await;
-                self.node(leader).read(shard).await.ok()
+                self.node(leader).router().read(shard).await.ok()
             })
             .await;
             rows.extend(scan_rows(&view, table));
@@ -525,8 +537,8 @@ fn find_in_wal(
 async fn wait_for_rows(node: &Cluster, table: &Arc<TableSchema>, rows: &Rows) {
     wait_for("a node to have all rows", || async {
         let mut local_rows = Rows::new();
-        for shard in node.shards() {
-            local_rows.extend(scan_rows(&node.read_stale(shard).ok()?.0, table));
+        for shard in node.metadata().shards() {
+            local_rows.extend(scan_rows(&node.router().read_stale(shard).ok()?.0, table));
         }
         (local_rows == *rows).then_some(())
     })
@@ -610,6 +622,7 @@ async fn write_points(
                     &[(round, device as f64)],
                 );
                 match node
+                    .router()
                     .write(range.shard, request)
                     .await
                     .expect("write succeeds")
@@ -617,7 +630,9 @@ async fn write_points(
                 {
                     ApplyOutcome::WrongRange { .. } => {
                         assert!(
-                            node.wait_for_range_change(&[range], TIMEOUT).await,
+                            node.metadata()
+                                .wait_for_range_change(&[range], TIMEOUT)
+                                .await,
                             "the shard map did not change"
                         )
                     }

@@ -11,20 +11,25 @@ async fn one_node_grows_into_three() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    cluster.node(0).flush(None).await.unwrap();
+    cluster
+        .node(0)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
     cluster.start(&[1, 2], None).await;
     write_points(cluster.node(1), &table, 1, 0..40, &mut rows).await;
     let nodes: Vec<_> = (0..3).map(|i| cluster.node(i).clone()).collect();
     wait_for(
         "three replicas of every shard, one leader on each node",
         || async {
-            let shards = nodes[0].shards();
+            let shards = nodes[0].metadata().shards();
             let fully_replicated = shards
                 .iter()
-                .all(|shard| nodes[0].replicas(*shard).len() == 3);
+                .all(|shard| nodes[0].metadata().replicas(*shard).len() == 3);
             let mut leaders: Vec<_> = shards
                 .iter()
-                .filter_map(|shard| nodes[0].leader(*shard))
+                .filter_map(|shard| nodes[0].router().leader(*shard))
                 .collect();
             leaders.sort();
             leaders.dedup();
@@ -48,6 +53,7 @@ async fn shards_move_off_a_draining_node_during_writes() {
     let drained = cluster.node(0).node_id();
     cluster
         .node(1)
+        .placement_service()
         .set_node_state(drained, cluster::NodeState::Draining)
         .await
         .unwrap();
@@ -57,21 +63,22 @@ async fn shards_move_off_a_draining_node_during_writes() {
         round += 1;
         let node = cluster.node(0);
         if node
+            .metadata()
             .shards()
             .iter()
-            .all(|shard| node.read_stale(*shard).is_err())
+            .all(|shard| node.router().read_stale(*shard).is_err())
         {
             break;
         }
         assert!(round < 10_000, "the drain never finished");
     }
-    assert!(
-        cluster
+    assert!(cluster.node(1).metadata().shards().iter().all(|shard| {
+        !cluster
             .node(1)
-            .shards()
-            .iter()
-            .all(|shard| !cluster.node(1).replicas(*shard).contains(&drained))
-    );
+            .metadata()
+            .replicas(*shard)
+            .contains(&drained)
+    }));
     assert_eq!(cluster.read_rows(&table).await, rows);
 }
 
@@ -90,16 +97,17 @@ async fn departing_member_serves_after_a_restart_until_it_is_removed() {
     cluster.kill(3);
     cluster
         .node(1)
+        .placement_service()
         .set_placement(
             shard,
-            cluster.node(1).replicas(shard),
+            cluster.node(1).metadata().replicas(shard),
             vec![ids[1], ids[2], ids[3]],
         )
         .await
         .unwrap();
     wait_for(
         "the departing node to receive the new placement",
-        || async { (!cluster.node(0).replicas(shard).contains(&ids[0])).then_some(()) },
+        || async { (!cluster.node(0).metadata().replicas(shard).contains(&ids[0])).then_some(()) },
     )
     .await;
     for i in 0..3 {
@@ -112,10 +120,15 @@ async fn departing_member_serves_after_a_restart_until_it_is_removed() {
     assert_eq!(cluster.read_rows(&table).await, rows);
     cluster.start(&[2, 3], None).await;
     wait_for("the move to finish", || async {
-        let moved = cluster.node(1).operations().iter().any(|operation| {
-            operation.shard == shard && operation.state == cluster::OperationState::Done
-        });
-        (moved && cluster.node(0).read_stale(shard).is_err()).then_some(())
+        let moved = cluster
+            .node(1)
+            .metadata()
+            .operations()
+            .iter()
+            .any(|operation| {
+                operation.shard == shard && operation.state == cluster::OperationState::Done
+            });
+        (moved && cluster.node(0).router().read_stale(shard).is_err()).then_some(())
     })
     .await;
     write_points(cluster.node(2), &table, 2, 0..40, &mut rows).await;
@@ -140,13 +153,14 @@ async fn shard_moved_back_to_its_initial_node_is_not_bootstrapped_again() {
     for (round, (from, to)) in [(0, 1), (1, 0), (0, 1), (1, 0)].into_iter().enumerate() {
         cluster
             .node(0)
+            .placement_service()
             .set_placement(shard, vec![ids[from]], vec![ids[to]])
             .await
             .unwrap();
         // Whichever node receives the requests, acknowledged writes survive and no leader is
         // missing rows.
         let mut attempts = 0;
-        while cluster.node(from).read_stale(shard).is_ok() {
+        while cluster.node(from).router().read_stale(shard).is_ok() {
             write_points(
                 cluster.node(to),
                 &table,
@@ -155,7 +169,7 @@ async fn shard_moved_back_to_its_initial_node_is_not_bootstrapped_again() {
                 &mut rows,
             )
             .await;
-            if let Ok(view) = cluster.node(to).read(shard).await {
+            if let Ok(view) = cluster.node(to).router().read(shard).await {
                 let local_rows = scan_rows(&view, &table);
                 assert!(
                     local_rows == rows,
@@ -179,21 +193,22 @@ async fn running_query_completes_after_its_shard_moves_away() {
     cluster.start(&[0], Some(1)).await;
     cluster.start(&[1], None).await;
     let (shard, table, node) = (ShardId(0), cluster.create_table().await, cluster.node(0));
-    node.write(
-        shard,
-        shard_write(
-            node,
-            &table,
-            0,
-            "phone-0",
-            &[(0, 1.0), (-Timestamp::DAY, 2.0)],
+    node.router()
+        .write(
+            shard,
+            shard_write(
+                node,
+                &table,
+                0,
+                "phone-0",
+                &[(0, 1.0), (-Timestamp::DAY, 2.0)],
+            )
+            .1,
         )
-        .1,
-    )
-    .await
-    .unwrap();
-    node.flush(None).await.unwrap();
-    let view = node.read(shard).await.unwrap();
+        .await
+        .unwrap();
+    node.maintenance_service().flush(None).await.unwrap();
+    let view = node.router().read(shard).await.unwrap();
     let time_ranges = view
         .time_ranges(&full_scan(&table), ScanDirection::Newest)
         .unwrap();
@@ -208,7 +223,8 @@ async fn running_query_completes_after_its_shard_moves_away() {
     };
     assert_eq!((time_ranges.len(), rows_in(&view, 0).unwrap()), (2, 1));
 
-    node.set_placement(shard, vec![node.node_id()], vec![cluster.node(1).node_id()])
+    node.placement_service()
+        .set_placement(shard, vec![node.node_id()], vec![cluster.node(1).node_id()])
         .await
         .unwrap();
     let shard_files = || -> Vec<PathBuf> {
@@ -246,6 +262,7 @@ async fn replica_is_removed_only_after_its_replacement_has_all_files() {
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     cluster
         .node(0)
+        .placement_service()
         .set_placement(
             ShardId(0),
             vec![cluster.node(0).node_id()],
@@ -258,12 +275,13 @@ async fn replica_is_removed_only_after_its_replacement_has_all_files() {
     write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
     // While both replicas vote, the flush waits for the other one to fetch its files.
     wait_for("a flush", || async {
-        cluster.node(0).flush(None).await.ok()
+        cluster.node(0).maintenance_service().flush(None).await.ok()
     })
     .await;
     wait_for("the shard to leave", || async {
         cluster
             .node(0)
+            .router()
             .read_stale(ShardId(0))
             .is_err()
             .then_some(())
@@ -272,6 +290,7 @@ async fn replica_is_removed_only_after_its_replacement_has_all_files() {
     write_points(cluster.node(1), &table, 2, 0..40, &mut rows).await;
     cluster
         .node(1)
+        .maintenance_service()
         .flush(None)
         .await
         .expect("the replica has the files of all manifest edits");
@@ -287,12 +306,12 @@ async fn departing_leader_transfers_to_the_first_complete_replica() {
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let leader = wait_for("the preferred leader to be elected", || async {
         let leader = cluster.wait_for_leader(shard).await;
-        (cluster.node(leader).replicas(shard)[0] == cluster.node(leader).node_id())
+        (cluster.node(leader).metadata().replicas(shard)[0] == cluster.node(leader).node_id())
             .then_some(leader)
     })
     .await;
     let ids: Vec<_> = (0..4).map(|i| cluster.node(i).node_id()).collect();
-    let original = cluster.node(leader).replicas(shard);
+    let original = cluster.node(leader).metadata().replicas(shard);
     let remaining: Vec<_> = original
         .iter()
         .copied()
@@ -305,15 +324,22 @@ async fn departing_leader_transfers_to_the_first_complete_replica() {
         .unwrap();
     let full = &cluster.hosts[ids.iter().position(|id| *id == remaining[0]).unwrap()].disk;
     full.set_capacity(full.files().iter().map(|(_, bytes)| bytes).sum());
-    cluster.node(leader).flush(None).await.unwrap();
     cluster
         .node(leader)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
+    cluster
+        .node(leader)
+        .placement_service()
         .set_placement(shard, original, vec![remaining[0], remaining[1], new])
         .await
         .unwrap();
     wait_for("the shard to leave", || async {
         cluster
             .node(leader)
+            .router()
             .read_stale(shard)
             .is_err()
             .then_some(())
@@ -339,6 +365,7 @@ async fn status_reports_actual_replicas_not_the_target_placement() {
     wait_for("the move to be committed", || async {
         cluster
             .node(other)
+            .placement_service()
             .set_placement(shard, vec![from], vec![to])
             .await
             .ok()
@@ -346,21 +373,36 @@ async fn status_reports_actual_replicas_not_the_target_placement() {
     .await;
     wait_for("all nodes to receive the new placement", || async {
         (0..4)
-            .all(|i| i == offline || cluster.node(i).replicas(shard) == [to])
+            .all(|i| i == offline || cluster.node(i).metadata().replicas(shard) == [to])
             .then_some(())
     })
     .await;
     let holders = [cluster.hosts[holder].name.clone()];
     assert_eq!(
-        cluster.node(other).cluster_shard_stats().await.0[0].replicas,
+        cluster
+            .node(other)
+            .status_service()
+            .cluster_shard_stats()
+            .await
+            .0[0]
+            .replicas,
         holders
     );
     assert_eq!(
-        cluster.node(holder).cluster_shard_stats().await.0[0].replicas,
+        cluster
+            .node(holder)
+            .status_service()
+            .cluster_shard_stats()
+            .await
+            .0[0]
+            .replicas,
         holders
     );
     // The holder is temporarily unresponsive.
-    assert_eq!(cluster.node(other).shard_status()[0].replicas, holders);
+    assert_eq!(
+        cluster.node(other).status_service().shard_status()[0].replicas,
+        holders
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -373,7 +415,13 @@ async fn storage_node_marked_dead_rejoins_when_it_returns() {
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let offline = cluster.node(3).node_id();
     cluster.kill(3);
-    let state = |cluster: &TestCluster| cluster.node(0).node(offline).map(|node| node.state);
+    let state = |cluster: &TestCluster| {
+        cluster
+            .node(0)
+            .metadata()
+            .node(offline)
+            .map(|node| node.state)
+    };
     wait_for("the node to be marked dead", || async {
         (state(&cluster) == Some(cluster::NodeState::Gone)).then_some(())
     })
@@ -381,9 +429,16 @@ async fn storage_node_marked_dead_rejoins_when_it_returns() {
     wait_for("its replicas to be rebuilt elsewhere", || async {
         cluster
             .node(0)
+            .metadata()
             .shards()
             .iter()
-            .all(|shard| !cluster.node(0).replicas(*shard).contains(&offline))
+            .all(|shard| {
+                !cluster
+                    .node(0)
+                    .metadata()
+                    .replicas(*shard)
+                    .contains(&offline)
+            })
             .then_some(())
     })
     .await;
@@ -394,8 +449,8 @@ async fn storage_node_marked_dead_rejoins_when_it_returns() {
     })
     .await;
     // Its peers accept its messages again, so it can lead a shard.
-    let shard = cluster.node(0).shards()[0];
-    let original = cluster.node(0).replicas(shard);
+    let shard = cluster.node(0).metadata().shards()[0];
+    let original = cluster.node(0).metadata().replicas(shard);
     let to: Vec<_> = [offline]
         .into_iter()
         .chain(original.iter().copied().take(2))
@@ -403,14 +458,19 @@ async fn storage_node_marked_dead_rejoins_when_it_returns() {
     wait_for("the placement change", || async {
         cluster
             .node(0)
-            .set_placement(shard, cluster.node(0).replicas(shard), to.clone())
+            .placement_service()
+            .set_placement(
+                shard,
+                cluster.node(0).metadata().replicas(shard),
+                to.clone(),
+            )
             .await
             .ok()
     })
     .await;
     wait_for("the node to become the leader", || async {
-        (cluster.node(0).leader(shard) == Some(offline)
-            || cluster.node(1).leader(shard) == Some(offline))
+        (cluster.node(0).router().leader(shard) == Some(offline)
+            || cluster.node(1).router().leader(shard) == Some(offline))
         .then_some(())
     })
     .await;
@@ -426,12 +486,13 @@ async fn stopped_drained_node_is_marked_dead() {
     let drained = cluster.node(3).node_id();
     cluster
         .node(0)
+        .placement_service()
         .set_node_state(drained, cluster::NodeState::Draining)
         .await
         .unwrap();
     cluster.kill(3);
     wait_for("the node to be marked dead", || async {
-        (cluster.node(0).node(drained)?.state == cluster::NodeState::Gone).then_some(())
+        (cluster.node(0).metadata().node(drained)?.state == cluster::NodeState::Gone).then_some(())
     })
     .await;
 }
@@ -453,9 +514,9 @@ async fn replicas_of_a_dead_node_are_rebuilt_despite_stalled_moves() {
         cluster.node(4).node_id(),
         [0, 1, 2].map(|i| cluster.node(i).clone()),
     );
-    for &shard in &nodes[0].shards()[..2] {
+    for &shard in &nodes[0].metadata().shards()[..2] {
         wait_for("a move to the new node", || async {
-            let original = nodes[0].replicas(shard);
+            let original = nodes[0].metadata().replicas(shard);
             let to = original
                 .iter()
                 .copied()
@@ -463,7 +524,11 @@ async fn replicas_of_a_dead_node_are_rebuilt_despite_stalled_moves() {
                 .take(2)
                 .chain([small])
                 .collect();
-            nodes[0].set_placement(shard, original, to).await.ok()
+            nodes[0]
+                .placement_service()
+                .set_placement(shard, original, to)
+                .await
+                .ok()
         })
         .await;
     }
@@ -472,11 +537,17 @@ async fn replicas_of_a_dead_node_are_rebuilt_despite_stalled_moves() {
     wait_for("the dead node's replicas to be rebuilt", || async {
         let placed = |shard: &ShardId| {
             nodes[0]
+                .metadata()
                 .replicas(*shard)
                 .iter()
                 .all(|node| alive_ids.contains(node))
         };
-        nodes[0].shards().iter().all(placed).then_some(())
+        nodes[0]
+            .metadata()
+            .shards()
+            .iter()
+            .all(placed)
+            .then_some(())
     })
     .await;
     write_points(&nodes[0], &table, 1, 0..40, &mut rows).await;
@@ -492,11 +563,20 @@ async fn replicas_of_a_dead_node_avoid_a_full_disk() {
     // This node has the lowest id, so it would be chosen among equally loaded nodes.
     cluster.hosts[4].disk.set_capacity(3 << 20);
     cluster.start(&[4], None).await;
-    let (small, shard) = (cluster.node(4).node_id(), cluster.node(4).shards()[0]);
+    let (small, shard) = (
+        cluster.node(4).node_id(),
+        cluster.node(4).metadata().shards()[0],
+    );
     let node = cluster.node(4).clone();
-    assert!(node.nodes().iter().all(|other| small <= other.id));
+    assert!(
+        node.metadata()
+            .nodes()
+            .iter()
+            .all(|other| small <= other.id)
+    );
     wait_for("the node to respond to a liveness probe", || async {
-        node.metadata_voters()
+        node.metadata()
+            .voters()
             .await
             .ok()?
             .contains(&small)
@@ -504,26 +584,28 @@ async fn replicas_of_a_dead_node_avoid_a_full_disk() {
     })
     .await;
     let dead = (0..4)
-        .find(|&i| node.replicas(shard).last() == Some(&cluster.node(i).node_id()))
+        .find(|&i| node.metadata().replicas(shard).last() == Some(&cluster.node(i).node_id()))
         .unwrap();
     let dead_id = cluster.node(dead).node_id();
     cluster.kill(dead);
     wait_for("the node to be marked dead", || async {
-        node.set_node_state(dead_id, cluster::NodeState::Gone)
+        node.placement_service()
+            .set_node_state(dead_id, cluster::NodeState::Gone)
             .await
             .ok()
     })
     .await;
     wait_for("a new placement", || async {
-        (!node.replicas(shard).contains(&dead_id)).then_some(())
+        (!node.metadata().replicas(shard).contains(&dead_id)).then_some(())
     })
     .await;
     assert!(
-        node.operations()
+        node.metadata()
+            .operations()
             .iter()
             .all(|operation| !operation.to.contains(&small)),
         "{:?}",
-        node.operations()
+        node.metadata().operations()
     );
 }
 
@@ -532,7 +614,13 @@ async fn stateless_node_is_dropped_when_offline_and_registers_again() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest", "query"], 1);
     cluster.dead_node_timeout = Duration::from_secs(1);
     cluster.start(&[0, 1, 2, 3, 4], Some(3)).await;
-    let names = |node: &Arc<Cluster>| node.nodes().into_iter().map(|n| n.name).collect::<Vec<_>>();
+    let names = |node: &Arc<Cluster>| {
+        node.metadata()
+            .nodes()
+            .into_iter()
+            .map(|n| n.name)
+            .collect::<Vec<_>>()
+    };
     let all = wait_for("all nodes to register", || async {
         Some(names(cluster.node(0))).filter(|names| names.len() == 5)
     })
@@ -554,6 +642,7 @@ async fn stateless_node_is_dropped_when_offline_and_registers_again() {
     let dropped = cluster.node(4).node_id();
     cluster
         .node(0)
+        .placement_service()
         .set_node_state(dropped, cluster::NodeState::Gone)
         .await
         .unwrap();
@@ -576,11 +665,12 @@ async fn dropped_node_registers_again_under_the_name_of_a_removed_node() {
     let id = cluster.node(3).node_id();
     cluster
         .node(0)
+        .placement_service()
         .set_node_state(id, cluster::NodeState::Gone)
         .await
         .unwrap();
     wait_for("the node to register again", || async {
-        cluster.node(0).node(id)
+        cluster.node(0).metadata().node(id)
     })
     .await;
 }
@@ -603,9 +693,10 @@ async fn nodes_that_lose_the_storage_role_release_their_replicas() {
         let has_replicas = |i: usize| {
             cluster
                 .node(i)
+                .metadata()
                 .shards()
                 .iter()
-                .any(|shard| cluster.node(i).read_stale(*shard).is_ok())
+                .any(|shard| cluster.node(i).router().read_stale(*shard).is_ok())
         };
         let voter_count = recovery::voter_count(
             cluster.node(3),
@@ -622,6 +713,7 @@ async fn nodes_that_lose_the_storage_role_release_their_replicas() {
     write_points(cluster.node(2), &table, 2, 0..40, &mut rows).await;
     cluster
         .node(3)
+        .catalog_service()
         .create_database("another", None, None)
         .await
         .unwrap();
@@ -639,13 +731,19 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
     let placed = |cluster: &TestCluster, shard| {
         cluster
             .node(0)
+            .metadata()
             .replicas(shard)
             .iter()
             .map(|id| ids.iter().position(|i| i == id).unwrap())
             .collect::<Vec<_>>()
     };
-    let shards = cluster.node(0).shards();
-    let error = cluster.node(0).recover_shard(shards[0]).await.unwrap_err();
+    let shards = cluster.node(0).metadata().shards();
+    let error = cluster
+        .node(0)
+        .recovery()
+        .recover_shard(shards[0])
+        .await
+        .unwrap_err();
     assert!(
         matches!(error, cluster::Error::QuorumNotLost { .. }),
         "{error}"
@@ -688,6 +786,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
             Some(scan_rows(
                 &cluster
                     .node(cluster.wait_for_leader(shard).await)
+                    .router()
                     .read(shard)
                     .await
                     .ok()?,
@@ -696,7 +795,8 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
         })
         .await;
         wait_for("the future survivor to catch up", || async {
-            (scan_rows(&survivor.read_stale(shard).unwrap().0, &table) == all).then_some(())
+            (scan_rows(&survivor.router().read_stale(shard).unwrap().0, &table) == all)
+                .then_some(())
         })
         .await;
     }
@@ -705,7 +805,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
     }
     let node = cluster.node(alive).clone();
     wait_for("a new metadata leader", || async {
-        node.refresh().await.ok()
+        node.metadata().refresh().await.ok()
     })
     .await;
     let range = |shard| {
@@ -718,7 +818,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
     };
     for shard in minority.iter().copied().chain([lost]) {
         let survivors = survivors_of(&cluster, shard);
-        let recovered = node.recover_shard(shard).await.unwrap();
+        let recovered = node.recovery().recover_shard(shard).await.unwrap();
         assert_eq!(
             (recovered.hash_start, recovered.hash_last),
             (range(shard).start, range(shard).last)
@@ -744,14 +844,18 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
     assert_eq!(cluster.read_rows(&table).await, rows);
     wait_for("three voters for every shard", || async {
         let is_fully_replicated = |shard: &ShardId| {
-            node.replicas(*shard).len() == 3
-                && node.replicas(*shard).iter().all(|id| {
+            node.metadata().replicas(*shard).len() == 3
+                && node.metadata().replicas(*shard).iter().all(|id| {
                     ids.iter()
                         .position(|i| i == id)
                         .is_some_and(|i| !dead.contains(&i))
                 })
         };
-        node.shards().iter().all(is_fully_replicated).then_some(())
+        node.metadata()
+            .shards()
+            .iter()
+            .all(is_fully_replicated)
+            .then_some(())
     })
     .await;
     assert_eq!(cluster.read_rows(&table).await, rows);
@@ -764,9 +868,21 @@ async fn recovery_does_not_remove_a_slow_node() {
     let table = cluster.create_table().await;
     write_points(cluster.node(0), &table, 0, 0..4, &mut Rows::new()).await;
     cluster.drop_status_probes.store(true, Relaxed);
-    let error = cluster.node(0).recover_shard(ShardId(0)).await.unwrap_err();
+    let error = cluster
+        .node(0)
+        .recovery()
+        .recover_shard(ShardId(0))
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("no node was removed"), "{error}");
-    assert!(cluster.node(0).nodes().iter().all(|node| !node.is_removed));
+    assert!(
+        cluster
+            .node(0)
+            .metadata()
+            .nodes()
+            .iter()
+            .all(|node| !node.is_removed)
+    );
 }
 
 /// Both nodes that hold the shard have just restarted, and the third node could host an empty
@@ -778,7 +894,7 @@ async fn recovery_does_not_remove_a_replica_that_is_still_opening() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    let holder_ids = cluster.node(0).replicas(shard);
+    let holder_ids = cluster.node(0).metadata().replicas(shard);
     let other = (0..3)
         .find(|i| !holder_ids.contains(&cluster.node(*i).node_id()))
         .expect("one of the three nodes has no replica");
@@ -811,7 +927,7 @@ async fn recovery_does_not_remove_a_replica_that_is_still_opening() {
             )
             .await;
         }
-        let recovered = client.recover_shard(shard).await;
+        let recovered = client.recovery().recover_shard(shard).await;
         drop(gate_guard);
         recovered
     });
@@ -832,7 +948,12 @@ async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let (table, shard) = (cluster.create_table().await, ShardId(0));
     write_points(cluster.node(0), &table, 0, 0..40, &mut Rows::new()).await;
-    cluster.node(0).flush(None).await.unwrap();
+    cluster
+        .node(0)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
     let from = cluster.wait_for_leader(shard).await;
     let (to, client) = ((from + 1) % 3, cluster.node((from + 2) % 3).clone());
     let [source, destination] = [from, to].map(|i| cluster.node(i).node_id());
@@ -840,6 +961,7 @@ async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
         .blocked_downloads
         .send_replace(HashSet::from([destination.to_string()]));
     client
+        .placement_service()
         .set_placement(shard, vec![source], vec![destination])
         .await
         .unwrap();
@@ -853,16 +975,16 @@ async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
     .await;
     cluster.kill(from);
     wait_for("a new metadata leader", || async {
-        client.refresh().await.ok()
+        client.metadata().refresh().await.ok()
     })
     .await;
-    let recovered = client.recover_shard(shard).await.unwrap();
+    let recovered = client.recovery().recover_shard(shard).await.unwrap();
     assert_eq!(
         (recovered.node, recovered.log_end),
         (cluster.hosts[to].name.clone(), None)
     );
     assert!(
-        client.node(source).unwrap().is_removed,
+        client.metadata().node(source).unwrap().is_removed,
         "the old node could otherwise return with a diverged replica"
     );
     let mut rows = Rows::new();
@@ -881,6 +1003,7 @@ async fn recovered_replica_serves_no_partial_data() {
         .filter(|i| {
             cluster
                 .node(0)
+                .metadata()
                 .replicas(shard)
                 .contains(&cluster.node(*i).node_id())
         })
@@ -891,9 +1014,9 @@ async fn recovered_replica_serves_no_partial_data() {
     let points: Vec<(i64, f64)> = (0..30_000).map(|time| (time, 0.5)).collect();
     for device in 0..10 {
         let (_, request) = shard_write(&node, &table, device, &format!("phone-{device}"), &points);
-        node.write(shard, request).await.unwrap();
+        node.router().write(shard, request).await.unwrap();
         if device == 0 {
-            node.flush(None).await.unwrap();
+            node.maintenance_service().flush(None).await.unwrap();
         }
     }
     let survivor = cluster.wait_for_leader(shard).await;
@@ -901,15 +1024,16 @@ async fn recovered_replica_serves_no_partial_data() {
         cluster.kill(i);
     }
     let recovered = async {
-        let applied_index = || async { node.cluster_shard_stats().await.0[0].applied };
+        let applied_index =
+            || async { node.status_service().cluster_shard_stats().await.0[0].applied };
         wait_for("the surviving replica", applied_index).await;
-        node.recover_shard(shard).await.unwrap()
+        node.recovery().recover_shard(shard).await.unwrap()
     };
     let restarted = [survivor];
     let ((), recovered) = tokio::join!(cluster.start(&restarted, None), recovered);
     assert_eq!(recovered.lost.len(), 2);
-    let (stale, age) = cluster.node(survivor).read_stale(shard).unwrap();
-    let view = cluster.node(survivor).read(shard).await.unwrap();
+    let (stale, age) = cluster.node(survivor).router().read_stale(shard).unwrap();
+    let view = cluster.node(survivor).router().read(shard).await.unwrap();
     assert_eq!(scan_rows(&view, &table).len(), 300_000);
     assert!(
         age.is_none() || scan_rows(&stale, &table).len() == 300_000,
@@ -942,7 +1066,7 @@ async fn wiped_replica_rejoins_with_a_new_id() {
         cluster.start(&[victim], None).await;
         let node = cluster.node(victim).clone();
         wait_for("the replica to catch up", || async {
-            (scan_rows(&node.read_stale(ShardId(0)).ok()?.0, &table) == rows).then_some(())
+            (scan_rows(&node.router().read_stale(ShardId(0)).ok()?.0, &table) == rows).then_some(())
         })
         .await;
         let (client, id) = (cluster.node(others[0]).clone(), node.node_id());
@@ -1005,7 +1129,10 @@ async fn wiped_replica_does_not_acknowledge_for_its_predecessor() {
     for victim in [old, wiped] {
         let node = cluster.node(victim).clone();
         let results = tokio::time::timeout(Duration::from_secs(3), async {
-            tokio::join!(node.read(ShardId(0)), node.write(range.shard, lost.clone()))
+            tokio::join!(
+                node.router().read(ShardId(0)),
+                node.router().write(range.shard, lost.clone())
+            )
         });
         if let Ok((read, written)) = results.await {
             assert!(
@@ -1040,7 +1167,12 @@ async fn missing_sole_replica_is_not_recreated_empty() {
     for _ in 0..2 {
         cluster.start(&[victim], None).await;
         assert!(
-            cluster.node(victim).read(ShardId(0)).await.is_err(),
+            cluster
+                .node(victim)
+                .router()
+                .read(ShardId(0))
+                .await
+                .is_err(),
             "a missing replica must not serve reads"
         );
         cluster.kill(victim);
@@ -1056,19 +1188,30 @@ async fn drop_succeeds_with_an_unreachable_shard_and_reaches_it_later() {
         let table = cluster.create_table_named(name).await;
         write_points(cluster.node(0), &table, round, 0..60, &mut Rows::new()).await;
     }
-    cluster.node(0).flush(None).await.unwrap();
+    cluster
+        .node(0)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
     let dead = cluster.wait_for_leader(ShardId(0)).await;
-    assert!(!cluster.node(dead).files().is_empty());
+    assert!(!cluster.node(dead).status_service().files().is_empty());
     cluster.kill(dead);
     let alive = (dead + 1) % 3;
     cluster
         .node(alive)
+        .catalog_service()
         .drop_database(DATABASE)
         .await
         .expect("drop commits");
     cluster.start(&[dead], None).await;
     wait_for("the rows to be deleted", || async {
-        cluster.node(dead).files().is_empty().then_some(())
+        cluster
+            .node(dead)
+            .status_service()
+            .files()
+            .is_empty()
+            .then_some(())
     })
     .await;
 }
@@ -1103,12 +1246,14 @@ async fn shard_that_missed_a_drop_rejects_writes_to_the_table() {
     cluster.kill(dead);
     cluster
         .node(alive)
+        .catalog_service()
         .drop_database(DATABASE)
         .await
         .expect("drop commits");
     cluster.start(&[dead], None).await;
     cluster
         .node(dead)
+        .metadata()
         .refresh()
         .await
         .expect("metadata has a leader");
@@ -1116,6 +1261,7 @@ async fn shard_that_missed_a_drop_rejects_writes_to_the_table() {
         assert_eq!(
             *cluster
                 .node(sender)
+                .router()
                 .write(ShardId(0), request)
                 .await
                 .expect("shard has a leader")

@@ -24,6 +24,7 @@ async fn add_table(node: &Cluster, name: &str) -> cluster::Result<Arc<TableSchem
         field: Some(ColumnType::F64),
     };
     let result = node
+        .catalog_service()
         .add_columns(DATABASE, vec![(name.into(), vec![column])])
         .await?;
     assert!(result.rejected.is_empty());
@@ -36,13 +37,18 @@ async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let (table, mut rows) = (cluster.create_table().await, Rows::new());
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    cluster.node(0).flush(None).await.unwrap();
+    cluster
+        .node(0)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
     write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
     let survivor = cluster.node(0).clone();
     wait_for_rows(&survivor, &table, &rows).await;
 
     cluster.kill(2);
-    let error = survivor.recover_metadata().await.unwrap_err();
+    let error = survivor.recovery().recover_metadata().await.unwrap_err();
     assert!(
         matches!(
             error,
@@ -57,12 +63,14 @@ async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
     cluster.kill(1);
     let (range, lost) = shard_write(&survivor, &table, 9_999, "phone-1", &[(9, 9.0)]);
     let (proposed, written) = tokio::join!(
-        survivor.create_database("another", None, None),
-        survivor.write(range.shard, lost)
+        survivor
+            .catalog_service()
+            .create_database("another", None, None),
+        survivor.router().write(range.shard, lost)
     );
     assert!(proposed.is_err() && written.is_err(), "there is no quorum");
 
-    let recovered = survivor.recover_metadata().await.unwrap();
+    let recovered = survivor.recovery().recover_metadata().await.unwrap();
     assert_eq!(
         (&recovered.lost[..], &*recovered.node),
         (&["n2".to_owned(), "n3".to_owned()][..], "n1")
@@ -71,6 +79,7 @@ async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
     for shard in recovered.shards {
         assert!(
             survivor
+                .recovery()
                 .recover_shard(ShardId(shard))
                 .await
                 .unwrap()
@@ -146,7 +155,7 @@ async fn removed_members_with_their_own_quorum_stop_after_the_partition_heals() 
     .await;
     let (survivor, ingest) = (cluster.node(0).clone(), cluster.node(3).clone());
     let recovered = wait_for("the other side to be unreachable", || async {
-        survivor.recover_metadata().await.ok()
+        survivor.recovery().recover_metadata().await.ok()
     })
     .await;
     assert_eq!(recovered.lost, ["n2", "n3"]);
@@ -164,7 +173,7 @@ async fn removed_members_with_their_own_quorum_stop_after_the_partition_heals() 
         assert!(reason.contains("was removed from the cluster"), "{reason}");
     }
     for node in [&survivor, &ingest] {
-        node.refresh().await.unwrap();
+        node.metadata().refresh().await.unwrap();
         let catalog = node.catalog();
         let tables = &catalog.database(DATABASE).unwrap().tables;
         assert!(
@@ -206,7 +215,8 @@ async fn offline_recovery_lets_a_stopped_node_start_without_peers() {
     cluster.start(&[0], None).await;
     let node = cluster.node(0).clone();
     assert!(
-        node.recover_shard(ShardId(0))
+        node.recovery()
+            .recover_shard(ShardId(0))
             .await
             .unwrap()
             .log_end
@@ -233,6 +243,7 @@ async fn recovery_of_a_starting_member_uses_newer_metadata_from_other_nodes() {
             field: None,
         };
         let result = ingest
+            .catalog_service()
             .add_columns(DATABASE, vec![(TABLE.into(), vec![region])])
             .await
             .ok()?;
@@ -246,7 +257,7 @@ async fn recovery_of_a_starting_member_uses_newer_metadata_from_other_nodes() {
     }
     // The member cannot finish startup without its peers, but it still reports its state.
     let recovering = wait_for("the starting member to be reachable", || async {
-        ingest.recover_metadata().await.ok()
+        ingest.recovery().recover_metadata().await.ok()
     });
     let (recovered, ()) = tokio::join!(recovering, cluster.start(&[0], None));
     assert_eq!(
@@ -298,6 +309,7 @@ async fn splits_lost_by_the_metadata_are_restored() {
     for shard in [0, 1, 0] {
         let child = cluster
             .node(0)
+            .placement_service()
             .split_shard(ShardId(shard), None)
             .await
             .unwrap();
@@ -314,18 +326,19 @@ async fn splits_lost_by_the_metadata_are_restored() {
         cluster.kill(i);
     }
     let node = cluster.restart_with_old_metadata(&before).await;
-    assert_eq!(node.shards(), [ShardId(0)]);
-    node.recover_shard(ShardId(0)).await.unwrap();
+    assert_eq!(node.metadata().shards(), [ShardId(0)]);
+    node.recovery().recover_shard(ShardId(0)).await.unwrap();
     for child in children {
         wait_for("the split to be restored", || async {
             let is_split = node
+                .metadata()
                 .operations()
                 .iter()
                 .any(|operation| operation.child == Some(child));
-            (is_split && node.read_stale(child).is_ok()).then_some(())
+            (is_split && node.router().read_stale(child).is_ok()).then_some(())
         })
         .await;
-        node.recover_shard(child).await.unwrap();
+        node.recovery().recover_shard(child).await.unwrap();
         wait_for("the child shard to reappear in the shard map", || async {
             node.shard_map().range_of_shard(child).cloned()
         })
@@ -355,6 +368,7 @@ async fn shards_with_a_newer_schema_than_the_metadata_remain_usable() {
         ("lost".into(), vec![field("celsius", ColumnType::F64)]),
     ];
     let tables = node
+        .catalog_service()
         .add_columns(DATABASE, lost)
         .await
         .unwrap()
@@ -373,14 +387,14 @@ async fn shards_with_a_newer_schema_than_the_metadata_remain_usable() {
         cluster.kill(i);
     }
     let node = cluster.restart_with_old_metadata(&before).await;
-    node.recover_shard(ShardId(0)).await.unwrap();
+    node.recovery().recover_shard(ShardId(0)).await.unwrap();
 
     let table = node.catalog().database(DATABASE).unwrap().tables[TABLE].clone();
     assert!(table.column("volts").is_none(), "the column was lost");
     assert_eq!(cluster.read_rows(&table).await, rows);
     write_points(&node, &table, 3, 0..40, &mut rows).await;
-    node.flush(None).await.unwrap();
-    node.compact(None).await.unwrap();
+    node.maintenance_service().flush(None).await.unwrap();
+    node.maintenance_service().compact(None).await.unwrap();
     assert_eq!(cluster.read_rows(&table).await, rows);
     assert_ne!(add_table(&node, "new").await.unwrap().id, lost.id);
 }
@@ -396,7 +410,7 @@ async fn two_of_five_members_recover_together() {
         cluster.kill(i);
     }
     let survivors = [cluster.node(1).clone(), cluster.node(3).clone()];
-    let recovered = survivors[0].recover_metadata().await.unwrap();
+    let recovered = survivors[0].recovery().recover_metadata().await.unwrap();
     assert_eq!(recovered.lost, ["n1", "n3", "n5"]);
     let meter = add_table(&survivors[1], "meter").await.unwrap();
     assert!(meter.id.0 > table.id.0 + 1_000);
@@ -412,7 +426,7 @@ async fn two_of_five_members_recover_together() {
             .then_some(())
         })
         .await;
-        node.refresh().await.unwrap();
+        node.metadata().refresh().await.unwrap();
         assert_eq!(
             node.catalog().database(DATABASE).unwrap().tables["meter"],
             meter
@@ -428,9 +442,14 @@ async fn start_with_lagging_replica() -> (TestCluster, Arc<TableSchema>, Rows, u
     cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
     let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    cluster.node(0).flush(None).await.unwrap();
+    cluster
+        .node(0)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
     let leader = cluster.wait_for_leader(shard).await;
-    let replicas = cluster.node(0).replicas(shard);
+    let replicas = cluster.node(0).metadata().replicas(shard);
     let followers: Vec<usize> = (0..5)
         .filter(|i| *i != leader && replicas.contains(&cluster.node(*i).node_id()))
         .collect();
@@ -444,16 +463,21 @@ async fn start_with_lagging_replica() -> (TestCluster, Arc<TableSchema>, Rows, u
         .sum();
     cluster.hosts[lagging].disk.set_capacity(used);
     write_points(cluster.node(leader), &table, 1, 0..40, &mut rows).await;
-    cluster.node(leader).flush(None).await.unwrap();
-    let applied = |i: usize| cluster.node(i).shard_status()[0].applied;
+    cluster
+        .node(leader)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
+    let applied = |i: usize| cluster.node(i).status_service().shard_status()[0].applied;
     wait_for("the manifest edit to be applied", || async {
         (applied(lagging) >= applied(leader)).then_some(())
     })
     .await;
     assert_eq!(
         (
-            cluster.node(leader).files().len(),
-            cluster.node(lagging).files().len()
+            cluster.node(leader).status_service().files().len(),
+            cluster.node(lagging).status_service().files().len()
         ),
         (2, 1)
     );
@@ -469,24 +493,29 @@ async fn recovered_replica_rewrites_files_lost_with_its_peers() {
     cluster.hosts[lagging].disk.set_capacity(u64::MAX);
     let node = cluster.node(lagging).clone();
     wait_for("a new metadata leader", || async {
-        node.refresh().await.ok()
+        node.metadata().refresh().await.ok()
     })
     .await;
     assert!(
-        node.recover_shard(ShardId(0))
+        node.recovery()
+            .recover_shard(ShardId(0))
             .await
             .unwrap()
             .log_end
             .is_some()
     );
     wait_for("the files to be rewritten", || async {
-        (node.files().len() == 2).then_some(())
+        (node.status_service().files().len() == 2).then_some(())
     })
     .await;
     write_points(&node, &table, 2, 0..40, &mut rows).await;
-    node.flush(None).await.unwrap();
+    node.maintenance_service().flush(None).await.unwrap();
     assert_eq!(
-        node.files().iter().map(|(_, file)| file.rows).sum::<u64>(),
+        node.status_service()
+            .files()
+            .iter()
+            .map(|(_, file)| file.rows)
+            .sum::<u64>(),
         rows.len() as u64
     );
     assert_eq!(cluster.read_rows(&table).await, rows);
@@ -501,28 +530,35 @@ async fn replica_with_missing_files_recovers_both_halves_of_a_split() {
     let (shard, node) = (ShardId(0), cluster.node(lagging).clone());
     cluster.kill(other);
     let child = wait_for("the split to be committed", || async {
-        node.split_shard(shard, None).await.ok()
+        node.placement_service().split_shard(shard, None).await.ok()
     })
     .await;
     wait_for("the range to be split", || async {
-        (node.read_stale(shard).ok()?.0.range_version() == model::Epoch(2)).then_some(())
+        (node.router().read_stale(shard).ok()?.0.range_version() == model::Epoch(2)).then_some(())
     })
     .await;
     cluster.kill(leader);
     cluster.hosts[lagging].disk.set_capacity(u64::MAX);
     wait_for("a new metadata leader", || async {
-        node.refresh().await.ok()
+        node.metadata().refresh().await.ok()
     })
     .await;
-    let error = node.recover_shard(child).await.unwrap_err();
+    let error = node.recovery().recover_shard(child).await.unwrap_err();
     assert!(
         matches!(error, cluster::Error::SplitIncomplete { parent, .. } if parent == shard),
         "{error}"
     );
-    assert!(node.recover_shard(shard).await.unwrap().log_end.is_some());
+    assert!(
+        node.recovery()
+            .recover_shard(shard)
+            .await
+            .unwrap()
+            .log_end
+            .is_some()
+    );
     assert!(
         wait_for("the child shard to be recovered", || async {
-            node.recover_shard(child).await.ok()
+            node.recovery().recover_shard(child).await.ok()
         })
         .await
         .log_end
@@ -550,7 +586,7 @@ async fn requested_split_completes_after_its_shard_is_recovered() {
     cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
     let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    let replicas = cluster.node(0).replicas(shard);
+    let replicas = cluster.node(0).metadata().replicas(shard);
     let holders: Vec<usize> = (0..5)
         .filter(|i| replicas.contains(&cluster.node(*i).node_id()))
         .collect();
@@ -558,16 +594,23 @@ async fn requested_split_completes_after_its_shard_is_recovered() {
     wait_for_rows(&node, &table, &rows).await;
     holders[1..].iter().for_each(|i| cluster.kill(*i));
     let child = wait_for("the split to be committed", || async {
-        node.split_shard(shard, None).await.ok()
+        node.placement_service().split_shard(shard, None).await.ok()
     })
     .await;
     assert!(matches!(
-        node.recover_shard(child).await,
+        node.recovery().recover_shard(child).await,
         Err(cluster::Error::SplitIncomplete { .. })
     ));
-    assert!(node.recover_shard(shard).await.unwrap().log_end.is_some());
+    assert!(
+        node.recovery()
+            .recover_shard(shard)
+            .await
+            .unwrap()
+            .log_end
+            .is_some()
+    );
     wait_for("the child shard to appear in every shard map", || async {
-        let recovered = node.recover_shard(child).await;
+        let recovered = node.recovery().recover_shard(child).await;
         assert!(
             recovered
                 .as_ref()
@@ -588,7 +631,7 @@ async fn requested_split_completes_after_its_shard_is_recovered() {
 
 /// Returns the hosts that have a replica of `shard`, and the remaining hosts.
 fn holders_and_others(cluster: &TestCluster, shard: ShardId) -> (Vec<usize>, Vec<usize>) {
-    let replicas = cluster.node(0).replicas(shard);
+    let replicas = cluster.node(0).metadata().replicas(shard);
     (0..cluster.hosts.len()).partition(|i| replicas.contains(&cluster.node(*i).node_id()))
 }
 
@@ -596,13 +639,15 @@ fn holders_and_others(cluster: &TestCluster, shard: ShardId) -> (Vec<usize>, Vec
 async fn move_to(cluster: &TestCluster, client: usize, shard: ShardId, to: Vec<model::NodeId>) {
     let node = cluster.node(client);
     wait_for("the placement change", || async {
-        node.set_placement(shard, node.replicas(shard), to.clone())
+        node.placement_service()
+            .set_placement(shard, node.metadata().replicas(shard), to.clone())
             .await
             .ok()
     })
     .await;
     wait_for("the move to finish", || async {
-        node.operations()
+        node.metadata()
+            .operations()
             .iter()
             .all(|operation| operation.state != cluster::OperationState::Running)
             .then_some(())
@@ -651,12 +696,12 @@ async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
     cluster.start(&[survivor], None).await;
     let node = cluster.node(client).clone();
     let recovered = wait_for("the shard to be recovered", || async {
-        node.recover_shard(shard).await.ok()
+        node.recovery().recover_shard(shard).await.ok()
     })
     .await;
     assert_eq!(recovered.node, cluster.hosts[survivor].name);
     assert_eq!(
-        [removed, stays, added].map(|i| node.node(ids[i]).unwrap().is_removed),
+        [removed, stays, added].map(|i| node.metadata().node(ids[i]).unwrap().is_removed),
         [false, true, true]
     );
     write_points(&node, &table, 2, 0..40, &mut rows).await;
@@ -665,19 +710,20 @@ async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
     };
     wait_for(
         "the lost nodes to be removed from the metadata group",
-        || async { excludes_lost_nodes(node.metadata_voters().await.ok()?) },
+        || async { excludes_lost_nodes(node.metadata().voters().await.ok()?) },
     )
     .await;
     // Simulate that the node has been down since before it could delete its replica.
     cluster.kill(removed);
     wait_for("the placement change", || async {
-        node.set_placement(
-            shard,
-            node.replicas(shard),
-            vec![ids[survivor], ids[removed]],
-        )
-        .await
-        .ok()
+        node.placement_service()
+            .set_placement(
+                shard,
+                node.metadata().replicas(shard),
+                vec![ids[survivor], ids[removed]],
+            )
+            .await
+            .ok()
     })
     .await;
     cluster.hosts[removed].disk = old_disk;
@@ -703,14 +749,16 @@ async fn caught_up_learner_survives_recovery() {
     let to = [leader, others[0], offline].map(|i| cluster.node(i).node_id());
     cluster.kill(offline);
     wait_for("the placement change", || async {
-        node.set_placement(shard, node.replicas(shard), to.to_vec())
+        node.placement_service()
+            .set_placement(shard, node.metadata().replicas(shard), to.to_vec())
             .await
             .ok()
     })
     .await;
-    let applied = cluster.node(leader).shard_status()[0].applied;
+    let applied = cluster.node(leader).status_service().shard_status()[0].applied;
     wait_for("the learner to catch up", || async {
-        node.shard_status()
+        node.status_service()
+            .shard_status()
             .first()
             .is_some_and(|status| status.applied >= applied)
             .then_some(())
@@ -719,7 +767,7 @@ async fn caught_up_learner_survives_recovery() {
     holders.iter().for_each(|i| cluster.kill(*i));
     cluster.start(&[offline], None).await;
     let recovered = wait_for("the shard to be recovered", || async {
-        node.recover_shard(shard).await.ok()
+        node.recovery().recover_shard(shard).await.ok()
     })
     .await;
     assert!(recovered.log_end.is_some(), "{recovered:?}");
@@ -742,10 +790,15 @@ async fn new_node_is_not_reported_as_leader_in_place_of_its_namesake() {
         cluster.kill(i);
         cluster.hosts[i].disk = FaultInjectionFileSystem::new(60 + i as u64);
     }
-    survivor.recover_metadata().await.unwrap();
+    survivor.recovery().recover_metadata().await.unwrap();
     cluster.start(&dead, None).await;
     for node in [&survivor, cluster.node(leader)] {
-        let status = node.cluster_shard_stats().await.0.remove(0);
+        let status = node
+            .status_service()
+            .cluster_shard_stats()
+            .await
+            .0
+            .remove(0);
         let name = &cluster.hosts[leader].name;
         assert!(
             status.leader.as_ref() != Some(name) && !status.replicas.contains(name),

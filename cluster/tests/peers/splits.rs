@@ -16,9 +16,12 @@ impl TestCluster {
                 .collect();
             let holders = running
                 .iter()
-                .filter(|node| node.read_stale(child).is_ok() && node.read_stale(shard).is_ok())
+                .filter(|node| {
+                    node.router().read_stale(child).is_ok()
+                        && node.router().read_stale(shard).is_ok()
+                })
                 .count();
-            let done = running[0].operations().iter().any(|m| {
+            let done = running[0].metadata().operations().iter().any(|m| {
                 m.kind == OperationKind::Split
                     && m.child == Some(child)
                     && m.state == OperationState::Done
@@ -36,7 +39,12 @@ async fn three_nodes_with_one_shard() -> (TestCluster, Arc<TableSchema>, Rows) {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    cluster.node(0).flush(None).await.unwrap();
+    cluster
+        .node(0)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
     write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
     (cluster, table, rows)
 }
@@ -57,6 +65,7 @@ async fn two_splits_under_writes_survive_a_power_loss() {
     for (shard, expected) in [(0, 1), (1, 2)] {
         let child = cluster
             .node(1)
+            .placement_service()
             .split_shard(ShardId(shard), None)
             .await
             .unwrap();
@@ -80,12 +89,18 @@ async fn two_splits_under_writes_survive_a_power_loss() {
     );
     assert_eq!(cluster.read_rows(&table).await, rows);
     wait_for("a compaction of all shards", || async {
-        cluster.node(0).compact(None).await.ok()
+        cluster
+            .node(0)
+            .maintenance_service()
+            .compact(None)
+            .await
+            .ok()
     })
     .await;
     assert_eq!(cluster.read_rows(&table).await, rows);
     let files: u64 = cluster
         .node(0)
+        .status_service()
         .cluster_shard_stats()
         .await
         .1
@@ -115,7 +130,12 @@ async fn split_completes_despite_slow_flushes() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let (table, mut rows) = (cluster.create_table().await, Rows::new());
     write_points(cluster.node(0), &table, 0, 0..4, &mut rows).await;
-    let child = cluster.node(0).split_shard(ShardId(0), None).await.unwrap();
+    let child = cluster
+        .node(0)
+        .placement_service()
+        .split_shard(ShardId(0), None)
+        .await
+        .unwrap();
     let (mut round, start) = (0, tokio::time::Instant::now());
     while cluster.node(0).shard_map().range_of_shard(child).is_none() {
         assert!(start.elapsed() < TIMEOUT, "the split never happened");
@@ -132,10 +152,16 @@ async fn compaction_during_a_split_keeps_each_row_once() {
         // Write the same rows to several files.
         for _ in 0..3 {
             write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-            cluster.node(0).flush(None).await.unwrap();
+            cluster
+                .node(0)
+                .maintenance_service()
+                .flush(None)
+                .await
+                .unwrap();
         }
         let child = cluster
             .node(1)
+            .placement_service()
             .split_shard(ShardId(shard), None)
             .await
             .unwrap();
@@ -146,8 +172,19 @@ async fn compaction_during_a_split_keeps_each_row_once() {
                 .shard_map()
                 .range_of_shard(child)
                 .is_some();
-            cluster.node(host).compact(None).await.unwrap();
-            let files = cluster.node(host).cluster_file_stats().await.unwrap().1;
+            cluster
+                .node(host)
+                .maintenance_service()
+                .compact(None)
+                .await
+                .unwrap();
+            let files = cluster
+                .node(host)
+                .status_service()
+                .cluster_file_stats()
+                .await
+                .unwrap()
+                .1;
             assert_eq!(
                 files.iter().map(|(_, file)| file.rows).sum::<u64>(),
                 rows.len() as u64
@@ -170,11 +207,17 @@ async fn split_survives_leader_failure_and_the_restarted_node_gets_both_halves()
         let shard = ShardId(0);
         let leader = cluster.wait_for_leader(shard).await;
         let other = (leader + 1) % 3;
-        let child = cluster.node(other).split_shard(shard, None).await.unwrap();
+        let child = cluster
+            .node(other)
+            .placement_service()
+            .split_shard(shard, None)
+            .await
+            .unwrap();
         if kill_point == KillPoint::Applied {
             let range_is_split = || async {
                 (cluster
                     .node(leader)
+                    .router()
                     .read_stale(shard)
                     .ok()?
                     .0
@@ -189,7 +232,12 @@ async fn split_survives_leader_failure_and_the_restarted_node_gets_both_halves()
         write_points(cluster.node(other), &table, 2, 0..40, &mut rows).await;
         cluster.wait_for_split(shard, child).await;
         wait_for("a compaction of both halves", || async {
-            cluster.node(other).compact(None).await.ok()
+            cluster
+                .node(other)
+                .maintenance_service()
+                .compact(None)
+                .await
+                .ok()
         })
         .await;
         write_points(cluster.node(other), &table, 3, 0..40, &mut rows).await;
@@ -208,10 +256,14 @@ async fn split_survives_leader_failure_and_the_restarted_node_gets_both_halves()
 async fn file_row_count_is_constant_during_a_split() {
     let (cluster, _, rows) = three_nodes_with_one_shard().await;
     let node = cluster.node(1);
-    node.flush(None).await.unwrap();
-    let child = node.split_shard(ShardId(0), None).await.unwrap();
+    node.maintenance_service().flush(None).await.unwrap();
+    let child = node
+        .placement_service()
+        .split_shard(ShardId(0), None)
+        .await
+        .unwrap();
     let files = wait_for("both halves to report their files", || async {
-        let (shards, files) = node.cluster_file_stats().await.ok()?;
+        let (shards, files) = node.status_service().cluster_file_stats().await.ok()?;
         if shards.iter().any(|status| status.applied.is_none()) {
             return None;
         }
@@ -242,10 +294,18 @@ async fn invalid_splits_are_rejected_and_a_single_node_can_split() {
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let node = cluster.node(0).clone();
     for (shard, at) in [(7, None), (0, Some(0))] {
-        let error = node.split_shard(ShardId(shard), at).await.unwrap_err();
+        let error = node
+            .placement_service()
+            .split_shard(ShardId(shard), at)
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), model::ErrorKind::InvalidRequest, "{error}");
     }
-    let child = node.split_shard(ShardId(0), Some(1 << 62)).await.unwrap();
+    let child = node
+        .placement_service()
+        .split_shard(ShardId(0), Some(1 << 62))
+        .await
+        .unwrap();
     cluster.wait_for_split(ShardId(0), child).await;
     assert_eq!(
         node.shard_map().range_of_shard(child).unwrap().start,
@@ -268,19 +328,24 @@ async fn flush_covers_a_shard_missing_from_a_stale_shard_map() {
         cluster.delayed_links.clone(),
     );
     delayed_links.send_replace(HashSet::from([(query_node.node_id().to_string(), 0)]));
-    let child = storage.split_shard(ShardId(0), None).await.unwrap();
+    let child = storage
+        .placement_service()
+        .split_shard(ShardId(0), None)
+        .await
+        .unwrap();
     wait_for("the child shard to appear in the shard map", || async {
         storage.shard_map().range_of_shard(child).cloned()
     })
     .await;
     write_points(&storage, &table, 0, 0..40, &mut rows).await;
     assert!(query_node.shard_map().range_of_shard(child).is_none());
-    let (flushed, ()) = tokio::join!(query_node.flush(None), async {
+    let (flushed, ()) = tokio::join!(query_node.maintenance_service().flush(None), async {
         drop(delayed_links.send_replace(HashSet::new()))
     });
     flushed.unwrap();
     assert_eq!(
         storage
+            .status_service()
             .files()
             .iter()
             .map(|(_, file)| file.rows)
@@ -298,10 +363,15 @@ async fn split_succeeds_during_a_replica_move() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    cluster.node(0).flush(None).await.unwrap();
+    cluster
+        .node(0)
+        .maintenance_service()
+        .flush(None)
+        .await
+        .unwrap();
     let (leader, original) = (
         cluster.wait_for_leader(shard).await,
-        cluster.node(0).replicas(shard),
+        cluster.node(0).metadata().replicas(shard),
     );
     let has_replica = |i: &usize| original.contains(&cluster.node(*i).node_id());
     let source = (0..3)
@@ -316,6 +386,7 @@ async fn split_succeeds_during_a_replica_move() {
     blocked.send_replace(HashSet::from([destination_id.to_string()]));
     cluster
         .node(leader)
+        .placement_service()
         .set_placement(shard, original.clone(), vec![leader_id, destination_id])
         .await
         .unwrap();
@@ -337,6 +408,7 @@ async fn split_succeeds_during_a_replica_move() {
     );
     let blocker = tokio::spawn(async move {
         while leader_node
+            .router()
             .read_stale(shard)
             .expect("the leader keeps its replica")
             .0
@@ -345,10 +417,14 @@ async fn split_succeeds_during_a_replica_move() {
         {
             tokio::task::yield_now().await;
         }
-        if source_node.read_stale(shard).is_ok() {
+        if source_node.router().read_stale(shard).is_ok() {
             task_blocked.send_replace(HashSet::from([source_id.to_string()]));
             wait_for("the source replica to be removed", || async {
-                source_node.read_stale(shard).is_err().then_some(())
+                source_node
+                    .router()
+                    .read_stale(shard)
+                    .is_err()
+                    .then_some(())
             })
             .await;
         }
@@ -356,6 +432,7 @@ async fn split_succeeds_during_a_replica_move() {
     });
     let child = cluster
         .node(destination)
+        .placement_service()
         .split_shard(shard, None)
         .await
         .unwrap();
@@ -404,7 +481,7 @@ async fn large_idempotent_request_is_deduplicated_after_a_split() {
     let send = || async {
         for (shard, request) in large_request(&node, &table) {
             assert!(matches!(
-                node.write(shard, request).await.unwrap().outcome(),
+                node.router().write(shard, request).await.unwrap().outcome(),
                 ApplyOutcome::Stored { .. }
             ));
         }
@@ -413,7 +490,11 @@ async fn large_idempotent_request_is_deduplicated_after_a_split() {
     let mut newer = Rows::new();
     write_points(&node, &table, 0, 0..40, &mut newer).await;
     // The first quarter fits in one log entry, but the rest does not.
-    let child = node.split_shard(ShardId(0), Some(1 << 62)).await.unwrap();
+    let child = node
+        .placement_service()
+        .split_shard(ShardId(0), Some(1 << 62))
+        .await
+        .unwrap();
     cluster.wait_for_split(ShardId(0), child).await;
     assert_eq!(large_request(&node, &table).len(), 2);
     send().await;
@@ -442,6 +523,7 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
         }
         let child = cluster
             .node(corrupt)
+            .placement_service()
             .split_shard(shard, None)
             .await
             .unwrap();
@@ -455,7 +537,7 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
         .await;
         write_points(cluster.node(corrupt), &table, 2, 0..40, &mut rows).await;
         assert_eq!(cluster.read_rows(&table).await, rows);
-        let status = cluster.node(corrupt).shard_status();
+        let status = cluster.node(corrupt).status_service().shard_status();
         assert!(
             status[0]
                 .stopped
@@ -466,11 +548,14 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
         wait_for(
             "the child shard on the node with the corrupt replica",
             || async {
-                let local_rows =
-                    scan_rows(&cluster.node(corrupt).read_stale(child).ok()?.0, &table);
+                let local_rows = scan_rows(
+                    &cluster.node(corrupt).router().read_stale(child).ok()?.0,
+                    &table,
+                );
                 let leader = scan_rows(
                     &cluster
                         .node(cluster.wait_for_leader(child).await)
+                        .router()
                         .read(child)
                         .await
                         .ok()?,
@@ -486,7 +571,12 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_during_a_split_see_each_row_exactly_once() {
     let (cluster, table, rows) = three_nodes_with_one_shard().await;
-    let child = cluster.node(0).split_shard(ShardId(0), None).await.unwrap();
+    let child = cluster
+        .node(0)
+        .placement_service()
+        .split_shard(ShardId(0), None)
+        .await
+        .unwrap();
     let nodes: Vec<_> = (0..3).map(|i| cluster.node(i).clone()).collect();
     let (mut reads, mut reads_after_split) = (0, 0);
     while reads_after_split < 3 {
@@ -495,7 +585,8 @@ async fn reads_during_a_split_see_each_row_exactly_once() {
         let mut shard_rows = Vec::new();
         for range in &map.ranges {
             let views =
-                futures::future::join_all(nodes.iter().map(|node| node.read(range.shard))).await;
+                futures::future::join_all(nodes.iter().map(|node| node.router().read(range.shard)))
+                    .await;
             let view = views
                 .into_iter()
                 .flatten()

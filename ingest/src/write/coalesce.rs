@@ -211,7 +211,7 @@ impl Ingest {
                 ShardResponse {
                     shard_index,
                     in_flight,
-                    result: cluster.write(shard, shard_write).await,
+                    result: cluster.router().write(shard, shard_write).await,
                 }
             }
         };

@@ -112,10 +112,10 @@ impl Ingest {
             arrival: arrival.base_timestamp.unwrap_or(arrival.at),
             timestamps: arrival.base_timestamp.is_none().then_some(&self.timestamps),
             schema: Some(database),
-            cutoff: self.cluster.retention_cutoff(database),
+            cutoff: self.cluster.metadata().retention_cutoff(database),
             limits: LineLimits {
                 line_bytes: self.options.max_line_bytes,
-                is_schema_full: self.cluster.has_full_schema(),
+                is_schema_full: self.cluster.metadata().has_full_schema(),
                 ..LineLimits::default()
             },
             map: Some(map),

@@ -39,7 +39,7 @@ impl Ingest {
         if self.admission.is_half_full()
             && let Some(shard_write) = shard_writes
                 .iter()
-                .find(|shard_write| self.cluster.is_stalled(shard_write.range.shard))
+                .find(|shard_write| self.cluster.router().is_stalled(shard_write.range.shard))
         {
             return Err(Error::ShardStalled {
                 shard: shard_write.range.shard,
@@ -55,14 +55,17 @@ impl Ingest {
         // Fast path for the common case of a single shard.
         if shard_writes.len() == 1 {
             let (in_flight, (shard, shard_write)) = prepare(shard_writes.remove(0));
-            return collect_results([(in_flight, self.cluster.write(shard, shard_write).await)]);
+            return collect_results([(
+                in_flight,
+                self.cluster.router().write(shard, shard_write).await,
+            )]);
         }
         let (in_flight, shard_writes): (Vec<InFlightWrite>, Vec<_>) =
             shard_writes.into_iter().map(prepare).unzip();
         collect_results(
             in_flight
                 .into_iter()
-                .zip(self.cluster.write_all(shard_writes).await),
+                .zip(self.cluster.router().write_all(shard_writes).await),
         )
     }
 

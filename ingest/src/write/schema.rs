@@ -30,16 +30,16 @@ impl Ingest {
         target: &mut WriteTarget,
         map: &Arc<ShardMap>,
     ) -> Result<ParsedBody, Error> {
-        let was_full = self.cluster.has_full_schema();
+        let was_full = self.cluster.metadata().has_full_schema();
         let mut parsed = self.parse(write, target.database(), map).await?;
         if parsed.has_schema_rejections {
             // Clients drop rejected lines, so first check whether the conflicting table or database
             // has been dropped on another node.
-            Box::pin(self.cluster.refresh()).await?;
+            Box::pin(self.cluster.metadata().refresh()).await?;
             let latest = self.get_or_create_database(&target.database().name).await?;
             if may_accept_after_refresh(
                 (target.database(), was_full),
-                (&latest, self.cluster.has_full_schema()),
+                (&latest, self.cluster.metadata().has_full_schema()),
             ) {
                 target.set_database(latest);
                 // Free the batches, because the next parse releases their reservation.
@@ -56,6 +56,7 @@ impl Ingest {
             // catalog shows the conflict.
             let committed = match self
                 .cluster
+                .catalog_service()
                 .add_columns(
                     &target.database().name,
                     std::mem::take(&mut parsed.schema_changes),
@@ -71,7 +72,7 @@ impl Ingest {
             let latest = match committed {
                 Some(database) => database,
                 None => {
-                    Box::pin(self.cluster.refresh()).await?;
+                    Box::pin(self.cluster.metadata().refresh()).await?;
                     self.get_or_create_database(&target.database().name).await?
                 }
             };
@@ -100,10 +101,10 @@ impl Ingest {
             retention_ns: None,
             tables: BTreeMap::new(),
         };
-        if self.cluster.has_full_schema() {
+        if self.cluster.metadata().has_full_schema() {
             // A full catalog rejects every line, and the local copy may not reflect that space was
             // freed.
-            Box::pin(self.cluster.refresh()).await?;
+            Box::pin(self.cluster.metadata().refresh()).await?;
         }
         let parsed = self
             .parse(write, &Arc::new(empty), &self.cluster.shard_map())
@@ -123,6 +124,7 @@ impl Ingest {
             Some(database) => Ok(database.clone()),
             None if self.can_auto_create(name) => self
                 .cluster
+                .catalog_service()
                 .create_database(name, None, None)
                 .await
                 .map_err(|error| match error {
@@ -146,7 +148,7 @@ impl Ingest {
     /// just created it, and clients drop their points on a "not found" error.
     async fn refresh_and_get_database(&self, name: &str) -> Result<Arc<DatabaseSchema>, Error> {
         // Box this cold path to keep the write future small.
-        Box::pin(self.cluster.refresh()).await?;
+        Box::pin(self.cluster.metadata().refresh()).await?;
         let catalog = self.cluster.catalog();
         catalog
             .database(name)

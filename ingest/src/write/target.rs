@@ -110,7 +110,7 @@ impl Ingest {
         *target = self.resume_target(stale, target.database.clone()).await?;
         if !stale.dropped.is_empty() {
             // The local catalog did not reflect the drop yet.
-            Box::pin(self.cluster.refresh()).await?;
+            Box::pin(self.cluster.metadata().refresh()).await?;
             let latest = self.get_or_create_database(&target.database.name).await?;
             target.set_database(latest);
         }
@@ -127,6 +127,7 @@ impl Ingest {
         if !stale.moved.is_empty()
             && !self
                 .cluster
+                .metadata()
                 .wait_for_range_change(&stale.moved, SPLIT_TIMEOUT)
                 .await
         {

@@ -312,9 +312,9 @@ impl QueryContext {
 
     async fn acquire_read(&self, shard: ShardId) -> Result<LinearizableRead, Error> {
         let read = match self.consistency {
-            Consistency::Linearizable => self.cluster.linearizable_read(shard).await?,
+            Consistency::Linearizable => self.cluster.router().linearizable_read(shard).await?,
             Consistency::Stale => {
-                let (view, age) = self.cluster.read_stale(shard)?;
+                let (view, age) = self.cluster.router().read_stale(shard)?;
                 let age = age.ok_or(cluster::Error::NoLeader { shard })?;
                 if age > self.max_lag {
                     return Err(Error::replica_too_stale(shard, age, self.max_lag));

@@ -51,6 +51,7 @@ impl Placement {
     ) -> Placement {
         let local_node = cluster.node_id();
         let shards = cluster
+            .metadata()
             .shards()
             .into_iter()
             .filter(|shard| !exclusions.shards.contains(shard));
@@ -63,7 +64,7 @@ impl Placement {
             };
         }
         let choose_node = |shard: ShardId| match consistency {
-            Consistency::Linearizable => cluster.leader(shard),
+            Consistency::Linearizable => cluster.router().leader(shard),
             Consistency::Stale => choose_stale_replica(cluster, shard, max_lag, &exclusions.nodes),
         };
         let shard_nodes = shards
@@ -102,12 +103,11 @@ impl Placement {
         if unknown.is_empty() {
             return None;
         }
-        let leaders = join_all(
-            unknown
-                .into_iter()
-                .map(|shard| async move { Some((shard, cluster.find_leader(shard).await?)) }),
-        )
-        .await;
+        let leaders =
+            join_all(unknown.into_iter().map(|shard| async move {
+                Some((shard, cluster.router().find_leader(shard).await?))
+            }))
+            .await;
         let leaders = leaders
             .into_iter()
             .flatten()
@@ -189,6 +189,7 @@ pub(crate) fn choose_stale_replica(
         .range_of_shard(shard)
         .map(|range| range.version);
     let local_read = cluster
+        .router()
         .read_stale(shard)
         .ok()
         .filter(|(view, _)| Some(view.range_version()) >= planned_version);
@@ -199,15 +200,17 @@ pub(crate) fn choose_stale_replica(
         return Some(local_node);
     }
     let usable = |node: &NodeId| *node != local_node && !exclusions.contains(node);
-    if let Some(leader) = cluster.leader(shard).filter(usable) {
+    if let Some(leader) = cluster.router().leader(shard).filter(usable) {
         return Some(leader);
     }
     let is_dead = |node: NodeId| {
         cluster
+            .metadata()
             .node(node)
             .is_none_or(|n| n.state == NodeState::Gone)
     };
     cluster
+        .metadata()
         .replicas(shard)
         .into_iter()
         .filter(usable)

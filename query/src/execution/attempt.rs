@@ -204,7 +204,12 @@ impl QueryExecution {
         let unavailable = |e| Error::Unavailable {
             reason: format!("{e}; use consistency=stale to list this node's cached catalog"),
         };
-        query_ctx.cluster.refresh().await.map_err(unavailable)?;
+        query_ctx
+            .cluster
+            .metadata()
+            .refresh()
+            .await
+            .map_err(unavailable)?;
         self.has_refreshed.store(true, Ordering::Relaxed);
         match query_ctx.cluster.catalog().version > query_ctx.catalog.version {
             true => Err(Error::StaleSchema {

@@ -146,7 +146,7 @@ impl QueryExecution {
         let cluster = &self.executor.cluster;
         Ok(match e {
             Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => {
-                cluster.refresh().await.is_ok()
+                cluster.metadata().refresh().await.is_ok()
             }
             // The shard was split. A follower applies the split slightly after the shard map shows
             // it.
@@ -162,12 +162,15 @@ impl QueryExecution {
                 } else {
                     SPLIT_WAIT_TIMEOUT
                 };
-                cluster.wait_for_range_change(&ranges, timeout).await
+                cluster
+                    .metadata()
+                    .wait_for_range_change(&ranges, timeout)
+                    .await
                     || self.options.consistency == Consistency::Stale
             }
             // Another node may just have committed the missing name.
             Error::Sql { .. } | Error::DatabaseNotFound { .. } if cluster.peers().is_some() => {
-                match cluster.refresh().await {
+                match cluster.metadata().refresh().await {
                     Ok(()) => cluster.catalog().version > query_ctx.catalog.version,
                     // Writes may already have been acknowledged under that name.
                     Err(reason)
@@ -189,7 +192,7 @@ impl QueryExecution {
                 match self.options.partial {
                     // The shard may just have moved. If not, its leader has lost its quorum.
                     PartialResults::Allow => {
-                        cluster.set_cached_leader(*shard, None);
+                        cluster.router().set_cached_leader(*shard, None);
                         failures.count == 0 || exclusions.shards.insert(*shard)
                     }
                     PartialResults::Reject => {
@@ -239,7 +242,7 @@ impl QueryExecution {
                     // Invalidate the cached leaders. Nothing else would refresh them on this node.
                     shards
                         .iter()
-                        .for_each(|shard| cluster.set_cached_leader(*shard, None));
+                        .for_each(|shard| cluster.router().set_cached_leader(*shard, None));
                     return Ok(exclusions.nodes.insert(*node));
                 }
                 self.wait_for_leaders(
@@ -267,14 +270,16 @@ impl QueryExecution {
             for &shard in shards {
                 loop {
                     if cluster
+                        .router()
                         .leader(shard)
                         .is_none_or(|leader| leader != cluster.node_id())
                     {
-                        cluster.set_cached_leader(shard, None);
+                        cluster.router().set_cached_leader(shard, None);
                     }
-                    match cluster.find_leader(shard).await {
+                    match cluster.router().find_leader(shard).await {
                         Some(leader)
-                            if Some(leader) != lost_node || cluster.is_alive(leader).await =>
+                            if Some(leader) != lost_node
+                                || cluster.probe().is_reachable(leader).await =>
                         {
                             break;
                         }

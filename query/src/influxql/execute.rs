@@ -129,7 +129,11 @@ async fn execute_statement(
                 _ => {
                     // A write acknowledged by another node may have created a table that is not in
                     // the local catalog yet.
-                    cluster.refresh().await.map_err(StatementError::Fatal)?;
+                    cluster
+                        .metadata()
+                        .refresh()
+                        .await
+                        .map_err(StatementError::Fatal)?;
                     cluster.catalog()
                 }
             };
@@ -155,6 +159,7 @@ async fn ensure_database(
     match existing_retention {
         None => {
             cluster
+                .catalog_service()
                 .create_database(name, None, retention_ns)
                 .await
                 .map_err(StatementError::Fatal)?;
@@ -177,7 +182,7 @@ async fn ensure_database(
 /// group, so the listing must not depend on it either.
 pub async fn latest_or_cached_catalog(cluster: &Cluster) -> Arc<Catalog> {
     if !matches!(
-        tokio::time::timeout(REFRESH_TIMEOUT, cluster.refresh()).await,
+        tokio::time::timeout(REFRESH_TIMEOUT, cluster.metadata().refresh()).await,
         Ok(Ok(()))
     ) {
         tracing::info!("metadata group unavailable; listing databases from the cached catalog");

@@ -64,6 +64,7 @@ pub(crate) struct RunRequest {
 /// Returns a node's name, for error messages.
 pub(crate) fn node_label(cluster: &Cluster, node: NodeId) -> String {
     cluster
+        .metadata()
         .node(node)
         .map_or_else(|| format!("node {node}"), |n| format!("node {}", n.name))
 }
@@ -228,6 +229,7 @@ async fn broadcast(
         return Vec::new();
     };
     let others = cluster
+        .metadata()
         .nodes()
         .into_iter()
         .filter(|n| n.id != peers.me() && n.state != NodeState::Gone && is_target(n));
@@ -253,6 +255,7 @@ pub(crate) async fn list_rejected_lines(cluster: &Cluster) -> Vec<RejectedLineRo
     let is_ingest_node = |node: &NodeInfo| node.roles.ingest && node.state != NodeState::Gone;
     let limit_per_node = MAX_REJECTED_LINES.div_ceil(
         cluster
+            .metadata()
             .nodes()
             .iter()
             .filter(|node| is_ingest_node(node))

@@ -200,7 +200,7 @@ impl QueryHeaders {
     /// with.
     pub(crate) async fn wait_for_catalog(&self, cluster: &Cluster) -> Result<()> {
         if cluster.catalog().version < self.catalog_version {
-            cluster.refresh().await?;
+            cluster.metadata().refresh().await?;
         }
         Ok(())
     }

@@ -289,11 +289,12 @@ impl ShardScanExec {
                     .nodes
                     .get(shard)
                     .copied()
-                    .or_else(|| self.cluster.leader(*shard))
+                    .or_else(|| self.cluster.router().leader(*shard))
             })
             .collect();
         let name = |node: NodeId| {
             self.cluster
+                .metadata()
                 .node(node)
                 .map_or_else(|| node.to_string(), |n| n.name)
         };
@@ -305,7 +306,7 @@ impl ShardScanExec {
         format!(
             "{} of {} shards, nodes=[{}]",
             self.config.shards.len(),
-            self.cluster.shards().len(),
+            self.cluster.metadata().shards().len(),
             names.join(", ")
         )
     }

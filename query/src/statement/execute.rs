@@ -24,13 +24,13 @@ pub(crate) async fn execute_command(
     match command {
         Command::Flush { table } => {
             for table in resolve_tables(cluster, database, only_database, table.as_ref()).await? {
-                cluster.flush(table).await?;
+                cluster.maintenance_service().flush(table).await?;
             }
             Ok("flushed".to_owned())
         }
         Command::Compact { table } => {
             for table in resolve_tables(cluster, database, only_database, table.as_ref()).await? {
-                cluster.compact(table).await?;
+                cluster.maintenance_service().compact(table).await?;
             }
             Ok("compacted".to_owned())
         }
@@ -50,6 +50,7 @@ pub(crate) async fn execute_command(
                 };
             }
             match cluster
+                .catalog_service()
                 .create_database(&name, routing_tag.as_deref(), retention_ns)
                 .await
             {
@@ -69,7 +70,7 @@ pub(crate) async fn execute_command(
                 }
                 lookup => lookup?,
             };
-            cluster.drop_database(&name).await?;
+            cluster.catalog_service().drop_database(&name).await?;
             Ok(format!("dropped database {name}"))
         }
         Command::DropTable { name, if_exists } => {
@@ -80,7 +81,10 @@ pub(crate) async fn execute_command(
                 }
                 lookup => lookup?,
             };
-            cluster.drop_table(table_database, &name.table).await?;
+            cluster
+                .catalog_service()
+                .drop_table(table_database, &name.table)
+                .await?;
             Ok(format!("dropped table {}", name.table))
         }
         Command::SetRetention {
@@ -88,7 +92,10 @@ pub(crate) async fn execute_command(
             retention_ns,
         } => {
             find_database(cluster, &database).await?;
-            cluster.set_retention(&database, retention_ns).await?;
+            cluster
+                .catalog_service()
+                .set_retention(&database, retention_ns)
+                .await?;
             Ok(format!("set retention of database {database}"))
         }
         Command::KillQuery { id } => {
@@ -110,7 +117,7 @@ async fn resolve_tables(
     table_name: Option<&TableName>,
 ) -> Result<Vec<Option<TableId>>> {
     // Another node may just have created a table, or dropped and re-created one.
-    cluster.refresh().await?;
+    cluster.metadata().refresh().await?;
     Ok(match (table_name, only_database) {
         (Some(table), _) => vec![Some(find_table(cluster, database, table).await?)],
         (None, None) => {
@@ -134,7 +141,7 @@ async fn resolve_tables(
 /// it.
 async fn find_database(cluster: &Cluster, name: &str) -> Result<Arc<DatabaseSchema>> {
     if cluster.catalog().database(name).is_none() && cluster.peers().is_some() {
-        cluster.refresh().await?;
+        cluster.metadata().refresh().await?;
     }
     cluster
         .catalog()
@@ -149,7 +156,7 @@ async fn find_database(cluster: &Cluster, name: &str) -> Result<Arc<DatabaseSche
 async fn find_table(cluster: &Cluster, database: &str, name: &TableName) -> Result<TableId> {
     let mut database = find_database(cluster, name.database.as_deref().unwrap_or(database)).await?;
     if !database.tables.contains_key(&*name.table) && cluster.peers().is_some() {
-        cluster.refresh().await?;
+        cluster.metadata().refresh().await?;
         database = find_database(cluster, &database.name).await?;
     }
     match database.tables.get(&*name.table) {

@@ -183,6 +183,7 @@ impl TestNode {
     pub(crate) async fn write_to(&self, database: &str, lines: &str) {
         if self.cluster.catalog().database(database).is_none() {
             self.cluster
+                .catalog_service()
                 .create_database(database, None, None)
                 .await
                 .unwrap();
@@ -208,7 +209,12 @@ impl TestNode {
             .into_iter()
             .map(|(name, columns)| (name.into(), columns))
             .collect();
-        let committed = self.cluster.add_columns(database, tables).await.unwrap();
+        let committed = self
+            .cluster
+            .catalog_service()
+            .add_columns(database, tables)
+            .await
+            .unwrap();
         assert!(committed.rejected.is_empty(), "{:?}", committed.rejected);
         self.store(committed.catalog.database(database).unwrap(), &points, 0)
             .await;
@@ -256,7 +262,11 @@ impl TestNode {
                 retry_window: RetryWindow::Recent,
                 batches,
             };
-            self.cluster.write(shard, shard_write).await.unwrap();
+            self.cluster
+                .router()
+                .write(shard, shard_write)
+                .await
+                .unwrap();
         }
     }
 

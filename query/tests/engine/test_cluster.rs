@@ -139,10 +139,10 @@ impl TestCluster {
             interceptor,
         };
         for node in test_cluster.running_nodes() {
-            for shard in node.cluster.shards() {
+            for shard in node.cluster.metadata().shards() {
                 test_cluster
                     .wait_until("every shard has a leader", || async {
-                        node.cluster.find_leader(shard).await.is_some()
+                        node.cluster.router().find_leader(shard).await.is_some()
                     })
                     .await;
             }
@@ -172,8 +172,8 @@ impl TestCluster {
     pub(crate) async fn shards_led_by(&self, i: usize) -> Vec<ShardId> {
         let node = self.node(i);
         let mut led = Vec::new();
-        for shard in node.cluster.shards() {
-            if node.cluster.find_leader(shard).await == Some(node.cluster.node_id()) {
+        for shard in node.cluster.metadata().shards() {
+            if node.cluster.router().find_leader(shard).await == Some(node.cluster.node_id()) {
                 led.push(shard);
             }
         }

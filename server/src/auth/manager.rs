@@ -48,7 +48,7 @@ impl TokenManager {
 
     /// Returns the cluster's tokens.
     pub(crate) fn list(&self) -> Vec<Arc<Token>> {
-        self.cluster.tokens()
+        self.cluster.token_service().tokens()
     }
 
     /// Creates a token, for all databases unless `database` is given. Returns it with its secret,
@@ -85,14 +85,17 @@ impl TokenManager {
         {
             return Err(cluster::Error::LastAdminToken.into());
         }
-        self.cluster.create_token(token.clone()).await?;
+        self.cluster
+            .token_service()
+            .create_token(token.clone())
+            .await?;
         Ok((token, secret))
     }
 
     /// Revokes the token called `name`.
     pub(crate) async fn revoke(&self, caller: &Access, name: &str) -> Result<(), TokenError> {
         self.reauthorize(caller).await?;
-        Ok(self.cluster.revoke_token(name).await?)
+        Ok(self.cluster.token_service().revoke_token(name).await?)
     }
 
     /// Checks against up-to-date metadata that the caller may still manage tokens.
@@ -100,13 +103,15 @@ impl TokenManager {
     /// The listener authenticated the request with possibly stale metadata, before the body
     /// arrived. A token that has been revoked since must not be able to create another one.
     async fn reauthorize(&self, caller: &Access) -> Result<(), TokenError> {
-        self.cluster.refresh().await?;
+        self.cluster.metadata().refresh().await?;
         let is_admin = |hash: &TokenHash| {
             find_token(&self.cluster, &self.local_tokens, hash)
                 .is_some_and(|token| token.is_admin_of_all())
         };
         match caller {
-            Access::Everything if self.cluster.has_tokens() => Err(AuthError::MissingToken.into()),
+            Access::Everything if self.cluster.token_service().has_tokens() => {
+                Err(AuthError::MissingToken.into())
+            }
             Access::Token(token) if !is_admin(&token.hash) => Err(AuthError::UnknownToken.into()),
             _ => Ok(()),
         }

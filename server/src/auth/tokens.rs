@@ -276,7 +276,11 @@ pub async fn commit_reset_token(
 ) -> bool {
     let name = local_token.token.name.clone();
     loop {
-        match cluster.reset_token(Token::clone(&local_token.token)).await {
+        match cluster
+            .token_service()
+            .reset_token(Token::clone(&local_token.token))
+            .await
+        {
             Ok(()) => break,
             Err(error) if error.kind() == ErrorKind::Unavailable => {
                 tracing::warn!(%error, "failed to commit reset token; retrying");

@@ -62,7 +62,9 @@ impl TokenVerifier {
 
     /// Returns whether clients need no token.
     pub(crate) fn is_auth_disabled(&self) -> bool {
-        self.is_loopback && self.local_tokens.is_empty() && !self.cluster.has_tokens()
+        self.is_loopback
+            && self.local_tokens.is_empty()
+            && !self.cluster.token_service().has_tokens()
     }
 
     /// Returns the current access rights of `credential`.
@@ -90,5 +92,5 @@ pub(super) fn find_token(
         hash,
     )
     .cloned()
-    .or_else(|| cluster.authorize(hash))
+    .or_else(|| cluster.token_service().authorize(hash))
 }

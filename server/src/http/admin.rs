@@ -86,19 +86,22 @@ async fn status(State(cluster): State<Arc<Cluster>>, http: String) -> Response {
 }
 
 async fn collect_status(cluster: &Cluster) -> ClusterStatus {
-    let infos = cluster.nodes();
+    let infos = cluster.metadata().nodes();
     let names: BTreeMap<NodeId, &str> = infos
         .iter()
         .map(|info| (info.id, info.name.as_str()))
         .collect();
-    let responsive =
-        join_all(infos.iter().map(|info| async {
-            info.state != NodeState::Gone && cluster.is_alive(info.id).await
-        }));
-    let refreshed = tokio::time::timeout(METADATA_TIMEOUT, cluster.refresh());
-    let voters = tokio::time::timeout(METADATA_TIMEOUT, cluster.metadata_voters());
-    let (responsive, (shards, _), refreshed, voters) =
-        tokio::join!(responsive, cluster.cluster_shard_stats(), refreshed, voters);
+    let responsive = join_all(infos.iter().map(|info| async {
+        info.state != NodeState::Gone && cluster.probe().is_reachable(info.id).await
+    }));
+    let refreshed = tokio::time::timeout(METADATA_TIMEOUT, cluster.metadata().refresh());
+    let voters = tokio::time::timeout(METADATA_TIMEOUT, cluster.metadata().voters());
+    let (responsive, (shards, _), refreshed, voters) = tokio::join!(
+        responsive,
+        cluster.status_service().cluster_shard_stats(),
+        refreshed,
+        voters
+    );
     let node_name = |node: &NodeId| {
         names
             .get(node)
@@ -133,7 +136,12 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
         .into_iter()
         .map(|s| ShardStatus {
             shard: s.shard.0,
-            placement: cluster.replicas(s.shard).iter().map(node_name).collect(),
+            placement: cluster
+                .metadata()
+                .replicas(s.shard)
+                .iter()
+                .map(node_name)
+                .collect(),
             leader: s.leader,
             unresponsive_leader: None,
             replicas: s.replicas,
@@ -190,7 +198,8 @@ async fn move_shard(
             .map(|name| find_node_id(&cluster, name))
             .collect::<Result<Vec<_>, _>>()?;
         cluster
-            .set_placement(shard, cluster.replicas(shard), ids)
+            .placement_service()
+            .set_placement(shard, cluster.metadata().replicas(shard), ids)
             .await?;
         Ok::<_, AdminError>(
             serde_json::json!({"placed": placement, "leads_already": status.is_stable_leader(&params.to, params.shard)}),
@@ -204,6 +213,7 @@ async fn move_shard(
 
 fn find_node_id(cluster: &Cluster, name: &str) -> Result<NodeId, AdminError> {
     let node = cluster
+        .metadata()
         .nodes()
         .into_iter()
         .find(|info| info.name == name && info.state != NodeState::Gone);
@@ -228,16 +238,18 @@ async fn drain(
         let params: DrainRequest = read_json(request).await?;
         if params.stop {
             return Ok(cluster
+                .placement_service()
                 .set_node_state(find_node_id(&cluster, &params.node)?, NodeState::Active)
                 .await?);
         }
         loop {
-            let already_draining = cluster.draining_nodes();
+            let already_draining = cluster.metadata().draining_nodes();
             collect_status(&cluster)
                 .await
                 .check_can_drain(&params.node)
                 .map_err(AdminError::bad_request)?;
             let result = cluster
+                .placement_service()
                 .drain_node(
                     find_node_id(&cluster, &params.node)?,
                     already_draining.clone(),
@@ -247,8 +259,9 @@ async fn drain(
             // node.
             let is_outdated = matches!(result, Err(cluster::Error::PreconditionFailed { .. }));
             if !is_outdated
-                || cluster.refresh().await.is_err()
+                || cluster.metadata().refresh().await.is_err()
                 || cluster
+                    .metadata()
                     .draining_nodes()
                     .iter()
                     .all(|node| already_draining.contains(node))
@@ -296,7 +309,12 @@ async fn split(
                 ))
             })?),
         };
-        Ok::<_, AdminError>(cluster.split_shard(ShardId(params.shard), at).await?)
+        Ok::<_, AdminError>(
+            cluster
+                .placement_service()
+                .split_shard(ShardId(params.shard), at)
+                .await?,
+        )
     };
     match split.await {
         Ok(child) => (
@@ -368,9 +386,9 @@ async fn recover(
         }
         match (params.shard, params.metadata) {
             (Some(shard), false) => {
-                Ok(Json(cluster.recover_shard(ShardId(shard)).await?).into_response())
+                Ok(Json(cluster.recovery().recover_shard(ShardId(shard)).await?).into_response())
             }
-            (None, true) => Ok(Json(cluster.recover_metadata().await?).into_response()),
+            (None, true) => Ok(Json(cluster.recovery().recover_metadata().await?).into_response()),
             _ => Err(AdminError::bad_request(
                 "specify exactly one of \"shard\" and \"metadata\"".to_owned(),
             )),

@@ -90,6 +90,7 @@ pub(super) async fn create_database(
             })?,
             None => Ok::<_, ApiError>(
                 api.cluster
+                    .catalog_service()
                     .create_database(&definition.db, None, retention_ns)
                     .await?,
             ),
@@ -132,7 +133,7 @@ pub(super) async fn drop_database(
             ));
         }
         access.check(Permission::Admin, Some(&name))?;
-        Ok(api.cluster.drop_database(&name).await?)
+        Ok(api.cluster.catalog_service().drop_database(&name).await?)
     };
     match dropped.await {
         Ok(()) => StatusCode::OK.into_response(),

@@ -70,6 +70,7 @@ fn readiness_error(api: &ApiState) -> Option<ApiError> {
     }
     let stopped = api
         .cluster
+        .status_service()
         .shard_status()
         .into_iter()
         .find_map(|status| Some((status.shard, status.stopped?)));

@@ -161,7 +161,7 @@ impl Node {
         if let Err(error) = bind_check::check_client_address(
             settings,
             address,
-            admin_token.is_some() || reset.is_some() || cluster.has_tokens(),
+            admin_token.is_some() || reset.is_some() || cluster.token_service().has_tokens(),
         ) {
             cluster.shutdown().await;
             return Err(error);
@@ -183,8 +183,8 @@ impl Node {
                 local_tokens.push(token);
             }
         }
-        let needs_token = !local_tokens.is_empty() || cluster.has_tokens();
-        let shards = cluster.shards().len();
+        let needs_token = !local_tokens.is_empty() || cluster.token_service().has_tokens();
+        let shards = cluster.metadata().shards().len();
         let url = format!("{}://{http}", if tls.is_some() { "https" } else { "http" });
         let (shutdown_tx, shutdown_rx) = watch::channel(None);
         let endpoint = ClientEndpoint {

@@ -29,7 +29,7 @@ impl std::fmt::Debug for ShardMetrics {
 impl Collector for ShardMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let node_name = &self.cluster.this_node().name;
-        let statuses = self.cluster.shard_status();
+        let statuses = self.cluster.status_service().shard_status();
         let open_replicas: Vec<_> = statuses
             .iter()
             .filter_map(|status| Some((status, status.applied?.0)))

@@ -65,8 +65,10 @@ impl SystemTables {
         let columns = match resolve_system_table(name).unwrap_or(name) {
             "nodes" => schemas::nodes(&self.node_rows().await),
             "shards" => {
-                let (nodes, (mut shards, _)) =
-                    futures::join!(self.node_statuses(), self.cluster.cluster_shard_stats());
+                let (nodes, (mut shards, _)) = futures::join!(
+                    self.node_statuses(),
+                    self.cluster.status_service().cluster_shard_stats()
+                );
                 // Followers keep reporting a dead leader until they elect a new one.
                 let is_unreachable = |leader: &String| {
                     nodes.iter().any(|(node, status)| {
@@ -82,6 +84,7 @@ impl SystemTables {
             "files" => {
                 let (shards, mut files) = self
                     .cluster
+                    .status_service()
                     .cluster_file_stats()
                     .await
                     .map_err(|e| Error::from(e).into_datafusion())?;
@@ -134,15 +137,16 @@ impl SystemTables {
             }
             "moves" => {
                 // Refresh, so that recently committed operations are listed.
-                if self.cluster.refresh().await.is_err() {
+                if self.cluster.metadata().refresh().await.is_err() {
                     tracing::info!("metadata group has no leader; listing cached moves");
                 }
                 let node_name = |node| {
                     self.cluster
+                        .metadata()
                         .node(node)
                         .map_or_else(|| node.to_string(), |info| info.name)
                 };
-                schemas::moves(&self.cluster.operations(), node_name)
+                schemas::moves(&self.cluster.metadata().operations(), node_name)
             }
             "rejected_lines" => {
                 let mut lines = (self.sources.rejected_lines)();
@@ -168,11 +172,11 @@ impl SystemTables {
 
     /// Returns the nodes of the cluster, each with its status.
     async fn node_statuses(&self) -> Vec<(NodeInfo, NodeStatus)> {
-        let nodes = without_replaced_nodes(self.cluster.nodes());
+        let nodes = without_replaced_nodes(self.cluster.metadata().nodes());
         join_all(nodes.into_iter().map(|node| async move {
             let status = match node.state {
                 NodeState::Gone => NodeStatus::Gone,
-                _ if !self.cluster.is_alive(node.id).await => NodeStatus::Down,
+                _ if !self.cluster.probe().is_reachable(node.id).await => NodeStatus::Down,
                 NodeState::Draining => NodeStatus::Draining,
                 NodeState::Active => NodeStatus::Ready,
             };

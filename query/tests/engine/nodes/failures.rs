@@ -14,6 +14,7 @@ async fn partially_executed_command_is_not_retried() {
                 test_cluster
                     .node(3)
                     .cluster
+                    .router()
                     .find_leader(ShardId(1))
                     .await
                     .unwrap(),
@@ -50,6 +51,7 @@ async fn lost_leader_causes_a_retry_and_loses_no_rows() {
     let leader = test_cluster
         .node(3)
         .cluster
+        .router()
         .find_leader(ShardId(0))
         .await
         .unwrap();
@@ -130,26 +132,31 @@ async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
                 .wait_until("all queries have taken their shard map", are_blocked)
                 .await;
             if is_split {
-                let new = cluster.split_shard(shard, None).await.unwrap();
+                let new = cluster
+                    .placement_service()
+                    .split_shard(shard, None)
+                    .await
+                    .unwrap();
                 test_cluster
                     .wait_until("the shard is split", || async {
-                        cluster.shards().contains(&new)
+                        cluster.metadata().shards().contains(&new)
                     })
                     .await;
             } else {
-                let from = cluster.replicas(shard)[0];
+                let from = cluster.metadata().replicas(shard)[0];
                 let to = (0..3)
                     .map(|i| test_cluster.node(i).cluster.node_id())
                     .find(|node| *node != from)
                     .unwrap();
                 cluster
+                    .placement_service()
                     .set_placement(shard, vec![from], vec![to])
                     .await
                     .unwrap();
                 let old = &test_cluster.node(test_cluster.index_of(from)).cluster;
                 test_cluster
                     .wait_until("the shard has moved", || async {
-                        old.read_stale(shard).is_err()
+                        old.router().read_stale(shard).is_err()
                     })
                     .await;
             }
@@ -207,6 +214,7 @@ async fn forwarded_statement_times_out_and_retries_like_any_other() {
     let leader = test_cluster
         .node(3)
         .cluster
+        .router()
         .find_leader(ShardId(0))
         .await
         .unwrap();
@@ -244,7 +252,7 @@ async fn node_loss_after_the_first_row_fails_the_result_stream() {
         .shard_map()
         .range_of(routing_hash_of_tag(database, "p1"))
         .shard;
-    let victim = test_cluster.index_of(cluster.find_leader(shard).await.unwrap());
+    let victim = test_cluster.index_of(cluster.router().find_leader(shard).await.unwrap());
     let mut result = test_cluster
         .node(3)
         .engine
@@ -337,6 +345,7 @@ async fn unavailable_shard_is_reported_and_never_silently_omitted() {
         test_cluster
             .node(3)
             .cluster
+            .router()
             .find_leader(ShardId(1))
             .await
             .unwrap(),
@@ -396,6 +405,7 @@ async fn omitted_shard_is_included_again_once_it_has_a_new_leader() {
         test_cluster
             .node(3)
             .cluster
+            .router()
             .find_leader(ShardId(0))
             .await
             .unwrap(),
@@ -410,6 +420,7 @@ async fn omitted_shard_is_included_again_once_it_has_a_new_leader() {
         test_cluster
             .node(3)
             .cluster
+            .router()
             .find_leader(ShardId(0))
             .await
             .unwrap(),
@@ -518,6 +529,7 @@ async fn shards_without_a_quorum_are_omitted_if_partial_is_allowed() {
     let leader = test_cluster
         .node(3)
         .cluster
+        .router()
         .find_leader(ShardId(0))
         .await
         .unwrap();
@@ -545,7 +557,7 @@ async fn shards_without_a_quorum_are_omitted_if_partial_is_allowed() {
     }
     assert_eq!(
         result.summary().missing_shards,
-        test_cluster.node(3).cluster.shards()
+        test_cluster.node(3).cluster.metadata().shards()
     );
     test_cluster.shutdown().await;
 }

@@ -803,6 +803,7 @@ async fn query_planned_with_a_stale_schema_is_replanned() {
             test_cluster
                 .node(0)
                 .cluster
+                .catalog_service()
                 .add_columns("default", [(table.as_str().into(), vec![column])].into())
                 .await
         };
@@ -891,6 +892,7 @@ async fn system_tables_cover_all_nodes() {
     test_cluster
         .node(1)
         .cluster
+        .placement_service()
         .set_node_state(drained, cluster::NodeState::Draining)
         .await
         .unwrap();

@@ -55,6 +55,7 @@ async fn corrupt_shard_fails_the_query_unless_partial_is_allowed() {
         test_cluster
             .node(2)
             .cluster
+            .router()
             .find_leader(corrupt_shard)
             .await
             .unwrap(),
@@ -147,8 +148,8 @@ async fn partial_result_from_one_peer_reports_missing_shards_at_any_size() {
     };
     let (dead, alive) = (ShardId(1), ShardId(2));
     let [victim, survivor] = [
-        cluster.find_leader(dead).await.unwrap(),
-        cluster.find_leader(alive).await.unwrap(),
+        cluster.router().find_leader(dead).await.unwrap(),
+        cluster.router().find_leader(alive).await.unwrap(),
     ];
     assert_ne!(victim, survivor, "each node should lead one shard");
     test_cluster.kill(test_cluster.index_of(victim)).await;

@@ -220,7 +220,13 @@ async fn rows_coalesced_with_a_dropped_table_are_stored_once() {
         .write_ok("/write?db=d", &format!("{FIRST}\nold,device_id=a v=1 1"))
         .await;
     nodes.pause_metadata_updates().await;
-    nodes.storage.cluster.drop_table("d", "old").await.unwrap();
+    nodes
+        .storage
+        .cluster
+        .catalog_service()
+        .drop_table("d", "old")
+        .await
+        .unwrap();
     let others: String = (0..20)
         .map(|device| format!("cpu,device_id=d{device} v=1\n"))
         .collect();
@@ -262,7 +268,7 @@ async fn rows_of_a_shard_that_was_split_are_stored_once() {
             2,
             "the writes must have been routed with the old shard map"
         );
-        nodes.ingest.cluster.refresh().await.unwrap();
+        nodes.ingest.cluster.metadata().refresh().await.unwrap();
     };
     assert!(
         tokio::join!(writes, refresh)

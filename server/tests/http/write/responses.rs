@@ -341,6 +341,7 @@ async fn rejected_lines_are_recorded_for_operators() {
     );
 
     node.cluster
+        .catalog_service()
         .drop_database("d")
         .await
         .expect("failed to drop the database");
@@ -365,6 +366,7 @@ async fn an_unknown_database_is_created_or_is_a_404() {
     assert!(node.cluster.catalog().databases.is_empty());
     // On "database not found", Telegraf would keep re-creating the database.
     node.cluster
+        .catalog_service()
         .create_database("telegraf", None, None)
         .await
         .expect("failed to create the database");
@@ -491,6 +493,7 @@ async fn retryable_error_takes_precedence_over_rejected_lines() {
     let node = TestNode::start_with_options(|cluster| cluster.max_waiting_bytes = 1, |_| {}).await;
     let database = node
         .cluster
+        .catalog_service()
         .create_database("d", None, None)
         .await
         .expect("failed to create the database")

@@ -59,14 +59,22 @@ async fn retry_is_deduplicated_after_one_of_its_tables_is_dropped() {
     let body = "cpu,device_id=a v=1 1\nmemory,device_id=a v=1 1";
     write_with_key(&node, "k", body).await;
     node.write_ok("/write?db=d", "cpu,device_id=a v=2 1").await;
-    node.cluster.drop_table("d", "memory").await.unwrap();
+    node.cluster
+        .catalog_service()
+        .drop_table("d", "memory")
+        .await
+        .unwrap();
     write_with_key(&node, "k", body).await;
     assert_eq!(
         node.rows("d", "cpu").await,
         ["1970-01-01T00:00:00.000000001 a 2.0"]
     );
     // A re-created database has none of the rows, so the retry stores them.
-    node.cluster.drop_database("d").await.unwrap();
+    node.cluster
+        .catalog_service()
+        .drop_database("d")
+        .await
+        .unwrap();
     write_with_key(&node, "k", body).await;
     assert_eq!(
         node.rows("d", "cpu").await,
@@ -125,7 +133,11 @@ async fn retry_fails_if_previously_rejected_lines_are_now_valid() {
         .send("POST /write?db=d", &["Idempotency-Key: k"], body.as_bytes())
         .await;
     assert_eq!(response.status, 400, "{}", response.text());
-    node.cluster.drop_table("d", "cpu").await.unwrap();
+    node.cluster
+        .catalog_service()
+        .drop_table("d", "cpu")
+        .await
+        .unwrap();
     let response = node
         .send("POST /write?db=d", &["Idempotency-Key: k"], body.as_bytes())
         .await;

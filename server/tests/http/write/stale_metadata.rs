@@ -16,13 +16,25 @@ async fn line_is_stored_after_conflicting_table_is_dropped() {
         .write_ok("/write?db=d", &lines(1, "v=1.5"))
         .await;
     nodes.pause_metadata_updates().await;
-    nodes.storage.cluster.drop_table("d", "cpu").await.unwrap();
+    nodes
+        .storage
+        .cluster
+        .catalog_service()
+        .drop_table("d", "cpu")
+        .await
+        .unwrap();
     nodes
         .ingest
         .write_ok("/write?db=d", &lines(1, "v=1i"))
         .await;
     nodes.pause_metadata_updates().await;
-    nodes.storage.cluster.drop_database("d").await.unwrap();
+    nodes
+        .storage
+        .cluster
+        .catalog_service()
+        .drop_database("d")
+        .await
+        .unwrap();
     nodes
         .ingest
         .write_ok("/write?db=d", &lines(1, "v=true"))
@@ -52,6 +64,7 @@ async fn line_without_routing_tag_is_stored_after_table_is_recreated() {
         nodes
             .storage
             .cluster
+            .catalog_service()
             .drop_table("d", &format!("t{host}"))
             .await
             .unwrap();
@@ -87,8 +100,12 @@ async fn no_row_is_lost_when_database_is_recreated_during_a_split() {
         .await;
     nodes.pause_metadata_updates().await;
     let storage = &nodes.storage.cluster;
-    storage.drop_database("d").await.unwrap();
-    storage.create_database("d", None, None).await.unwrap();
+    storage.catalog_service().drop_database("d").await.unwrap();
+    storage
+        .catalog_service()
+        .create_database("d", None, None)
+        .await
+        .unwrap();
     nodes.split().await;
     nodes
         .ingest

@@ -305,8 +305,8 @@ impl TestNode {
             cancelled: Arc::default(),
         };
         let mut rows = Vec::new();
-        for shard in self.cluster.shards() {
-            let view = self.cluster.read(shard).await.expect("a view");
+        for shard in self.cluster.metadata().shards() {
+            let view = self.cluster.router().read(shard).await.expect("a view");
             for batch in view.scan(&request).expect("a scan") {
                 let text = pretty_format_batches(&[batch.expect("a batch")])
                     .expect("a table")

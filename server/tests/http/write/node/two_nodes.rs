@@ -63,6 +63,7 @@ impl TwoNodeCluster {
     pub(crate) async fn pause_metadata_updates(&self) {
         self.ingest
             .cluster
+            .metadata()
             .refresh()
             .await
             .expect("the metadata group has a leader");
@@ -72,9 +73,14 @@ impl TwoNodeCluster {
     /// Splits shard 1 and waits for the split to complete.
     pub(crate) async fn split(&self) {
         let storage = &self.storage.cluster;
-        let child = storage.split_shard(ShardId(1), None).await.unwrap();
+        let child = storage
+            .placement_service()
+            .split_shard(ShardId(1), None)
+            .await
+            .unwrap();
         let is_split = async {
             while !storage
+                .metadata()
                 .operations()
                 .iter()
                 .any(|m| m.child == Some(child) && m.state == OperationState::Done)
