@@ -33,7 +33,7 @@ pub struct ClusterOptions {
     /// Size of the last-value cache per shard, in bytes.
     pub last_cache_bytes: usize,
     /// Maximum bytes of pending writes per shard.
-    pub max_waiting_bytes: usize,
+    pub max_queued_bytes: usize,
     /// Peer discovery and RPC options; `None` for a standalone node.
     pub peers: Option<PeerOptions>,
 }
@@ -52,7 +52,7 @@ impl ClusterOptions {
             flush_bytes: 64 << 20,
             memtable_bytes: u64::MAX,
             last_cache_bytes: 1 << 20,
-            max_waiting_bytes: 64 << 20,
+            max_queued_bytes: 64 << 20,
             peers: None,
         }
     }

@@ -11,7 +11,7 @@ pub struct Metrics {
     pub(crate) group_writes: Histogram,
     pub(crate) group_bytes: Histogram,
     pub(crate) propose_seconds: Histogram,
-    pub(crate) waiting_bytes: Gauge,
+    pub(crate) queued_bytes: Gauge,
     pub(crate) leaderless_requests: Gauge,
     pub(crate) memtable_bytes: Gauge,
     pub(crate) writes_rejected: Counter,
@@ -39,7 +39,7 @@ impl Metrics {
             group_writes: Histogram::new(exponential_buckets(1.0, 2.0, 11)),
             group_bytes: Histogram::new(exponential_buckets(64.0, 4.0, 8)),
             propose_seconds: seconds(),
-            waiting_bytes: Gauge::default(),
+            queued_bytes: Gauge::default(),
             leaderless_requests: Gauge::default(),
             memtable_bytes: Gauge::default(),
             writes_rejected: Counter::default(),
@@ -85,7 +85,7 @@ impl Metrics {
             "alluvium_write_queue",
             "Size of writes that are queued or not yet applied",
             Unit::Bytes,
-            self.waiting_bytes.clone(),
+            self.queued_bytes.clone(),
         );
         r.register(
             "alluvium_leaderless_requests",

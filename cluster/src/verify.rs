@@ -342,7 +342,7 @@ mod tests {
             flush_bytes: 16 << 20,
             memtable_bytes: u64::MAX,
             last_cache_bytes: 1 << 20,
-            max_waiting_bytes: 16 << 20,
+            max_queued_bytes: 16 << 20,
             peers: None,
         };
         let node = Cluster::start(options).await.unwrap();

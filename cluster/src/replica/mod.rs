@@ -63,7 +63,7 @@ pub(crate) struct ReplicaParts {
     pub(crate) runtime: Handle,
     pub(crate) metrics: Metrics,
     pub(crate) clock: Clock,
-    pub(crate) max_waiting_bytes: usize,
+    pub(crate) max_queued_bytes: usize,
 }
 
 /// A member of one shard's Raft group.

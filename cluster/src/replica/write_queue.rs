@@ -114,17 +114,17 @@ impl Replica {
                 return Err(Error::ShuttingDown);
             }
             // A single request may exceed the limit; it is admitted when the queue is empty.
-            if queue.bytes > 0 && queue.bytes + total > self.parts.max_waiting_bytes {
+            if queue.bytes > 0 && queue.bytes + total > self.parts.max_queued_bytes {
                 self.parts.metrics.writes_rejected.inc();
                 let resource = format!("the write queue of {}", self.parts.name);
                 return Err(Error::Overloaded {
                     resource,
-                    limit: self.parts.max_waiting_bytes as u64,
+                    limit: self.parts.max_queued_bytes as u64,
                 });
             }
             queue.bytes += total;
             queue.pending.extend(pending);
-            self.parts.metrics.waiting_bytes.inc_by(total as i64);
+            self.parts.metrics.queued_bytes.inc_by(total as i64);
             !std::mem::replace(&mut queue.is_forming, true)
         };
         Ok(is_first.then(|| FormGroupGuard {
@@ -162,7 +162,7 @@ impl Replica {
         if abandoned_bytes > 0 {
             self.parts
                 .metrics
-                .waiting_bytes
+                .queued_bytes
                 .dec_by(abandoned_bytes as i64);
             self.write_completed.notify_waiters();
         }
@@ -372,11 +372,7 @@ impl Drop for InFlightGroup {
             let reason = reason.unwrap_or_else(|| "the Raft core has stopped".to_owned());
             replica.parts.health.stop(&replica.parts.name, reason);
         }
-        replica
-            .parts
-            .metrics
-            .waiting_bytes
-            .dec_by(self.bytes as i64);
+        replica.parts.metrics.queued_bytes.dec_by(self.bytes as i64);
         let is_forming = {
             let mut queue = replica.queue.lock();
             queue.bytes -= self.bytes;
@@ -386,7 +382,7 @@ impl Drop for InFlightGroup {
                 let dropped: Vec<PendingWrite> = queue.pending.drain(..).collect();
                 let bytes: usize = dropped.iter().map(|w| w.bytes).sum();
                 queue.bytes -= bytes;
-                replica.parts.metrics.waiting_bytes.dec_by(bytes as i64);
+                replica.parts.metrics.queued_bytes.dec_by(bytes as i64);
             }
             queue.is_forming
         };

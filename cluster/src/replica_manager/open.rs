@@ -138,7 +138,7 @@ impl ReplicaManager {
             runtime: self.context.runtime.clone(),
             metrics: self.context.metrics.clone(),
             clock: self.context.options.clock.clone(),
-            max_waiting_bytes: self.context.options.max_waiting_bytes,
+            max_queued_bytes: self.context.options.max_queued_bytes,
         });
         let maintenance = ShardMaintenance::start(
             replica.clone(),

@@ -81,13 +81,13 @@ impl ShardRouter {
         let (result_tx, outcome) = oneshot::channel();
         let message = {
             let mut queue = batcher.queue.lock();
-            if queue.bytes > 0 && queue.bytes + entry.len() > self.context.options.max_waiting_bytes
+            if queue.bytes > 0 && queue.bytes + entry.len() > self.context.options.max_queued_bytes
             {
                 self.context.metrics.writes_rejected.inc();
                 let resource = format!("the write queue of shard {shard}");
                 return Err(Error::Overloaded {
                     resource,
-                    limit: self.context.options.max_waiting_bytes as u64,
+                    limit: self.context.options.max_queued_bytes as u64,
                 });
             }
             queue.bytes += entry.len();

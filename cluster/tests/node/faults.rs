@@ -268,7 +268,7 @@ async fn writes_over_the_queue_limit_are_rejected_and_not_stored() {
     node.shutdown().await;
     drop(node);
     let mut small_queue = options(&disk);
-    small_queue.max_waiting_bytes = 2_000;
+    small_queue.max_queued_bytes = 2_000;
     let node = Cluster::start(small_queue).await.unwrap();
     let writes = (0..3_000).map(|i| {
         node.router()

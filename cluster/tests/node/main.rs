@@ -35,7 +35,7 @@ fn options(disk: &FaultInjectionFileSystem) -> ClusterOptions {
     ClusterOptions {
         fs: Arc::new(disk.clone()),
         flush_bytes: 16 << 20,
-        max_waiting_bytes: 16 << 20,
+        max_queued_bytes: 16 << 20,
         ..ClusterOptions::standalone("n1", PathBuf::from("/data"), Arc::new(|| NOW), 7)
     }
 }

@@ -193,7 +193,7 @@ impl TestCluster {
             flush_bytes: self.flush_bytes,
             memtable_bytes: u64::MAX,
             last_cache_bytes: 1 << 20,
-            max_waiting_bytes: 16 << 20,
+            max_queued_bytes: 16 << 20,
             peers: Some(PeerOptions {
                 roles: host.roles,
                 http: format!("{}:1", host.name),

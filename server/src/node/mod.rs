@@ -330,7 +330,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         flush_bytes: settings.flush_bytes.0 as usize,
         memtable_bytes: settings.memtable_bytes.0,
         last_cache_bytes: settings.last_cache_bytes.0 as usize,
-        max_waiting_bytes: settings.max_queued_bytes.0 as usize,
+        max_queued_bytes: settings.max_queued_bytes.0 as usize,
         peers: None,
     }
 }

@@ -490,7 +490,7 @@ async fn overload_returns_503_with_retry_after() {
 #[tokio::test]
 async fn retryable_error_takes_precedence_over_rejected_lines() {
     // A single queued write fills a shard's queue.
-    let node = TestNode::start_with_options(|cluster| cluster.max_waiting_bytes = 1, |_| {}).await;
+    let node = TestNode::start_with_options(|cluster| cluster.max_queued_bytes = 1, |_| {}).await;
     let database = node
         .cluster
         .catalog_service()
