@@ -166,9 +166,9 @@ impl Access {
         &self,
         permission: Permission,
         database: Option<&str>,
-    ) -> std::result::Result<(), Forbidden> {
+    ) -> std::result::Result<(), AuthorizationError> {
         match self {
-            Access::Token(token) if !token.allows(permission, database) => Err(Forbidden {
+            Access::Token(token) if !token.allows(permission, database) => Err(AuthorizationError {
                 token: token.name.clone(),
                 permission,
                 database: database.map(Into::into),
@@ -206,7 +206,7 @@ impl Access {
 /// The error for a valid token without the required permission.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("token '{token}' may not {} {}", verb(*permission), object(database.as_deref()))]
-pub struct Forbidden {
+pub struct AuthorizationError {
     token: Arc<str>,
     permission: Permission,
     database: Option<Arc<str>>,

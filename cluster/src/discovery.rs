@@ -359,11 +359,11 @@ impl Discovery {
     /// Updates the identity atomically and durably.
     fn update_identity(
         &self,
-        update_identity: impl FnOnce(&mut Identity) -> Result<()>,
+        update: impl FnOnce(&mut Identity) -> Result<()>,
     ) -> Result<()> {
         let mut identity = self.identity.lock();
         let mut updated = identity.clone();
-        update_identity(&mut updated)?;
+        update(&mut updated)?;
         if updated != *identity {
             updated.save(&*self.disk, &self.dir)?;
             *identity = updated;

@@ -54,7 +54,7 @@ mod state;
 pub mod trace;
 mod verify;
 
-pub use auth::{Access, Forbidden, Permission, Token, TokenHash};
+pub use auth::{Access, AuthorizationError, Permission, Token, TokenHash};
 pub use clock::Clock;
 pub use cluster::Cluster;
 pub use config::{

@@ -131,18 +131,18 @@ impl DataDirChecker {
         Ok(())
     }
 
-    fn check_shard(&mut self, check_shard: manifest::ManifestLocation) -> io::Result<()> {
+    fn check_shard(&mut self, shard: manifest::ManifestLocation) -> io::Result<()> {
         self.counts.manifests += 1;
-        let manifest = match check_shard.manifest {
+        let manifest = match shard.manifest {
             Ok(manifest) => manifest,
-            Err(error) => return self.report_corruption(&check_shard.dir, &error),
+            Err(error) => return self.report_corruption(&shard.dir, &error),
         };
-        let files = ParquetFiles::new(self.disk.clone(), check_shard.dir.clone(), ReplicaId(0));
+        let files = ParquetFiles::new(self.disk.clone(), shard.dir.clone(), ReplicaId(0));
         for file in manifest.files.values() {
             self.counts.files += 1;
             match files.verify(file) {
                 Ok(()) => self.counts.rows += file.rows,
-                Err(error) => self.report_corruption(&check_shard.dir.join(&file.path), &error)?,
+                Err(error) => self.report_corruption(&shard.dir.join(&file.path), &error)?,
             }
             self.bar.inc(file.bytes);
         }
@@ -151,7 +151,7 @@ impl DataDirChecker {
                 let orphans = manifest.orphans(list.iter().map(String::as_str)).len();
                 if orphans > 0 {
                     self.report_note(
-                        &check_shard.dir,
+                        &shard.dir,
                         format!(
                             "{orphans} orphaned files not referenced by the manifest; a running \
                              node deletes them within about an hour"
@@ -160,7 +160,7 @@ impl DataDirChecker {
                 }
                 Ok(())
             }
-            Err(error) => self.report_corruption(&check_shard.dir, &error),
+            Err(error) => self.report_corruption(&shard.dir, &error),
         }
     }
 

@@ -446,16 +446,16 @@ mod tests {
 
     #[test]
     fn error_cause_is_printed_once() {
-        let cause = || std::io::Error::other("no room");
+        let cause = || std::io::Error::other("disk full");
         assert_eq!(
             format_error_chain(&anyhow::Error::from(cause()).context("could not write x")),
-            "could not write x: no room"
+            "could not write x: disk full"
         );
         assert_eq!(
             format_error_chain(
-                &anyhow::Error::from(cause()).context("could not write x: no room\n  take y")
+                &anyhow::Error::from(cause()).context("could not write x: disk full\n  take y")
             ),
-            "could not write x: no room\n  take y"
+            "could not write x: disk full\n  take y"
         );
     }
 

@@ -238,7 +238,7 @@ fn simulation_does_not_start_if_report_cannot_be_created() {
 fn simulation_that_fails_to_start_preserves_previous_report() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let report = dir.path().join("report.json");
-    std::fs::write(&report, "figures").expect("a file");
+    std::fs::write(&report, "old report").expect("a file");
     let result = run(&[
         "simulate",
         "--url",
@@ -252,7 +252,7 @@ fn simulation_that_fails_to_start_preserves_previous_report() {
     );
     assert_eq!(
         std::fs::read_to_string(&report).expect("it should exist"),
-        "figures"
+        "old report"
     );
 }
 

@@ -323,8 +323,8 @@ impl MembershipController {
         SM: RaftStateMachine<TypeConfig>,
     {
         let local_id = self.context.node_id();
-        let to_error = |what: &str, reason: String| Error::Stopped {
-            component: Component::Other(format!("{what} of group {group}")),
+        let to_error = |component: &str, reason: String| Error::Stopped {
+            component: Component::Other(format!("{component} of group {group}")),
             reason,
         };
         let metrics = raft.metrics().borrow_watched().clone();

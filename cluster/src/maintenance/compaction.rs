@@ -27,8 +27,8 @@ struct IdleTracker {
 }
 
 impl IdleTracker {
-    /// Returns the eagerness for background compactions, given the current flushed index.
-    fn eagerness(&mut self, now: Instant, flushed: LogIndex) -> CompactionMode {
+    /// Returns the mode for background compactions, given the current flushed index.
+    fn compaction_mode(&mut self, now: Instant, flushed: LogIndex) -> CompactionMode {
         if now >= self.checkpoint.0 + IDLE_AFTER {
             self.idle_index = Some(std::mem::replace(&mut self.checkpoint, (now, flushed)).1);
         }
@@ -95,7 +95,7 @@ impl MaintenanceContext {
             // Interrupt background compaction as soon as a request arrives.
             if let Err(error) = self.compact(
                 None,
-                idle_tracker.eagerness(Instant::now(), flushed()),
+                idle_tracker.compaction_mode(Instant::now(), flushed()),
                 &mut pending_edit,
                 || requests.is_empty(),
             ) {
@@ -111,7 +111,7 @@ impl MaintenanceContext {
     fn compact(
         &self,
         table: Option<TableId>,
-        eagerness: CompactionMode,
+        mode: CompactionMode,
         pending_edit: &mut PendingEdit,
         should_continue: impl Fn() -> bool,
     ) -> Result<()> {
@@ -128,7 +128,7 @@ impl MaintenanceContext {
             let edit = self.reuse_or_build_edit(pending_edit, || {
                 self.replica
                     .store()
-                    .compact(&self.catalog(), table, eagerness)
+                    .compact(&self.catalog(), table, mode)
             });
             drop(permit);
             let edit = edit.map_err(|error| {
@@ -171,7 +171,7 @@ mod tests {
             idle_index: None,
         };
         let mut after = |minutes| {
-            idle_tracker.eagerness(start + Duration::from_secs(60 * minutes), LogIndex(minutes))
+            idle_tracker.compaction_mode(start + Duration::from_secs(60 * minutes), LogIndex(minutes))
         };
         assert_eq!(after(59), CompactionMode::Incremental);
         assert_eq!(

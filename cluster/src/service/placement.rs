@@ -89,7 +89,7 @@ impl PlacementService {
     /// split.
     pub async fn split_shard(&self, shard: ShardId, at: Option<u64>) -> Result<ShardId> {
         let map = self.metadata.shard_map();
-        let outdated = |what: String| Error::PreconditionFailed { detail: what };
+        let outdated = |detail: String| Error::PreconditionFailed { detail };
         let range = map
             .range_of_shard(shard)
             .ok_or(Error::ShardNotFound { shard })?;

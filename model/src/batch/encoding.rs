@@ -189,52 +189,52 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn error(&self, what: &'static str) -> DecodeError {
+    fn error(&self, element: &'static str) -> DecodeError {
         DecodeError {
-            element: what,
+            element,
             offset: self.offset,
         }
     }
 
-    fn take(&mut self, n: usize, what: &'static str) -> Result<&'a [u8], DecodeError> {
+    fn take(&mut self, n: usize, element: &'static str) -> Result<&'a [u8], DecodeError> {
         let bytes = self
             .offset
             .checked_add(n)
             .and_then(|end| self.bytes.get(self.offset..end))
-            .ok_or(self.error(what))?;
+            .ok_or(self.error(element))?;
         self.offset += n;
         Ok(bytes)
     }
 
-    fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
-        Ok(self.take(1, what)?[0])
+    fn u8(&mut self, element: &'static str) -> Result<u8, DecodeError> {
+        Ok(self.take(1, element)?[0])
     }
 
-    fn u16(&mut self, what: &'static str) -> Result<u16, DecodeError> {
-        let b = self.take(2, what)?;
+    fn u16(&mut self, element: &'static str) -> Result<u16, DecodeError> {
+        let b = self.take(2, element)?;
         Ok(u16::from_le_bytes([b[0], b[1]]))
     }
 
-    fn u32(&mut self, what: &'static str) -> Result<u32, DecodeError> {
-        Ok(le_u32(self.take(4, what)?))
+    fn u32(&mut self, element: &'static str) -> Result<u32, DecodeError> {
+        Ok(le_u32(self.take(4, element)?))
     }
 
-    fn u64(&mut self, what: &'static str) -> Result<u64, DecodeError> {
-        Ok(le_u64(self.take(8, what)?))
+    fn u64(&mut self, element: &'static str) -> Result<u64, DecodeError> {
+        Ok(le_u64(self.take(8, element)?))
     }
 
     fn u32s<C: FromIterator<u32>>(
         &mut self,
         n: usize,
-        what: &'static str,
+        element: &'static str,
     ) -> Result<C, DecodeError> {
-        let bytes = self.take(n.checked_mul(4).ok_or(self.error(what))?, what)?;
+        let bytes = self.take(n.checked_mul(4).ok_or(self.error(element))?, element)?;
         Ok(bytes.chunks_exact(4).map(le_u32).collect())
     }
 
-    fn bitmap(&mut self, rows: usize, what: &'static str) -> Result<Bitmap, DecodeError> {
+    fn bitmap(&mut self, rows: usize, element: &'static str) -> Result<Bitmap, DecodeError> {
         let words = self
-            .take(rows.div_ceil(64) * 8, what)?
+            .take(rows.div_ceil(64) * 8, element)?
             .chunks_exact(8)
             .map(le_u64)
             .collect();

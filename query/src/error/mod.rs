@@ -131,7 +131,7 @@ pub enum Error {
     },
     /// The client's token does not permit the statement.
     #[error(transparent)]
-    Forbidden(#[from] cluster::Forbidden),
+    Forbidden(#[from] cluster::AuthorizationError),
     /// The query exceeded the memory or spill limit.
     #[error("query memory limit exceeded: {message}")]
     MemoryLimitExceeded {

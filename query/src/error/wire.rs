@@ -169,12 +169,12 @@ mod tests {
             Error::TooManyQueries { limit: 256 },
             Error::Corruption {
                 shard: ShardId(7),
-                reason: "a file is damaged".to_owned(),
+                reason: "a file is corrupt".to_owned(),
                 is_repairing: true,
             },
             Error::Corruption {
                 shard: ShardId(7),
-                reason: "a file is damaged".to_owned(),
+                reason: "a file is corrupt".to_owned(),
                 is_repairing: false,
             },
             Error::Killed { id: 7 },

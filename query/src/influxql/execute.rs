@@ -6,7 +6,7 @@ use std::time::Duration;
 use arrow::array::AsArray;
 use arrow::compute::cast;
 use arrow::datatypes::DataType;
-use cluster::{Access, Cluster, Forbidden, Permission};
+use cluster::{Access, Cluster, AuthorizationError, Permission};
 use model::Catalog;
 use model::schema::{is_default_policy, validate_database_name};
 use serde_json::{Value, json};
@@ -48,7 +48,7 @@ impl InfluxQuery {
     }
 
     /// Checks that `access` permits every statement.
-    pub fn authorize(&self, access: &Access) -> Result<(), Forbidden> {
+    pub fn authorize(&self, access: &Access) -> Result<(), AuthorizationError> {
         for statement in &self.statements {
             if let Some((permission, database)) = statement.required_permission(&self.database) {
                 access.check(permission, Some(database))?;

@@ -176,9 +176,9 @@ impl Visitor for ColumnSizeCheck {
             .any(|item| copied_bytes(item) > MAX_COPIED_BYTES)
         {
             true => {
-                let what = "a long SELECT expression may be copied for each use of a column alias or \
+                let description = "a long SELECT expression may be copied for each use of a column alias or \
                      ordinal (join with VALUES instead): too many bytes";
-                ControlFlow::Break(too_large(what, MAX_COPIED_BYTES, ""))
+                ControlFlow::Break(too_large(description, MAX_COPIED_BYTES, ""))
             }
             false => ControlFlow::Continue(()),
         }

@@ -34,7 +34,7 @@ pub(super) fn bind_literals(
         pruning_matches: vec![0; from.len()],
     };
     let plan = plan
-        .transform_up(|operator| binder.operator(operator))
+        .transform_up(|operator| binder.bind_operator(operator))
         .ok()?
         .data;
     let is_bound = |index: usize| {
@@ -75,12 +75,12 @@ struct LiteralBinder<'a> {
 }
 
 impl LiteralBinder<'_> {
-    fn operator(
+    fn bind_operator(
         &mut self,
         operator: Arc<dyn ExecutionPlan>,
     ) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
         if let Some(filter) = operator.downcast_ref::<FilterExec>() {
-            let predicate = self.predicate(filter.predicate().clone())?;
+            let predicate = self.bind_predicate(filter.predicate().clone())?;
             return Ok(Transformed::yes(Arc::new(
                 FilterExecBuilder::from(filter)
                     .with_predicate(predicate)
@@ -88,7 +88,7 @@ impl LiteralBinder<'_> {
             )));
         }
         if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
-            return Ok(Transformed::yes(Arc::new(self.scan(scan)?)));
+            return Ok(Transformed::yes(Arc::new(self.bind_scan(scan)?)));
         }
         let mut found = false;
         operator.apply_expressions(&mut |expression| {
@@ -122,7 +122,7 @@ impl LiteralBinder<'_> {
             .position(|(from, to)| from != to && is_match(from))
     }
 
-    fn predicate(&mut self, predicate: Arc<dyn PhysicalExpr>) -> Result<Arc<dyn PhysicalExpr>> {
+    fn bind_predicate(&mut self, predicate: Arc<dyn PhysicalExpr>) -> Result<Arc<dyn PhysicalExpr>> {
         let bound = predicate.transform_up(|expression| {
             let Some(literal) = expression.downcast_ref::<Literal>() else {
                 return Ok(Transformed::no(expression));
@@ -154,7 +154,7 @@ impl LiteralBinder<'_> {
         Ok(bound.data)
     }
 
-    fn scan(&mut self, scan: &ShardScanExec) -> Result<ShardScanExec> {
+    fn bind_scan(&mut self, scan: &ShardScanExec) -> Result<ShardScanExec> {
         let mut scan_config = scan.config().clone();
         for tag in &mut scan_config.request.tags {
             let positions: Vec<usize> = tag

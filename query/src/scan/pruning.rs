@@ -73,7 +73,7 @@ impl ScanBounds {
     }
 
     /// Returns those `shards` that can hold matching rows.
-    pub(crate) fn shards(
+    pub(crate) fn prune_shards(
         &self,
         database: &DatabaseSchema,
         table: &TableSchema,
@@ -177,7 +177,7 @@ pub(crate) fn shards_for_tags(
         tags,
         ..ScanBounds::unbounded()
     }
-    .shards(database, table, map, shards)
+    .prune_shards(database, table, map, shards)
 }
 
 /// Returns whether `filter` narrows the bounds, and is therefore worth pushing down to the scan.
@@ -543,7 +543,7 @@ mod tests {
         let map = ShardMap::even(8);
         let all: Vec<ShardId> = (0..8).map(ShardId).collect();
         let shards = |filter: Expr| {
-            ScanBounds::from_filters(&[filter], &table).shards(&database, &table, &map, all.clone())
+            ScanBounds::from_filters(&[filter], &table).prune_shards(&database, &table, &map, all.clone())
         };
         for device in ["a", "b", "pump-17", "é"] {
             let owner = map

@@ -127,7 +127,7 @@ impl TableProvider for ShardedTable {
             .iter()
             .map(|range| range.shard)
             .collect();
-        let shards = bounds.shards(
+        let shards = bounds.prune_shards(
             &self.database,
             &self.table,
             &query_ctx.shard_map,

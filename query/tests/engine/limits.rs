@@ -251,7 +251,7 @@ async fn oversized_expression_lists_are_rejected() {
             .await
             .unwrap_err();
         assert!(
-            matches!(&e, Error::TooLarge { description: what, .. } if what.starts_with("too many columns")),
+            matches!(&e, Error::TooLarge { description, .. } if description.starts_with("too many columns")),
             "{sql:.80}: {e:?}"
         );
     }

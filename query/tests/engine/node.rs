@@ -69,25 +69,25 @@ impl TestNode {
 
     /// Starts a node with the given configuration.
     pub(crate) async fn setup(
-        setup: NodeConfig,
+        config: NodeConfig,
         configure: impl FnOnce(&mut QueryOptions),
     ) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
-        let roles = setup.peers.as_ref().map_or(Roles::ALL, |peers| peers.roles);
+        let roles = config.peers.as_ref().map_or(Roles::ALL, |peers| peers.roles);
         let now = Arc::new(AtomicI64::new(1_780_000_000_000_000_000));
         let clock: cluster::Clock = {
             let now = now.clone();
             Arc::new(move || Timestamp(now.load(Ordering::Relaxed)))
         };
         let cluster = Cluster::start(ClusterOptions {
-            shards: setup.shards,
+            shards: config.shards,
             flush_bytes: FLUSH_BYTES,
-            peers: setup.peers,
+            peers: config.peers,
             ..ClusterOptions::standalone(
-                &setup.name,
+                &config.name,
                 dir.path().join("data"),
                 clock.clone(),
-                setup.seed,
+                config.seed,
             )
         })
         .await
@@ -121,7 +121,7 @@ impl TestNode {
             }),
             nodes: Box::new(move || {
                 vec![query::NodeRow {
-                    node_id: setup.name.clone(),
+                    node_id: config.name.clone(),
                     roles: roles.to_string(),
                     http: "127.0.0.1:2558".to_owned(),
                     rpc: None,
@@ -137,7 +137,7 @@ impl TestNode {
             cluster,
             now,
             blocker,
-            producer_id: setup.seed.into(),
+            producer_id: config.seed.into(),
             sequence: AtomicU64::new(0),
             dir,
         }

@@ -423,10 +423,10 @@ mod tests {
             status.unavailable_reason(&status.shards[0]).as_deref(),
             Some("no leader")
         );
-        status.shards[0].stopped = Some("b: damaged".to_owned());
+        status.shards[0].stopped = Some("b: corrupt".to_owned());
         assert_eq!(
             status.unavailable_reason(&status.shards[0]).as_deref(),
-            Some("no leader; stopped: b: damaged")
+            Some("no leader; stopped: b: corrupt")
         );
         status.shards[0].leader = a();
         assert_eq!(

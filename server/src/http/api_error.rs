@@ -86,7 +86,7 @@ pub(super) enum ApiError {
     },
     /// The client's token does not permit the operation.
     #[error(transparent)]
-    Forbidden(#[from] cluster::Forbidden),
+    Forbidden(#[from] cluster::AuthorizationError),
     /// An error from the write path or the layers below it.
     #[error(transparent)]
     Ingest(#[from] Error),
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn persistent_conditions_are_logged_at_debug_level() {
-        let (subject, reason) = ("shard 1".to_owned(), "no room".to_owned());
+        let (subject, reason) = ("shard 1".to_owned(), "disk full".to_owned());
         let cluster = |error: cluster::Error| ApiError::from(error);
         for (error, overload, level) in [
             (Error::Overloaded { limit: 1 }.into(), true, Level::DEBUG),

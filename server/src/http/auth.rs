@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster::{Access, Cluster, Forbidden, Permission, TokenHash};
+use cluster::{Access, AuthorizationError, Cluster, Permission, TokenHash};
 use http::{HeaderMap, Request, Version, header};
 use thiserror::Error;
 
@@ -39,7 +39,7 @@ pub(super) enum RequestRejection {
     Unauthenticated(#[from] AuthError),
     /// The token is valid but does not have the required permission.
     #[error(transparent)]
-    Forbidden(#[from] Forbidden),
+    Forbidden(#[from] AuthorizationError),
     /// The request is not a probe and arrived on an overflow connection.
     #[error("too many connections: the limit is {limit} (setting max_connections); retry later")]
     TooManyConnections {

@@ -350,7 +350,7 @@ impl FsState {
         self.names.get(path).copied().ok_or_else(|| not_found(path))
     }
 
-    fn change(&mut self, change: DirChange) {
+    fn record_change(&mut self, change: DirChange) {
         apply(&mut self.names, &change);
         self.unsynced_dir_changes.push(change);
     }
@@ -373,7 +373,7 @@ impl FsState {
         let id = self.next_file;
         self.next_file += 1;
         self.files.insert(id, FileContent::default());
-        self.change(DirChange::Create(path.to_owned(), id));
+        self.record_change(DirChange::Create(path.to_owned(), id));
         Ok(id)
     }
 
@@ -464,7 +464,7 @@ impl FsState {
     fn remove(&mut self, path: &Path) -> io::Result<()> {
         self.count_io()?;
         self.lookup(path)?;
-        self.change(DirChange::Remove(path.to_owned()));
+        self.record_change(DirChange::Remove(path.to_owned()));
         Ok(())
     }
 
@@ -544,7 +544,7 @@ impl FileSystem for FaultInjectionFileSystem {
         let mut state = self.state.lock();
         state.count_io()?;
         state.lookup(from)?;
-        state.change(DirChange::Rename(from.to_owned(), to.to_owned()));
+        state.record_change(DirChange::Rename(from.to_owned(), to.to_owned()));
         Ok(())
     }
 
@@ -558,7 +558,7 @@ impl FileSystem for FaultInjectionFileSystem {
                 to.display().to_string(),
             ));
         }
-        state.change(DirChange::Create(to.to_owned(), id));
+        state.record_change(DirChange::Create(to.to_owned(), id));
         Ok(())
     }
 
@@ -618,7 +618,7 @@ impl FileSystem for FaultInjectionFileSystem {
                     .and_then(|()| state.sync(id, 0, len as usize))
                     .and_then(|()| state.sync_dir(path.parent().unwrap_or(Path::new("."))));
                 if let Err(e) = created {
-                    state.change(DirChange::Remove(path.to_owned()));
+                    state.record_change(DirChange::Remove(path.to_owned()));
                     return Err(e);
                 }
                 id
@@ -753,8 +753,8 @@ mod tests {
     }
 
     #[test]
-    fn unsynced_blocks_and_names_are_sometimes_kept_and_sometimes_lost() {
-        let (mut kept, mut lost, mut named, mut unnamed) = (0, 0, 0, 0);
+    fn unsynced_blocks_and_names_may_or_may_not_survive_power_loss() {
+        let (mut persisted, mut lost, mut named, mut unnamed) = (0, 0, 0, 0);
         for seed in 0..200 {
             let fs = FaultInjectionFileSystem::new(seed);
             let segment = fs.open_segment(Path::new("dir/segment"), 8192).unwrap();
@@ -762,7 +762,7 @@ mod tests {
             fs.create(Path::new("dir/new")).unwrap();
             let after = fs.power_loss(seed);
             let bytes = after.bytes(Path::new("dir/segment"));
-            kept += bytes.iter().filter(|&&b| b == 9).count();
+            persisted += bytes.iter().filter(|&&b| b == 9).count();
             lost += bytes.iter().filter(|&&b| b == 0).count();
             match after.open(Path::new("dir/new")) {
                 Ok(_) => named += 1,
@@ -770,8 +770,8 @@ mod tests {
             }
         }
         assert!(
-            kept > 0 && lost > 0 && named > 0 && unnamed > 0,
-            "{kept} {lost} {named} {unnamed}"
+            persisted > 0 && lost > 0 && named > 0 && unnamed > 0,
+            "{persisted} {lost} {named} {unnamed}"
         );
     }
 

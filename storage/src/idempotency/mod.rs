@@ -246,10 +246,10 @@ fn read_record(
     reader: &mut ByteReader<'_>,
     previous: (u64, i64),
 ) -> Result<(u32, u64, i64, u32), DecodeError> {
-    let read_u32 = |reader: &mut ByteReader<'_>, what| {
+    let read_u32 = |reader: &mut ByteReader<'_>, element| {
         let offset = reader.offset;
-        u32::try_from(reader.varint(what)?).map_err(|_| DecodeError {
-            element: what,
+        u32::try_from(reader.varint(element)?).map_err(|_| DecodeError {
+            element,
             offset,
         })
     };

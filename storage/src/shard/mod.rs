@@ -217,7 +217,7 @@ impl Shard {
     pub fn apply(&self, term: Term, index: LogIndex, entry: &Entry) -> Vec<ApplyOutcome> {
         let outcome = match entry {
             Entry::Write(parts) => return self.state.lock().apply_write(index, parts),
-            Entry::Chunk(piece) => self.state.lock().chunk(index, piece),
+            Entry::Chunk(chunk) => self.state.lock().apply_chunk(index, chunk),
             Entry::Seal => self.state.lock().apply_seal(term, index),
             Entry::Manifest(edit) => {
                 self.reuse_orphans(edit.files());
@@ -227,7 +227,7 @@ impl Shard {
                 let (outcome, before, behind) = {
                     let mut state = self.state.lock();
                     let before = state.edits_behind();
-                    (state.edit(index, edit), before, state.edits_behind())
+                    (state.apply_edit(index, edit), before, state.edits_behind())
                 };
                 if before == 0 && behind > 0 {
                     tracing::warn!(shard = %self.options.shard, %index, "manifest edit references missing files; replica is behind until they \
@@ -239,7 +239,7 @@ impl Shard {
                 self.state.lock().apply_retention(index, *database, *cutoff)
             }
             Entry::DropTables(tables) => self.state.lock().apply_drop_tables(index, tables),
-            Entry::Split(split) => self.state.lock().split(term, index, split),
+            Entry::Split(split) => self.state.lock().apply_split(term, index, split),
             Entry::Range(range) => self.state.lock().apply_range(term, index, *range),
             Entry::SplitDone { child } => self.state.lock().apply_split_done(index, *child),
         };
@@ -349,7 +349,7 @@ impl Shard {
         &self,
         catalog: &Catalog,
         table: Option<TableId>,
-        eagerness: CompactionMode,
+        mode: CompactionMode,
     ) -> Result<Option<ManifestEdit>> {
         let mut last_compacted = self.compaction_lock.lock();
         self.checkpoint()?;
@@ -359,7 +359,7 @@ impl Shard {
         let view = {
             let state = self.state.lock();
             if state.is_splitting() {
-                return match eagerness {
+                return match mode {
                     CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
                         Ok(None)
                     }
@@ -387,7 +387,7 @@ impl Shard {
             .collect();
         round_robin.sort_unstable_by_key(|&id| (Some(id) <= *last_compacted, id));
         let choose = |available_bytes| {
-            let obstacles = match eagerness {
+            let obstacles = match mode {
                 CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
                     CompactionConstraints {
                         corrupt_files: self.parquet.corruption().paths(),
@@ -398,7 +398,7 @@ impl Shard {
                 // of skipping them.
                 CompactionMode::Full { .. } => CompactionConstraints::default(),
             };
-            let next = |eagerness| {
+            let next = |mode| {
                 let tables = round_robin
                     .iter()
                     .map(|id| &view.files[id])
@@ -410,18 +410,18 @@ impl Shard {
                         &view.cutoffs,
                         &view.range,
                         table,
-                        eagerness,
+                        mode,
                         &obstacles,
                     )
                 })
             };
-            match eagerness {
+            match mode {
                 // Regular compactions go first, so that the files of a busy table do not pile up
                 // behind the idle days of others.
                 CompactionMode::IncludeIdleDays { .. } => {
-                    next(CompactionMode::Incremental).or_else(|| next(eagerness))
+                    next(CompactionMode::Incremental).or_else(|| next(mode))
                 }
-                _ => next(eagerness),
+                _ => next(mode),
             }
         };
         let Some((plan, _reservation)) = self

@@ -188,8 +188,8 @@ fn inspect_segment(
     let end = context.end.unwrap_or(bytes);
     let read = |offset: u64, buf: &mut [u8]| {
         file.read_exact_at(buf, offset)?;
-        let kept = end.saturating_sub(offset).min(buf.len() as u64) as usize;
-        buf[kept..].fill(0);
+        let valid_len = end.saturating_sub(offset).min(buf.len() as u64) as usize;
+        buf[valid_len..].fill(0);
         Ok(())
     };
     let (header, records, torn_bytes) = if is_newest {

@@ -183,7 +183,7 @@ impl Wal {
     /// After a failed sync, all later appends and syncs of this WAL fail, and the process must
     /// exit.
     pub fn sync_async(&self, upto: AppendReceipt, done: SyncCallback) {
-        self.log.syncer.request(SyncRequest {
+        self.log.syncer.request_sync(SyncRequest {
             log: self.log.clone(),
             upto: upto.last,
             done,

@@ -189,14 +189,14 @@ impl WalDirListing {
             .pool
             .unopened
             .sort_unstable_by_key(|(_, len)| std::cmp::Reverse(*len));
-        let kept = listing
+        let retained = listing
             .pool
             .unopened
             .iter()
             .take(MAX_POOLED_SEGMENTS)
             .filter(|(_, len)| *len >= 2 * HEADER_BYTES)
             .count();
-        for (path, _) in listing.pool.unopened.split_off(kept) {
+        for (path, _) in listing.pool.unopened.split_off(retained) {
             fs.remove(&path)
                 .map_err(|e| Error::io("remove", &path, e))?;
         }

@@ -196,7 +196,7 @@ impl Syncer {
         })
     }
 
-    pub(super) fn request(&self, request: SyncRequest) {
+    pub(super) fn request_sync(&self, request: SyncRequest) {
         let result = match &self.threads {
             None => return sync_and_notify(request.log.clone(), vec![request]),
             Some(threads) => threads.queues.0[request.log.sync_queue].push(request),
@@ -210,7 +210,7 @@ impl Syncer {
         }
     }
 
-    pub(super) fn job(&self, job: SegmentJob) {
+    pub(super) fn submit_job(&self, job: SegmentJob) {
         match &self.threads {
             None => job.run(),
             Some(threads) => {

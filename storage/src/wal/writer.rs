@@ -274,7 +274,7 @@ impl WalInner {
         if !tail.preallocation_requested && tail.free_bytes() <= threshold.max(active.len() / 2) {
             tail.preallocation_requested = true;
             let len = (active.len() * 2).clamp(self.first_segment_bytes, self.max_segment_bytes);
-            self.syncer.job(SegmentJob::Preallocate(self.clone(), len));
+            self.syncer.submit_job(SegmentJob::Preallocate(self.clone(), len));
         }
     }
 
@@ -548,7 +548,7 @@ impl WalInner {
         };
         if !purged.is_empty() {
             self.pool.lock().purged.extend(purged);
-            self.syncer.job(SegmentJob::Recycle(self.clone()));
+            self.syncer.submit_job(SegmentJob::Recycle(self.clone()));
         }
         Ok(())
     }

@@ -138,9 +138,9 @@ fn resolve_window(
     };
     *inlined_bytes += window.to_string().len();
     if *inlined_bytes > MAX_INLINED_BYTES {
-        let what = "the named windows expand to too many bytes".to_owned();
+        let description = "the named windows expand to too many bytes".to_owned();
         return Err(Error::TooLarge {
-            description: what,
+            description,
             limit: MAX_INLINED_BYTES,
             setting: "",
         });

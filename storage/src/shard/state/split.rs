@@ -6,7 +6,7 @@ use super::*;
 impl ShardState {
     /// Narrows the range to the lower half. Rows of the upper half stay hidden until compaction
     /// removes them.
-    pub(in crate::shard) fn split(
+    pub(in crate::shard) fn apply_split(
         &mut self,
         term: Term,
         index: LogIndex,

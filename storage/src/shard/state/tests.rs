@@ -50,7 +50,7 @@ fn large_manifest_defers_save_after_compaction_and_keeps_inputs() {
             outputs: vec![merged],
             replica: ReplicaId(1),
         };
-        assert_eq!(state.edit(LogIndex(5), &edit), ApplyOutcome::Applied);
+        assert_eq!(state.apply_edit(LogIndex(5), &edit), ApplyOutcome::Applied);
         assert_eq!(state.can_defer_save(before), is_deferred);
         assert!(state.collect_obsolete(before, DROP_GRACE_PERIOD).is_empty());
         assert!(!state.can_defer_save(Instant::now() + MAX_SAVE_DELAY));
@@ -143,7 +143,7 @@ fn the_inputs_of_a_compaction_stay_until_the_manifest_without_them_is_on_disk() 
         outputs: vec![output],
         replica: ReplicaId(1),
     };
-    assert_eq!(state.edit(LogIndex(5), &edit), ApplyOutcome::Applied);
+    assert_eq!(state.apply_edit(LogIndex(5), &edit), ApplyOutcome::Applied);
     let collect =
         |state: &mut ShardState| state.collect_obsolete(Instant::now(), DROP_GRACE_PERIOD);
     assert!(collect(&mut state).is_empty());
@@ -182,7 +182,7 @@ fn table_with_repeated_stale_loads_is_excluded_from_cache() {
             files: Vec::new(),
             replica: ReplicaId(1),
         };
-        assert_eq!(state.edit(end.next(), &flush), ApplyOutcome::Applied);
+        assert_eq!(state.apply_edit(end.next(), &flush), ApplyOutcome::Applied);
     };
     for stale_loads in 0..MAX_STALE_LOADS {
         assert_eq!(
@@ -277,7 +277,7 @@ fn entries_that_replace_lost_ones_take_effect() {
         files: vec![flushed],
         replica: ReplicaId(1),
     };
-    assert_eq!(state.edit(LogIndex(12), &edit), ApplyOutcome::Applied);
+    assert_eq!(state.apply_edit(LogIndex(12), &edit), ApplyOutcome::Applied);
     state.apply_drop_tables(LogIndex(13), &[TABLE]);
     assert!(state.live_files(file.table).next().is_none());
 }
@@ -319,7 +319,7 @@ fn follower_deletes_orphans_once_no_edit_can_reference_them() {
     };
     assert_eq!(
         (
-            state.edit(LogIndex(7), &edit),
+            state.apply_edit(LogIndex(7), &edit),
             state.edits_behind(),
             state.missing_manifest_files()
         ),
