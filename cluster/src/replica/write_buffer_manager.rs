@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use prometheus_client::metrics::gauge::Gauge;
 
-/// Maximum memtable size per replica, as a multiple of `flush_bytes`. Beyond it, flushes are
-/// behind.
+/// Maximum memtable size per replica, as a multiple of `flush_bytes`. Reaching it means
+/// that flushes cannot keep up with writes.
 const MAX_MEMTABLES: u64 = 4;
-/// Minimum share. With less, files would consist mostly of their footers.
+/// Minimum share. Smaller memtables would produce files that are mostly Parquet footer.
 const MIN_SHARE_BYTES: u64 = 2 << 20;
 
 /// The memtable budget of all replicas of a node.
@@ -56,8 +56,8 @@ pub(crate) struct WriteBufferShare {
 impl WriteBufferShare {
     /// Returns the size above which writes are stalled.
     pub(crate) fn limit(&self) -> u64 {
-        let equal = self.manager.node_bytes / self.manager.replicas.load(Relaxed);
-        equal
+        let equal_share = self.manager.node_bytes / self.manager.replicas.load(Relaxed);
+        equal_share
             .max(MIN_SHARE_BYTES)
             .min(MAX_MEMTABLES.saturating_mul(self.manager.flush_bytes))
     }
@@ -127,17 +127,17 @@ mod tests {
     fn dropping_a_share_releases_its_usage() {
         let used = Gauge::default();
         let manager = WriteBufferManager::new(MIB, MIB, used.clone());
-        let (stays, leaves) = (manager.allocate_share(), manager.allocate_share());
+        let (remaining, dropped) = (manager.allocate_share(), manager.allocate_share());
         assert_eq!(
             [
-                stays.record_usage(9),
-                stays.record_usage(5),
-                leaves.record_usage(7)
+                remaining.record_usage(9),
+                remaining.record_usage(5),
+                dropped.record_usage(7)
             ],
             [false, true, false]
         );
         assert_eq!(used.get(), 12);
-        drop(leaves);
+        drop(dropped);
         assert_eq!(used.get(), 5);
     }
 }

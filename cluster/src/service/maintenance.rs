@@ -20,9 +20,9 @@ use crate::routing::probe::PeerProbe;
 use crate::routing::{LeaderLocation, ShardRouter};
 use crate::{Error, Result};
 
-/// Time for which FLUSH and COMPACT retry after a split or move has interrupted them, and the range
-/// of their backoff.
+/// Time for which FLUSH and COMPACT retry after a split or move has interrupted them.
 const INTERRUPTED_JOB_TIMEOUT: Duration = Duration::from_secs(30);
+/// Initial and maximum backoff between those retries.
 const MIN_JOB_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_JOB_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -41,12 +41,12 @@ impl MaintenanceService {
     pub async fn flush(&self, table: Option<TableId>) -> Result<()> {
         // Some of those writes may be in a shard that this node does not know yet.
         self.metadata.refresh().await?;
-        let all = self
+        let jobs = self
             .metadata
             .shards()
             .into_iter()
             .map(|shard| self.run_job(shard, MaintenanceJob::Flush, table));
-        try_join_all(all).await.map(|_| ())
+        try_join_all(jobs).await.map(|_| ())
     }
 
     /// Flushes `table`, or all tables, and then compacts until every row is stored only once.
@@ -92,8 +92,8 @@ impl MaintenanceService {
         }
     }
 
-    /// Returns whether a job failed because its shard is being split or has a new leader, as
-    /// opposed to no leader.
+    /// Returns whether a job failed because its shard is being split or has a new, reachable
+    /// leader. A shard without a leader does not count as interrupted.
     async fn was_interrupted(&self, shard: ShardId, error: &Error) -> bool {
         match error {
             Error::Storage(storage::Error::Splitting { .. }) => true,
@@ -156,21 +156,21 @@ impl MaintenanceService {
         &self,
         shard: ShardId,
         job: MaintenanceJob,
-        table: &[u8],
+        body: &[u8],
     ) -> Result<Bytes> {
-        self.run_job_locally(shard, job, parse_table_id(table)?)
+        self.run_job_locally(shard, job, parse_table_id(body)?)
             .await
             .map(|()| Bytes::new())
     }
 }
 
 /// Parses the table id in a peer request. An empty body means all tables.
-fn parse_table_id(text: &[u8]) -> Result<Option<TableId>> {
-    if text.is_empty() {
+fn parse_table_id(body: &[u8]) -> Result<Option<TableId>> {
+    if body.is_empty() {
         return Ok(None);
     }
     let invalid = || Error::peer_failed("a peer", "invalid table id");
-    let table_id = std::str::from_utf8(text)
+    let table_id = std::str::from_utf8(body)
         .ok()
         .and_then(|text| text.parse().ok());
     table_id.map(|id| Some(TableId(id))).ok_or_else(invalid)

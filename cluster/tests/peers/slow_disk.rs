@@ -78,7 +78,8 @@ impl WriteFile for SlowFile {
 }
 
 impl FileSystem for SlowDisk {
-    /// The replica id is the first file of a replica that a node reads, on a thread that may block.
+    /// Blocks on the replica id file while `open_gate` is closed. A node reads that file first when
+    /// it opens a replica, on a thread that may block.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         if path.ends_with("replica") {
             self.open_gate.wait_until_open();

@@ -1,8 +1,8 @@
 //! Cache of physical plans for single-device queries, for which planning costs more than execution.
 //!
 //! The key is the statement's fingerprint: its tokens without the literals that tags and the time
-//! are compared with (`device_id = '…'`, `time >= '…'`). A plan for one device and day serves the
-//! next after the new literals are bound into its filter and its scan's pruning bounds.
+//! are compared with (`device_id = '…'`, `time >= '…'`). A cached plan is reused for another device
+//! or day after the new literals are bound into its filter and its scan's pruning bounds.
 //!
 //! Binding is only used once it has been verified. When a fingerprint first arrives with different
 //! literals, it is planned again, and the result must equal the rebound plan. Two samples prove
@@ -69,7 +69,7 @@ impl PlanCache {
         fingerprint: &Fingerprint,
         values: &LiteralValues,
     ) -> Option<Arc<dyn ExecutionPlan>> {
-        let (plan, from) = {
+        let (plan, cached_values) = {
             let plans = self.plans.lock();
             let cached = plans
                 .get(fingerprint)
@@ -85,10 +85,10 @@ impl PlanCache {
             }
             (cached.plan.clone(), cached.values.clone())
         };
-        let plan = if from == *values {
+        let plan = if cached_values == *values {
             plan
         } else {
-            bind_literals(query_ctx, plan, &from, values)?
+            bind_literals(query_ctx, plan, &cached_values, values)?
         };
         self.reset_for_execution(plan).ok()
     }
@@ -148,6 +148,7 @@ impl PlanCache {
     }
 }
 
+/// A cached plan, with the literals and the metadata versions that it was planned with.
 struct CachedPlan {
     /// The plan in its state before execution.
     plan: Arc<dyn ExecutionPlan>,

@@ -103,6 +103,7 @@ pub(crate) fn cached_rows(
 /// run is known to have ended.
 struct LastRowPerSeries {
     rows: BatchIter,
+    /// Indexes of the tag columns, which identify the series.
     key: Vec<usize>,
     /// Number of requested columns. They come first; the others were only added to identify the
     /// series.
@@ -120,7 +121,7 @@ impl LastRowPerSeries {
         };
         let key: Vec<ArrayRef> = self.key.iter().map(|&i| batch.column(i).clone()).collect();
         // A table without tags is a single series.
-        let mut last: Vec<u32> = match key.is_empty() {
+        let mut last_rows: Vec<u32> = match key.is_empty() {
             true => vec![batch.num_rows() as u32 - 1],
             false => partition(&key)
                 .expect("tags are comparable")
@@ -129,13 +130,13 @@ impl LastRowPerSeries {
                 .map(|r| r.end as u32 - 1)
                 .collect(),
         };
-        let pending_index = last.pop().expect("the batch has a row");
+        let pending_index = last_rows.pop().expect("the batch has a row");
         let pending = take_record_batch(&batch, &UInt32Array::from(vec![pending_index]))
             .expect("the row is in the batch");
         // Compact the row, or it would keep the string buffers of this and all earlier batches
         // alive.
         self.pending = Some(compact_batch(pending));
-        Ok(take_record_batch(&batch, &UInt32Array::from(last)).expect("the rows are in the batch"))
+        Ok(take_record_batch(&batch, &UInt32Array::from(last_rows)).expect("the rows are in the batch"))
     }
 
     fn project_output(&self, batch: RecordBatch) -> RecordBatch {

@@ -213,11 +213,11 @@ fn filter_bounds(filter: &Expr, table: &TableSchema) -> ScanBounds {
             negated: false,
         }) => {
             // A single unrecognized value could match anything.
-            let each = list
+            let per_value = list
                 .iter()
                 .map(|v| comparison_bounds(expr, Operator::Eq, v, table));
-            match each.collect::<Option<Vec<ScanBounds>>>() {
-                Some(each) if !each.is_empty() => each
+            match per_value.collect::<Option<Vec<ScanBounds>>>() {
+                Some(per_value) if !per_value.is_empty() => per_value
                     .into_iter()
                     .reduce(ScanBounds::or)
                     .unwrap_or_else(ScanBounds::unbounded),
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn keeps_every_shard_that_matches() {
+    fn shard_pruning_retains_every_matching_shard() {
         let table = table();
         let database = DatabaseSchema {
             id: DatabaseId(1),

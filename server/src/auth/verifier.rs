@@ -1,4 +1,4 @@
-//! Checks secrets against the cluster's tokens and those that are valid only on this node.
+//! Token verification against the cluster's tokens and this node's local tokens.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ pub(crate) enum AuthError {
     UnknownToken,
 }
 
-/// Credential with which a request was authenticated. A body can take minutes to arrive and must
-/// not outlive its token.
+/// Credential with which a request was authenticated. A body can take minutes to arrive, and the
+/// token may be revoked meanwhile, so the credential can be verified again.
 #[derive(Clone)]
 pub(crate) enum Credential {
     /// Authentication was disabled because no tokens existed.

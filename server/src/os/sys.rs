@@ -9,8 +9,8 @@ use std::{io, ptr};
 use mimalloc::MiMalloc;
 use query::runtime::memory::accounting::{self, AccountId};
 
-/// Global allocator: mimalloc with a [`Tag`] appended to each allocation, so that a deallocation is
-/// credited to the query that allocated it.
+/// Global allocator: mimalloc with a tag (an [`AccountId`]) appended to each allocation, so that a
+/// deallocation is credited to the query that allocated it.
 #[derive(Debug)]
 pub struct TrackingAllocator;
 
@@ -58,8 +58,8 @@ unsafe fn read_tag(block: *mut u8, layout: Layout) -> (AccountId, Layout) {
 }
 
 // SAFETY: every block is allocated by mimalloc with the requested alignment and extended by a tag,
-// which lies beyond the bytes that the caller may access. The `heap` functions neither allocate nor
-// unwind.
+// which lies beyond the bytes that the caller may access. The `accounting` functions neither
+// allocate nor unwind.
 unsafe impl GlobalAlloc for TrackingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -182,12 +182,12 @@ impl CpuSet {
 
     /// Returns a set that contains only the `n`-th core of this set, counting from 0.
     pub(crate) fn nth(&self, n: usize) -> Option<CpuSet> {
-        let all = (0..self.0.len())
+        let positions = (0..self.0.len())
             .flat_map(|word| (0..libc::c_ulong::BITS).map(move |bit| (word, 1 << bit)));
-        let (word, bit) = all.filter(|&(word, bit)| self.0[word] & bit != 0).nth(n)?;
-        let mut one = CpuSet::default();
-        one.0[word] = bit;
-        Some(one)
+        let (word, bit) = positions.filter(|&(word, bit)| self.0[word] & bit != 0).nth(n)?;
+        let mut single_core = CpuSet::default();
+        single_core.0[word] = bit;
+        Some(single_core)
     }
 }
 

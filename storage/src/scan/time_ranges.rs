@@ -7,7 +7,7 @@
 //! Most ranges are one day, matching the partitioning of files. The first is short, because the
 //! newest rows are in memory, where a short range is cheap. Gaps between sources are skipped.
 //! Consecutive days without their own file form one range, because a device with a wrong clock can
-//! add decades of them.
+//! make the data span decades.
 
 use std::ops::RangeInclusive;
 
@@ -83,12 +83,12 @@ fn split_time_range(
                 let day = end
                     .div_euclid(Timestamp::DAY)
                     .saturating_mul(Timestamp::DAY);
-                let short = if ranges.is_empty() {
+                let first_range_limit = if ranges.is_empty() {
                     end.saturating_sub(FIRST_RANGE_NS)
                 } else {
                     i64::MIN
                 };
-                first.max(day).max(short)..=end
+                first.max(day).max(first_range_limit)..=end
             }
             ScanDirection::Oldest => {
                 let Some(start) = overlapping
@@ -102,12 +102,12 @@ fn split_time_range(
                     .div_euclid(Timestamp::DAY)
                     .saturating_mul(Timestamp::DAY)
                     .saturating_add(Timestamp::DAY - 1);
-                let short = if ranges.is_empty() {
+                let first_range_limit = if ranges.is_empty() {
                     start.saturating_add(FIRST_RANGE_NS)
                 } else {
                     i64::MAX
                 };
-                start..=last.min(day).min(short)
+                start..=last.min(day).min(first_range_limit)
             }
         };
         let range = if ranges.len() < SHORT_RANGES {
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn every_source_timestamp_is_in_exactly_one_range() {
-        let ends = [
+        let boundaries = [
             i64::MIN,
             i64::MIN + 1,
             -25 * H,
@@ -225,11 +225,11 @@ mod tests {
             i64::MAX - 1,
             i64::MAX,
         ];
-        for (i, &min) in ends.iter().enumerate() {
-            for &max in &ends[i..] {
+        for (i, &min) in boundaries.iter().enumerate() {
+            for &max in &boundaries[i..] {
                 for direction in [ScanDirection::Newest, ScanDirection::Oldest] {
                     let ranges = split_time_range(&(i64::MIN..=i64::MAX), &[(min, max)], direction);
-                    for at in ends.into_iter().filter(|t| (min..=max).contains(t)) {
+                    for at in boundaries.into_iter().filter(|t| (min..=max).contains(t)) {
                         assert_eq!(
                             ranges.iter().filter(|s| s.contains(&at)).count(),
                             1,

@@ -17,8 +17,8 @@ const MAX_FILES: usize = 1_000;
 /// The corrupt files of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct CorruptionTracker {
-    /// By path relative to the shard directory: whether a full verification has confirmed the
-    /// corruption.
+    /// Maps a path, relative to the shard directory, to whether a full verification has confirmed
+    /// the corruption.
     files: Mutex<BTreeMap<String, bool>>,
     /// Whether corrupt files are expected to be replaced with intact copies.
     repairs_expected: AtomicBool,

@@ -30,7 +30,7 @@ impl Default for WalMetrics {
 }
 
 impl WalMetrics {
-    /// Registers the metrics.
+    /// Registers the metrics under names that start with `alluvium_wal_`.
     pub fn register(&self, registry: &mut Registry) {
         registry.register_with_unit(
             "alluvium_wal_sync_duration",

@@ -1,13 +1,13 @@
 //! The memory pool shared by all queries of a node.
 //!
-//! As in DataFusion's `FairSpillPool`, operators that can spill share evenly what the others leave.
-//! `FairSpillPool` shares all of it, so the scan below a full sort is denied its next batch; and
-//! with many spilling operators a share is smaller than one batch, which cannot be spilled. This
-//! pool keeps a quarter free for operators that cannot spill, and grants small reservations while
-//! any memory is left.
+//! As in DataFusion's `FairSpillPool`, memory that is not reserved by unspillable operators is
+//! divided evenly among those that can spill. `FairSpillPool` divides all of it, so the scan below
+//! a full sort is denied its next batch; and with many spilling operators a share is smaller than
+//! one batch, which cannot be spilled. This pool keeps a quarter free for operators that cannot
+//! spill, and grants small reservations while any memory is left.
 //!
 //! Memory is never revoked: an operator spills when its next request fails. A scan can neither
-//! spill nor make do with less, so it [waits](resize_when_free) for others to finish.
+//! spill nor run with less memory, so it [waits](resize_when_free) for others to finish.
 
 use std::fmt;
 use std::time::Duration;
@@ -33,7 +33,7 @@ const MAX_WAIT: Duration = Duration::from_secs(20);
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// DataFusion's consumer name for the merge of a sort's spill files. The merge opens as many files
-/// as it gets memory for, so it must leave the withheld share alone once it holds that much.
+/// as it gets memory for, so it may not use the headroom once it holds that much.
 const SORT_MERGE_CONSUMER: &str = "ExternalSorterMerge";
 
 /// A node's query memory pool.
@@ -211,7 +211,7 @@ mod tests {
         can_spill: bool,
     ) -> [MemoryReservation; N] {
         [(); N].map(|()| {
-            MemoryConsumer::new("step")
+            MemoryConsumer::new("operator")
                 .with_can_spill(can_spill)
                 .register(pool)
         })

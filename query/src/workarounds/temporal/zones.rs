@@ -108,8 +108,8 @@ pub(super) fn is_local(time: &Expr, schema: &DFSchema) -> bool {
             right,
         }) => {
             // The difference of two timestamps is never a local time.
-            let is_time = matches!(right.get_type(schema), Ok(DataType::Timestamp(..)));
-            is_local(if is_time { right } else { left }, schema)
+            let right_is_timestamp = matches!(right.get_type(schema), Ok(DataType::Timestamp(..)));
+            is_local(if right_is_timestamp { right } else { left }, schema)
         }
         Expr::ScalarFunction(call) => match (call.name(), &call.args[..]) {
             ("date_trunc" | "date_bin" | "time_bucket", [_, time, ..]) => {

@@ -10,15 +10,15 @@ use crate::http::request::header_str;
 /// clients send no type or a meaningless one (curl defaults to
 /// `application/x-www-form-urlencoded`).
 pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), ApiError> {
-    let text = header_str(headers, &header::CONTENT_TYPE);
+    let content_type = header_str(headers, &header::CONTENT_TYPE);
     // Fast path for the values that almost all clients send.
     if matches!(
-        text,
+        content_type,
         "" | "text/plain; charset=utf-8" | "application/x-www-form-urlencoded"
     ) {
         return Ok(());
     }
-    let kind = text
+    let media_type = content_type
         .split(';')
         .next()
         .unwrap_or_default()
@@ -35,12 +35,12 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), ApiError> {
         "parquet",
         "avro",
     ];
-    if other_formats.iter().any(|word| kind.contains(word)) {
+    if other_formats.iter().any(|word| media_type.contains(word)) {
         return Err(ApiError::NotLineProtocol {
-            description: format!("a body of type '{}'", truncate_for_message(&kind)),
+            description: format!("a body of type '{}'", truncate_for_message(&media_type)),
         });
     }
-    let charset = text
+    let charset = content_type
         .split(';')
         .skip(1)
         .filter_map(|parameter| parameter.split_once('='))
