@@ -9,7 +9,7 @@
 //! |---|---|
 //! | [`fleet`] | Report schedule: clock skew, duplicates, late lines, reconnect storms |
 //! | [`devices`] | Models of a phone, a watch, a car, a fridge and a TV |
-//! | [`line`] | Line protocol encoding and point hashes |
+//! | [`line`](mod@line) | Line protocol encoding and point hashes |
 //! | [`sender`] | Sends batches over HTTP, with retries |
 //! | `rate` | Batch size and rate limiting |
 //! | [`report`], [`error`] | Results and errors of a run |

@@ -4,7 +4,7 @@ Killing a process leaves its unsynced writes in the page cache, where the next p
 them. To lose them, this module shuts the file system down without further writes, like `godown` in
 xfstests, and remounts it. The file system replays its journal, and unsynced data is lost. Data that
 had reached the device stays intact: torn sectors and volatile device caches are covered by
-`storage/src/disk/faulty.rs`.
+`storage/src/fs/fault_injection.rs`.
 """
 
 import fcntl

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `identity` | Cluster, node and replica ids |
 //! | `state_file` | Small files that are read and replaced atomically |
+//! | `tombstone` | Crash-safe deletion of a removed replica |
 //! | `disk_space` | Free space monitoring |
 //! | `watchdog` | Disk stall detection |
 //! | `blocking` | Blocking disk I/O that must not delay heartbeats |

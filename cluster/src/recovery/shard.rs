@@ -21,7 +21,7 @@
 //! containing only this replica. The replica then elects itself and commits its log. Every step is
 //! idempotent. The term identifies any leftover replica from before the recovery: such a replica is
 //! never added to the group, and it is rebuilt if the shard is placed on its node again
-//! ([`is_superseded`]).
+//! ([`is_superseded`](crate::raft::status::is_superseded)).
 //!
 //! The metadata group commits all these decisions. If it has lost its own quorum, it must be
 //! recovered first, by the same mechanism (`recovery/metadata.rs`).

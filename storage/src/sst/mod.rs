@@ -4,8 +4,8 @@
 //! rows. Rows are sorted by (series key, time) and deduplicated. Any Parquet reader can read the
 //! files: columns have their SQL names, time is `TIMESTAMP(NANOS)` without a time zone, strings are
 //! plain `STRING`, and a column has the same type in all files. The layout is documented in
-//! `writer`, [`path`] and `page_checksums`. The manifest, not this module, determines which files
-//! are live.
+//! `writer`, [`path`](mod@path) and `page_checksums`. The manifest, not this module, determines
+//! which files are live.
 
 mod batch_ranges;
 mod corruption;

@@ -27,6 +27,7 @@
 //! | `inspect` | Read-only inspection |
 //! | `hard_state` | The two-slot hard state file |
 //! | `syncer` | The sync threads shared by all logs on a disk |
+//! | `metrics` | Prometheus metrics |
 
 mod hard_state;
 mod index;

@@ -26,8 +26,8 @@ pub(super) struct RecordChain {
     segment_number: Option<u64>,
     pub(super) first: Option<(Term, LogIndex)>,
     pub(super) last: Option<(Term, LogIndex)>,
-    /// Where and why the previous segment's records ended. Reported if the next segment does not
-    /// continue from there.
+    /// The offset at which the previous segment's records ended, and the reason. Reported if the
+    /// next segment does not continue from there.
     pub(super) stop: Option<(PathBuf, u64, RecordError)>,
 }
 

@@ -18,7 +18,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `stream` | aggregation of one partition |
+//! | `groups` | aggregation of one partition |
 //! | `accumulate` | vectorized accumulation of the values of a run |
 
 mod accumulate;
