@@ -2,7 +2,7 @@
 //!
 //! Retention drops rows by wall-clock time, so a clock that mistakenly jumps ahead must not expire
 //! recent data. After node startup, this clock never advances faster than the machine's monotonic
-//! clock (docs/rules.md#12).
+//! clock (docs/design/guarantees.md#12).
 //!
 //! The monotonic clock cannot measure downtime, so the metadata group persists the time every few
 //! minutes. If a node starts more than an hour after the persisted time, this clock resumes from

@@ -1,4 +1,4 @@
-//! Node discovery and cluster bootstrap (docs/rules.md#13).
+//! Node discovery and cluster bootstrap (docs/design/guarantees.md#13).
 //!
 //! A node started with `--join` sends a hello to each given address. A name that resolves to
 //! several addresses stands for all of them and is resolved again in every round. If a peer belongs

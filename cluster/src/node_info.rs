@@ -111,7 +111,7 @@ impl fmt::Display for NodeState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// The node id, generated when its disk was empty. The same name on a different disk is a
-    /// different node (docs/rules.md#13).
+    /// different node (docs/design/guarantees.md#13).
     pub id: NodeId,
     /// The node name (`--node-id`).
     pub name: String,

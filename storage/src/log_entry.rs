@@ -47,7 +47,7 @@ pub enum Entry {
     Chunk(WriteChunk),
     /// Seals the active memtable on every replica.
     Seal,
-    /// Adds and removes live files (docs/rules.md#4).
+    /// Adds and removes live files (docs/design/guarantees.md#4).
     Manifest(ManifestEdit),
     /// Expires a database's rows that are older than the retention cutoff.
     Retention {
@@ -59,8 +59,8 @@ pub enum Entry {
     /// Drops all rows of these tables written before this entry. [`Entry::drop_tables`] limits the
     /// number of tables per entry.
     DropTables(Vec<TableId>),
-    /// Splits the shard's hash range in two (rules 2 and 7 of docs/rules.md). Seals the active
-    /// memtable on every replica.
+    /// Splits the shard's hash range in two (guarantees 2 and 7 of docs/design/guarantees.md).
+    /// Seals the active memtable on every replica.
     Split(Split),
     /// Sets the shard's hash range to the one in the shard map, after the shard lost the split
     /// entry or all of its data (`cluster recover`). Seals the active memtable on every replica.

@@ -245,7 +245,7 @@ pub struct Manifest {
 
 impl Manifest {
     /// Applies an edit and returns the files it removed, or returns `None` without changes if the
-    /// edit is not applicable (docs/rules.md#4).
+    /// edit is not applicable (docs/design/guarantees.md#4).
     ///
     /// A flush must start at the flushed index. A compaction requires that all its inputs are live
     /// and that no split is in progress, because the child shard must start with the same files on

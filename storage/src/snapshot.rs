@@ -4,7 +4,7 @@
 //! order, the membership, the idempotency table, retention cutoffs and dropped tables. The files
 //! are transferred separately and must be present before the snapshot is
 //! [installed](crate::Shard::install_snapshot). A snapshot never includes unflushed data
-//! (docs/rules.md#5).
+//! (docs/design/guarantees.md#5).
 //!
 //! ```text
 //! snapshot = | "ALLUSNAP" | format u32 = 3 | 0 u32 | body length u64 |

@@ -149,8 +149,8 @@ impl ReplicaController {
     }
 }
 
-/// Deletes the data of a removed replica once no query reads it (docs/rules.md#9). Does not wait
-/// for queries if the shard has been assigned to this node again.
+/// Deletes the data of a removed replica once no query reads it (docs/design/guarantees.md#9). Does
+/// not wait for queries if the shard has been assigned to this node again.
 async fn delete_when_unused(
     controller: &Weak<ReplicaController>,
     shard: ShardId,

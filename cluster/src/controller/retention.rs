@@ -1,9 +1,9 @@
 //! Advances the retention cutoffs of databases, first in the metadata and then in each shard's log.
 //!
 //! The metadata group commits each cutoff, so that it survives restarts. It takes effect on stored
-//! rows through an entry in each shard's log (docs/rules.md#12). A cutoff never moves back, never
-//! advances faster than real time (`clock`), and never passes the time reached by the clocks of a
-//! quorum of storage nodes. A single wrong clock therefore drops no data.
+//! rows through an entry in each shard's log (docs/design/guarantees.md#12). A cutoff never moves
+//! back, never advances faster than real time (`clock`), and never passes the time reached by the
+//! clocks of a quorum of storage nodes. A single wrong clock therefore drops no data.
 //!
 //! ```text
 //! POST /peer/v1/clock   -> the node's time in nanoseconds since the Unix epoch

@@ -1,4 +1,5 @@
-//! Identity of a data directory: its cluster, its node and its incarnation (docs/rules.md#13).
+//! Identity of a data directory: its cluster, its node and its incarnation
+//! (docs/design/guarantees.md#13).
 //!
 //! ```text
 //! DIR/identity          JSON {"cluster": u128 or null, "node": u64, "name": string,

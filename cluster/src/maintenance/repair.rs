@@ -1,4 +1,5 @@
-//! Repair of corrupt files with intact copies from the shard's other replicas (docs/rules.md#14).
+//! Repair of corrupt files with intact copies from the shard's other replicas
+//! (docs/design/guarantees.md#14).
 //!
 //! A reader that encounters corruption records it in storage. This module then fetches the file
 //! again, on leaders and followers alike and concurrently with flushes and compactions. If no

@@ -79,7 +79,7 @@ pub(crate) fn log_id(term: Term, index: LogIndex) -> LogId {
 }
 
 /// A member of a group. A replica on an empty disk is a different member, even if its node has the
-/// same name (docs/rules.md#13).
+/// same name (docs/design/guarantees.md#13).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupMember {
     /// The node's name.

@@ -1,4 +1,5 @@
-//! File transfer between the replicas of a shard (rules 4, 5 and 7 of docs/rules.md).
+//! File transfer between the replicas of a shard (guarantees 4, 5 and 7 of
+//! docs/design/guarantees.md).
 //!
 //! Before a manifest edit is proposed, the other replicas fetch, verify and sync the files that it
 //! references. The edit is proposed once a quorum has them. A replica that is missing files when

@@ -1,5 +1,5 @@
 //! Linearizable reads: a query's view of a shard contains every write acknowledged before the query
-//! (docs/rules.md#9).
+//! (docs/design/guarantees.md#9).
 //!
 //! A leader acknowledges a write only after applying it. Its applied index is therefore a valid
 //! read index, provided that it has applied all entries of earlier terms and that no other leader

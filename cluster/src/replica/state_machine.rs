@@ -1,9 +1,9 @@
 //! The openraft state machine of a shard. Passes committed entries to [`Shard::apply`] and returns
 //! their outcomes.
 //!
-//! A snapshot is the state at the flushed index (docs/rules.md#5): the files in the manifest, never
-//! data that is only in memory. The files are transferred separately, before the snapshot is
-//! installed (`replica::file_transfer`).
+//! A snapshot is the state at the flushed index (docs/design/guarantees.md#5): the files in the
+//! manifest, never data that is only in memory. The files are transferred separately, before the
+//! snapshot is installed (`replica::file_transfer`).
 //!
 //! An apply error may not occur on every member, so it stops the local group. The node's other
 //! groups keep running.

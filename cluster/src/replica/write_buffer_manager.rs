@@ -2,7 +2,7 @@
 //!
 //! Devices are spread evenly over shards, so all replicas get equal shares and none waits for
 //! another's flush. The share is enforced on the leader. A follower holds everything that its
-//! leader has not flushed yet (docs/rules.md#3), regardless of its own share.
+//! leader has not flushed yet (docs/design/guarantees.md#3), regardless of its own share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

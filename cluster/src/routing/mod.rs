@@ -2,8 +2,8 @@
 //!
 //! A write whose leader fails may or may not have been stored. It is resent with the same producer
 //! id and sequence, so the shard's idempotency table returns the original outcome and nothing is
-//! stored twice (docs/rules.md#6). If the deadline passes first, the error reports that the outcome
-//! is unknown.
+//! stored twice (docs/design/guarantees.md#6). If the deadline passes first, the error reports that
+//! the outcome is unknown.
 //!
 //! Writes to a remote leader are batched (`routing::write_batcher`). Requests that find no leader
 //! wait in `routing::retry_queue`. Reads are not forwarded (`routing::read`).

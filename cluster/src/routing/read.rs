@@ -12,7 +12,7 @@ use crate::{Error, Result};
 
 impl ShardRouter {
     /// Returns a view of the local replica that contains every write acknowledged before the call
-    /// (docs/rules.md#9).
+    /// (docs/design/guarantees.md#9).
     ///
     /// # Errors
     ///

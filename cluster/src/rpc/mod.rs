@@ -13,9 +13,9 @@
 //!
 //! Every request carries the cluster id, the sender's and the target's node ids, the protocol
 //! version and, if configured, the cluster secret. A request with a different cluster, target or
-//! version is rejected with an error that names both values (docs/rules.md#13). The target check
-//! matters because a node with an empty disk may have the address of the node whose disk was lost,
-//! and must not respond in its place.
+//! version is rejected with an error that names both values (docs/design/guarantees.md#13). The
+//! target check matters because a node with an empty disk may have the address of the node whose
+//! disk was lost, and must not respond in its place.
 
 mod body;
 pub mod client;

@@ -353,8 +353,9 @@ impl ClusterState {
 
     /// Registers a node or updates its addresses.
     ///
-    /// Any other node with the same name has lost its disk and is removed (docs/rules.md#13). A
-    /// removed node that returns with its old disk is rejected and replaces no other node.
+    /// Any other node with the same name has lost its disk and is removed
+    /// (docs/design/guarantees.md#13). A removed node that returns with its old disk is rejected
+    /// and replaces no other node.
     fn register(&mut self, node: &NodeInfo) -> CommandResult {
         if self.is_removed(node.id) {
             return CommandResult::PreconditionFailed;

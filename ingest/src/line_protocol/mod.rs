@@ -7,7 +7,8 @@
 //!
 //! There are two code paths, which agree on every input. `fast_path` handles lines that resemble
 //! earlier ones, in place and without parsing their tags. `parser` implements the full grammar and
-//! passes all other lines to `row_builder`. The grammar is specified in `docs/line-protocol.md`.
+//! passes all other lines to `row_builder`. The grammar is specified in
+//! `docs/reference/line-protocol.md`.
 //!
 //! `multi_body` parses several small bodies together, which is cheaper.
 //!

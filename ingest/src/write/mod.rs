@@ -1,8 +1,8 @@
 //! The write path of one body: parse, update the schema, partition by shard and replicate.
 //!
-//! Every check that can reject a line runs before the first proposal (docs/rules.md#8), so
-//! `accept_partial=false` is decided before anything is stored. A body is atomic per shard: neither
-//! a reader nor a crash can expose only some of its rows in that shard.
+//! Every check that can reject a line runs before the first proposal (docs/design/guarantees.md#8),
+//! so `accept_partial=false` is decided before anything is stored. A body is atomic per shard:
+//! neither a reader nor a crash can expose only some of its rows in that shard.
 //!
 //! | Module | Purpose |
 //! |---|---|

@@ -1,5 +1,5 @@
 //! State shared by all scans of one query: one read view per shard, one catalog and one set of
-//! statistics (docs/rules.md#9).
+//! statistics (docs/design/guarantees.md#9).
 //!
 //! A shard's read view is acquired by the first scan that needs it and reused by all others, so two
 //! scans of a table in one query agree. The same holds on each remote node that reads shards for

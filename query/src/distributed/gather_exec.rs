@@ -7,7 +7,7 @@
 //! is still used for all other plans, and for `EXPLAIN ANALYZE`, which needs per-operator metrics.
 //!
 //! A node releases its read views when its response ends. Therefore no other part of the plan may
-//! read a shard, and no part may run twice (docs/rules.md#9).
+//! read a shard, and no part may run twice (docs/design/guarantees.md#9).
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Registry of the query contexts on this node: one per query attempt, whichever node coordinates
-//! it (docs/rules.md#9).
+//! it (docs/design/guarantees.md#9).
 //!
 //! All tasks of one attempt on this node share its context, and so one read view per shard and one
 //! cancellation state. The context lives as long as any of those tasks. The attempt ends when its

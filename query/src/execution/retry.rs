@@ -3,7 +3,7 @@
 //!
 //! It is retried once after a lost node, a few times after shard splits, and for some seconds if
 //! the schema is newer than the plan or a shard has moved or has no leader. Once the response has
-//! started, an error ends it (docs/rules.md#10).
+//! started, an error ends it (docs/design/guarantees.md#10).
 
 use std::collections::{BTreeSet, HashMap};
 use std::mem::Discriminant;

@@ -5,7 +5,7 @@
 //! that can still enter its result. [`TimeOrderedLimit`] finds scans whose consumer does not depend
 //! on their order and makes them read one time range after the other, starting from the relevant
 //! end (`ScanDirection`). Before each range, `scan::time_filter` checks whether any of it can still
-//! match. Only the time may prune below the merge (docs/rules.md#1).
+//! match. Only the time may prune below the merge (docs/design/guarantees.md#1).
 
 use std::sync::Arc;
 

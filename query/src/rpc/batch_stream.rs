@@ -2,7 +2,7 @@
 //!
 //! A body always ends with trailers, which carry either the final statistics or the error that
 //! ended the stream. A body without trailers means that the sending node was lost
-//! (docs/rules.md#10).
+//! (docs/design/guarantees.md#10).
 
 use std::io;
 use std::pin::Pin;

@@ -1,8 +1,8 @@
 //! The `latest(TABLE)` table function, which returns the latest row of each series.
 //!
 //! It is served from the shard's last-value cache where that is known to be correct
-//! (docs/rules.md#11). Otherwise it is computed from a scan, which is ordered by series and time,
-//! by taking the last row of each run. Both paths must return the same rows.
+//! (docs/design/guarantees.md#11). Otherwise it is computed from a scan, which is ordered by series
+//! and time, by taking the last row of each run. Both paths must return the same rows.
 
 use std::sync::Arc;
 

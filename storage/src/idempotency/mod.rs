@@ -1,5 +1,5 @@
 //! The idempotency table: the outcomes of recent writes, so that a retry returns the same outcome
-//! and is stored only once (docs/rules.md#6).
+//! and is stored only once (docs/design/guarantees.md#6).
 //!
 //! A late retry must not overwrite a newer write, so a write with a known (producer id, sequence)
 //! is not applied again. Records are limited by count and by age, where age is measured by the

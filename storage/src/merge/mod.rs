@@ -2,10 +2,10 @@
 //! duplicate rows.
 //!
 //! If several sources contain the same row, its fields are merged: for each field, the latest
-//! source in write order that has a value wins (rules 1 and 2 of docs/rules.md). Where possible the
-//! merge works on runs instead of rows: a range of rows that is in only one source is located by
-//! its boundaries and copied in bulk. This module knows nothing of filters or files. Scans and
-//! compaction both use it, so they resolve duplicates identically.
+//! source in write order that has a value wins (guarantees 1 and 2 of docs/design/guarantees.md).
+//! Where possible the merge works on runs instead of rows: a range of rows that is in only one
+//! source is located by its boundaries and copied in bulk. This module knows nothing of filters or
+//! files. Scans and compaction both use it, so they resolve duplicates identically.
 //!
 //! Every source has the columns of a [`layout`]: `time`, all tags of the table in key order, then
 //! fields. The output has the projected subset.

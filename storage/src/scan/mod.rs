@@ -1,9 +1,9 @@
 //! Consistent reads of one shard. Memtables and files are captured together and read as sorted,
 //! merged record batches.
 //!
-//! Rows are sorted by (series key, time) and deduplicated field by field (rules 1, 2 and 9 of
-//! docs/rules.md). Only time, tags and the routing hash are filtered below the merge. The query
-//! engine evaluates field predicates.
+//! Rows are sorted by (series key, time) and deduplicated field by field (guarantees 1, 2 and 9 of
+//! docs/design/guarantees.md). Only time, tags and the routing hash are filtered below the merge.
+//! The query engine evaluates field predicates.
 //!
 //! A scan reads only the sources that may match, and merges only those whose key ranges overlap.
 //! Other sources are passed through in key order. For callers that do not need series order,

@@ -185,7 +185,7 @@ impl ReadView {
     /// is before the start of `request.times`. The end time is ignored.
     ///
     /// Returns `None` if the table is not in the last-value cache, in which case the caller must
-    /// scan (docs/rules.md#11).
+    /// scan (docs/design/guarantees.md#11).
     pub fn latest(&self, request: &ScanRequest) -> Result<Option<Vec<RecordBatch>>> {
         let request = self.prepare_request(&ScanRequest {
             times: *request.times.start()..=i64::MAX,

@@ -2,7 +2,8 @@
 //! early.
 //!
 //! The ranges are ordered in the scan direction, are disjoint, and together cover every row of the
-//! request. Each is scanned and merged separately, so its rows are final (docs/rules.md#1).
+//! request. Each is scanned and merged separately, so its rows are final
+//! (docs/design/guarantees.md#1).
 //!
 //! Most ranges are one day, matching the partitioning of files. The first is short, because the
 //! newest rows are in memory, where a short range is cheap. Gaps between sources are skipped.

@@ -4,8 +4,8 @@
 //! replica. Applying never waits for scans, flushes or compactions, which work on captured state.
 //! It touches the disk only when an edit references a file left by an earlier process.
 //! [`Shard::checkpoint`] saves the manifest, and the log is retained until then. The state on disk
-//! is that of the flushed index (docs/rules.md#5). The owner replays the log from there, and
-//! replaying an entry whose effect is already on disk changes nothing.
+//! is that of the flushed index (docs/design/guarantees.md#5). The owner replays the log from
+//! there, and replaying an entry whose effect is already on disk changes nothing.
 //!
 //! A replica may be missing a file that an edit references. The edit has the same outcome as on
 //! other replicas, but the rows stay in their old memtables or files. The replica is then *behind*

@@ -3,7 +3,7 @@
 //! Flushes limit sustained write throughput and their files live for minutes, so they use the
 //! fastest encodings. Compacted files are long-lived and read often, so the first rows of each
 //! column are encoded and compressed with every suitable encoding, and the smallest result wins.
-//! See `docs/file-formats.md` for measurements.
+//! See `docs/design/file-formats.md` for measurements.
 
 use std::io;
 use std::sync::Arc;

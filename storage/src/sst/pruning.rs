@@ -2,7 +2,7 @@
 //!
 //! Pruning is conservative: it may keep rows that do not match, but never drops one that does
 //! (`tests/files/reading.rs` compares it with a full scan). Only time and tags are used, because
-//! field predicates are valid only after the merge (docs/rules.md#1).
+//! field predicates are valid only after the merge (docs/design/guarantees.md#1).
 
 use std::ops::{Range, RangeInclusive};
 

@@ -1,12 +1,12 @@
 //! Compaction picker: a pure function from a shard's live files to the next compaction, if any.
 //!
 //! Within a partition (one day of one table), only files that are adjacent in write order are
-//! compacted together, which preserves write order (docs/rules.md#2). The policy is size-tiered:
-//! files are compacted once there are enough of similar size. A row is rewritten about log6(rows
-//! per day / rows per flush) times, which is once or twice in practice. Rows of small tables are
-//! rewritten a few more times, because small files are compacted as soon as none outweighs the
-//! rest. A day that receives no more files would never reach the threshold, so it is compacted once
-//! it is idle.
+//! compacted together, which preserves write order (docs/design/guarantees.md#2). The policy is
+//! size-tiered: files are compacted once there are enough of similar size. A row is rewritten about
+//! log6(rows per day / rows per flush) times, which is once or twice in practice. Rows of small
+//! tables are rewritten a few more times, because small files are compacted as soon as none
+//! outweighs the rest. A day that receives no more files would never reach the threshold, so it is
+//! compacted once it is idle.
 //!
 //! `late/` files contain rows of several days. They are compacted with each other, and a day with
 //! enough rows in them is split into its own file. The other days stay together, so that rows

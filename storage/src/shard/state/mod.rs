@@ -1,9 +1,9 @@
 //! The shard's in-memory state machine. Performs no I/O.
 //!
 //! The manifest is logical state: only log entries change it, so it and every outcome are identical
-//! on all replicas (docs/rules.md#4). If a file of an applied edit is missing locally, the replica
-//! is *behind* from that edit on. Reads keep using the old files and sealed memtables until every
-//! file in the manifest is present.
+//! on all replicas (docs/design/guarantees.md#4). If a file of an applied edit is missing locally,
+//! the replica is *behind* from that edit on. Reads keep using the old files and sealed memtables
+//! until every file in the manifest is present.
 
 mod chunked_write;
 mod last_cache;
