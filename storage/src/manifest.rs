@@ -172,7 +172,6 @@ pub enum ManifestEdit {
     },
     /// Replaces files lost on all replicas during a split, in both this shard and the child's
     /// initial manifest. Applies only if all `inputs` are live.
-    #[serde(rename = "Anew")]
     Rebuild {
         /// Paths of the lost files, and of other files whose rows the outputs also contain.
         inputs: Vec<String>,
