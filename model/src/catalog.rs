@@ -33,7 +33,6 @@ pub struct Catalog {
     pub databases: BTreeMap<Arc<str>, Arc<DatabaseSchema>>,
     /// Id of the next table to be created. Ids only increase, so a dropped table can be
     /// distinguished from one that is newer than this catalog.
-    #[serde(default)]
     pub next_table: u32,
     /// Index of tables by id.
     #[serde(skip)]
