@@ -643,7 +643,7 @@ fn child_creation_is_atomic_under_failure_or_power_loss_at_any_io() {
         let shard = open_on(&disk, 1).unwrap();
         split_on(&[&shard], split, &combined(&lower, &upper), &[]);
         let before = disk.io_count();
-        disk.fail_once(before + n, ErrorKind::Other);
+        disk.fail_once(n, ErrorKind::Other);
         let result = create_child(&shard, 11);
         let tried = disk.io_count() - before;
         disk.clear_faults();
