@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_split_leaves_neither_gap_nor_overlap() {
+    fn split_leaves_neither_gap_nor_overlap() {
         let mut map = ShardMap::even(2);
         let at = map.ranges[1].start + 5;
         map.split(ShardId(1), ShardId(2), at);

@@ -13,12 +13,12 @@ use storage::sst::EncodingProfile;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() {
-    for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
+    for profile in [EncodingProfile::Fast, EncodingProfile::Compact] {
         let fleet = fleet::Fleet::new(0, fleet::ROWS_PER_DEVICE);
         let fixture = fleet::FileFixture::new();
-        let meta = fixture.write(&fleet, effort);
+        let meta = fixture.write(&fleet, profile);
         println!(
-            "{effort:?}: {:.2} bytes per row, {} rows",
+            "{profile:?}: {:.2} bytes per row, {} rows",
             meta.bytes as f64 / meta.rows as f64,
             meta.rows
         );
@@ -27,10 +27,10 @@ fn main() {
 }
 
 #[divan::bench(args = [EncodingProfile::Fast, EncodingProfile::Compact], sample_count = 5, sample_size = 1)]
-fn write(bencher: Bencher, effort: EncodingProfile) {
+fn write(bencher: Bencher, profile: EncodingProfile) {
     let fleet = fleet::Fleet::new(0, fleet::ROWS_PER_DEVICE);
     let fixture = fleet::FileFixture::new();
     bencher
         .counter(ItemsCount::new(fleet.rows()))
-        .bench_local(|| fixture.write(&fleet, effort));
+        .bench_local(|| fixture.write(&fleet, profile));
 }

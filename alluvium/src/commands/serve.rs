@@ -140,7 +140,7 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
         shards,
         is_new,
         free_bytes,
-        startup_time: took,
+        startup_time,
         ..
     } = ready;
     let mut err = io::stderr().lock();
@@ -174,7 +174,7 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
                 env!("CARGO_PKG_VERSION"),
                 settings.node_id,
                 settings.data_dir.display(),
-                took.as_secs_f64() * 1e3,
+                startup_time.as_secs_f64() * 1e3,
             )
         }
     };

@@ -316,7 +316,7 @@ fn table_lookup_by_id_is_current_after_every_command() {
 }
 
 #[test]
-fn a_routing_tag_cannot_change() {
+fn routing_tag_cannot_change() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
     let other = Command::CreateDatabase {

@@ -242,7 +242,7 @@ fn tables_and_columns_keep_their_case_and_order() {
 }
 
 #[test]
-fn the_same_tags_in_any_order_and_spelling_are_one_series() {
+fn same_tags_in_any_order_and_spelling_are_one_series() {
     let mut database = TestDatabase::default();
     let parsed = database.parse(
         &mut Parser::new(),
@@ -1055,7 +1055,7 @@ fn schema_changes_list_only_missing_tables_and_columns() {
 }
 
 #[test]
-fn a_series_keeps_its_key_when_its_table_grows() {
+fn series_keeps_its_key_when_its_table_grows() {
     let mut database = TestDatabase::default();
     let mut parser = Parser::new();
     let key = |parsed: &ParsedBody| parsed.batches[0].batch.key(0).to_vec();

@@ -166,7 +166,7 @@ impl FileFixture {
         FileFixture { files, _dir: dir }
     }
 
-    pub(crate) fn write(&self, fleet: &Fleet, effort: EncodingProfile) -> FileMeta {
+    pub(crate) fn write(&self, fleet: &Fleet, profile: EncodingProfile) -> FileMeta {
         let part = fleet.part as u64;
         let (from, to) = (LogIndex(part * 10), LogIndex(part * 10 + 9));
         let new = FileSpec {
@@ -177,7 +177,7 @@ impl FileFixture {
             from,
             to,
             range_version: Epoch(1),
-            profile: effort,
+            profile,
         };
         let mut file = self.files.create(new).expect("create file");
         fleet

@@ -149,7 +149,7 @@ mod tests {
     use crate::manifest::tests::file;
 
     #[test]
-    fn a_compacted_file_stays_while_it_is_pinned() {
+    fn compacted_file_stays_while_it_is_pinned() {
         let mut purger = FilePurger::default();
         let pinned = Arc::new(file("a", 1, 1..=2));
         let view = pinned.clone();
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_file_stays_for_a_day() {
+    fn dropped_file_stays_for_a_day() {
         let (mut purger, start) = (FilePurger::default(), Instant::now());
         purger.add_dropped(Arc::new(file("a", 1, 1..=2)));
         let take_deletable =

@@ -78,7 +78,7 @@ impl SegmentPool {
         Some(self.ready.swap_remove(best))
     }
 
-    fn has(&mut self, min_bytes: u64) -> bool {
+    fn has_segment(&mut self, min_bytes: u64) -> bool {
         self.refresh();
         self.ready
             .iter()
@@ -167,7 +167,7 @@ impl WalInner {
     /// Ensures that a segment of at least `len` bytes is ready. Runs on the background thread.
     pub(super) fn preallocate(&self, len: u64) {
         let _prepare_guard = self.prepare_lock.lock();
-        if self.ensure_running().is_err() || self.pool.lock().has(len) {
+        if self.ensure_running().is_err() || self.pool.lock().has_segment(len) {
             return;
         }
         match self.open_or_create_free_segment(len) {
@@ -198,7 +198,7 @@ impl WalInner {
         self.requested_bytes.store(min_bytes, Ordering::Relaxed);
         // Records that do not fit in the active segment go to a pooled segment large enough for all
         // of them.
-        tail.free_bytes() >= min_bytes || self.pool.lock().has(min_bytes)
+        tail.free_bytes() >= min_bytes || self.pool.lock().has_segment(min_bytes)
     }
 
     /// Ensures that records totalling `bytes` fit without allocating disk space.

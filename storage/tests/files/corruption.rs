@@ -21,10 +21,10 @@ fn assert_corruption_names_file<T: std::fmt::Debug>(
 
 #[test]
 fn scan_and_verify_detect_any_flipped_bit() {
-    for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
+    for profile in [EncodingProfile::Fast, EncodingProfile::Compact] {
         let disk = FaultInjectionFileSystem::new(1);
         let rows = random_rows(5, 400, today());
-        let meta = write(&files_on(&disk), &rows, Some(TODAY), effort).unwrap();
+        let meta = write(&files_on(&disk), &rows, Some(TODAY), profile).unwrap();
         let path = Path::new(DIR).join(&meta.path);
         // Skip the four magic bytes at the start, which this crate's reader does not check.
         let tail = meta.bytes - meta.tail_bytes;

@@ -24,7 +24,7 @@ fn three_days(seed: u64) -> Model {
 }
 
 #[test]
-fn a_flush_writes_the_newest_day_and_one_late_file() {
+fn flush_writes_the_newest_day_and_one_late_file() {
     let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let rows = three_days(1);

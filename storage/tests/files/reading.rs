@@ -25,10 +25,10 @@ use crate::support::*;
 
 #[test]
 fn stock_reader_sees_the_declared_names_types_order_and_rows() {
-    for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
+    for profile in [EncodingProfile::Fast, EncodingProfile::Compact] {
         let disk = FaultInjectionFileSystem::new(1);
         let rows = random_rows(5, 2_000, today());
-        let meta = write(&files_on(&disk), &rows, Some(TODAY), effort).unwrap();
+        let meta = write(&files_on(&disk), &rows, Some(TODAY), profile).unwrap();
         let builder =
             ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, &meta))).unwrap();
         let types: Vec<(String, DataType)> = builder
@@ -211,13 +211,13 @@ proptest! {
     fn file_round_trips_its_rows(rows in any_rows(), high_compression: bool) {
         let disk = FaultInjectionFileSystem::new(1);
         let files = files_on(&disk);
-        let effort = if high_compression { EncodingProfile::Compact } else { EncodingProfile::Fast };
-        let meta = write(&files, &rows, Some(TODAY), effort).unwrap();
+        let profile = if high_compression { EncodingProfile::Compact } else { EncodingProfile::Fast };
+        let meta = write(&files, &rows, Some(TODAY), profile).unwrap();
         prop_assert_eq!(read(&files, &meta).unwrap(), rows);
     }
 
     #[test]
-    fn a_filtered_scan_equals_the_filtered_rows(
+    fn filtered_scan_equals_the_filtered_rows(
         seed: u64,
         from in 0..60i64,
         len in 0..60i64,
@@ -268,8 +268,8 @@ fn many_row_groups_are_pruned_without_losing_a_row() {
             );
         }
     }
-    for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
-        let meta = write(&files, &rows, Some(TODAY), effort).unwrap();
+    for profile in [EncodingProfile::Fast, EncodingProfile::Compact] {
+        let meta = write(&files, &rows, Some(TODAY), profile).unwrap();
         let report = inspect(&disk, &std::path::Path::new(DIR).join(&meta.path)).unwrap();
         assert_eq!(report.row_groups, 3);
         let values = vec![Some("device-170".to_owned()), Some("device-299".to_owned())];
@@ -300,7 +300,7 @@ fn many_row_groups_are_pruned_without_losing_a_row() {
 }
 
 #[test]
-fn a_few_large_strings_neither_shrink_other_batches_nor_inflate_the_footer() {
+fn few_large_strings_neither_shrink_other_batches_nor_inflate_the_footer() {
     let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let row = |i: i64| {
@@ -323,8 +323,8 @@ fn a_few_large_strings_neither_shrink_other_batches_nor_inflate_the_footer() {
         )
     };
     let rows: Model = (0..140_000).map(row).collect();
-    for effort in [EncodingProfile::Fast, EncodingProfile::Compact] {
-        let meta = write(&files, &rows, Some(TODAY), effort).unwrap();
+    for profile in [EncodingProfile::Fast, EncodingProfile::Compact] {
+        let meta = write(&files, &rows, Some(TODAY), profile).unwrap();
         assert!(
             meta.tail_bytes < 3 << 20,
             "a tail of {} bytes",

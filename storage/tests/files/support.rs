@@ -207,7 +207,7 @@ pub(crate) fn full_scan() -> ScanRequest {
     ScanRequest::full_table(&table(), 1_000)
 }
 
-pub(crate) fn new_file(day: Option<i32>, effort: EncodingProfile) -> FileSpec {
+pub(crate) fn new_file(day: Option<i32>, profile: EncodingProfile) -> FileSpec {
     let (from, to, range_version) = (LogIndex(0), LogIndex(9), Epoch(1));
     FileSpec {
         database: "default".into(),
@@ -217,7 +217,7 @@ pub(crate) fn new_file(day: Option<i32>, effort: EncodingProfile) -> FileSpec {
         from,
         to,
         range_version,
-        profile: effort,
+        profile,
     }
 }
 
@@ -226,9 +226,9 @@ pub(crate) fn write(
     files: &Arc<ParquetFiles>,
     rows: &Model,
     day: Option<i32>,
-    effort: EncodingProfile,
+    profile: EncodingProfile,
 ) -> Result<FileMeta> {
-    let mut file = files.create(new_file(day, effort))?;
+    let mut file = files.create(new_file(day, profile))?;
     for batch in batches(rows, 777) {
         file.write(&batch)?;
     }

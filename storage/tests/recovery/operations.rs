@@ -189,7 +189,7 @@ fn truncation_after_a_restart_works_on_a_segment_opened_read_only() {
 }
 
 #[test]
-fn a_purge_beyond_the_end_empties_the_log_for_a_snapshot() {
+fn purge_beyond_the_end_empties_the_log_for_a_snapshot() {
     let disk = FaultInjectionFileSystem::new(8);
     let (mut wal, _) = open(&disk).unwrap();
     append_synced(&mut wal, &records(0..50, 300));

@@ -801,7 +801,7 @@ mod tests {
 
     #[test]
     fn shard_recovery_report_states_exact_data_loss() {
-        let held = Some(RecoveredLog {
+        let log_end = Some(RecoveredLog {
             index: 42,
             arrived_ns: Some(1_780_000_000_000_000_007),
         });
@@ -811,7 +811,7 @@ mod tests {
             hash_last: u64::MAX / 2,
             lost: vec!["s1".into(), "s2".into()],
             node: "s3".into(),
-            log_end: held,
+            log_end,
         };
         assert_eq!(
             format_shard_recovery(&recovered),

@@ -124,7 +124,7 @@ async fn oversized_content_length_is_a_413_even_when_overloaded() {
 }
 
 #[tokio::test]
-async fn a_client_that_sends_all_before_it_reads_still_sees_the_413() {
+async fn client_that_sends_all_before_it_reads_still_sees_the_413() {
     let node = TestNode::start_with(|options| options.max_body_bytes = 1_000).await;
     let response = post(&node, &[], &vec![b'x'; 20 << 20]).await;
     assert_eq!(response.status, 413);

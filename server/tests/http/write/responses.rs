@@ -354,7 +354,7 @@ async fn rejected_lines_are_recorded_for_operators() {
 }
 
 #[tokio::test]
-async fn an_unknown_database_is_created_or_is_a_404() {
+async fn unknown_database_is_created_or_is_a_404() {
     let node = TestNode::start_with(|options| options.auto_create_databases = false).await;
     let response = node.write("/write?db=nope", "cpu v=1").await;
     assert_eq!(response.status, 404);

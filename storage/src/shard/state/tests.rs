@@ -131,7 +131,7 @@ fn restart_does_not_reset_the_drop_grace_period() {
 }
 
 #[test]
-fn the_inputs_of_a_compaction_stay_until_the_manifest_without_them_is_on_disk() {
+fn inputs_of_a_compaction_stay_until_the_manifest_without_them_is_on_disk() {
     let (mut state, input) = state_with_one_file();
     let output = FileMeta {
         level: 1,
