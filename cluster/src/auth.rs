@@ -168,11 +168,13 @@ impl Access {
         database: Option<&str>,
     ) -> std::result::Result<(), AuthorizationError> {
         match self {
-            Access::Token(token) if !token.allows(permission, database) => Err(AuthorizationError {
-                token: token.name.clone(),
-                permission,
-                database: database.map(Into::into),
-            }),
+            Access::Token(token) if !token.allows(permission, database) => {
+                Err(AuthorizationError {
+                    token: token.name.clone(),
+                    permission,
+                    database: database.map(Into::into),
+                })
+            }
             _ => Ok(()),
         }
     }

@@ -357,10 +357,7 @@ impl Discovery {
     }
 
     /// Updates the identity atomically and durably.
-    fn update_identity(
-        &self,
-        update: impl FnOnce(&mut Identity) -> Result<()>,
-    ) -> Result<()> {
+    fn update_identity(&self, update: impl FnOnce(&mut Identity) -> Result<()>) -> Result<()> {
         let mut identity = self.identity.lock();
         let mut updated = identity.clone();
         update(&mut updated)?;
@@ -631,12 +628,20 @@ impl Discovery {
                         return self.abort_bootstrap(&promise).await;
                     }
                     Err(error) if tokio::time::Instant::now() >= deadline => {
-                        tracing::warn!(node = node.name, %error, "timed out waiting for bootstrap promise; aborting bootstrap");
+                        tracing::warn!(
+                            node = node.name,
+                            %error,
+                            "timed out waiting for bootstrap promise; aborting bootstrap"
+                        );
                         return self.abort_bootstrap(&promise).await;
                     }
                     Err(error) => {
                         if rounds.is_multiple_of(WARN_AFTER_ROUNDS) {
-                            tracing::warn!(node = node.name, %error, "bootstrap promise request failed; retrying");
+                            tracing::warn!(
+                                node = node.name,
+                                %error,
+                                "bootstrap promise request failed; retrying"
+                            );
                         }
                         remaining.push(node);
                     }

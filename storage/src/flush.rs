@@ -60,7 +60,15 @@ pub fn flush(
             let (rows, bytes) = written
                 .iter()
                 .fold((0, 0), |(rows, bytes), f| (rows + f.rows, bytes + f.bytes));
-            tracing::info!(%from, %to, files = written.len(), rows, bytes, elapsed = ?start.elapsed(), "flushed");
+            tracing::info!(
+                %from,
+                %to,
+                files = written.len(),
+                rows,
+                bytes,
+                elapsed = ?start.elapsed(),
+                "flushed"
+            );
             truncate_bounds(&mut written);
             Ok(written)
         }

@@ -24,7 +24,7 @@ impl ThreadPriority {
             ThreadPriority::Background => 10,
         };
         if let Err(error) = rustix::process::setpriority_process(None, nice) {
-            tracing::debug!(%error, ?self, "could not lower thread priority");
+            tracing::debug!(%error, ?self, "failed to lower thread priority");
         }
     }
 }

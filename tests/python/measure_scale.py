@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the constants in docs/design/capacity.md that need a cluster: idle shard and follower cost.
+"""Measures the cost of idle shards and of followers, for docs/design/capacity.md.
 
     tests/python/measure_scale.py
         1 and 101 idle shards for a minute each, then 10 million points written to one shard

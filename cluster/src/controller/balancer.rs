@@ -323,7 +323,11 @@ impl Balancer {
                 && info.state != NodeState::Gone
                 && at - balancer_state.last_reachable[&node] >= self.dead_node_timeout()
             {
-                tracing::warn!(node = info.name, roles = %info.roles, "node unreachable for too long; marking it dead");
+                tracing::warn!(
+                    node = info.name,
+                    roles = %info.roles,
+                    "node unreachable for too long; marking it dead"
+                );
                 NodeState::Gone
             } else {
                 continue;
@@ -488,7 +492,11 @@ impl Balancer {
                     .await
                     .is_some_and(|latest| latest.voters == *voters)
             {
-                tracing::warn!(%shard, ?stalled_nodes, "replica move stalled; reverting placement and avoiding the stalled nodes");
+                tracing::warn!(
+                    %shard,
+                    ?stalled_nodes,
+                    "replica move stalled; reverting placement and avoiding the stalled nodes"
+                );
                 balancer_state.moves.remove(&shard);
                 balancer_state
                     .last_stalled

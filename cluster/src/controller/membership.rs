@@ -292,7 +292,11 @@ impl MembershipController {
             if reachable.contains(&false) {
                 continue;
             }
-            tracing::warn!(%group, node = member.name, "replica id does not match the membership; re-adding the member");
+            tracing::warn!(
+                %group,
+                node = member.name,
+                "replica id does not match the membership; re-adding the member"
+            );
             let change = match voters.contains(&node.0) {
                 true => ChangeMembers::ReplaceAllVoters(remaining_voters),
                 false => ChangeMembers::RemoveNodes(BTreeSet::from([node.0])),

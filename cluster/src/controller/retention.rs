@@ -154,7 +154,10 @@ impl RetentionController {
         {
             Ok(()) => propagated.extend(updates),
             Err(error) => {
-                tracing::warn!(%error, "failed to propagate retention cutoffs to shard; will retry later")
+                tracing::warn!(
+                    %error,
+                    "failed to propagate retention cutoffs to shard; will retry later"
+                )
             }
         }
         Ok(())

@@ -169,7 +169,11 @@ impl SplitController {
                 .filter(|split| self.replicas.get(split.child).is_none())
                 && let Err(error) = self.bootstrap_child(replica, &split).await
             {
-                tracing::warn!(shard = %split.child, %error, "failed to bootstrap child shard; retrying");
+                tracing::warn!(
+                    shard = %split.child,
+                    %error,
+                    "failed to bootstrap child shard; retrying"
+                );
                 failed = true;
             }
         }

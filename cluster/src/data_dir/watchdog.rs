@@ -81,7 +81,11 @@ impl DiskWatchdog {
         self.stall_seconds.set(stall_seconds as i64);
         match (was_stalled, self.is_stalled()) {
             (false, true) => {
-                tracing::warn!(%dir, seconds = stall_seconds, "disk is stalled; transferring leadership away")
+                tracing::warn!(
+                    %dir,
+                    seconds = stall_seconds,
+                    "disk is stalled; transferring leadership away"
+                )
             }
             (true, false) => tracing::info!(%dir, "disk recovered from stall"),
             _ => {}

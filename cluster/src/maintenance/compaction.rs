@@ -126,9 +126,7 @@ impl MaintenanceContext {
             }
             let started = Instant::now();
             let edit = self.reuse_or_build_edit(pending_edit, || {
-                self.replica
-                    .store()
-                    .compact(&self.catalog(), table, mode)
+                self.replica.store().compact(&self.catalog(), table, mode)
             });
             drop(permit);
             let edit = edit.map_err(|error| {
@@ -171,7 +169,8 @@ mod tests {
             idle_index: None,
         };
         let mut after = |minutes| {
-            idle_tracker.compaction_mode(start + Duration::from_secs(60 * minutes), LogIndex(minutes))
+            idle_tracker
+                .compaction_mode(start + Duration::from_secs(60 * minutes), LogIndex(minutes))
         };
         assert_eq!(after(59), CompactionMode::Incremental);
         assert_eq!(

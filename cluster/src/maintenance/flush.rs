@@ -230,7 +230,11 @@ impl FlushWorker {
         self.propagated_versions = None;
         self.pending_edit = None;
         if let Err(error) = self.context.maintain_follower(self.fetch_backoff.is_some()) {
-            tracing::warn!(group = self.context.replica.name(), %error, "failed to release obsolete files or log");
+            tracing::warn!(
+                group = self.context.replica.name(),
+                %error,
+                "failed to release obsolete files or log"
+            );
         }
     }
 
@@ -247,7 +251,11 @@ impl FlushWorker {
         match self.context.propose_missed_changes(&state) {
             Ok(()) => self.propagated_versions = versions,
             Err(error) => {
-                tracing::warn!(group = self.context.replica.name(), %error, "failed to drop expired rows or rows of dropped tables; will retry")
+                tracing::warn!(
+                    group = self.context.replica.name(),
+                    %error,
+                    "failed to drop expired rows or rows of dropped tables; will retry"
+                )
             }
         }
     }

@@ -412,7 +412,13 @@ impl MaintenanceContext {
             backoff.saturate();
             return backoff;
         }
-        tracing::warn!(group = self.replica.name(), %error, delay = ?backoff.delay, "{} failed; will retry", job.name());
+        tracing::warn!(
+            group = self.replica.name(),
+            %error,
+            delay = ?backoff.delay,
+            "{} failed; will retry",
+            job.name()
+        );
         backoff
     }
 }

@@ -158,12 +158,23 @@ async fn replace_file(replica: &Replica, peers: &Arc<PeerClient>, file: &FileMet
                 | storage::Error::Io { .. }
                 | storage::Error::SyncFailed { .. }),
             )) => {
-                tracing::warn!(group, path, %error, "failed to store intact copy of corrupt file; yielding leadership");
+                tracing::warn!(
+                    group,
+                    path,
+                    %error,
+                    "failed to store intact copy of corrupt file; yielding leadership"
+                );
                 replica.disk_space().mark_unreliable();
                 return false;
             }
             Err(error) => {
-                tracing::warn!(group, path, %node, %error, "failed to fetch intact copy of corrupt file from peer")
+                tracing::warn!(
+                    group,
+                    path,
+                    %node,
+                    %error,
+                    "failed to fetch intact copy of corrupt file from peer"
+                )
             }
         }
     }

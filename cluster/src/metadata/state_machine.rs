@@ -380,7 +380,11 @@ impl RaftStateMachine<TypeConfig> for MetadataStateMachine {
             MetadataStateMachine::encode(self.state.clone(), &self.meta())
         });
         if let Err(error) = self.save(payload.clone()).await {
-            tracing::warn!(%error, path = %self.path.display(), "failed to save metadata snapshot; retaining the log");
+            tracing::warn!(
+                %error,
+                path = %self.path.display(),
+                "failed to save metadata snapshot; retaining the log"
+            );
             if !force {
                 return None;
             }

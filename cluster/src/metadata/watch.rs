@@ -113,7 +113,11 @@ pub(crate) async fn run_watch(
             Ok(Ok(delta)) => published.apply_delta(delta),
             failed => {
                 if let Ok(Err(error)) = failed {
-                    tracing::warn!(%member, %error, "failed to decode metadata delta from storage node");
+                    tracing::warn!(
+                        %member,
+                        %error,
+                        "failed to decode metadata delta from storage node"
+                    );
                 }
                 round = round.wrapping_add(1);
                 if round.is_multiple_of(members.len()) {

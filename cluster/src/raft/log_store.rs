@@ -252,7 +252,11 @@ impl LogStore {
             }
         }
         if opened.torn_bytes > 0 {
-            tracing::warn!(dir = %dir.display(), bytes = opened.torn_bytes, "truncated unsynced log tail");
+            tracing::warn!(
+                dir = %dir.display(),
+                bytes = opened.torn_bytes,
+                "truncated unsynced log tail"
+            );
         }
         // Complete a purge that a crash interrupted. A purge past the end empties the log, so that
         // the next entry can be appended.

@@ -367,7 +367,12 @@ impl UnsafeRecovery {
                 Err(error) if tokio::time::Instant::now() > deadline => return Err(error),
                 // The node opens the empty replica as soon as it receives the new placement.
                 Err(error) => {
-                    tracing::debug!(%shard, %node, %error, "replica is not ready for recovery; retrying")
+                    tracing::debug!(
+                        %shard,
+                        %node,
+                        %error,
+                        "replica is not ready for recovery; retrying"
+                    )
                 }
             }
             tokio::time::sleep(RETRY_DELAY).await;

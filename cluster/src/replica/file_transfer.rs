@@ -156,7 +156,12 @@ pub(crate) async fn fetch_missing_files(
                 // The peer may have compacted them in an entry that this replica has not applied
                 // yet.
                 if let Err(error) = fetch(replica, peers, from, &files).await {
-                    tracing::debug!(shard = %replica.shard(), node = %from, %error, "missing file is not available from peer");
+                    tracing::debug!(
+                        shard = %replica.shard(),
+                        node = %from,
+                        %error,
+                        "missing file is not available from peer"
+                    );
                     return Ok(MissingData::Files);
                 }
                 requested = files;

@@ -250,7 +250,11 @@ impl ReplicaManager {
             {
                 Ok(running) => Ok(running),
                 Err(error) if error.kind() == ErrorKind::Internal => {
-                    tracing::error!(%shard, %error, "failed to open shard; other shards keep running");
+                    tracing::error!(
+                        %shard,
+                        %error,
+                        "failed to open shard; other shards keep running"
+                    );
                     Err(error.to_string())
                 }
                 Err(error) => {
@@ -272,7 +276,11 @@ impl ReplicaManager {
             if crate::data_dir::tombstone::is_tombstoned(&**fs, &dir).unwrap_or(false)
                 && let Err(error) = self.context.remove_tombstoned(&dir)
             {
-                tracing::warn!(dir = %dir.display(), %error, "failed to delete data of removed replica");
+                tracing::warn!(
+                    dir = %dir.display(),
+                    %error,
+                    "failed to delete data of removed replica"
+                );
             }
         }
     }

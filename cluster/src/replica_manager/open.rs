@@ -59,7 +59,11 @@ impl ReplicaManager {
             .into());
         }
         if is_dir_missing {
-            tracing::error!(%shard, dir = %self.context.shard_dir(shard).display(), "replica directory is missing; creating a new, empty replica");
+            tracing::error!(
+                %shard,
+                dir = %self.context.shard_dir(shard).display(),
+                "replica directory is missing; creating a new, empty replica"
+            );
         }
         let is_bootstrapped =
             is_dir_missing || placement.has_moved || placement.split_from.is_some();

@@ -98,7 +98,8 @@ pub(crate) fn with_cancellable_join_filters(
                         .build()?,
                 )
             } else if let Some(join) = operator.downcast_ref::<HashJoinExec>() {
-                // A join that only tests for a match can go through all pairs without producing a row.
+                // A join that only tests for a match can go through all pairs without producing a
+                // row.
                 let emits_pairs = matches!(
                     join.join_type(),
                     JoinType::Inner | JoinType::Left | JoinType::Right | JoinType::Full

@@ -6,7 +6,7 @@ use std::time::Duration;
 use arrow::array::AsArray;
 use arrow::compute::cast;
 use arrow::datatypes::DataType;
-use cluster::{Access, Cluster, AuthorizationError, Permission};
+use cluster::{Access, AuthorizationError, Cluster, Permission};
 use model::Catalog;
 use model::schema::{is_default_policy, validate_database_name};
 use serde_json::{Value, json};

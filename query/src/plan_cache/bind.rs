@@ -122,7 +122,10 @@ impl LiteralBinder<'_> {
             .position(|(from, to)| from != to && is_match(from))
     }
 
-    fn bind_predicate(&mut self, predicate: Arc<dyn PhysicalExpr>) -> Result<Arc<dyn PhysicalExpr>> {
+    fn bind_predicate(
+        &mut self,
+        predicate: Arc<dyn PhysicalExpr>,
+    ) -> Result<Arc<dyn PhysicalExpr>> {
         let bound = predicate.transform_up(|expression| {
             let Some(literal) = expression.downcast_ref::<Literal>() else {
                 return Ok(Transformed::no(expression));

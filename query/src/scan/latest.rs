@@ -136,7 +136,8 @@ impl LastRowPerSeries {
         // Compact the row, or it would keep the string buffers of this and all earlier batches
         // alive.
         self.pending = Some(compact_batch(pending));
-        Ok(take_record_batch(&batch, &UInt32Array::from(last_rows)).expect("the rows are in the batch"))
+        Ok(take_record_batch(&batch, &UInt32Array::from(last_rows))
+            .expect("the rows are in the batch"))
     }
 
     fn project_output(&self, batch: RecordBatch) -> RecordBatch {

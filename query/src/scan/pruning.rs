@@ -543,7 +543,12 @@ mod tests {
         let map = ShardMap::even(8);
         let all: Vec<ShardId> = (0..8).map(ShardId).collect();
         let shards = |filter: Expr| {
-            ScanBounds::from_filters(&[filter], &table).prune_shards(&database, &table, &map, all.clone())
+            ScanBounds::from_filters(&[filter], &table).prune_shards(
+                &database,
+                &table,
+                &map,
+                all.clone(),
+            )
         };
         for device in ["a", "b", "pump-17", "é"] {
             let owner = map

@@ -73,7 +73,10 @@ impl TestNode {
         configure: impl FnOnce(&mut QueryOptions),
     ) -> TestNode {
         let dir = tempfile::tempdir().unwrap();
-        let roles = config.peers.as_ref().map_or(Roles::ALL, |peers| peers.roles);
+        let roles = config
+            .peers
+            .as_ref()
+            .map_or(Roles::ALL, |peers| peers.roles);
         let now = Arc::new(AtomicI64::new(1_780_000_000_000_000_000));
         let clock: cluster::Clock = {
             let now = now.clone();

@@ -287,7 +287,10 @@ pub async fn commit_reset_token(
                 tokio::time::sleep(COMMIT_RETRY_DELAY).await;
             }
             Err(error) => {
-                tracing::error!(%error, "failed to commit reset token; it is valid only on this node");
+                tracing::error!(
+                    %error,
+                    "failed to commit reset token; it is valid only on this node"
+                );
                 return false;
             }
         }
@@ -299,7 +302,10 @@ pub async fn commit_reset_token(
             "committed the token from 'alluvium token reset'"
         ),
         Err(error) => {
-            tracing::error!(%error, "failed to remove {RESET_FILE}; the next start will reset the token again")
+            tracing::error!(
+                %error,
+                "failed to remove {RESET_FILE}; the next start will reset the token again"
+            )
         }
     }
     true

@@ -143,7 +143,12 @@ pub(super) fn api_error_response(
             tracing::error!(request_id = %id, %error, suppressed, "{operation} failed")
         }
         (Level::WARN, Some(suppressed)) => {
-            tracing::warn!(request_id = %id, %error, suppressed, "{operation} failed with a retryable error")
+            tracing::warn!(
+                request_id = %id,
+                %error,
+                suppressed,
+                "{operation} failed with a retryable error"
+            )
         }
         _ => tracing::debug!(request_id = %id, %error, "{operation} rejected"),
     }

@@ -152,7 +152,10 @@ impl ReloadableTls {
                 }
                 Ok(false) => last_error.clear(),
                 Err(error) if error.to_string() != last_error => {
-                    tracing::warn!(%error, "failed to reload certificate; keeping the previous one");
+                    tracing::warn!(
+                        %error,
+                        "failed to reload certificate; keeping the previous one"
+                    );
                     last_error = error.to_string();
                 }
                 Err(_) => {}

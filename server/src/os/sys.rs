@@ -184,7 +184,9 @@ impl CpuSet {
     pub(crate) fn nth(&self, n: usize) -> Option<CpuSet> {
         let positions = (0..self.0.len())
             .flat_map(|word| (0..libc::c_ulong::BITS).map(move |bit| (word, 1 << bit)));
-        let (word, bit) = positions.filter(|&(word, bit)| self.0[word] & bit != 0).nth(n)?;
+        let (word, bit) = positions
+            .filter(|&(word, bit)| self.0[word] & bit != 0)
+            .nth(n)?;
         let mut single_core = CpuSet::default();
         single_core.0[word] = bit;
         Some(single_core)

@@ -69,7 +69,15 @@ pub fn compact(
         .iter()
         .fold((0, 0), |(rows, bytes), f| (rows + f.rows, bytes + f.bytes));
     let (inputs, elapsed) = (plan.inputs.len(), start.elapsed());
-    tracing::info!(table = %plan.table, inputs, outputs = outputs.len(), rows, bytes, ?elapsed, "compacted");
+    tracing::info!(
+        table = %plan.table,
+        inputs,
+        outputs = outputs.len(),
+        rows,
+        bytes,
+        ?elapsed,
+        "compacted"
+    );
     let inputs = plan.inputs.iter().map(|f| f.path.clone()).collect();
     Ok(ManifestEdit::Compact {
         inputs,

@@ -336,7 +336,8 @@ mod tests {
         assert!(segment.read(2 * BLOCK_BYTES as u64, &mut [0; 8]).is_err());
     }
 
-    /// Returns the bytes of page cache that the calling thread has dirtied, if the kernel counts them.
+    /// Returns the bytes of page cache that the calling thread has dirtied, if the kernel counts
+    /// them.
     fn dirtied_bytes() -> Option<u64> {
         let stats = std::fs::read_to_string("/proc/thread-self/io").ok()?;
         stats

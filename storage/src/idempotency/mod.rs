@@ -248,10 +248,7 @@ fn read_record(
 ) -> Result<(u32, u64, i64, u32), DecodeError> {
     let read_u32 = |reader: &mut ByteReader<'_>, element| {
         let offset = reader.offset;
-        u32::try_from(reader.varint(element)?).map_err(|_| DecodeError {
-            element,
-            offset,
-        })
+        u32::try_from(reader.varint(element)?).map_err(|_| DecodeError { element, offset })
     };
     let producer_index = read_u32(reader, "producer index")?;
     let sequence = previous

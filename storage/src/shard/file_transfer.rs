@@ -64,7 +64,12 @@ impl Shard {
                 }
                 // The error may be transient. Treat the file as missing for now.
                 Err(error) => {
-                    tracing::warn!(shard = %self.options.shard, path = file.path, %error, "could not verify file")
+                    tracing::warn!(
+                        shard = %self.options.shard,
+                        path = file.path,
+                        %error,
+                        "failed to verify file"
+                    )
                 }
             }
         }
@@ -170,7 +175,14 @@ impl Shard {
                             Timestamp(file.min_time).to_rfc3339(),
                             Timestamp(file.max_time).to_rfc3339(),
                         );
-                        tracing::error!(shard = %self.options.shard, %error, rows = file.rows, from, to, "file is corrupt; its rows are unavailable");
+                        tracing::error!(
+                            shard = %self.options.shard,
+                            %error,
+                            rows = file.rows,
+                            from,
+                            to,
+                            "file is corrupt; its rows are unavailable"
+                        );
                     }
                     // The file is intact, or cannot be verified right now.
                     _ => continue,
@@ -205,7 +217,12 @@ impl Shard {
             {
                 Ok(()) => self.state.lock().stage_orphan(&file),
                 Err(error) => {
-                    tracing::warn!(shard = %self.options.shard, path = file.path, %error, "existing file does not match its manifest entry")
+                    tracing::warn!(
+                        shard = %self.options.shard,
+                        path = file.path,
+                        %error,
+                        "existing file does not match its manifest entry"
+                    )
                 }
             }
         }
@@ -310,7 +327,11 @@ impl Drop for FileReceiver {
             // The file was renamed into place.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => {
-                tracing::warn!(path = %self.path.display(), %error, "could not remove partially received file; will retry at next start")
+                tracing::warn!(
+                    path = %self.path.display(),
+                    %error,
+                    "failed to remove partially received file; will retry at next start"
+                )
             }
         }
     }

@@ -69,7 +69,12 @@ impl Shard {
                     stale_loads,
                 ),
                 Err(error) => {
-                    tracing::warn!(shard = %self.options.shard, table = %id, %error, "could not load last-value cache")
+                    tracing::warn!(
+                        shard = %self.options.shard,
+                        table = %id,
+                        %error,
+                        "failed to load last-value cache"
+                    )
                 }
             }
         }

@@ -164,7 +164,12 @@ impl Shard {
             offset: e.offset as u64,
             reason: format!("invalid idempotency table: {e}"),
         })?;
-        tracing::info!(shard = %options.shard, files = state.stats().files, flushed = ?state.stats().flushed, "shard opened");
+        tracing::info!(
+            shard = %options.shard,
+            files = state.stats().files,
+            flushed = ?state.stats().flushed,
+            "shard opened"
+        );
         Ok(Shard {
             parquet,
             flush_lock: Mutex::default(),
@@ -300,20 +305,39 @@ impl Shard {
             let Some((database, schema)) = catalog.table(id) else {
                 if !catalog.is_dropped(id) {
                     let newest = Some(rows.schema_version());
-                    return Some(Err(Error::StaleSchema { table: format!("id {id}").into(), planned: 0, newest }));
+                    return Some(Err(Error::StaleSchema {
+                        table: format!("id {id}").into(),
+                        planned: 0,
+                        newest,
+                    }));
                 }
-                tracing::warn!(shard = %self.options.shard, table = %id, rows = rows.rows(), "discarding rows of dropped table");
+                tracing::warn!(
+                    shard = %self.options.shard,
+                    table = %id,
+                    rows = rows.rows(),
+                    "discarding rows of dropped table"
+                );
                 return None;
             };
             if schema.version < rows.schema_version() {
                 let newest = Some(rows.schema_version());
-                return Some(Err(Error::StaleSchema { table: schema.name.clone(), planned: schema.version, newest }));
+                return Some(Err(Error::StaleSchema {
+                    table: schema.name.clone(),
+                    planned: schema.version,
+                    newest,
+                }));
             }
             let schema = flush::file_schema_for(schema, &rows.fields());
             let request = unexpired_scan_request(&view, &schema);
             let sorted = rows.sorted(&request);
-            (sorted.len() > 0)
-                .then(|| Ok(FlushTable { database: database.name.clone(), schema, days: rows.rows_per_day(), rows: sorted.read(&request) }))
+            (sorted.len() > 0).then(|| {
+                Ok(FlushTable {
+                    database: database.name.clone(),
+                    schema,
+                    days: rows.rows_per_day(),
+                    rows: sorted.read(&request),
+                })
+            })
         });
         let (term, end) = sealed.end;
         let files = flush::flush(
@@ -525,7 +549,11 @@ impl Shard {
             state.catch_up();
         }
         if let Err(error) = self.save_manifest() {
-            tracing::warn!(shard = %self.options.shard, %error, "could not save manifest; retaining log until it is saved");
+            tracing::warn!(
+                shard = %self.options.shard,
+                %error,
+                "failed to save manifest; retaining log until it is saved"
+            );
         }
         Ok(CatchUpResult::Complete)
     }
@@ -657,7 +685,11 @@ impl Shard {
             .lock()
             .collect_obsolete(Instant::now(), grace_period);
         if !obsolete.is_empty() {
-            tracing::debug!(shard = %self.options.shard, files = obsolete.len(), "removing obsolete files");
+            tracing::debug!(
+                shard = %self.options.shard,
+                files = obsolete.len(),
+                "removing obsolete files"
+            );
             self.parquet.remove(obsolete.iter().map(String::as_str));
         }
     }

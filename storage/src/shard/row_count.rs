@@ -60,7 +60,12 @@ impl Shard {
                     Ok(rows) => rows,
                     Err(error) if cancelled.load(Ordering::Relaxed) => return Err(error),
                     Err(error) => {
-                        tracing::warn!(shard = %self.options.shard, path = file.path, %error, "could not count rows of file");
+                        tracing::warn!(
+                            shard = %self.options.shard,
+                            path = file.path,
+                            %error,
+                            "failed to count rows of file"
+                        );
                         continue;
                     }
                 },

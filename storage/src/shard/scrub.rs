@@ -70,7 +70,11 @@ impl Scrubber {
                     self.current = Some((file, offset + bytes.len() as u64));
                 }
                 Err(error) => {
-                    tracing::warn!(shard = %shard.options.shard, %error, "failed to read file during scrub");
+                    tracing::warn!(
+                        shard = %shard.options.shard,
+                        %error,
+                        "failed to read file during scrub"
+                    );
                     break;
                 }
             }

@@ -67,7 +67,11 @@ impl Shard {
                 // The file was lost, not deleted, so reading its rows fails in the child too.
                 // Create the child anyway, or all its other rows would be lost as well.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound && is_current() => {
-                    tracing::warn!(shard = %split.child, path = file.path, "file is missing in parent shard and will be missing in child shard");
+                    tracing::warn!(
+                        shard = %split.child,
+                        path = file.path,
+                        "file is missing in parent shard and will be missing in child shard"
+                    );
                 }
                 linked => linked.map_err(|e| Error::io("link", from, e))?,
             }

@@ -271,7 +271,7 @@ impl ParquetFiles {
                 Ok(()) => {}
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "could not remove obsolete file")
+                    tracing::warn!(path = %path.display(), %error, "failed to remove obsolete file")
                 }
             }
         }
@@ -289,7 +289,11 @@ impl ParquetFiles {
             return true;
         };
         if !matches!(error.kind(), DirectoryNotEmpty | NotADirectory | NotFound) {
-            tracing::warn!(dir = %dir.display(), %error, "could not remove empty directory; will retry at next start");
+            tracing::warn!(
+                dir = %dir.display(),
+                %error,
+                "failed to remove empty directory; will retry at next start"
+            );
         }
         false
     }

@@ -482,7 +482,11 @@ impl FileWriter {
         if !self.relative_path.is_empty() {
             self.relative_path.clear();
             if let Err(error) = self.files.fs.remove(&self.path) {
-                tracing::warn!(path = %self.path.display(), %error, "could not remove unfinished file; will retry at next start");
+                tracing::warn!(
+                    path = %self.path.display(),
+                    %error,
+                    "failed to remove unfinished file; will retry at next start"
+                );
             }
         }
     }

@@ -174,7 +174,11 @@ impl WalInner {
             Ok(free_segment) => self.pool.lock().ready.push(free_segment),
             // Not fatal: the append that needs the segment retries and reports the error.
             Err(e) => {
-                tracing::warn!(log = %self.dir.display(), error = %e, "could not preallocate WAL segment")
+                tracing::warn!(
+                    log = %self.dir.display(),
+                    error = %e,
+                    "failed to preallocate WAL segment"
+                )
             }
         }
     }
@@ -241,7 +245,11 @@ impl WalInner {
                 Err(Error::io("open", path, e))
             }
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "pooled WAL segment is unusable; creating a new one");
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    "pooled WAL segment is unusable; creating a new one"
+                );
                 // If the removal fails, the next start finds the file.
                 let _ = self.fs.remove(&path);
                 self.create_free_segment(len)
@@ -337,7 +345,11 @@ impl WalInner {
 
     fn remove_pool_file(&self, path: &Path) {
         if let Err(error) = self.fs.remove(path) {
-            tracing::warn!(path = %path.display(), %error, "could not remove pooled WAL segment; will retry at next start");
+            tracing::warn!(
+                path = %path.display(),
+                %error,
+                "failed to remove pooled WAL segment; will retry at next start"
+            );
         }
     }
 }

@@ -291,7 +291,7 @@ fn sync_until_closed(queue: &SyncQueue) {
                     Error::Closed { .. } | Error::Stopped { .. } => {
                         tracing::debug!(log = %log.name(), %error, "skipped WAL mark")
                     }
-                    _ => tracing::error!(log = %log.name(), %error, "could not write WAL mark"),
+                    _ => tracing::error!(log = %log.name(), %error, "failed to write WAL mark"),
                 }
             }
         }

@@ -274,7 +274,8 @@ impl WalInner {
         if !tail.preallocation_requested && tail.free_bytes() <= threshold.max(active.len() / 2) {
             tail.preallocation_requested = true;
             let len = (active.len() * 2).clamp(self.first_segment_bytes, self.max_segment_bytes);
-            self.syncer.submit_job(SegmentJob::Preallocate(self.clone(), len));
+            self.syncer
+                .submit_job(SegmentJob::Preallocate(self.clone(), len));
         }
     }
 

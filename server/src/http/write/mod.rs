@@ -259,7 +259,13 @@ fn rejected_lines_response(
     summary: &WriteSummary,
     id: RequestId,
 ) -> Response {
-    tracing::debug!(request_id = %id, lines = summary.lines, rejected = summary.rejected_count, database = &*params.database, "lines rejected");
+    tracing::debug!(
+        request_id = %id,
+        lines = summary.lines,
+        rejected = summary.rejected_count,
+        database = &*params.database,
+        "lines rejected"
+    );
     let (body, error) = rejected_lines_body(params.dialect, params.accept_partial, summary, id);
     let mut response = json_response(StatusCode::BAD_REQUEST, body);
     set_error_header(response.headers_mut(), params.dialect, &error);

@@ -9,7 +9,11 @@
 use super::*;
 
 impl ShardState {
-    pub(in crate::shard) fn apply_chunk(&mut self, index: LogIndex, chunk: &WriteChunk) -> ApplyOutcome {
+    pub(in crate::shard) fn apply_chunk(
+        &mut self,
+        index: LogIndex,
+        chunk: &WriteChunk,
+    ) -> ApplyOutcome {
         self.advance_applied(index);
         // Check every chunk. Any entry that would change the result for an earlier chunk also
         // discards that chunk.

@@ -128,7 +128,11 @@ impl ShardState {
 
     /// Applies an edit. The outcome depends only on the logical state, not on whether the edit's
     /// files are present.
-    pub(in crate::shard) fn apply_edit(&mut self, index: LogIndex, edit: &ManifestEdit) -> ApplyOutcome {
+    pub(in crate::shard) fn apply_edit(
+        &mut self,
+        index: LogIndex,
+        edit: &ManifestEdit,
+    ) -> ApplyOutcome {
         let before = self.applied;
         self.advance_applied(index);
         // Once an edit from this process has been committed, no edit from an earlier process can
