@@ -300,7 +300,7 @@ fn many_row_groups_are_pruned_without_losing_a_row() {
 }
 
 #[test]
-fn few_large_strings_neither_shrink_other_batches_nor_inflate_the_footer() {
+fn a_few_large_strings_neither_shrink_other_batches_nor_inflate_the_footer() {
     let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let row = |i: i64| {

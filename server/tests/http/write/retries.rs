@@ -36,7 +36,7 @@ async fn writing_the_same_points_twice_is_idempotent() {
 }
 
 #[tokio::test]
-async fn retry_with_a_key_does_not_undo_a_newer_write() {
+async fn a_retry_with_a_key_does_not_undo_a_newer_write() {
     let node = TestNode::start().await;
     write_with_key(&node, "k1", "cpu,device_id=a v=1 1").await;
     node.write_ok("/write?db=d", "cpu,device_id=a v=2 1").await;
