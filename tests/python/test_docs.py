@@ -1,12 +1,47 @@
-"""Every relative link in the documentation points to an existing file and heading."""
+"""Tests the documentation: links resolve, examples run, and generated pages are current.
 
+The examples of a page run in order against one fresh server, and exported variables carry over.
+
+- In a `console` block, a command starts with `$ ` and is followed by its output.
+- A `sql` block is one statement. A `text` block directly after it is its result.
+- A `python` block must succeed.
+- A table row that starts with a statement has its single value, or the word "error", in column 2.
+
+`...` in the output matches any text. A command must fail if and only if its output shows `error:`.
+Commands that cannot run in a test belong in `sh` blocks.
+"""
+
+import os
 import pathlib
 import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+import generate_reference
+from conftest import BINARY, TIMEOUT_S
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 # Matches inline links, [text](page#heading), and link definitions, [text]: page#heading.
 LINK = re.compile(r"\]\(([^)\s]+)|^\[[^]]+\]: +(\S+)", re.MULTILINE)
 CODE = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
+EXAMPLE = re.compile(
+    r"^```(?P<language>console|sql|python)\n(?P<code>.*?)^```\n"
+    r"(?:\n```text\n(?P<result>.*?)^```\n)?"
+    r"|^\| `(?P<statement>(?:SELECT|DELETE FROM) [^`]+)` \| (?:error|`(?P<value>[^`]+)`) \|",
+    re.MULTILINE | re.DOTALL,
+)
+# The timing footer below a result table, which the pages omit.
+FOOTER = re.compile(r"^\d+ rows? · .*", re.MULTILINE)
+DOCUMENTED_URL = "http://127.0.0.1:2558"
+EXAMPLE_PAGES = [
+    str(page.relative_to(ROOT))
+    for pattern in ("README.md", "docs/tutorial.md", "docs/guides/*.md", "docs/reference/*.md")
+    for page in sorted(ROOT.glob(pattern))
+    if page.name not in generate_reference.PAGES
+]
 
 
 def anchors(page):
@@ -38,3 +73,77 @@ def test_relative_links_resolve():
 
     broken = [f"{page.relative_to(ROOT)}: {link}" for page, link in links if is_broken(page, link)]
     assert not broken, broken
+
+
+def is_complete(command):
+    """Returns whether a shell command has no open quote and no trailing backslash."""
+    try:
+        shlex.split(command)
+    except ValueError:
+        return False
+    return True
+
+
+def parse_console(block):
+    """Yields (command, output) for each command of a `console` block."""
+    for entry in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
+        command, *lines = entry.splitlines()
+        while not is_complete(command):
+            command += "\n" + lines.pop(0)
+        yield command, "\n".join(lines)
+
+
+def parse_examples(text):
+    """Yields (shell command, expected output) for each example of a page."""
+    for match in EXAMPLE.finditer(text):
+        if match["language"] == "console":
+            yield from parse_console(match["code"])
+        elif match["language"] == "python":
+            yield shlex.join([sys.executable, "-W", "ignore", "-c", match["code"]]), ""
+        elif match["language"] == "sql":
+            command = ["alluvium", "sql", "--format", "table", match["code"]]
+            yield shlex.join(command), match["result"] or "..."
+        else:
+            command = ["alluvium", "sql", "--format", "csv", match["statement"]]
+            yield shlex.join(command), f"...\n{match['value']}" if match["value"] else "error: ..."
+
+
+def run_example(command, url, directory):
+    """Runs a command with the variables that earlier commands in `directory` exported."""
+    script = f"source .exports; trap 'export -p > .exports' EXIT; set -o pipefail\n{command}"
+    (directory / ".exports").touch()
+    return subprocess.run(
+        ["bash", "-c", script.replace(DOCUMENTED_URL, url)],
+        cwd=directory,
+        env={
+            "PATH": f"{pathlib.Path(BINARY).absolute().parent}:{os.environ['PATH']}",
+            "ALLUVIUM_URL": url,
+            "CURL_HOME": str(directory),
+        },
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=TIMEOUT_S,
+    )
+
+
+@pytest.mark.parametrize("page", EXAMPLE_PAGES)
+def test_examples_produce_the_documented_output(page, server, tmp_path):
+    examples = list(parse_examples((ROOT / page).read_text()))
+    assert examples, "every page needs a runnable example"
+    # curl shows a progress meter when its output is not a terminal.
+    (tmp_path / ".curlrc").write_text("silent\nshow-error\n")
+    for command, expected in examples:
+        result = run_example(command, server.url, tmp_path)
+        report = f"$ {command}\nexpected:\n{expected}\nactual:\n{result.stdout}"
+        pattern = ".*".join(map(re.escape, expected.strip().split("...")))
+        assert re.fullmatch(pattern, FOOTER.sub("", result.stdout).strip(), re.DOTALL), report
+        assert (result.returncode != 0) == ("error:" in expected), report
+
+
+@pytest.mark.parametrize("name", generate_reference.PAGES)
+def test_generated_page_is_current(name):
+    hint = f"docs/reference/{name} is stale; run: {generate_reference.COMMAND}"
+    page = generate_reference.DIRECTORY / name
+    assert page.read_text() == generate_reference.render(name), hint

@@ -1,0 +1,141 @@
+"""Generates cli.md, settings.md and metrics.md in docs/reference from the binary.
+
+The environment variable ALLUVIUM names the binary (default: target/debug/alluvium). This script
+needs only the standard library. test_docs.py fails if a page is stale.
+"""
+
+import json
+import os
+import pathlib
+import re
+import subprocess
+import tempfile
+import urllib.request
+
+BINARY = os.path.abspath(os.environ.get("ALLUVIUM", "target/debug/alluvium"))
+DIRECTORY = pathlib.Path(__file__).resolve().parents[2] / "docs" / "reference"
+COMMAND = "cargo build && python3 tests/python/generate_reference.py"
+# Matches one option in the help with its indented description.
+OPTION = re.compile(r"^ {6}--([a-z-]+) <(.+?)>(.*(?:\n+ {8,}.+)*)\n*", re.MULTILINE)
+
+CLI_INTRO = """# Command line
+
+Commands write data to standard output and messages to standard error. `serve` and `config show`
+also accept every [setting](settings.md) as a flag.
+"""
+SETTINGS_INTRO = """# Settings
+
+```sh
+alluvium serve --query-timeout 5m
+ALLUVIUM_QUERY_TIMEOUT=5m alluvium serve
+echo 'query_timeout = "5m"' >> alluvium.toml && alluvium serve
+```
+
+Every setting has these three forms, listed in order of precedence; see
+[Run a node](../guides/run-a-node.md#configure-it). Write sizes as `64MiB`, `64MB` or `67108864`,
+and durations as `500ms`, `15s` or `1m 30s`. Lists are comma-separated, or arrays in the file.
+"""
+METRICS_INTRO = """# Metrics
+
+```sh
+curl http://127.0.0.1:2558/metrics
+```
+
+These are the metrics of a node with all roles. The `alluvium_shard_*` metrics cover the node's own
+replicas. [Monitor](../guides/monitor.md) suggests alerts.
+
+| Metric | Type | Labels | Description |
+|---|---|---|---|
+"""
+
+
+def help_text(*command):
+    """Returns a command's help, independent of the caller's terminal and environment."""
+    return subprocess.check_output(
+        [BINARY, *command, "-h"],
+        env={"COLUMNS": "100"},
+        stdin=subprocess.DEVNULL,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+
+
+def table_row(*cells):
+    return "| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |\n"
+
+
+def command_sections(*command):
+    """Yields a section for a command and for each of its subcommands."""
+    text = help_text(*command)
+    if "--query-timeout" in text:
+        # Omit the settings, which have their own page, and the headings that become empty.
+        text = OPTION.sub(lambda m: m[0] if m[1] in ("config", "format") else "", text)
+        text = re.sub(r"^\w+:\n(?! )", "", text, flags=re.MULTILINE)
+        text = re.sub(r"(?<=[^\n]\n)(?=\w+:\n)", "\n", text)
+    body = "\n".join(line.rstrip() for line in text.strip().splitlines())
+    heading = "#" * max(2, len(command) + 1)
+    yield f"\n{heading} {' '.join(['alluvium', *command])}\n\n```text\n{body}\n```\n"
+    listing = text.partition("\nCommands:\n")[2].partition("\n\n")[0]
+    for name in re.findall(r"^  ([a-z-]+)", listing, re.MULTILINE):
+        yield from command_sections(*command, name)
+
+
+def cli_page():
+    return CLI_INTRO + "".join(command_sections())
+
+
+def settings_page():
+    page = SETTINGS_INTRO
+    _, *sections = re.split(r"^(\w+):\n", help_text("serve"), flags=re.MULTILINE)
+    for heading, section in zip(sections[::2], sections[1::2]):
+        rows = ""
+        for flag, value, description in OPTION.findall(section):
+            if flag == "config":
+                continue
+            description = " ".join(description.split())
+            default = "".join(re.findall(r"\[default: (.*?)\]", description))
+            description = re.sub(r" \[(env|default|possible values): .*?\]", "", description)
+            rows += table_row(f"`{flag.replace('-', '_')}`", f"`{value}`", default, description)
+        if rows:
+            page += f"\n## {heading.replace('Options', 'General')}\n\n"
+            page += "| Setting | Value | Default | Description |\n|---|---|---|---|\n" + rows
+    return page
+
+
+def scrape_metrics():
+    """Starts a temporary node and returns its metrics after one write and one query."""
+    with tempfile.TemporaryDirectory() as directory:
+        command = [BINARY, "serve", "--listen=127.0.0.1:0", "--log-format=json", "--log=off"]
+        command += ["--shards=1", f"--config={os.devnull}"]
+        with subprocess.Popen(command, cwd=directory, env={}, stderr=subprocess.PIPE) as node:
+            try:
+                url = json.loads(node.stderr.readline())["http"]
+                urllib.request.urlopen(f"{url}/write", b"m v=1").read()
+                urllib.request.urlopen(f"{url}/sql", b"SELECT * FROM m").read()
+                return urllib.request.urlopen(f"{url}/metrics").read().decode()
+            finally:
+                node.kill()
+
+
+def metrics_page():
+    text = scrape_metrics()
+    types = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE))
+    page = METRICS_INTRO
+    for name, description in sorted(re.findall(r"^# HELP (\S+) (.+)", text, re.MULTILINE)):
+        samples = re.findall(rf"^{name}(?:_count)?{{(.*)}}", text, re.MULTILINE)
+        labels = sorted(set(re.findall(r'(\w+)="', " ".join(samples))))
+        labels = ", ".join(f"`{label}`" for label in labels)
+        page += table_row(f"`{name}`", types[name], labels, description.rstrip("."))
+    return page
+
+
+PAGES = {"cli.md": cli_page, "settings.md": settings_page, "metrics.md": metrics_page}
+
+
+def render(name):
+    return f"<!-- Generated. To update, run: {COMMAND} -->\n\n{PAGES[name]()}"
+
+
+if __name__ == "__main__":
+    for name in PAGES:
+        (DIRECTORY / name).write_text(render(name))
