@@ -206,7 +206,8 @@ def test_doctor_reports_the_missing_or_corrupt_path(server, tmp_path):
         shutil.copytree(server.data_dir, directory)
         path = corrupt(directory)
         result = server.run("doctor", directory)
-        assert result.returncode == 1 and f"corrupt  {path}" in result.stdout, (
+        findings = [line for line in result.stdout.splitlines() if line.startswith("corrupt  ")]
+        assert result.returncode == 1 and any(str(path) in line for line in findings), (
             path,
             result.stdout,
             result.stderr,

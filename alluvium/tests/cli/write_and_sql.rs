@@ -332,7 +332,8 @@ fn exported_parquet_file_is_not_reported_as_corrupt() {
     ])
     .expect_success();
     assert!(
-        stdout.contains(" device_id ") && stdout.contains("times 1970-01-01T00:00:01.500Z .. "),
+        stdout.contains(" device_id ")
+            && stdout.contains("time range 1970-01-01T00:00:01.500Z .. "),
         "{stdout}"
     );
     assert!(stdout.contains("no page checksums"), "{stdout}");
