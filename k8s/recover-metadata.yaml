@@ -1,6 +1,6 @@
 # Runs one command on the disk of a storage node that no longer starts, when no other node is left
-# to recover from (see README.md, "What happens when"). Before applying it, set your image name and
-# the volume claim of the surviving node.
+# to recover from (see README.md, "Two of three storage nodes are lost"). Before applying it, set
+# your image name and the volume claim of the surviving node.
 apiVersion: v1
 kind: Pod
 metadata:

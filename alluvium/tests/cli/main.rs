@@ -3,9 +3,9 @@
 
 mod auth;
 mod common;
+mod demo;
 mod memory;
 mod nodes;
-mod readme;
 mod simulate;
 mod tls;
 mod traces;
