@@ -57,12 +57,12 @@ pub enum Error {
         /// The token name.
         name: String,
     },
-    /// The request would remove the last token that can create and revoke tokens.
+    /// The request would leave no token that can create and revoke tokens.
     #[error(
-        "cannot revoke the last admin token for all databases: create another one first (if its \
-         secret is lost, run 'alluvium token reset' on a stopped node)"
+        "at least one admin token for all databases is required: create one first (if its secret \
+         is lost, run 'alluvium token reset' on a stopped node)"
     )]
-    LastAdminToken,
+    AdminTokenRequired,
     /// The shard currently has no leader. Nothing was stored.
     #[error("shard {shard} currently has no leader")]
     NoLeader {
@@ -404,7 +404,7 @@ impl Error {
             | Error::InvalidTokenName
             | Error::TooManyTokens
             | Error::TokenNotFound { .. }
-            | Error::LastAdminToken => ErrorKind::InvalidRequest,
+            | Error::AdminTokenRequired => ErrorKind::InvalidRequest,
             Error::NoLeader { .. }
             | Error::RangeChanged { .. }
             | Error::OutcomeUnknown { .. }

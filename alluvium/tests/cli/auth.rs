@@ -497,7 +497,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
         rejected.code == 1
             && rejected
                 .stderr
-                .contains("cannot revoke the last admin token for all databases"),
+                .contains("at least one admin token for all databases is required"),
         "{rejected:#?}"
     );
     let secret = token(&node, &["create", "root", "--permissions", "admin"]).expect_success();
@@ -559,7 +559,9 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
     let last = token(&node, &["revoke", "root", "--token", secret]);
     assert!(
         last.code == 1
-            && last.stderr.contains("last admin token for all databases")
+            && last
+                .stderr
+                .contains("at least one admin token for all databases")
             && !last.stderr.contains("   "),
         "{last:#?}"
     );

@@ -38,7 +38,7 @@ impl TokenService {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::TokenNotFound`] if it does not exist, and [`Error::LastAdminToken`] if it
+    /// Returns [`Error::TokenNotFound`] if it does not exist, and [`Error::AdminTokenRequired`] if it
     /// is the last admin token for all databases.
     pub async fn revoke_token(&self, name: &str) -> Result<()> {
         let is_known = || self.metadata.state().tokens.contains_key(name);

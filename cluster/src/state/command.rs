@@ -179,7 +179,7 @@ impl CommandResult {
                 name: name.to_owned(),
             }),
             CommandResult::TooManyTokens => Err(Error::TooManyTokens),
-            CommandResult::LastAdminToken => Err(Error::LastAdminToken),
+            CommandResult::LastAdminToken => Err(Error::AdminTokenRequired),
             CommandResult::TableNotFound => Err(Error::TableNotFound {
                 name: table.unwrap_or_default().to_owned(),
             }),

@@ -411,7 +411,7 @@ async fn tokens_can_be_created_and_revoked_and_survive_a_restart() {
     ));
     assert!(matches!(
         node.token_service().revoke_token("root").await,
-        Err(Error::LastAdminToken)
+        Err(Error::AdminTokenRequired)
     ));
     node.token_service()
         .reset_token(Token {

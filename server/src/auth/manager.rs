@@ -83,7 +83,7 @@ impl TokenManager {
             && self.local_tokens.is_empty()
             && !self.list().iter().any(|t| t.is_admin_of_all())
         {
-            return Err(cluster::Error::LastAdminToken.into());
+            return Err(cluster::Error::AdminTokenRequired.into());
         }
         self.cluster
             .token_service()

@@ -119,7 +119,7 @@ fn token_error_response(error: &TokenError, id: RequestId) -> Response {
         TokenError::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
         TokenError::Cluster(cluster::Error::TokenNotFound { .. }) => StatusCode::NOT_FOUND,
         TokenError::Cluster(
-            cluster::Error::TokenExists { .. } | cluster::Error::LastAdminToken,
+            cluster::Error::TokenExists { .. } | cluster::Error::AdminTokenRequired,
         ) => StatusCode::CONFLICT,
         TokenError::Cluster(other) => status_for_kind(other.kind()),
     };
