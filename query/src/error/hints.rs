@@ -12,7 +12,7 @@ const ERROR_PREFIXES: [&str; 3] = [
 ];
 
 /// Pairs of a message prefix and the replacement message.
-const REPLACEMENTS: [(&str, &str); 7] = [
+const REPLACEMENTS: [(&str, &str); 8] = [
     (
         "Physical plan does not support logical expression WindowFunction",
         "window functions are only allowed in SELECT, QUALIFY and ORDER BY: filter on one with \
@@ -44,6 +44,10 @@ const REPLACEMENTS: [(&str, &str); 7] = [
     (
         "Unsupported OFFSET expression",
         "OFFSET requires a constant number",
+    ),
+    (
+        "Plan: [\"SortPreservingMergeExec",
+        "cannot sort by this expression: select it with an alias and use the alias in ORDER BY",
     ),
 ];
 
