@@ -31,14 +31,18 @@ use storage::fs::DirLock;
 use crate::exit::ExitError;
 use crate::output::table::escape_control_chars;
 
-const EXAMPLES: &str = "Examples:\n  alluvium                              start a node on http://127.0.0.1:2558, \
-     with data in ./alluvium-data\n  alluvium demo                         run a 30-second \
-     demo\n  curl '127.0.0.1:2558/write?db=home' -d 'phone,device_id=p1 battery=71.5'\n  alluvium \
-     sql --db home 'SELECT * FROM phone'\n  alluvium write --db home points.lp    write a line \
-     protocol file\n  alluvium simulate --points 1000000 --verify\n  alluvium cluster \
-     dev                  run 3 ingest, 3 storage and 3 query nodes locally\n\nExit codes: 0 \
-     success, 1 failure or corruption found, 2 usage error, 3 server unreachable, 4 partial \
-     success, 130 interrupted.";
+const EXAMPLES: &str = "\
+Examples:
+  alluvium                              start a node on http://127.0.0.1:2558
+  alluvium demo                         run a 30-second demo
+  curl '127.0.0.1:2558/write?db=home' -d 'phone,device_id=p1 battery=71.5'
+  alluvium sql --db home 'SELECT * FROM phone'
+  alluvium write --db home points.lp    write a line protocol file
+  alluvium simulate --points 1000000 --verify
+  alluvium cluster dev                  run 3 ingest, 3 storage and 3 query nodes locally
+
+Exit codes: 0 success, 1 failure or corruption found, 2 usage error, 3 server unreachable,
+4 partial success, 130 interrupted.";
 
 /// A sharded time-series database for device telemetry: line protocol in, SQL and Parquet out.
 #[derive(Debug, Parser)]

@@ -54,7 +54,7 @@ pub(crate) struct SimulateArgs {
     interval: HumanDuration,
 
     /// Rate limit in lines per second [default: unlimited]
-    #[arg(long, value_name = "POINTS_PER_S", value_parser = parse_rate)]
+    #[arg(long, value_name = "LINES_PER_S", value_parser = parse_rate)]
     rate: Option<f64>,
 
     /// Random seed; the same seed generates identical data

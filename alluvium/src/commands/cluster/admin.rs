@@ -142,8 +142,8 @@ pub(super) struct DrainArgs {
 #[derive(Args, Debug)]
 #[command(mut_arg("url", |url| url.help("URL of the node to transfer leadership away from")))]
 #[command(
-    after_help = "Examples:\n  alluvium cluster transfer-leadership --timeout 60s    acts on the \
-                  node at --url; use as a Kubernetes preStop hook"
+    after_help = "Examples:\n  alluvium cluster transfer-leadership --timeout 60s    for a Kubernetes \
+                  preStop hook"
 )]
 pub(super) struct TransferLeadershipArgs {
     /// Maximum time to wait; shards that the node still leads after that elect a new leader once it

@@ -35,7 +35,7 @@ pub(crate) struct SqlArgs {
     format: Option<OutputFormat>,
 
     /// Timeout for each query [default: the server's query timeout]
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "DURATION")]
     timeout: Option<HumanDuration>,
 
     /// Allow reads from any replica, even if a shard has no leader (consistency=stale); the latest
