@@ -43,8 +43,10 @@ impl Bodies {
             }
             let start = bodies.bytes.len();
             let headers = format!(
-                "POST /api/v2/write?bucket=bench&precision=ns HTTP/1.1\r\nHost: \
-                 127.0.0.1\r\nContent-Length: {}\r\n\r\n",
+                "POST /api/v2/write?bucket=bench&precision=ns HTTP/1.1\r\n\
+                 Host: 127.0.0.1\r\n\
+                 Content-Length: {}\r\n\
+                 \r\n",
                 text.len()
             );
             bodies.bytes.extend_from_slice(headers.as_bytes());

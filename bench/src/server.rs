@@ -141,8 +141,12 @@ impl Server {
         let mut stream = TcpStream::connect(&self.address)?;
         write!(
             stream,
-            "POST /sql?db=bench&format=csv&timeout=600s HTTP/1.1\r\nHost: \
-             127.0.0.1\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{statement}",
+            "POST /sql?db=bench&format=csv&timeout=600s HTTP/1.1\r\n\
+             Host: 127.0.0.1\r\n\
+             Connection: close\r\n\
+             Content-Length: {}\r\n\
+             \r\n\
+             {statement}",
             statement.len()
         )?;
         let mut response = String::new();

@@ -4,11 +4,10 @@ use clap::Args;
 use clap_complete::Shell;
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium completions bash > /etc/bash_completion.d/alluvium\n  alluvium \
-         completions zsh > ~/.zfunc/_alluvium\n  alluvium completions fish > \
-         ~/.config/fish/completions/alluvium.fish"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium completions bash > /etc/bash_completion.d/alluvium\n  \
+         alluvium completions zsh > ~/.zfunc/_alluvium\n  \
+         alluvium completions fish > ~/.config/fish/completions/alluvium.fish")]
 pub(crate) struct CompletionsArgs {
     /// Shell to generate the script for
     shell: Shell,

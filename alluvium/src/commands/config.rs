@@ -11,10 +11,10 @@ use crate::exit::ExitError;
 use server::config::{self, EffectiveSetting, LoadedConfig, Settings};
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium config show\n  alluvium config default > alluvium.toml\n  \
-         alluvium config check alluvium.toml"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium config show\n  \
+         alluvium config default > alluvium.toml\n  \
+         alluvium config check alluvium.toml")]
 pub(crate) struct ConfigArgs {
     #[command(subcommand)]
     command: ConfigCommand,
@@ -32,10 +32,9 @@ enum ConfigCommand {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium config show\n  ALLUVIUM_SHARDS=4 alluvium config show --listen \
-         127.0.0.1:0 --format json"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium config show\n  \
+         ALLUVIUM_SHARDS=4 alluvium config show --listen 127.0.0.1:0 --format json")]
 struct ShowArgs {
     /// Configuration file [default: ./alluvium.toml or /etc/alluvium/alluvium.toml, if present]
     #[arg(long, env = "ALLUVIUM_CONFIG", value_name = "FILE")]

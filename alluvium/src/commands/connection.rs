@@ -83,12 +83,13 @@ pub(super) fn certificate_hint(problem: CertificateProblem) -> &'static str {
     match problem {
         CertificateProblem::CaUsedAsEndEntity => {
             "the server presents a CA certificate (CA:TRUE), which can only sign other \
-             certificates; a self-signed server certificate works:\n  openssl req -x509 -newkey \
-             ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365 -keyout tls.key -out tls.crt \
-             -subj /CN=alluvium -addext basicConstraints=critical,CA:FALSE -addext \
-             subjectAltName=DNS:localhost,IP:127.0.0.1\n  substitute the server's names and \
-             addresses, then pass tls.crt as --tls-cert to the server and as --ca-file to the \
-             client"
+             certificates; a self-signed server certificate works:\n  \
+             openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365 \
+             -keyout tls.key -out tls.crt -subj /CN=alluvium -addext \
+             basicConstraints=critical,CA:FALSE -addext \
+             subjectAltName=DNS:localhost,IP:127.0.0.1\n  \
+             substitute the server's names and addresses, then pass tls.crt as --tls-cert to the \
+             server and as --ca-file to the client"
         }
         CertificateProblem::UnknownIssuer => {
             "the certificate's issuer is not trusted: pass its CA certificate with --ca-file FILE"

@@ -21,10 +21,10 @@ use server::config;
 use server::node::Node;
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium demo\n  alluvium demo --once\n  alluvium demo --url \
-         http://127.0.0.1:2558"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium demo\n  \
+         alluvium demo --once\n  \
+         alluvium demo --url http://127.0.0.1:2558")]
 pub(crate) struct DemoArgs {
     /// Exit after the example queries instead of keeping the node running
     #[arg(long)]
@@ -54,13 +54,15 @@ const EXAMPLE_QUERIES: [(&str, &str); 3] = [
     (
         "How many points were written?",
         "SELECT 'phone' AS kind, count(*) AS points, count(DISTINCT device_id) AS devices, \
-         max(time) AS last_seen FROM phone\nUNION ALL\nSELECT 'watch', count(*), count(DISTINCT \
-         device_id), max(time) FROM watch",
+         max(time) AS last_seen FROM phone\n\
+         UNION ALL\n\
+         SELECT 'watch', count(*), count(DISTINCT device_id), max(time) FROM watch",
     ),
     (
         "How does heart rate vary over the day?",
         "SELECT time_bucket(INTERVAL '6 hours', time) AS bucket, round(avg(heart_rate), 1) AS \
-         heart_rate, max(steps) AS max_steps\nFROM watch GROUP BY bucket ORDER BY bucket",
+         heart_rate, max(steps) AS max_steps\n\
+         FROM watch GROUP BY bucket ORDER BY bucket",
     ),
     (
         "Which phones need charging right now?",
@@ -117,8 +119,9 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
     if result.is_ok() && keep_running {
         writeln!(
             err,
-            "\nThe node is still running, so you can try your own queries. Press Ctrl-C to stop \
-             it and delete its data."
+            "\n\
+             The node is still running, so you can try your own queries. Press Ctrl-C to stop it \
+             and delete its data."
         )?;
         writeln!(
             err,
@@ -137,8 +140,9 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
         None if result.is_ok() => {
             writeln!(
                 err,
-                "\nThe demo database was not deleted. To delete it, run:\n  alluvium sql --url \
-                 {} 'DROP DATABASE {}'",
+                "\n\
+                 The demo database was not deleted. To delete it, run:\n  \
+                 alluvium sql --url {} 'DROP DATABASE {}'",
                 server.url, server.db
             )?;
         }
@@ -198,8 +202,9 @@ async fn run_demo(server: &ServerArgs) -> anyhow::Result<()> {
         .await?;
     writeln!(
         out,
-        "\nWriting from {DEVICES} simulated phones and watches over HTTP, including late, \
-         duplicate and offline-buffered points:"
+        "\n\
+         Writing from {DEVICES} simulated phones and watches over HTTP, including late, duplicate \
+         and offline-buffered points:"
     )?;
     let (report, mut simulation) = run_simulation(fleet, send_options).await?;
     writeln!(out, "{}", format_summary(&report))?;

@@ -24,10 +24,9 @@ use crate::exit::ExitError;
 use crate::output::table::format_thousands;
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium doctor ./alluvium-data\n\nExit codes: 0 no corruption found, 1 \
-         corruption found or directory in use."
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium doctor ./alluvium-data\n\n\
+         Exit codes: 0 no corruption found, 1 corruption found or directory in use.")]
 pub(crate) struct DoctorArgs {
     /// Data directory of a stopped node
     dir: PathBuf,

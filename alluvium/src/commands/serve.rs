@@ -16,11 +16,10 @@ use server::telemetry::otlp::TraceExporter;
 use server::telemetry::{self, LogFormat};
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium serve\n  alluvium serve --data-dir /var/lib/alluvium --listen \
-         127.0.0.1:0 --log debug\n  alluvium config show    print the effective settings and \
-         their sources"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium serve\n  \
+         alluvium serve --data-dir /var/lib/alluvium --listen 127.0.0.1:0 --log debug\n  \
+         alluvium config show    print the effective settings and their sources")]
 pub(crate) struct ServeArgs {
     /// Configuration file [default: ./alluvium.toml or /etc/alluvium/alluvium.toml, if present]
     #[arg(long, env = "ALLUVIUM_CONFIG", value_name = "FILE")]
@@ -168,9 +167,12 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
                 .unwrap_or_default();
             writeln!(
                 err,
-                "alluvium {} · node {} · {shards} shards\n  data  {} ({dir_state}{free})\n  \
-                 http  {url}  line protocol, SQL, /metrics\n  auth  {auth}\nready on {url} in \
-                 {:.0} ms · try: alluvium simulate --url {url} · press Ctrl-C to stop",
+                "alluvium {} · node {} · {shards} shards\n  \
+                 data  {} ({dir_state}{free})\n  \
+                 http  {url}  line protocol, SQL, /metrics\n  \
+                 auth  {auth}\n\
+                 ready on {url} in {:.0} ms · try: alluvium simulate --url {url} · press Ctrl-C \
+                 to stop",
                 env!("CARGO_PKG_VERSION"),
                 settings.node_id,
                 settings.data_dir.display(),

@@ -26,11 +26,10 @@ use server::config::HumanDuration;
 use server::os::host;
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium simulate --devices 10000 --points 5000000 --verify\n  \
+#[command(after_help = "Examples:\n  \
+    alluvium simulate --devices 10000 --points 5000000 --verify\n  \
     alluvium simulate --duration 60s --rate 20000 --late 5 --duplicate 2\n  \
-    alluvium simulate --points 1000 --seed 7 --out points.lp"
-)]
+    alluvium simulate --points 1000 --seed 7 --out points.lp")]
 pub(crate) struct SimulateArgs {
     /// Number of devices, divided evenly among the device kinds
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..))]
@@ -269,7 +268,8 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
                 io::stderr(),
                 &format!(
                     "{existing} rows existed before this run; verification proves nothing about \
-                     them\n  {hint}"
+                     them\n  \
+                     {hint}"
                 ),
             )?;
         }

@@ -52,10 +52,10 @@ enum TokenCommand {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium token create admin --permissions admin    the first token enables \
-         authentication\n  alluvium token create gateway --permissions write --db home"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium token create admin --permissions admin    the first token enables \
+         authentication\n  \
+         alluvium token create gateway --permissions write --db home")]
 struct CreateArgs {
     /// Token name
     name: String,

@@ -125,8 +125,12 @@ fn send_request(
     };
     let length = body.len();
     let request = format!(
-        "{method} {target} HTTP/1.1\r\nHost: elsewhere.example\r\n{authorization}Content-Length: \
-         {length}\r\nConnection: close\r\n\r\n{body}"
+        "{method} {target} HTTP/1.1\r\n\
+         Host: elsewhere.example\r\n\
+         {authorization}Content-Length: {length}\r\n\
+         Connection: close\r\n\
+         \r\n\
+         {body}"
     );
     let mut stream = TcpStream::connect(address).expect("failed to connect");
     stream
@@ -420,8 +424,8 @@ fn forbidden_default_database_hints_at_db_flag() {
     let unnamed = node.run_client(&["sql", "SELECT 1", "--token", &reader]);
     assert!(
         unnamed.stderr.contains(
-            "may not read database 'default' (HTTP 403)\n  hint: if the token is scoped to \
-             another database, pass --db NAME or set ALLUVIUM_DB"
+            "may not read database 'default' (HTTP 403)\n  \
+             hint: if the token is scoped to another database, pass --db NAME or set ALLUVIUM_DB"
         ),
         "{unnamed:#?}"
     );
@@ -649,8 +653,10 @@ impl PendingRequest {
         let mut client =
             TcpStream::connect(node.url.trim_start_matches("http://")).expect("a connection");
         let headers = format!(
-            "Host: localhost\r\nAuthorization: Bearer {secret}\r\nExpect: \
-             100-continue\r\nContent-Length: {}",
+            "Host: localhost\r\n\
+             Authorization: Bearer {secret}\r\n\
+             Expect: 100-continue\r\n\
+             Content-Length: {}",
             body.len()
         );
         write!(
@@ -742,8 +748,12 @@ fn repeated_writes_on_one_connection_are_each_authenticated() {
     };
     let status = |client: &mut BufReader<TcpStream>, secret: &str| {
         let request = format!(
-            "POST /write?db=home HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer \
-             {secret}\r\nContent-Length: 5\r\n\r\nm v=1"
+            "POST /write?db=home HTTP/1.1\r\n\
+             Host: localhost\r\n\
+             Authorization: Bearer {secret}\r\n\
+             Content-Length: 5\r\n\
+             \r\n\
+             m v=1"
         );
         client
             .get_mut()

@@ -624,8 +624,12 @@ fn node_survives_more_connections_than_the_fd_limit() {
                 open_connection_count(&mut client)
             );
         }
-        let flush = "POST /sql HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: \
-             5\r\n\r\nFLUSH";
+        let flush = "POST /sql HTTP/1.1\r\n\
+             Host: localhost\r\n\
+             Connection: close\r\n\
+             Content-Length: 5\r\n\
+             \r\n\
+             FLUSH";
         client
             .get_mut()
             .write_all(flush.as_bytes())

@@ -127,9 +127,13 @@ fn traced_write(url: &str) {
 fn traced_post(url: &str, target: &str, body: &str) -> String {
     let (trace, length) = (trace_id_hex(), body.len());
     let request = format!(
-        "POST {target} HTTP/1.1\r\nHost: localhost\r\ntraceparent: \
-         00-{trace}-00f067aa0ba902b7-01\r\nContent-Length: {length}\r\nConnection: \
-         close\r\n\r\n{body}"
+        "POST {target} HTTP/1.1\r\n\
+         Host: localhost\r\n\
+         traceparent: 00-{trace}-00f067aa0ba902b7-01\r\n\
+         Content-Length: {length}\r\n\
+         Connection: close\r\n\
+         \r\n\
+         {body}"
     );
     let mut stream =
         TcpStream::connect(url.trim_start_matches("http://")).expect("failed to connect");

@@ -30,8 +30,12 @@ fn sql_supports_every_format_and_prints_footer_to_stderr() {
     assert!(table.stderr.starts_with("2 rows · "), "{table:#?}");
     assert_eq!(
         table.expect_success(),
-        "┌───────────┬─────┐\n│ device_id │   v │\n├───────────┼─────┤\n│ a         │ 1.5 │\n│ \
-         b         │ 2.5 │\n└───────────┴─────┘\n"
+        "┌───────────┬─────┐\n\
+         │ device_id │   v │\n\
+         ├───────────┼─────┤\n\
+         │ a         │ 1.5 │\n\
+         │ b         │ 2.5 │\n\
+         └───────────┴─────┘\n"
     );
     let url = &node.url;
     for (format, magic) in [
@@ -75,8 +79,11 @@ fn rejected_lines_are_reported_with_location_and_others_are_stored() {
     let file = dir.path().join("lines.lp");
     std::fs::write(
         &file,
-        "phone,device_id=a v=1 1\n# a note\nphone,device_id=b v= 2\nphone,device_id=c v=3 \
-         3\nphone v\n",
+        "phone,device_id=a v=1 1\n\
+         # a note\n\
+         phone,device_id=b v= 2\n\
+         phone,device_id=c v=3 3\n\
+         phone v\n",
     )
     .unwrap();
     let file = file.to_str().unwrap();

@@ -569,8 +569,17 @@ fn rejected_line_adds_no_columns() {
 #[test]
 fn blank_lines_comments_and_whitespace_are_ignored() {
     assert_accepted(
-        "\n\r\n  \n\t\n# comment f=\"\n   # another\n  m f=1 1  \n\tm f=2   2\t\r\nm   f=3 \
-         3\r\nm f=4\t\n#m f=5 5\n\nm f=6 6",
+        "\n\
+         \r\n  \n\
+         \t\n\
+         # comment f=\"\n   \
+         # another\n  \
+         m f=1 1  \n\
+         \tm f=2   2\t\r\n\
+         m   f=3 3\r\n\
+         m f=4\t\n\
+         #m f=5 5\n\n\
+         m f=6 6",
         &[
             "m f=1.0 1",
             "m f=2.0 2",

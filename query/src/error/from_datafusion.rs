@@ -436,7 +436,8 @@ mod tests {
     #[test]
     fn position_is_extracted_from_parser_message() {
         let message = "sql parser error: Expected: end of statement, found: x at Line: 3, Column: \
-             14\n\nbacktrace";
+             14\n\n\
+             backtrace";
         assert_eq!(
             parse_position(message),
             Some(SqlPosition {
@@ -491,8 +492,8 @@ mod tests {
 
     #[test]
     fn user_errors_are_not_reported_as_internal() {
-        let coerced = "Failed to coerce types Int64 and Boolean in BETWEEN expression.\nThis issue was \
-             likely caused by a bug";
+        let coerced = "Failed to coerce types Int64 and Boolean in BETWEEN expression.\n\
+             This issue was likely caused by a bug";
         let compiled =
             "failed to call 'regex_match_dyn_scalar' Compute error: CompiledTooBig(10485760)";
         for internal in [coerced, compiled] {

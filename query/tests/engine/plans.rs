@@ -67,8 +67,10 @@ async fn explain_shows_shards_nodes_and_pruning() {
 async fn pattern_with_escaped_alternatives_prunes() {
     let node = populated_node().await;
     node.write(
-        "phone,device_id=a.b,os=a v=1 1\nphone,device_id=axb,os=a v=2 1\n\
-         phone,device_id=c,os=a v=3 1\nphone,device_id=cc,os=a v=4 1",
+        "phone,device_id=a.b,os=a v=1 1\n\
+         phone,device_id=axb,os=a v=2 1\n\
+         phone,device_id=c,os=a v=3 1\n\
+         phone,device_id=cc,os=a v=4 1",
     )
     .await;
     let sql = r"SELECT device_id FROM phone WHERE device_id ~ '^(a\.b|c)$' ORDER BY device_id";

@@ -142,8 +142,10 @@ fn unknown_key_message(name: &str, keys: &[SettingSpec]) -> String {
 pub fn default_file() -> String {
     let mut text = String::from(
         "# alluvium node configuration. Each key is also available as a flag (--data-dir) and as \
-         an\n# environment variable (ALLUVIUM_DATA_DIR). Precedence: flag > environment > file > \
-         default.\n# Run 'alluvium config show' to see the effective values and their sources.\n",
+         an\n\
+         # environment variable (ALLUVIUM_DATA_DIR). Precedence: flag > environment > file > \
+         default.\n\
+         # Run 'alluvium config show' to see the effective values and their sources.\n",
     );
     for key in setting_specs() {
         let help = key

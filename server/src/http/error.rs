@@ -189,8 +189,10 @@ pub(super) fn rewrite_hyper_error(raw_headers: &str, id: RequestId) -> Vec<u8> {
     write_common_headers(id, &mut output);
     output.extend(
         format!(
-            "{retained_headers}content-type: application/json\r\ncontent-length: \
-                 {}\r\n\r\n{body}",
+            "{retained_headers}content-type: application/json\r\n\
+                 content-length: {}\r\n\
+                 \r\n\
+                 {body}",
             body.len()
         )
         .into_bytes(),

@@ -25,9 +25,10 @@ pub enum Error {
     /// The HTTP address is reachable from other hosts, but no access token exists.
     #[error(
         "cannot listen on {listen} without an access token: anyone who can reach this address \
-         could read, write and drop all data\n  hint: set ALLUVIUM_ADMIN_TOKEN or \
-         --admin-token-file FILE; or start with --listen 127.0.0.1:{port} first and run 'alluvium \
-         token create admin --permissions admin'; or keep the default loopback address"
+         could read, write and drop all data\n  \
+         hint: set ALLUVIUM_ADMIN_TOKEN or --admin-token-file FILE; or start with --listen \
+         127.0.0.1:{port} first and run 'alluvium token create admin --permissions admin'; or \
+         keep the default loopback address"
     )]
     UnauthenticatedListener {
         /// Listen address.
@@ -38,9 +39,10 @@ pub enum Error {
     /// The RPC address is reachable from other hosts, but peers are not authenticated.
     #[error(
         "cannot listen for peers on {listen} without authentication: anyone who can reach this \
-         address could join the cluster\n  hint: use --cluster-secret-file FILE with the same \
-         secret on all nodes; or mutual TLS (--rpc-tls-cert, --rpc-tls-key, --rpc-ca); or keep \
-         the default --rpc-listen 127.0.0.1:2559"
+         address could join the cluster\n  \
+         hint: use --cluster-secret-file FILE with the same secret on all nodes; or mutual TLS \
+         (--rpc-tls-cert, --rpc-tls-key, --rpc-ca); or keep the default --rpc-listen \
+         127.0.0.1:2559"
     )]
     UnauthenticatedPeerListener {
         /// RPC listen address.
@@ -68,8 +70,9 @@ pub enum Error {
     },
     /// A listen address could not be bound.
     #[error(
-        "could not listen on {listen}: {reason}\n  hint: check whether another alluvium process \
-         is running, or choose another address with --{flag} HOST:PORT (port 0 picks a free port)"
+        "could not listen on {listen}: {reason}\n  \
+         hint: check whether another alluvium process is running, or choose another address with \
+         --{flag} HOST:PORT (port 0 picks a free port)"
     )]
     Listen {
         /// Name of the flag.

@@ -60,10 +60,9 @@ impl AdminConnectionArgs {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium cluster status\n  alluvium cluster status --format json --url \
-         http://storage-1:2558"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium cluster status\n  \
+         alluvium cluster status --format json --url http://storage-1:2558")]
 pub(super) struct StatusArgs {
     /// Output format: table, json and jsonl list nodes and shards; csv, parquet and arrow list only
     /// nodes [default: table on a terminal, otherwise csv]
@@ -75,12 +74,13 @@ pub(super) struct StatusArgs {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium cluster move 3 storage-4                     move the leader's \
-         replica to storage-4\n  alluvium cluster move 3 storage-4 --from storage-2    move the \
-         replica on storage-2 instead\n  alluvium cluster move 3 storage-2                     \
-         make an existing replica the leader"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium cluster move 3 storage-4                     move the leader's replica to \
+         storage-4\n  \
+         alluvium cluster move 3 storage-4 --from storage-2    move the replica on storage-2 \
+         instead\n  \
+         alluvium cluster move 3 storage-2                     make an existing replica the \
+         leader")]
 pub(super) struct MoveArgs {
     /// Shard ID
     shard: u32,
@@ -97,11 +97,11 @@ pub(super) struct MoveArgs {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium cluster split 3 --wait                      split at the midpoint \
-         of the hash range\n  alluvium cluster split 3 --at 6148914691236517205    hashes from \
-         this value up go to the new shard"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium cluster split 3 --wait                      split at the midpoint of the hash \
+         range\n  \
+         alluvium cluster split 3 --at 6148914691236517205    hashes from this value up go to the \
+         new shard")]
 pub(super) struct SplitArgs {
     /// Shard ID
     shard: u32,
@@ -119,10 +119,9 @@ pub(super) struct SplitArgs {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium cluster drain storage-3 --wait\n  alluvium cluster drain \
-         storage-3 --cancel    cancel the drain"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium cluster drain storage-3 --wait\n  \
+         alluvium cluster drain storage-3 --cancel    cancel the drain")]
 pub(super) struct DrainArgs {
     /// Node to drain
     node: String,
@@ -141,10 +140,9 @@ pub(super) struct DrainArgs {
 
 #[derive(Args, Debug)]
 #[command(mut_arg("url", |url| url.help("URL of the node to transfer leadership away from")))]
-#[command(
-    after_help = "Examples:\n  alluvium cluster transfer-leadership --timeout 60s    for a Kubernetes \
-                  preStop hook"
-)]
+#[command(after_help = "Examples:\n  \
+                  alluvium cluster transfer-leadership --timeout 60s    for a Kubernetes preStop \
+                  hook")]
 pub(super) struct TransferLeadershipArgs {
     /// Maximum time to wait; shards that the node still leads after that elect a new leader once it
     /// stops
@@ -156,16 +154,17 @@ pub(super) struct TransferLeadershipArgs {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium cluster recover --accept-loss 3\n  alluvium cluster recover \
-         --accept-loss metadata --url http://storage-3:2558\n  alluvium cluster recover \
-         --accept-loss metadata --data-dir ./alluvium-data\n\nIf the metadata group has lost its \
-         quorum (for example, two of three storage nodes are dead), recover it first, then the \
-         shards. Use --data-dir if the surviving node cannot start without the dead ones.\n\nThe \
-         surviving replica with the longest log becomes the only voter and is then re-replicated. \
-         If no replica survives, the shard restarts empty. The dead nodes are removed permanently \
-         and are rejected if they return. Never restart them with their old disks."
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium cluster recover --accept-loss 3\n  \
+         alluvium cluster recover --accept-loss metadata --url http://storage-3:2558\n  \
+         alluvium cluster recover --accept-loss metadata --data-dir ./alluvium-data\n\n\
+         If the metadata group has lost its quorum (for example, two of three storage nodes are \
+         dead), recover it first, then the shards. Use --data-dir if the surviving node cannot \
+         start without the dead ones.\n\n\
+         The surviving replica with the longest log becomes the only voter and is then \
+         re-replicated. If no replica survives, the shard restarts empty. The dead nodes are \
+         removed permanently and are rejected if they return. Never restart them with their old \
+         disks.")]
 pub(super) struct RecoverArgs {
     /// Shard ID, or 'metadata' for the metadata group, which must have a quorum before shards can
     /// be recovered
@@ -656,9 +655,10 @@ fn format_metadata_recovery(recovered: &RecoveredMetadata, server_url: Option<&s
         .map(|shard| format!("\n  alluvium cluster recover --accept-loss {shard}{url_flag}"))
         .collect();
     format!(
-        "metadata: removed {}\nlost: any changes committed after log entry {entry} (databases, \
-         tables, columns, created and revoked tokens, shard placement)\nrecovered from the \
-         replica on {node}{next}{commands}",
+        "metadata: removed {}\n\
+         lost: any changes committed after log entry {entry} (databases, tables, columns, created \
+         and revoked tokens, shard placement)\n\
+         recovered from the replica on {node}{next}{commands}",
         lost.join(", ")
     )
 }
@@ -693,8 +693,9 @@ fn format_shard_recovery(recovered: &ShardRecoveryReport) -> String {
                 None => format!("log entry {}", end.index),
             };
             format!(
-                "shard {shard}: removed {lost}\nlost: writes after {until} for \
-                 {range}\nrecovered from the replica on {node}"
+                "shard {shard}: removed {lost}\n\
+                 lost: writes after {until} for {range}\n\
+                 recovered from the replica on {node}"
             )
         }
     }
@@ -787,8 +788,8 @@ mod tests {
         let message = format_metadata_recovery(&recovered, None);
         assert!(
             message.contains(
-                "start s3, then recover them on its host:\n  alluvium cluster recover \
-                 --accept-loss 0\n"
+                "start s3, then recover them on its host:\n  \
+                 alluvium cluster recover --accept-loss 0\n"
             ),
             "{message}"
         );
@@ -815,14 +816,16 @@ mod tests {
         };
         assert_eq!(
             format_shard_recovery(&recovered),
-            "shard 3: removed s1, s2\nlost: writes after log entry 42 (last write received at \
+            "shard 3: removed s1, s2\n\
+             lost: writes after log entry 42 (last write received at \
              2026-05-28T20:26:40.000000007Z) for routing hashes 0000000000000000 to \
-             7fffffffffffffff\nrecovered from the replica on s3"
+             7fffffffffffffff\n\
+             recovered from the replica on s3"
         );
         recovered.log_end = None;
         assert!(format_shard_recovery(&recovered).contains(
-            "lost: all rows with routing hashes 0000000000000000 to 7fffffffffffffff\nrestarted \
-             empty on s3"
+            "lost: all rows with routing hashes 0000000000000000 to 7fffffffffffffff\n\
+             restarted empty on s3"
         ));
     }
 }

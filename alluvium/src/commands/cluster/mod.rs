@@ -6,12 +6,15 @@ mod dev;
 use clap::{Args, Subcommand};
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium cluster dev                        run 3 ingest, 3 storage and 3 \
-         query nodes locally\n  alluvium cluster dev --restart storage-2    restart a killed node \
-         from another terminal\n  alluvium cluster status\n  alluvium cluster move 3 storage-2\n  \
-         alluvium cluster split 3 --wait\n  alluvium cluster drain storage-3 --wait"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium cluster dev                        run 3 ingest, 3 storage and 3 query nodes \
+         locally\n  \
+         alluvium cluster dev --restart storage-2    restart a killed node from another \
+         terminal\n  \
+         alluvium cluster status\n  \
+         alluvium cluster move 3 storage-2\n  \
+         alluvium cluster split 3 --wait\n  \
+         alluvium cluster drain storage-3 --wait")]
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
     command: ClusterCommand,

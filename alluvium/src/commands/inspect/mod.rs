@@ -14,10 +14,10 @@ use clap::{Args, Subcommand};
 use crate::output::format::OutputFormat;
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium inspect manifest ./alluvium-data --format json\n  \
-    alluvium inspect wal ./alluvium-data/shards/0/wal\n  alluvium inspect parquet FILE.parquet"
-)]
+#[command(after_help = "Examples:\n  \
+    alluvium inspect manifest ./alluvium-data --format json\n  \
+    alluvium inspect wal ./alluvium-data/shards/0/wal\n  \
+    alluvium inspect parquet FILE.parquet")]
 pub(crate) struct InspectArgs {
     #[command(subcommand)]
     command: InspectCommand,
@@ -26,18 +26,15 @@ pub(crate) struct InspectArgs {
 #[derive(Debug, Subcommand)]
 enum InspectCommand {
     /// List the live Parquet files of a data directory or shard
-    #[command(
-        after_help = "Examples:\n  alluvium inspect manifest ./alluvium-data --format json\n  \
-        alluvium inspect manifest ./alluvium-data/shards/0"
-    )]
+    #[command(after_help = "Examples:\n  \
+        alluvium inspect manifest ./alluvium-data --format json\n  \
+        alluvium inspect manifest ./alluvium-data/shards/0")]
     Manifest(PathArgs),
     /// List the WAL segments of a data directory, a WAL directory or a single segment file
     Wal(wal::WalArgs),
     /// Show the columns and statistics of a Parquet file and verify its checksums
-    #[command(
-        after_help = "Examples:\n  alluvium inspect parquet FILE.parquet    use 'inspect manifest' to \
-             list the files"
-    )]
+    #[command(after_help = "Examples:\n  \
+             alluvium inspect parquet FILE.parquet    use 'inspect manifest' to list the files")]
     Parquet(PathArgs),
 }
 

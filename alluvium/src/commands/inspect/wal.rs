@@ -36,10 +36,9 @@ const COLUMNS: OutputSchema = OutputSchema {
 const MAX_READ_ATTEMPTS: usize = 5;
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium inspect wal ./alluvium-data\n  alluvium inspect wal \
-         ./alluvium-data/shards/0/wal"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium inspect wal ./alluvium-data\n  \
+         alluvium inspect wal ./alluvium-data/shards/0/wal")]
 pub(super) struct WalArgs {
     /// Data directory, WAL directory or single segment file
     path: PathBuf,

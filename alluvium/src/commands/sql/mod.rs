@@ -19,12 +19,11 @@ use crate::output::format::OutputFormat;
 use server::config::HumanDuration;
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium sql 'SELECT * FROM phone LIMIT 5'\n  alluvium sql --db home \
-         --format parquet 'SELECT * FROM phone' > phone.parquet\n  alluvium sql                 \
-         open the interactive shell; type \\? for help\n  alluvium sql < report.sql    run a \
-         script"
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium sql 'SELECT * FROM phone LIMIT 5'\n  \
+         alluvium sql --db home --format parquet 'SELECT * FROM phone' > phone.parquet\n  \
+         alluvium sql                 open the interactive shell; type \\? for help\n  \
+         alluvium sql < report.sql    run a script")]
 pub(crate) struct SqlArgs {
     /// SQL to run; if omitted, opens the interactive shell, or reads standard input if it is not a
     /// terminal

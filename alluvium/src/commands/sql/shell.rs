@@ -32,13 +32,16 @@ const HISTORY_LINES: usize = 10_000;
 /// Escape sequence that disables bracketed paste.
 const DISABLE_BRACKETED_PASTE: &str = "\x1b[?2004l";
 
-const HELP: &str = "  SELECT …;          run a statement (must end with ;)\n  \\d                 list tables \
-     in the current database\n  \\d TABLE           list columns of a table\n  \
-     \\l                 list databases\n  \\c NAME            switch to another database\n  \\x \
-     [on|off]        toggle expanded display (one line per column)\n  \\format FORMAT     set the \
-     output format: table, csv, json, jsonl\n  \\timing [on|off]   toggle the timing footer\n  \
-     \\watch SECONDS     repeat the last query until Ctrl-C\n  \\q                 quit (or \
-     Ctrl-D)";
+const HELP: &str = "  SELECT …;          run a statement (must end with ;)\n  \
+     \\d                 list tables in the current database\n  \
+     \\d TABLE           list columns of a table\n  \
+     \\l                 list databases\n  \
+     \\c NAME            switch to another database\n  \
+     \\x [on|off]        toggle expanded display (one line per column)\n  \
+     \\format FORMAT     set the output format: table, csv, json, jsonl\n  \
+     \\timing [on|off]   toggle the timing footer\n  \
+     \\watch SECONDS     repeat the last query until Ctrl-C\n  \
+     \\q                 quit (or Ctrl-D)";
 
 /// State of a shell session.
 struct Shell<'a> {

@@ -32,11 +32,10 @@ use crate::output::table::{escape_control_chars, format_thousands};
 use server::config::HumanDuration;
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium write --db home points.lp more.lp.gz\n  \
+#[command(after_help = "Examples:\n  \
+    alluvium write --db home points.lp more.lp.gz\n  \
     zstdcat points.lp.zst | alluvium write --db home --precision s\n  \
-    alluvium simulate --points 1000 --out - | alluvium write"
-)]
+    alluvium simulate --points 1000 --out - | alluvium write")]
 pub(crate) struct WriteArgs {
     /// Line protocol files, optionally gzip-compressed; reads standard input if omitted or -
     files: Vec<PathBuf>,

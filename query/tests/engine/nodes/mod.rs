@@ -697,8 +697,8 @@ async fn write_is_visible_on_every_node_even_with_new_tables_and_tags() {
             test_cluster.node((round + 1) % 3),
         );
         to.write(&format!(
-            "car,device_id=c1,tag{round}=x speed={round} \
-             {round}\ncar,device_id=c{round},tag{round}=y speed={round} {round}"
+            "car,device_id=c1,tag{round}=x speed={round} {round}\n\
+             car,device_id=c{round},tag{round}=y speed={round} {round}"
         ))
         .await;
         to.write(&format!("table{round},device_id=c1 v={round} 1"))

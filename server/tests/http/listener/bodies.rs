@@ -133,8 +133,11 @@ async fn rejected_client_gets_response_while_still_sending() {
 #[tokio::test]
 async fn expect_continue_avoids_sending_a_rejected_body() {
     let server = TestServer::start(ConnectionLimits::default()).await;
-    let request = "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 99999999\r\nExpect: \
-         100-continue\r\n\r\n";
+    let request = "POST /write?db=d HTTP/1.1\r\n\
+         Host: localhost\r\n\
+         Content-Length: 99999999\r\n\
+         Expect: 100-continue\r\n\
+         \r\n";
     let mut stream = server.connect().await;
     stream
         .write_all(request.as_bytes())

@@ -7,8 +7,12 @@ async fn every_response_has_version_and_request_id_headers() {
     let server = TestServer::start(ConnectionLimits::default()).await;
     for (request, status) in [
         (
-            "POST /write?db=d HTTP/1.1\r\nHost: node.example:1\r\nContent-Length: \
-             9\r\nConnection: close\r\n\r\ncpu v=1 1",
+            "POST /write?db=d HTTP/1.1\r\n\
+             Host: node.example:1\r\n\
+             Content-Length: 9\r\n\
+             Connection: close\r\n\
+             \r\n\
+             cpu v=1 1",
             "204",
         ),
         (
@@ -155,8 +159,11 @@ async fn disallowed_host_or_origin_error_uses_the_format_of_the_endpoint() {
     let server = TestServer::start(ConnectionLimits::default()).await;
     let response = server
         .send_request(
-            "POST /write HTTP/1.1\r\nHost: evil.example\r\nContent-Length: 0\r\nConnection: \
-             close\r\n\r\n",
+            "POST /write HTTP/1.1\r\n\
+             Host: evil.example\r\n\
+             Content-Length: 0\r\n\
+             Connection: close\r\n\
+             \r\n",
         )
         .await;
     let body = response.split("\r\n\r\n").nth(1).expect("a body");
@@ -275,8 +282,10 @@ async fn cleartext_http2_shares_the_port() {
 #[tokio::test]
 async fn h2c_upgrade_request_is_served_as_http1() {
     let server = TestServer::start(ConnectionLimits::default()).await;
-    let offer = "Host: localhost\r\nConnection: Upgrade, HTTP2-Settings, close\r\nUpgrade: \
-         h2c\r\nHTTP2-Settings: AAEAAEAAAAIAAAABAAMAAABk";
+    let offer = "Host: localhost\r\n\
+         Connection: Upgrade, HTTP2-Settings, close\r\n\
+         Upgrade: h2c\r\n\
+         HTTP2-Settings: AAEAAEAAAAIAAAABAAMAAABk";
     let response = server
         .send_request(&WRITE.replace("Host: localhost", offer))
         .await;

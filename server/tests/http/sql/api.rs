@@ -282,8 +282,12 @@ async fn format_is_selected_by_parameter_or_accept_header() {
     let csv = "device_id,celsius\np1,71.5\np2,-1.0\n";
     let jsonl =
         "{\"device_id\":\"p1\",\"celsius\":71.5}\n{\"device_id\":\"p2\",\"celsius\":-1.0}\n";
-    let table = "┌───────────┬─────────┐\n│ device_id │ celsius │\n├───────────┼─────────┤\n│ p1        \
-         │    71.5 │\n│ p2        │    -1.0 │\n└───────────┴─────────┘\n";
+    let table = "┌───────────┬─────────┐\n\
+         │ device_id │ celsius │\n\
+         ├───────────┼─────────┤\n\
+         │ p1        │    71.5 │\n\
+         │ p2        │    -1.0 │\n\
+         └───────────┴─────────┘\n";
     let sql = "SELECT device_id, celsius FROM phone ORDER BY device_id";
     for (uri, accept, media_type, text) in [
         ("/sql?format=csv", "*/*", "text/csv; charset=utf-8", csv),
@@ -478,8 +482,12 @@ async fn raw_response(node: &TestNode, sql: &str, format: &str) -> String {
     );
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     let request_head = format!(
-        "POST /sql?format={format} HTTP/1.1\r\nhost: localhost\r\nte: trailers\r\nconnection: \
-         close\r\ncontent-length: {}\r\n\r\n",
+        "POST /sql?format={format} HTTP/1.1\r\n\
+         host: localhost\r\n\
+         te: trailers\r\n\
+         connection: close\r\n\
+         content-length: {}\r\n\
+         \r\n",
         sql.len()
     );
     stream.write_all(request_head.as_bytes()).await.unwrap();

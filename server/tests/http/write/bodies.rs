@@ -107,8 +107,11 @@ async fn oversized_content_length_is_a_413_even_when_overloaded() {
         .admit(0)
         .expect("nothing is in flight");
     other.reserve(5_000).expect("within the admission limit");
-    let headers = "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nExpect: \
-         100-continue\r\nContent-Length: ";
+    let headers = "POST /write?db=d HTTP/1.1\r\n\
+         Host: localhost\r\n\
+         Connection: close\r\n\
+         Expect: 100-continue\r\n\
+         Content-Length: ";
     for (bytes, status) in [(10_001, 413), (10_000, 503)] {
         // The client receives the final response instead of `100 Continue`.
         let response = node

@@ -32,14 +32,13 @@ use process::{NodeProcess, describe_exit};
 use topology::{ClusterFile, Member, Topology};
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  alluvium cluster dev\n  alluvium cluster dev --ingest 1 --query 1 --shards \
-         6 --base-port 4000\n  kill -9 PID                                     kill a node to \
-         observe failover\n  alluvium cluster dev --restart storage-2        restart it from \
-         another terminal\n\nNodes read their settings from DIR/alluvium.toml. The only \
-         ALLUVIUM_* environment variables that they inherit are ALLUVIUM_ADMIN_TOKEN* and \
-         ALLUVIUM_LOG*."
-)]
+#[command(after_help = "Examples:\n  \
+         alluvium cluster dev\n  \
+         alluvium cluster dev --ingest 1 --query 1 --shards 6 --base-port 4000\n  \
+         kill -9 PID                                     kill a node to observe failover\n  \
+         alluvium cluster dev --restart storage-2        restart it from another terminal\n\n\
+         Nodes read their settings from DIR/alluvium.toml. The only ALLUVIUM_* environment \
+         variables that they inherit are ALLUVIUM_ADMIN_TOKEN* and ALLUVIUM_LOG*.")]
 pub(super) struct DevArgs {
     /// Number of ingest nodes [default: 3 for a new cluster, otherwise unchanged]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(0..=100))]
@@ -83,9 +82,9 @@ const STATUS_WAITING: &str = "waiting";
 /// Interval between readiness checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-const CONFIG_FILE_HEADER: &str = "# Settings shared by all nodes of this cluster. Run 'alluvium config default' to list all \
-     settings.\n# Node names, addresses, roles and data directories are set by 'alluvium cluster \
-     dev'.\n";
+const CONFIG_FILE_HEADER: &str = "# Settings shared by all nodes of this cluster. Run 'alluvium \
+     config default' to list all settings.\n\
+     # Node names, addresses, roles and data directories are set by 'alluvium cluster dev'.\n";
 
 pub(super) async fn run(args: DevArgs) -> anyhow::Result<()> {
     if let Some(id) = &args.restart {
@@ -373,11 +372,13 @@ impl DevCluster {
         let mut err = std::io::stderr();
         writeln!(
             err,
-            "ready in {:.1} s · {} nodes in {} (data in ID/, logs in ID.log)\n  write    \
-             alluvium simulate --url {} --points 100000\n  query    alluvium sql --url \
-             http://{query_addr}\n  status   alluvium cluster status --url \
-             http://{ingest_addr}\n  kill     kill -9 PID\n  restart  alluvium cluster dev \
-             --data-dir {} --restart ID\nPress Ctrl-C to stop all nodes. Their data is preserved.",
+            "ready in {:.1} s · {} nodes in {} (data in ID/, logs in ID.log)\n  \
+             write    alluvium simulate --url {} --points 100000\n  \
+             query    alluvium sql --url http://{query_addr}\n  \
+             status   alluvium cluster status --url http://{ingest_addr}\n  \
+             kill     kill -9 PID\n  \
+             restart  alluvium cluster dev --data-dir {} --restart ID\n\
+             Press Ctrl-C to stop all nodes. Their data is preserved.",
             elapsed.as_secs_f64(),
             self.nodes.len(),
             shorten_path(&self.dir),

@@ -115,8 +115,11 @@ impl HeaderTemplate {
 mod tests {
     use super::*;
 
-    const REQUEST_HEADERS: &str = "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\nConnection: \
-         Keep-Alive\r\n\r\n";
+    const REQUEST_HEADERS: &str = "POST /write?db=d HTTP/1.1\r\n\
+         Host: localhost\r\n\
+         Content-Length: 9\r\n\
+         Connection: Keep-Alive\r\n\
+         \r\n";
 
     fn lengths_of(text: &str) -> Option<RequestLengths> {
         HeaderTemplate::parse(text.as_bytes())?
