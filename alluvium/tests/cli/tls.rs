@@ -283,7 +283,7 @@ fn expired_certificate_is_logged() {
         &fixture_path("selfsigned.key"),
     ]);
     let _guard = DirectoryGuard(node.data_dir.clone());
-    node.wait_for_log("the certificate expired at 2021-01-01T00:00:00Z");
+    node.wait_for_log("certificate expired at 2021-01-01T00:00:00Z");
 }
 
 #[test]

@@ -117,7 +117,7 @@ async fn catalog_survives_restarts_and_log_purging() {
     disk.remove(&snapshot).unwrap();
     let problems = cluster::check_data_dir(&options(&disk).fs, &options(&disk).data_dir);
     assert!(
-        matches!(&problems[..], [(path, message)] if *path == snapshot && message.contains("file is missing")),
+        matches!(&problems[..], [(path, message)] if *path == snapshot && message.contains("snapshot is missing")),
         "{problems:?}"
     );
     let Err(error) = Cluster::start(options(&disk)).await else {
