@@ -21,6 +21,10 @@ READY_PATTERN = re.compile(r"ready.*?(http://[0-9.]+:([0-9]+))")
 TIMEOUT_S = 60
 
 
+def pytest_configure(config):
+    config.addinivalue_line("markers", "slow: runs only in ./check --full")
+
+
 class Server:
     """A single node on one data directory. It can be killed and restarted."""
 

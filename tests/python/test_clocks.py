@@ -10,6 +10,8 @@ import pytest
 
 from netns_cluster import ROLES, create_cluster, nodes_with_role
 
+pytestmark = pytest.mark.slow
+
 DAY_S = 86_400
 # Clock offset by node number, the same for every role.
 CLOCK_OFFSETS_S = {1: 400 * DAY_S, 2: -400 * DAY_S, 3: 0}

@@ -209,6 +209,7 @@ def test_empty_disk_under_an_existing_name_becomes_a_new_replica(cluster):
     assert cluster.find_errors() == []
 
 
+@pytest.mark.slow
 def test_storage_node_catches_up_after_the_log_was_purged(tmp_path):
     directory = tmp_path / "c"
     directory.mkdir()
@@ -347,6 +348,7 @@ def test_writes_blocked_on_a_dead_shard_do_not_starve_other_shards(tmp_path):
         cluster.terminate()
 
 
+@pytest.mark.slow
 def test_shard_that_permanently_lost_its_quorum_recovers_from_the_remaining_replica(tmp_path):
     cluster = DevCluster(tmp_path / "c", "--storage", 5, "--ingest", 1, "--query", 1, "--shards", 5)
     try:

@@ -19,6 +19,8 @@ import pytest
 
 from conftest import BINARY, Server
 
+pytestmark = pytest.mark.slow
+
 REPOSITORY = pathlib.Path(__file__).parents[2]
 BUILD_IMAGE, RUNTIME_IMAGE = re.findall(
     r"^FROM (\S+)", (REPOSITORY / "k8s" / "Dockerfile").read_text(), re.MULTILINE

@@ -20,6 +20,8 @@ from netns_cluster import create_cluster, nodes_with_role
 from network import CUT, Link
 from history_checker import seeded_rng, rounds
 
+pytestmark = pytest.mark.slow
+
 # One more storage node than the replication factor, so that a move always has a target.
 NODES = [
     "storage-1",

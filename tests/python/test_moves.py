@@ -7,6 +7,8 @@ import pytest
 
 from dev_cluster import TIMEOUT_S, DevCluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(tmp_path):

@@ -13,6 +13,8 @@ from netns_cluster import NODES, ROLES, create_cluster, nodes_with_role
 from network import CUT, Link
 from history_checker import seeded_rng, rounds
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(tmp_path):

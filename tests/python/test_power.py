@@ -13,6 +13,8 @@ from conftest import TIMEOUT_S, BINARY, Server
 from dev_cluster import DevCluster
 from history_checker import HistoryChecker, send_request, seeded_rng, rounds
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 
 

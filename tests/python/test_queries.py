@@ -13,6 +13,8 @@ import pytest
 
 from dev_cluster import TIMEOUT_S, DevCluster
 
+pytestmark = pytest.mark.slow
+
 # Maximum CPU seconds that one node may spend on a query after it was cancelled.
 MAX_CPU_AFTER_CANCEL_S = 2
 # Number of consecutive polls without a busy thread after which the cluster counts as idle.

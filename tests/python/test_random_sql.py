@@ -19,6 +19,7 @@ import urllib.error
 import urllib.request
 
 import duckdb
+import pytest
 
 from dev_cluster import TIMEOUT_S, DevCluster
 from random_sql import COLUMNS, StatementGenerator, build_statement
@@ -132,6 +133,7 @@ def test_node_results_match_duckdb(server):
     assert list(differences(server.url, server.url, seed=1, statements=300)) == []
 
 
+@pytest.mark.slow
 def test_cluster_results_match_duckdb(tmp_path):
     cluster = DevCluster(tmp_path / "c", "--shards", "3")
     try:
