@@ -398,7 +398,10 @@ mod tests {
         let error = load_with(&[], Some("listen = [\"a:1\"]"))
             .unwrap_err()
             .to_string();
-        assert!(error.contains("'listen' is array"), "{error}");
+        assert!(
+            error.contains("setting 'listen'") && error.contains("found array"),
+            "{error}"
+        );
         assert!(!load_with(&[], None).unwrap().settings.is_clustered());
     }
 
@@ -434,7 +437,10 @@ mod tests {
         let error = load_with(&[], Some("[listen]\nport = 1"))
             .unwrap_err()
             .to_string();
-        assert!(error.contains("'listen' is table"), "{error}");
+        assert!(
+            error.contains("setting 'listen'") && error.contains("found table"),
+            "{error}"
+        );
     }
 
     #[test]
