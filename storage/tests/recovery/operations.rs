@@ -203,11 +203,13 @@ fn purge_beyond_the_end_empties_the_log_for_a_snapshot() {
     assert_eq!(read_all(&wal, &opened).len(), 1);
 }
 
-/// The local file system writes full blocks, and unsynced data is lost when the process exits.
+/// Each generation ends with an unsynced record. It stays in the page cache and is recovered,
+/// unless it started a segment that was never published.
 #[test]
 fn wal_resumes_mid_block_on_the_local_file_system() {
     let dir = tempfile::tempdir().unwrap();
     let mut expected: Vec<Record> = Vec::new();
+    let mut unsynced: Option<Record> = None;
     for generation in 1..60 {
         let options = WalOptions {
             fs: Arc::new(LocalFileSystem),
@@ -216,6 +218,7 @@ fn wal_resumes_mid_block_on_the_local_file_system() {
         };
         let (mut wal, opened) = Wal::open(options).unwrap();
         let recovered = read_all(&wal, &opened);
+        expected.extend(unsynced.take_if(|record| recovered.last() == Some(&*record)));
         assert!(
             expected.ends_with(&recovered) && recovered.len() >= expected.len().min(9),
             "generation {generation}"
@@ -237,7 +240,8 @@ fn wal_resumes_mid_block_on_the_local_file_system() {
         }
         wal.purge(LogIndex(expected.len().saturating_sub(9) as u64))
             .unwrap();
-        append(&mut wal, &[next(&expected)]).unwrap();
+        unsynced = Some(next(&expected));
+        append(&mut wal, unsynced.as_slice()).unwrap();
     }
 }
 
