@@ -12,7 +12,7 @@ use super::{Error, SqlErrorCause};
 /// Prefix of the encoded JSON.
 const MARKER: &str = "alluvium-error-";
 
-/// The serializable form of an [`Error`]. Errors that the coordinator treats alike share a variant.
+/// The serializable form of an [`enum@Error`]. Errors that the coordinator treats alike share a variant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum WireError {
@@ -80,7 +80,7 @@ impl WireError {
         }
     }
 
-    /// Converts back to an [`Error`] on the receiving node.
+    /// Converts back to an [`enum@Error`] on the receiving node.
     pub(crate) fn into_error(self) -> Error {
         match self {
             Self::InvalidRequest(message, cause) => Error::Sql {
