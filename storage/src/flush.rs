@@ -17,7 +17,7 @@ use model::{ColumnId, Epoch, LogIndex, TableSchema, Timestamp};
 
 use crate::Result;
 use crate::manifest::FileMeta;
-use crate::scan::BatchIter;
+use crate::scan_request::BatchIter;
 use crate::sst::{EncodingProfile, FileSpec, FileWriter, ParquetFiles, truncate_bounds};
 
 /// Maximum bytes of row groups buffered by all concurrently open writers of one table.

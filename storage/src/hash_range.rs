@@ -3,12 +3,10 @@
 //! A split is one entry in the shard's log. From then on, the shard owns the lower half, rejects
 //! writes routed with the old range version, and hides the rows of the upper half that remain in
 //! older memtables and files. Those rows belong to the child shard. Once they are flushed,
-//! [`SplitChild`] holds the child's complete initial state.
+//! [`SplitChild`](crate::SplitChild) holds the child's complete initial state.
 
-use model::{Epoch, LogIndex, ShardId};
+use model::{Epoch, ShardId};
 use serde::{Deserialize, Serialize};
-
-use crate::manifest::Manifest;
 
 /// A range of routing hashes ([`model::routing_hash`]) and its version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,36 +89,6 @@ impl Split {
             last: self.last,
             version: Epoch(self.version.0 + 1),
         }
-    }
-}
-
-/// The initial state of a child shard: the parent's fully flushed state at the split.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SplitChild {
-    /// The child shard.
-    pub child: ShardId,
-    /// The child's first manifest, with the parent's membership. The child's log continues after
-    /// the split index.
-    pub(crate) manifest: Manifest,
-}
-
-impl SplitChild {
-    /// Returns the log index of the split.
-    pub fn index(&self) -> LogIndex {
-        self.manifest
-            .flushed
-            .map(|(_, index)| index)
-            .unwrap_or_default()
-    }
-
-    /// Returns the Raft membership at the split, opaque to this crate.
-    pub fn membership(&self) -> &[u8] {
-        &self.manifest.membership
-    }
-
-    /// Returns the child's range.
-    pub fn range(&self) -> HashRange {
-        self.manifest.range
     }
 }
 

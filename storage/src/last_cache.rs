@@ -17,8 +17,10 @@ use model::{TableId, TableSchema};
 
 use crate::Result;
 use crate::batch_size::{VALUE_BYTES, compact_batch, copy_strings, rows_per_batch};
-use crate::merge::{SeriesRuns, full_layout};
-use crate::scan::{BatchIter, KeyFilter, ScanColumn, ScanRequest, projected_schema};
+use crate::merge::SeriesRuns;
+use crate::scan_request::{
+    BatchIter, KeyFilter, ScanColumn, ScanRequest, full_layout, projected_schema,
+};
 use crate::series_keys::KeyColumns;
 
 /// The last-value cache of one shard, by table. Clones are copy-on-write.

@@ -17,6 +17,7 @@
 //! | [`compaction`] | Merging files into fewer files |
 //! | [`snapshot`] | The state at the flushed index, for replica catch-up |
 //! | [`scan`], [`merge`] | Consistent, sorted and merged reads of memtables and files |
+//! | `scan_request` | Scan parameters and output schemas |
 //! | [`hash_range`] | A shard's range of routing hashes, and splits |
 //! | `codec` | Checksummed frames and binary decoding |
 //! | `series_keys` | Series keys from tag columns |
@@ -39,6 +40,7 @@ pub mod manifest;
 mod memtable;
 pub mod merge;
 pub mod scan;
+mod scan_request;
 mod series_keys;
 pub mod shard;
 pub mod snapshot;
@@ -48,8 +50,9 @@ pub mod wal;
 
 pub use batch_size::compact_batch;
 pub use error::Error;
-pub use hash_range::{HashRange, Split, SplitChild};
+pub use hash_range::{HashRange, Split};
 pub use log_entry::{ApplyOutcome, Entry, ShardWrite};
+pub use manifest::SplitChild;
 pub use scan::{ReadView, ScanColumn, ScanRequest, TagFilter};
 pub use shard::{
     CatchUpResult, FileReceiver, FileSender, Scrubber, Shard, ShardOptions, ShardStats,

@@ -17,16 +17,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use model::{DatabaseId, Epoch, LogIndex, ReplicaId, TableId, Term, Timestamp};
+use model::{DatabaseId, Epoch, LogIndex, ReplicaId, ShardId, TableId, Term, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::frame::{self, HEADER_BYTES};
 use crate::fs::FileSystem;
-use crate::hash_range::{FIRST_VERSION, HashRange, SplitChild};
+use crate::hash_range::{FIRST_VERSION, HashRange};
 use crate::{Error, Result};
 
 /// Name of the manifest file in the shard directory.
 pub const FILE_NAME: &str = "MANIFEST";
+/// The subdirectory of the shard directory that contains the Parquet files.
+pub(crate) const PARQUET_DIR: &str = "parquet";
 /// Temporary name used until the file is complete and durable. A leftover from a crash is ignored.
 const TEMP_FILE_NAME: &str = "MANIFEST.new";
 const FRAME_KIND: frame::FrameKind = frame::FrameKind {
@@ -134,7 +136,7 @@ impl FileMeta {
     /// written to this path.
     pub(crate) fn has_valid_path(&self) -> bool {
         let mut components = self.path.split('/');
-        components.next() == Some(crate::sst::path::PARQUET_DIR)
+        components.next() == Some(PARQUET_DIR)
             && self.path.ends_with(".parquet")
             && components.all(|component| {
                 !component.is_empty()
@@ -416,6 +418,36 @@ impl Manifest {
             )));
         }
         Ok(manifest)
+    }
+}
+
+/// The initial state of a child shard: the parent's fully flushed state at the split.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SplitChild {
+    /// The child shard.
+    pub child: ShardId,
+    /// The child's first manifest, with the parent's membership. The child's log continues after
+    /// the split index.
+    pub(crate) manifest: Manifest,
+}
+
+impl SplitChild {
+    /// Returns the log index of the split.
+    pub fn index(&self) -> LogIndex {
+        self.manifest
+            .flushed
+            .map(|(_, index)| index)
+            .unwrap_or_default()
+    }
+
+    /// Returns the Raft membership at the split, opaque to this crate.
+    pub fn membership(&self) -> &[u8] {
+        &self.manifest.membership
+    }
+
+    /// Returns the child's range.
+    pub fn range(&self) -> HashRange {
+        self.manifest.range
     }
 }
 

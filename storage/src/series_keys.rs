@@ -18,7 +18,7 @@ pub(crate) struct KeyColumns {
 }
 
 impl KeyColumns {
-    /// Returns the key columns of batches laid out by [`crate::merge::layout`].
+    /// Returns the key columns of batches laid out by [`crate::scan::layout`].
     pub(crate) fn for_table(table: &TableSchema) -> KeyColumns {
         let tags = table.tags();
         let has_routing_tag = tags

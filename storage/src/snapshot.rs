@@ -103,8 +103,8 @@ mod tests {
     use model::{Epoch, ShardId, Timestamp};
 
     use super::*;
-    use crate::hash_range::SplitChild;
     use crate::log_entry::{RetryWindow, ShardWrite};
+    use crate::manifest::SplitChild;
     use crate::manifest::tests::file;
 
     fn snapshot() -> Snapshot {

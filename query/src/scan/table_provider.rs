@@ -68,7 +68,7 @@ impl ShardedTable {
 
 /// Returns all columns of a table, in the order of [`arrow_schema`].
 fn all_columns(table: &TableSchema) -> Vec<ScanColumn> {
-    storage::merge::full_layout(table)
+    storage::scan::full_layout(table)
 }
 
 /// Returns the Arrow schema of `projection`, or `None` if the table does not have one of its

@@ -6,7 +6,7 @@ use model::{ColumnId, ColumnType, DatabaseId, FieldColumn, SeriesKey, Values};
 use proptest::prelude::*;
 
 use super::*;
-use crate::scan::{BatchIter, ScanRequest, TagFilter};
+use crate::scan_request::{BatchIter, ScanRequest, TagFilter};
 
 fn table() -> Arc<TableSchema> {
     let mut table = TableSchema::new(TableId(1), DatabaseId(1), "t".into());

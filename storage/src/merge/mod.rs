@@ -18,28 +18,14 @@ use std::sync::Arc;
 use arrow::array::{AsArray, RecordBatch};
 use arrow::buffer::ScalarBuffer;
 use arrow::datatypes::{SchemaRef, TimestampNanosecondType};
-use model::{ColumnId, TableSchema};
+use model::TableSchema;
 
 use self::batch_builder::MergeBatchBuilder;
 pub(crate) use self::series_runs::SeriesRuns;
+use crate::Result;
 use crate::batch_size::BATCH_BYTES;
-use crate::scan::{BatchIter, ScanColumn};
+use crate::scan_request::{BatchIter, ScanColumn, projected_schema};
 use crate::series_keys::KeyColumns;
-use crate::{Result, scan};
-
-/// Returns the columns that merge sources must have: `time`, all tags in key order, then `fields`.
-pub fn layout(table: &TableSchema, fields: impl IntoIterator<Item = ColumnId>) -> Vec<ScanColumn> {
-    let tags = table.tags().into_iter().map(|c| c.id);
-    std::iter::once(ScanColumn::Time)
-        .chain(tags.chain(fields).map(ScanColumn::Column))
-        .collect()
-}
-
-/// Returns the layout with all fields, which is also the column order of [`scan::arrow_schema`] and
-/// of files.
-pub fn full_layout(table: &TableSchema) -> Vec<ScanColumn> {
-    layout(table, table.fields().map(|c| c.id))
-}
 
 /// Returns the index in `layout` of each projected column.
 pub(crate) fn projection_indices(layout: &[ScanColumn], projection: &[ScanColumn]) -> Vec<usize> {
@@ -75,7 +61,7 @@ pub fn merge(
                 .expect("a source has the layout's columns"))
         })),
         _ => Box::new(MergeIterator::new(
-            scan::projected_schema(table, projection),
+            projected_schema(table, projection),
             column_indices,
             KeyColumns::for_table(table),
             sources,

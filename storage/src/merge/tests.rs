@@ -6,6 +6,7 @@ use model::{ColumnType, DatabaseId, TableId};
 use proptest::prelude::*;
 
 use super::*;
+use crate::scan_request::full_layout;
 
 fn table() -> TableSchema {
     let mut table = TableSchema::new(TableId(1), DatabaseId(1), "t".into());
@@ -63,7 +64,7 @@ fn batches(rows: &BTreeMap<RowKey, Fields>, batch_size: usize) -> BatchIter {
                     rows.iter().map(|r| r.1.2.clone()),
                 )),
             ];
-            Ok(RecordBatch::try_new(scan::arrow_schema(&table), columns).unwrap())
+            Ok(RecordBatch::try_new(crate::scan_request::arrow_schema(&table), columns).unwrap())
         })
         .collect();
     Box::new(batches.into_iter())

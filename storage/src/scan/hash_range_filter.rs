@@ -14,7 +14,7 @@ use crate::merge::SeriesRuns;
 use crate::series_keys::KeyColumns;
 
 /// Keeps the rows whose routing hash is in `range`. The input must be laid out by
-/// [`crate::merge::layout`].
+/// [`crate::scan::layout`].
 pub(crate) fn filter_by_hash_range(
     range: HashRange,
     table: &TableSchema,

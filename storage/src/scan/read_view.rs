@@ -11,16 +11,17 @@ use arrow::record_batch::RecordBatch;
 use model::{ColumnKind, ColumnType, Epoch, LogIndex, TableId, Timestamp};
 
 use super::sources::{
-    MERGE_INPUT_BATCHES, ScanSource, SourceData, chain_streams, coalesce_batches,
-    group_overlapping, merge_input_rows, merge_request, read_groups,
+    MERGE_INPUT_BATCHES, ScanSource, SourceData, coalesce_batches, group_overlapping,
+    merge_input_rows, merge_request, read_groups,
 };
-use super::{BatchIter, KeyFilter, ScanColumn, ScanRequest};
+use super::{BatchIter, ScanColumn, ScanRequest};
 use crate::batch_size::compact_batch;
 use crate::hash_range::HashRange;
 use crate::last_cache::{self, LastCache};
 use crate::manifest::FileMeta;
 use crate::memtable::{MemtableSnapshot, TableRows};
 use crate::merge::{merge, projection_indices};
+use crate::scan_request::{KeyFilter, chain_streams};
 use crate::sst::ParquetFiles;
 use crate::{Error, Result};
 

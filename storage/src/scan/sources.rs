@@ -11,7 +11,8 @@ use crate::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes};
 use crate::hash_range::HashRange;
 use crate::manifest::FileMeta;
 use crate::memtable::SortedRows;
-use crate::merge::{layout, merge};
+use crate::merge::merge;
+use crate::scan_request::{chain_streams, layout};
 use crate::sst::ParquetFiles;
 
 /// Total size of the input batches of one merge, in multiples of the requested batch size.
@@ -123,32 +124,6 @@ pub(super) fn read_groups(
             .into_iter()
             .map(move |group| read_group(group, &parquet, &request)),
     )
-}
-
-/// Concatenates streams, opening each when the previous one ends. The result ends after the first
-/// error.
-pub(crate) fn chain_streams(
-    mut streams: impl Iterator<Item = Result<BatchIter>> + Send + 'static,
-) -> BatchIter {
-    let mut current: Option<BatchIter> = None;
-    let mut failed = false;
-    Box::new(std::iter::from_fn(move || {
-        while !failed {
-            if let Some(batch) = current.as_mut().and_then(Iterator::next) {
-                failed = batch.is_err();
-                return Some(batch);
-            }
-            current = None;
-            match streams.next()? {
-                Ok(rows) => current = Some(rows),
-                Err(error) => {
-                    failed = true;
-                    return Some(Err(error));
-                }
-            }
-        }
-        None
-    }))
 }
 
 /// Coalesces small batches. A device that reports rarely yields one small batch per day.

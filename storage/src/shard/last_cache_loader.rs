@@ -12,8 +12,9 @@ use super::{MAINTENANCE_BATCH_ROWS, Shard, full_scan_request, unexpired_scan_req
 use crate::Result;
 use crate::last_cache::TableLastCache;
 use crate::manifest::FileMeta;
-use crate::merge::{SeriesRuns, layout, merge};
+use crate::merge::{SeriesRuns, merge};
 use crate::scan::{BatchIter, ReadView, ScanRequest, TagFilter};
+use crate::scan_request::layout;
 use crate::series_keys::KeyColumns;
 
 /// Maximum number of rows in a table's files for its cache to be loaded. For most rows only the

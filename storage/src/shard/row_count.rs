@@ -15,8 +15,8 @@ use super::{Shard, full_scan_request};
 use crate::Result;
 use crate::hash_range::HashRange;
 use crate::manifest::FileMeta;
-use crate::merge::layout;
 use crate::scan::{ScanRequest, filter_by_hash_range};
+use crate::scan_request::layout;
 
 /// By file path: the most recently requested range, and the file's row count in that range.
 pub(super) type RowCountCache = BTreeMap<String, (HashRange, u64)>;

@@ -9,8 +9,8 @@ use std::path::Path;
 use model::ReplicaId;
 
 use super::Shard;
-use crate::hash_range::{HashRange, SplitChild};
-use crate::manifest::Manifest;
+use crate::hash_range::HashRange;
+use crate::manifest::{Manifest, SplitChild};
 use crate::sst::ParquetFiles;
 use crate::{Error, Result};
 

@@ -20,8 +20,7 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPrope
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::ColumnPath;
 
-use crate::merge::full_layout;
-use crate::scan::ScanColumn;
+use crate::scan_request::{ScanColumn, full_layout};
 
 /// Maximum rows per row group, the unit buffered while a file is written.
 pub(crate) const ROW_GROUP_ROWS: usize = 128 * 1024;

@@ -30,8 +30,8 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 use crate::fs::FileSystem;
-use crate::manifest::FileMeta;
-use crate::scan::{BatchIter, ScanRequest};
+use crate::manifest::{FileMeta, PARQUET_DIR};
+use crate::scan_request::{BatchIter, ScanRequest};
 use crate::{Error, Result};
 
 use self::corruption::CorruptionTracker;
@@ -302,7 +302,7 @@ impl ParquetFiles {
     /// references them.
     pub fn list(&self) -> Result<Vec<String>> {
         let mut paths = Vec::new();
-        let databases = self.list_children(path::PARQUET_DIR)?;
+        let databases = self.list_children(PARQUET_DIR)?;
         for table in self.list_children_of_all(&databases)? {
             for dir in self.list_children(&table)? {
                 paths.extend(
@@ -317,7 +317,7 @@ impl ParquetFiles {
 
     /// Removes empty day, table and database directories.
     pub(crate) fn remove_empty_dirs(&self) -> Result<()> {
-        let databases = self.list_children(path::PARQUET_DIR)?;
+        let databases = self.list_children(PARQUET_DIR)?;
         let tables = self.list_children_of_all(&databases)?;
         let days = self.list_children_of_all(&tables)?;
         for dir in days.iter().chain(&tables).chain(&databases) {

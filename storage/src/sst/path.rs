@@ -16,8 +16,7 @@ use model::{LogIndex, ReplicaId};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The subdirectory of the shard directory that contains the Parquet files.
-pub(crate) const PARQUET_DIR: &str = "parquet";
+use crate::manifest::PARQUET_DIR;
 
 /// Maximum length of an encoded name. With the hash suffix it stays below the 255-byte limit of
 /// common file systems.

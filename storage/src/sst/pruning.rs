@@ -11,7 +11,7 @@ use parquet::file::metadata::{ParquetMetaData, RowGroupMetaData};
 use parquet::file::page_index::column_index::ColumnIndexMetaData;
 use parquet::file::statistics::Statistics;
 
-use crate::scan::TagFilter;
+use crate::scan_request::TagFilter;
 
 /// A scan's time and tag filters, with columns resolved to leaf indexes in the file.
 #[derive(Debug)]

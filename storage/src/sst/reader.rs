@@ -40,7 +40,9 @@ use super::pruning::{self, PruningPredicate};
 use crate::batch_size::{VALUE_BYTES, compact_batch, rows_per_batch};
 use crate::fs::{FileSystem, ReadAt};
 use crate::manifest::FileMeta;
-use crate::scan::{BatchIter, ScanColumn, ScanRequest, TagFilter, chain_streams, projected_schema};
+use crate::scan_request::{
+    BatchIter, ScanColumn, ScanRequest, TagFilter, chain_streams, projected_schema,
+};
 use crate::{Error, Result};
 
 /// The magic bytes at the start of every Parquet file.

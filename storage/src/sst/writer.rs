@@ -33,8 +33,7 @@ use super::{ParquetFiles, path};
 use crate::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes, rows_within};
 use crate::fs::WriteFile;
 use crate::manifest::FileMeta;
-use crate::merge::full_layout;
-use crate::scan::{ScanColumn, arrow_field};
+use crate::scan_request::{ScanColumn, arrow_field, full_layout};
 use crate::series_keys::KeyColumns;
 use crate::{Error, Result};
 

@@ -19,7 +19,7 @@ use crate::Result;
 use crate::batch_size::rows_per_batch;
 use crate::memtable::chunk::RowAddress;
 use crate::memtable::series_index;
-use crate::scan::{BatchIter, ScanColumn, ScanRequest, projected_schema};
+use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, projected_schema};
 
 impl SortedRows {
     /// Returns the rows as record batches with the request's projection.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{FEW_SERIES, SortedRows, for_each_row_of_series};
 use crate::memtable::TableRows;
 use crate::memtable::chunk::RowAddress;
-use crate::scan::ScanRequest;
+use crate::scan_request::ScanRequest;
 
 /// The most recent row of a series found so far.
 #[derive(Clone, Copy)]

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use super::TableRows;
 use super::chunk::{Chunk, RowAddress};
 use super::series_index;
-use crate::scan::{KeyFilter, ScanRequest};
+use crate::scan_request::{KeyFilter, ScanRequest};
 
 /// Up to this many series are found by comparing series ids row by row, which is much cheaper than
 /// a counting sort.

@@ -23,11 +23,11 @@ use model::{
 
 use self::last_cache::PendingFlush;
 use super::ShardStats;
-use crate::hash_range::{HashRange, Split, SplitChild};
+use crate::hash_range::{HashRange, Split};
 use crate::idempotency::{IdempotencySnapshot, IdempotencyTable};
 use crate::last_cache::{LastCache, TableLastCache};
 use crate::log_entry::{ApplyOutcome, RetryWindow, ShardWrite, WriteChunk};
-use crate::manifest::{FileMeta, Manifest, ManifestEdit};
+use crate::manifest::{FileMeta, Manifest, ManifestEdit, SplitChild};
 use crate::memtable::{Memtable, MemtableSnapshot};
 use crate::scan::ReadView;
 use crate::scan::read_view::{LiveFiles, MemtableView};

@@ -1,0 +1,169 @@
+//! The parameters of a scan, and the columns and Arrow schema of its output.
+//!
+//! Memtables, files and the last-value cache all take a [`ScanRequest`] and return a [`BatchIter`].
+
+mod key_filter;
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit};
+use arrow::record_batch::RecordBatch;
+use model::{ColumnId, ColumnKind, ColumnType, TableSchema};
+
+pub(crate) use self::key_filter::KeyFilter;
+use crate::Result;
+
+/// An output column of a scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ScanColumn {
+    /// The timestamp: Arrow `Timestamp(Nanosecond, None)`, UTC, never null.
+    Time,
+    /// A tag (`Utf8View`) or field (`Float64`, `Int64`, `UInt64`, `Boolean`, `Utf8View`). Null if
+    /// the row has no value.
+    Column(ColumnId),
+}
+
+/// Restricts a tag to a set of values.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TagFilter {
+    /// The tag column.
+    pub column: ColumnId,
+    /// The accepted values. `None` matches rows without the tag.
+    pub values: Vec<Option<String>>,
+}
+
+/// The parameters of a scan.
+#[derive(Clone, Debug)]
+pub struct ScanRequest {
+    /// The table.
+    pub table: Arc<TableSchema>,
+    /// The output columns in order. May be empty, in which case only row counts are returned.
+    pub projection: Vec<ScanColumn>,
+    /// The time range to read, in nanoseconds since the Unix epoch.
+    pub times: RangeInclusive<i64>,
+    /// Tag filters, all of which must match.
+    pub tags: Vec<TagFilter>,
+    /// Target number of rows per output batch.
+    pub batch_rows: usize,
+    /// Cancellation flag, shared by clones. Once it is set, the scan fails before reading another
+    /// page.
+    pub cancelled: Arc<AtomicBool>,
+}
+
+impl ScanRequest {
+    /// Creates a request for all rows and columns of a table.
+    pub fn full_table(table: &Arc<TableSchema>, batch_rows: usize) -> ScanRequest {
+        ScanRequest {
+            table: table.clone(),
+            projection: full_layout(table),
+            times: i64::MIN..=i64::MAX,
+            tags: Vec::new(),
+            batch_rows,
+            cancelled: Arc::default(),
+        }
+    }
+
+    /// Returns whether the request's time range overlaps `oldest..=newest`.
+    pub(crate) fn overlaps_time(&self, oldest: i64, newest: i64) -> bool {
+        oldest <= *self.times.end() && *self.times.start() <= newest
+    }
+
+    /// Estimates how many of `series` series match, assuming one series per routing tag value.
+    /// Filters on other tags are assumed to match everything.
+    pub(crate) fn estimate_matching_series(&self, series: usize) -> usize {
+        let is_routing_tag = |tag: &&TagFilter| {
+            self.table
+                .column_by_id(tag.column)
+                .is_some_and(|c| c.kind == ColumnKind::Tag { position: 0 })
+        };
+        self.tags
+            .iter()
+            .filter(is_routing_tag)
+            .map(|tag| tag.values.len())
+            .fold(series, usize::min)
+    }
+}
+
+/// The output of a scan: batches sorted by (series key, time), except for a scan by time. Iterating
+/// blocks on disk I/O, so use a blocking thread.
+pub type BatchIter = Box<dyn Iterator<Item = Result<RecordBatch>> + Send>;
+
+/// Concatenates streams, opening each when the previous one ends. The result ends after the first
+/// error.
+pub(crate) fn chain_streams(
+    mut streams: impl Iterator<Item = Result<BatchIter>> + Send + 'static,
+) -> BatchIter {
+    let mut current: Option<BatchIter> = None;
+    let mut failed = false;
+    Box::new(std::iter::from_fn(move || {
+        while !failed {
+            if let Some(batch) = current.as_mut().and_then(Iterator::next) {
+                failed = batch.is_err();
+                return Some(batch);
+            }
+            current = None;
+            match streams.next()? {
+                Ok(rows) => current = Some(rows),
+                Err(error) => {
+                    failed = true;
+                    return Some(Err(error));
+                }
+            }
+        }
+        None
+    }))
+}
+
+/// Returns the columns that merge sources must have: `time`, all tags in key order, then `fields`.
+pub fn layout(table: &TableSchema, fields: impl IntoIterator<Item = ColumnId>) -> Vec<ScanColumn> {
+    let tags = table.tags().into_iter().map(|c| c.id);
+    std::iter::once(ScanColumn::Time)
+        .chain(tags.chain(fields).map(ScanColumn::Column))
+        .collect()
+}
+
+/// Returns the layout with all fields, which is also the column order of [`arrow_schema`] and
+/// of files.
+pub fn full_layout(table: &TableSchema) -> Vec<ScanColumn> {
+    layout(table, table.fields().map(|c| c.id))
+}
+
+/// Returns the Arrow schema of a table as seen by SQL: `time`, tags in key order, then fields in
+/// creation order.
+pub fn arrow_schema(table: &TableSchema) -> SchemaRef {
+    projected_schema(table, &full_layout(table))
+}
+
+/// Returns the Arrow schema of the given columns of a table.
+pub(crate) fn projected_schema(table: &TableSchema, columns: &[ScanColumn]) -> SchemaRef {
+    Arc::new(Schema::new(
+        columns
+            .iter()
+            .map(|c| arrow_field(table, *c))
+            .collect::<Vec<_>>(),
+    ))
+}
+
+/// Returns the Arrow field of one column of a table.
+pub(crate) fn arrow_field(table: &TableSchema, column: ScanColumn) -> Field {
+    let ScanColumn::Column(id) = column else {
+        return Field::new(
+            model::schema::TIME_COLUMN,
+            DataType::Timestamp(TimeUnit::Nanosecond, None),
+            false,
+        );
+    };
+    let column = table
+        .column_by_id(id)
+        .expect("a request refers only to columns of its table");
+    let kind = match column.kind {
+        ColumnKind::Tag { .. } | ColumnKind::Field(ColumnType::Str) => DataType::Utf8View,
+        ColumnKind::Field(ColumnType::F64) => DataType::Float64,
+        ColumnKind::Field(ColumnType::I64) => DataType::Int64,
+        ColumnKind::Field(ColumnType::U64) => DataType::UInt64,
+        ColumnKind::Field(ColumnType::Bool) => DataType::Boolean,
+    };
+    Field::new(&*column.name, kind, true)
+}
