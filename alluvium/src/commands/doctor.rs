@@ -61,7 +61,7 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
     checker.bar.finish_and_clear();
     let counts = checker.counts;
     let summary = format!(
-        "checked {} WALs with {} records, {} manifests, {} Parquet files with {} rows: {}",
+        "checked WALs: {} ({} records), manifests: {}, Parquet files: {} ({} rows); {}",
         logs.len(),
         format_thousands(counts.records),
         counts.manifests,
