@@ -8,10 +8,10 @@ use client::{CertificateProblem, Client, Error};
 use http::StatusCode;
 use model::schema::DEFAULT_DATABASE;
 
-/// Connection options: server URL, database and credentials.
+/// A server's URL and the credentials for it.
 #[derive(Args, Clone, Debug)]
-pub(super) struct ServerArgs {
-    /// Server URL
+pub(super) struct ConnectionArgs {
+    /// URL of the server, or of any node of a cluster
     #[arg(
         long,
         env = "ALLUVIUM_URL",
@@ -19,15 +19,6 @@ pub(super) struct ServerArgs {
         default_value = "http://127.0.0.1:2558"
     )]
     pub(super) url: String,
-
-    /// Database name
-    #[arg(
-        long,
-        env = "ALLUVIUM_DB",
-        value_name = "NAME",
-        default_value = "default"
-    )]
-    pub(super) db: String,
 
     /// Access token, if the server requires one
     #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = parse_token)]
@@ -38,10 +29,33 @@ pub(super) struct ServerArgs {
     pub(super) ca_file: Option<PathBuf>,
 }
 
+impl ConnectionArgs {
+    /// Creates a client for the selected server.
+    pub(super) fn client(&self) -> Result<Client, Error> {
+        Client::new(&self.url, self.token.clone(), self.ca_file.as_deref())
+    }
+}
+
+/// A server and one of its databases.
+#[derive(Args, Clone, Debug)]
+pub(super) struct ServerArgs {
+    #[command(flatten)]
+    pub(super) connection: ConnectionArgs,
+
+    /// Database name
+    #[arg(
+        long,
+        env = "ALLUVIUM_DB",
+        value_name = "NAME",
+        default_value = "default"
+    )]
+    pub(super) db: String,
+}
+
 impl ServerArgs {
     /// Creates a client for the selected server and database.
     pub(super) fn client(&self) -> Result<Client, Error> {
-        let mut client = Client::new(&self.url, self.token.clone(), self.ca_file.as_deref())?;
+        let mut client = self.connection.client()?;
         client.db.clone_from(&self.db);
         Ok(client)
     }

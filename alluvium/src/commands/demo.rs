@@ -12,7 +12,7 @@ use clap::Args;
 use http::Method;
 use simulator::{DeviceKind, FleetOptions, SendOptions};
 
-use super::connection::{ServerArgs, parse_token};
+use super::connection::{ConnectionArgs, ServerArgs, parse_token};
 use super::simulate::{format_summary, format_verification, run_simulation, tls_config_for};
 use super::sql::{DisplayOptions, execute_and_print};
 use crate::exit::ExitError;
@@ -82,10 +82,12 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
             (
                 None,
                 ServerArgs {
-                    url,
+                    connection: ConnectionArgs {
+                        url,
+                        token: args.token,
+                        ca_file: args.ca_file,
+                    },
                     db,
-                    token: args.token,
-                    ca_file: args.ca_file,
                 },
             )
         }
@@ -103,10 +105,12 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
             (
                 Some((node, temp_dir)),
                 ServerArgs {
-                    url,
+                    connection: ConnectionArgs {
+                        url,
+                        token: None,
+                        ca_file: None,
+                    },
                     db: "demo".to_owned(),
-                    token: None,
-                    ca_file: None,
                 },
             )
         }
@@ -126,12 +130,12 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
         writeln!(
             err,
             "  alluvium sql --url {} --db {}",
-            server.url, server.db
+            server.connection.url, server.db
         )?;
         writeln!(
             err,
             "  curl '{}/sql?db={}&format=table' -d 'SELECT * FROM latest(watch) LIMIT 3'",
-            server.url, server.db
+            server.connection.url, server.db
         )?;
         signals.next().await;
     }
@@ -143,7 +147,7 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
                 "\n\
                  The demo database was not deleted. To delete it, run:\n  \
                  alluvium sql --url {} 'DROP DATABASE {}'",
-                server.url, server.db
+                server.connection.url, server.db
             )?;
         }
         None => {}
@@ -184,10 +188,13 @@ async fn run_demo(server: &ServerArgs) -> anyhow::Result<()> {
         offline_pct: 5.0,
     };
     let send_options = SendOptions {
-        urls: vec![server.url.clone()],
+        urls: vec![server.connection.url.clone()],
         database: server.db.clone(),
-        token: server.token.clone(),
-        tls: tls_config_for(std::slice::from_ref(&server.url), server.ca_file.as_deref())?,
+        token: server.connection.token.clone(),
+        tls: tls_config_for(
+            std::slice::from_ref(&server.connection.url),
+            server.connection.ca_file.as_deref(),
+        )?,
         batch_lines: 500,
         connections: 2,
         gzip: false,

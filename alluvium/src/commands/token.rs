@@ -15,7 +15,7 @@ use http::Method;
 use model::Timestamp;
 use serde::Deserialize;
 
-use super::connection::parse_token;
+use super::connection::ConnectionArgs;
 use crate::exit::ExitError;
 use crate::output::format::Column::Text;
 use crate::output::format::{self, OutputFormat, OutputSchema};
@@ -75,7 +75,7 @@ struct CreateArgs {
     database: Option<String>,
 
     #[command(flatten)]
-    server: TokenConnectionArgs,
+    server: ConnectionArgs,
 }
 
 #[derive(Args, Debug)]
@@ -86,7 +86,7 @@ struct ListArgs {
     format: Option<OutputFormat>,
 
     #[command(flatten)]
-    server: TokenConnectionArgs,
+    server: ConnectionArgs,
 }
 
 #[derive(Args, Debug)]
@@ -96,7 +96,7 @@ struct RevokeArgs {
     name: String,
 
     #[command(flatten)]
-    server: TokenConnectionArgs,
+    server: ConnectionArgs,
 }
 
 #[derive(Args, Debug)]
@@ -114,33 +114,6 @@ struct ResetArgs {
     /// Token name; an existing token with this name is replaced
     #[arg(long, value_name = "NAME", default_value = "admin", value_parser = parse_token_name)]
     name: String,
-}
-
-/// Connection options for token commands. There is no `--db`, because tokens are cluster-wide.
-#[derive(Args, Debug)]
-struct TokenConnectionArgs {
-    /// Server URL
-    #[arg(
-        long,
-        env = "ALLUVIUM_URL",
-        value_name = "URL",
-        default_value = "http://127.0.0.1:2558"
-    )]
-    url: String,
-
-    /// Admin token; required once any token exists
-    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = parse_token)]
-    token: Option<String>,
-
-    /// CA certificates for verifying an HTTPS server, in PEM format [default: system trust store]
-    #[arg(long, env = "ALLUVIUM_CA_FILE", value_name = "FILE")]
-    ca_file: Option<PathBuf>,
-}
-
-impl TokenConnectionArgs {
-    fn into_client(self) -> Result<Client, client::Error> {
-        Client::new(&self.url, self.token, self.ca_file.as_deref())
-    }
 }
 
 /// Token as returned by the HTTP API.
@@ -170,7 +143,7 @@ pub(crate) fn run(args: TokenArgs) -> anyhow::Result<()> {
 }
 
 async fn create(args: CreateArgs) -> anyhow::Result<()> {
-    let client = args.server.into_client()?;
+    let client = args.server.client()?;
     let request = serde_json::json!({"name": args.name, "permissions": args.permissions, "database": args.database});
     let response = client.post_json(TOKEN_API_PATH, &request).await?;
     let created_token: TokenResponse = serde_json::from_slice(&response)?;
@@ -230,7 +203,7 @@ async fn list_databases(client: &Client) -> anyhow::Result<Vec<String>> {
 }
 
 async fn list(args: ListArgs) -> anyhow::Result<()> {
-    let client = args.server.into_client()?;
+    let client = args.server.client()?;
     let body = client.get(TOKEN_API_PATH).await?;
     let mut out = std::io::stdout();
     let format = OutputFormat::or_default(args.format);
@@ -265,7 +238,7 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
 }
 
 async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {
-    let client = args.server.into_client()?;
+    let client = args.server.client()?;
     client
         .send(
             Method::DELETE,

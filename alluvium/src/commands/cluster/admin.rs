@@ -16,7 +16,7 @@ use model::Timestamp;
 use serde_json::{Value, json};
 use storage::fs::LocalFileSystem;
 
-use crate::commands::connection::parse_token;
+use crate::commands::connection::ConnectionArgs;
 use crate::exit::ExitError;
 use crate::output::format::Column::{Number, Text};
 use crate::output::format::{self, OutputFormat, OutputSchema};
@@ -32,33 +32,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// cancelled. The polled node may learn of the drain with a delay.
 const POLLS_TO_CONFIRM_CANCEL: u32 = 10;
 
-/// Connection options for cluster administration.
-#[derive(Args, Debug)]
-struct AdminConnectionArgs {
-    /// URL of any node in the cluster
-    #[arg(
-        long,
-        env = "ALLUVIUM_URL",
-        value_name = "URL",
-        default_value = "http://127.0.0.1:2558"
-    )]
-    url: String,
-
-    /// Admin token, if the cluster requires one
-    #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = parse_token)]
-    token: Option<String>,
-
-    /// CA certificates for verifying an HTTPS server, in PEM format [default: system trust store]
-    #[arg(long, env = "ALLUVIUM_CA_FILE", value_name = "FILE")]
-    ca_file: Option<PathBuf>,
-}
-
-impl AdminConnectionArgs {
-    fn into_client(self) -> Result<Client, client::Error> {
-        Client::new(&self.url, self.token, self.ca_file.as_deref())
-    }
-}
-
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
          alluvium cluster status\n  \
@@ -70,7 +43,7 @@ pub(super) struct StatusArgs {
     format: Option<OutputFormat>,
 
     #[command(flatten)]
-    server: AdminConnectionArgs,
+    server: ConnectionArgs,
 }
 
 #[derive(Args, Debug)]
@@ -93,7 +66,7 @@ pub(super) struct MoveArgs {
     from: Option<String>,
 
     #[command(flatten)]
-    server: AdminConnectionArgs,
+    server: ConnectionArgs,
 }
 
 #[derive(Args, Debug)]
@@ -115,7 +88,7 @@ pub(super) struct SplitArgs {
     wait: bool,
 
     #[command(flatten)]
-    server: AdminConnectionArgs,
+    server: ConnectionArgs,
 }
 
 #[derive(Args, Debug)]
@@ -135,7 +108,7 @@ pub(super) struct DrainArgs {
     cancel: bool,
 
     #[command(flatten)]
-    server: AdminConnectionArgs,
+    server: ConnectionArgs,
 }
 
 #[derive(Args, Debug)]
@@ -150,7 +123,7 @@ pub(super) struct TransferLeadershipArgs {
     timeout: HumanDuration,
 
     #[command(flatten)]
-    server: AdminConnectionArgs,
+    server: ConnectionArgs,
 }
 
 #[derive(Args, Debug)]
@@ -181,7 +154,7 @@ pub(super) struct RecoverArgs {
     data_dir: Option<PathBuf>,
 
     #[command(flatten)]
-    server: AdminConnectionArgs,
+    server: ConnectionArgs,
 }
 
 /// Raft group that has lost its quorum.
@@ -213,7 +186,7 @@ async fn fetch_status(client: &Client) -> anyhow::Result<ClusterStatus> {
 
 pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
     let format = OutputFormat::or_default(args.format);
-    let status = fetch_status(&args.server.into_client()?).await?;
+    let status = fetch_status(&args.server.client()?).await?;
     let (nodes, shards) = (node_rows(&status), shard_rows(&status));
     let mut out = std::io::stdout();
     if format == OutputFormat::Json {
@@ -453,7 +426,7 @@ pub(super) async fn move_shard(args: MoveArgs) -> anyhow::Result<()> {
         from,
         server,
     } = args;
-    let client = server.into_client()?;
+    let client = server.client()?;
     let request = serde_json::json!({"shard": shard, "to": node, "from": from});
     let MoveResponse { leads_already } =
         serde_json::from_slice(&client.post_json("/cluster/v1/move", &request).await?)?;
@@ -471,7 +444,7 @@ pub(super) async fn split(args: SplitArgs) -> anyhow::Result<()> {
     struct SplitResponse {
         new_shard: u32,
     }
-    let client = args.server.into_client()?;
+    let client = args.server.client()?;
     let mut err = std::io::stderr();
     let request = serde_json::json!({"shard": args.shard, "at": args.at.map(|at| at.to_string())});
     let SplitResponse { new_shard } =
@@ -506,7 +479,7 @@ pub(super) async fn split(args: SplitArgs) -> anyhow::Result<()> {
 }
 
 pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
-    let client = args.server.into_client()?;
+    let client = args.server.client()?;
     let mut err = std::io::stderr();
     let request = json!({"node": args.node, "stop": args.cancel});
     client.post_json("/cluster/v1/drain", &request).await?;
@@ -571,7 +544,7 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
 }
 
 pub(super) async fn transfer_leadership(args: TransferLeadershipArgs) -> anyhow::Result<()> {
-    let client = args.server.into_client()?;
+    let client = args.server.client()?;
     let timeout_ms = u64::try_from(args.timeout.0.as_millis())?;
     let body = json!({"timeout_ms": timeout_ms});
     let request = client.post_json("/cluster/v1/transfer_leadership", &body);
@@ -604,7 +577,7 @@ pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
             return Err(ExitError::Usage(reason.to_owned()).into());
         }
         (target, None) => {
-            let client = args.server.into_client()?;
+            let client = args.server.client()?;
             let request = match target {
                 RecoveryTarget::Metadata => {
                     json!({"metadata": true, "accept_loss": args.accept_loss})
