@@ -12,7 +12,7 @@ const ERROR_PREFIXES: [&str; 3] = [
 ];
 
 /// Pairs of a message prefix and the replacement message.
-const REPLACEMENTS: [(&str, &str); 8] = [
+const REPLACEMENTS: [(&str, &str); 9] = [
     (
         "Physical plan does not support logical expression WindowFunction",
         "window functions are only allowed in SELECT, QUALIFY and ORDER BY: filter on one with \
@@ -45,11 +45,13 @@ const REPLACEMENTS: [(&str, &str); 8] = [
         "Unsupported OFFSET expression",
         "OFFSET requires a constant number",
     ),
-    (
-        "Plan: [\"SortPreservingMergeExec",
-        "cannot sort by this expression: select it with an alias and use the alias in ORDER BY",
-    ),
+    ("Plan: [\"SortPreservingMergeExec", COMPUTED_KEY_HINT),
+    ("Plan: [\"BoundedWindowAggExec", COMPUTED_KEY_HINT),
 ];
+
+/// The message for a window whose key DataFusion cannot sort by (`workarounds::ordering`).
+const COMPUTED_KEY_HINT: &str =
+    "cannot sort by this expression: compute it in a subquery and refer to it by its alias";
 
 /// Window functions, which DataFusion reports as unknown when `OVER` is missing.
 const WINDOW_FUNCTIONS: [&str; 8] = [

@@ -31,6 +31,7 @@ use crate::rpc::client;
 use crate::scan::plan_util::scanned_shards;
 use crate::sql::dialect::AlluviumDialect;
 use crate::sql::{function_aliases, parameters, read_only};
+use crate::workarounds::name_resolution::named_casts;
 use crate::workarounds::name_resolution::natural::NaturalJoinNames;
 use crate::workarounds::name_resolution::{aliases, using};
 use crate::workarounds::numeric::floats;
@@ -153,7 +154,20 @@ impl QueryExecution {
         let names = sql_statement(&mut statement)
             .map(|ast| NaturalJoinNames::collect(ast))
             .unwrap_or_default();
-        let plan = session.statement_to_plan(statement).await?;
+        let plan = match session.statement_to_plan(statement).await {
+            Err(error) if named_casts::is_duplicate_name(&error) => {
+                let mut statement = self.parse_and_bind(session, sql)?;
+                if !sql_statement(&mut statement).is_some_and(named_casts::rewrite_casts) {
+                    return Err(error.into());
+                }
+                // If this fails too, report the error about the text that the user wrote.
+                session
+                    .statement_to_plan(statement)
+                    .await
+                    .map_err(|_| error)?
+            }
+            plan => plan?,
+        };
         names.check(&plan)?;
         Ok(plan)
     }

@@ -74,6 +74,7 @@ pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
         Arc::new(ordering::duplicate_keys::DeduplicateSortKeys),
         Arc::new(predicate::patterns::ProtectRegexPatterns),
         Arc::new(window::ranges::RewriteRangeFrames),
+        Arc::new(numeric::logarithms::ExactLogarithms),
     ];
     rules.extend(Analyzer::new().rules);
     rules.push(Arc::new(functional_deps::RemoveInvalidKeys));
@@ -105,6 +106,7 @@ pub(crate) fn optimizer_rules() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
     rules.push(Arc::new(ordering::ordering_barrier::HideManyToOne));
     rules.push(Arc::new(numeric::negative_zero::ExpandInListZeros));
     rules.push(Arc::new(numeric::negative_zero::NormalizeDistinctZeros));
+    rules.push(Arc::new(ordering::computed_keys::ProjectComputedSortKeys));
     rules.push(Arc::new(ordering::duplicate_keys::DeduplicateSortKeys));
     rules
 }

@@ -396,7 +396,9 @@ fn unsupported_type_hint(sql_type: &DataType, depth: usize) -> Option<&'static s
         }
         DataType::Char(Some(CharacterLength::IntegerLength { .. }))
         | DataType::Varchar(Some(CharacterLength::IntegerLength { .. }))
-        | DataType::String(Some(_)) => Some("use left(x, 3) to truncate a string"),
+        | DataType::String(Some(_)) => {
+            Some("omit the length, or use left(x, n) to truncate a string")
+        }
         DataType::Float(ExactNumberInfo::Precision(_) | ExactNumberInfo::PrecisionAndScale(..)) => {
             Some("use REAL for 32 bits or DOUBLE for 64")
         }

@@ -10,8 +10,10 @@
 //! | `using`, `natural` | Join columns of `USING` and `NATURAL` |
 //! | `duplicate_columns` | Two columns with the same name in a correlated subquery |
 //! | `aliases` | Output aliases that shadow input columns |
+//! | `named_casts` | `x` and `x::DOUBLE` get the same name |
 
 pub(crate) mod aliases;
 pub(crate) mod duplicate_columns;
+pub(crate) mod named_casts;
 pub(crate) mod natural;
 pub(crate) mod using;

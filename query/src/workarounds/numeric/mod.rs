@@ -11,9 +11,11 @@
 //! | `floats` | `FLOAT` has only 32 bits |
 //! | `canonical_nan`, `negative_zero` | The sign of NaN and of zero affects comparisons |
 //! | `decimals` | A float is rounded when it is compared with a decimal |
+//! | `logarithms` | `log` is inexact at powers of the base |
 
 pub(crate) mod canonical_nan;
 pub(crate) mod checked_arithmetic;
 pub(crate) mod decimals;
 pub(crate) mod floats;
+pub(crate) mod logarithms;
 pub(crate) mod negative_zero;

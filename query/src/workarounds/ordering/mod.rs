@@ -10,7 +10,9 @@
 //! | `ranks` | The same for ranking functions, whose results are also unsigned |
 //! | `duplicate_keys` | Duplicate or irrelevant sort keys in aggregates |
 //! | `offset_sort` | `OFFSET` in a subquery skips the wrong rows |
+//! | `computed_keys` | Sorting by a comparison of computed values fails |
 
+pub(crate) mod computed_keys;
 pub(crate) mod duplicate_keys;
 pub(crate) mod invalid_orderings;
 pub(crate) mod merge_keys;
