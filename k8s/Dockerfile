@@ -7,8 +7,7 @@ WORKDIR /source
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
     cargo build --release --locked --package alluvium && \
-    # Strip the line tables, which only profilers use. This leaves a fifth of the size.
-    strip --strip-debug -o /alluvium target/release/alluvium
+    cp target/release/alluvium /alluvium
 
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /alluvium /usr/local/bin/alluvium

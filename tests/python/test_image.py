@@ -110,7 +110,7 @@ def test_image_builds_and_runs_a_node_as_non_root(tmp_path):
 
     for tool in [
         pathlib.Path("/bin/sh"),
-        *(pathlib.Path(shutil.which(name)) for name in ["mkdir", "ln", "strip"]),
+        *(pathlib.Path(shutil.which(name)) for name in ["mkdir", "ln", "cp"]),
     ]:
         copy_into(tmp_path / "compiler", tool, *libraries(tool))
     cargo = tmp_path / "compiler" / "usr" / "local" / "cargo" / "bin" / "cargo"
