@@ -57,7 +57,7 @@ fn only_transfer_leadership_documents_url_as_a_specific_node() {
             "{help}"
         );
         assert_eq!(
-            help.contains("any node in the cluster"),
+            help.contains("any node of a cluster"),
             !targets_one_node,
             "{help}"
         );
