@@ -52,7 +52,7 @@ pub struct Cluster {
     services: Arc<Services>,
     /// The controller tasks; empty once the node has stopped.
     controllers: Mutex<JoinSet<()>>,
-    /// The Raft runtime; `None` once the node has stopped.
+    /// The Raft runtime; `None` once the node has stopped, and in a simulation.
     runtime: Mutex<Option<Runtime>>,
 }
 
@@ -62,13 +62,20 @@ impl Cluster {
     pub fn start(options: ClusterOptions) -> BoxFuture<'static, Result<Arc<Cluster>>> {
         // Return a boxed future: an `async fn` would be compiled again, with all of openraft, in
         // every crate that awaits it.
-        Box::pin(async move {
-            let node = startup::start(options).await?;
-            Ok(Arc::new(Cluster {
-                services: node.services,
-                controllers: Mutex::new(node.controllers),
-                runtime: Mutex::new(Some(node.runtime)),
-            }))
+        Box::pin(async move { startup::start(options).await.map(Cluster::new) })
+    }
+
+    /// Like [`start`](Self::start), for a simulation: the node starts no threads, and all its tasks
+    /// and disk operations run on the caller's single-threaded runtime. They end with that runtime.
+    pub fn start_simulated(options: ClusterOptions) -> BoxFuture<'static, Result<Arc<Cluster>>> {
+        Box::pin(async move { startup::start_simulated(options).await.map(Cluster::new) })
+    }
+
+    fn new(node: startup::StartedNode) -> Arc<Cluster> {
+        Arc::new(Cluster {
+            services: node.services,
+            controllers: Mutex::new(node.controllers),
+            runtime: Mutex::new(node.runtime),
         })
     }
 
@@ -185,25 +192,12 @@ impl Cluster {
             // below.
             tracing::warn!("timed out draining writes; their outcome is unknown");
         }
-        // The maintenance threads may be writing a file, so join them without blocking the caller's
-        // runtime. The Raft runtime is taken only at the end, so that `drop` still cleans up if
-        // this future is cancelled.
-        let Some(runtime) = self
-            .runtime
-            .lock()
-            .as_ref()
-            .map(|runtime| runtime.handle().clone())
-        else {
+        // The Raft runtime is taken only at the end, so that `drop` still cleans up if this future
+        // is cancelled.
+        if self.controllers.lock().is_empty() {
             return;
-        };
-        let maintenance = self.services.replicas.maintenance_handles();
-        if runtime
-            .spawn_blocking(move || ShardMaintenance::stop(&maintenance))
-            .await
-            .is_err()
-        {
-            tracing::error!("maintenance threads did not shut down cleanly");
         }
+        ShardMaintenance::stop(&self.services.replicas.maintenance_handles()).await;
         for slot in self.services.replicas.all() {
             let Ok(running) = &slot.state else { continue };
             running.replica.shut_down().await;
@@ -227,12 +221,12 @@ impl Cluster {
         let Some(runtime) = self.runtime.lock().take() else {
             return;
         };
-        self.controllers.lock().abort_all();
+        drop(std::mem::take(&mut *self.controllers.lock()));
         let maintenance = self.services.replicas.maintenance_handles();
         // Use a separate thread, because the caller may be a task of another runtime, where
         // blocking is not allowed.
         let stopper = std::thread::spawn(move || {
-            ShardMaintenance::stop(&maintenance);
+            futures::executor::block_on(ShardMaintenance::stop(&maintenance));
             runtime.shutdown_timeout(ABANDON_TIMEOUT);
         });
         if stopper.join().is_err() {

@@ -8,7 +8,7 @@ use storage::fs::{FileSystem, LocalFileSystem};
 
 use crate::clock::Clock;
 use crate::node_info::Roles;
-use crate::rpc::PeerServer;
+use crate::rpc::{Network, PeerServer};
 
 /// Options for starting a [`Cluster`](crate::Cluster) node.
 #[derive(Clone)]
@@ -80,6 +80,8 @@ pub struct PeerOptions {
     pub retained_log_bytes: u64,
     /// The peer RPC server. The binary passes requests to it from the moment it is created.
     pub server: Arc<PeerServer>,
+    /// The network for outbound connections, normally [`TcpNetwork`](crate::rpc::TcpNetwork).
+    pub network: Arc<dyn Network>,
 }
 
 /// Default time after which an unreachable node is considered dead. Its replicas are rebuilt

@@ -125,9 +125,8 @@ impl Discovery {
         if let Some(cluster) = identity.cluster.filter(|_| identity.bootstrap_committed) {
             peers.set_cluster_id(cluster);
         }
-        let resolve: Resolver = Arc::new(|name| {
-            Box::pin(async move { Ok(tokio::net::lookup_host(name).await?.collect()) })
-        });
+        let network = peers.network().clone();
+        let resolve: Resolver = Arc::new(move |name| network.resolve(name));
         Discovery {
             local_node,
             disk,
@@ -818,8 +817,12 @@ mod tests {
                 has_metadata: false,
                 rpc: None,
             };
-            let peers =
-                PeerClient::new(local_node.id, PeerSecurity::default(), Runtimes::current());
+            let peers = PeerClient::new(
+                local_node.id,
+                PeerSecurity::default(),
+                Arc::new(crate::rpc::TcpNetwork),
+                Runtimes::current(),
+            );
             let (disk, dir) = (
                 Arc::new(FaultInjectionFileSystem::new(id)),
                 PathBuf::from("/data"),
@@ -914,7 +917,12 @@ mod tests {
         let (nodes, _shutdown_tx) = start_behind_one_name(3).await;
         assert_eq!(run_discovery(&nodes).await, [3, 0, 0]);
         let node = nodes[0].discovery.local_node();
-        let client = PeerClient::new(NodeId(9), PeerSecurity::default(), Runtimes::current());
+        let client = PeerClient::new(
+            NodeId(9),
+            PeerSecurity::default(),
+            Arc::new(crate::rpc::TcpNetwork),
+            Runtimes::current(),
+        );
         client.set_address(node.id, &node.rpc);
         client.set_cluster_id(7);
         client

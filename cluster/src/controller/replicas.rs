@@ -11,6 +11,7 @@ use model::ShardId;
 use storage::Shard;
 
 use crate::context::NodeContext;
+use crate::data_dir::blocking::run_blocking;
 use crate::metadata::MetadataClient;
 use crate::raft::status::is_superseded;
 use crate::replica_manager::{ReplicaManager, ReplicaSlot};
@@ -93,7 +94,7 @@ impl ReplicaController {
             return false;
         }
         let context = self.context.clone();
-        let tombstoned = tokio::task::spawn_blocking(move || context.mark_tombstoned(shard)).await;
+        let tombstoned = run_blocking(move || Ok(context.mark_tombstoned(shard))).await;
         if let Ok(Err(error)) = &tombstoned {
             tracing::warn!(%shard, %error, "failed to tombstone replica directory");
         }
@@ -168,10 +169,9 @@ async fn delete_when_unused(
             || store.as_ref().is_none_or(|store| !store.is_in_use())
         {
             let context = controller.context.clone();
-            let removed = tokio::task::spawn_blocking(move || {
-                context.remove_tombstoned(&context.shard_dir(shard))
-            })
-            .await;
+            let removed =
+                run_blocking(move || Ok(context.remove_tombstoned(&context.shard_dir(shard))))
+                    .await;
             if let Ok(Err(error)) = removed {
                 tracing::warn!(%shard, %error, "failed to delete data of removed replica");
             }

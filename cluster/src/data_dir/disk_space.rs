@@ -8,10 +8,11 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use storage::fs::FileSystem;
+use tokio::time::Instant;
 
 use crate::{Error, Result};
 

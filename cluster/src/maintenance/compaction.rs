@@ -1,12 +1,14 @@
-//! A shard's compaction thread, which also scrubs files for corruption.
+//! A shard's compaction task, which also scrubs files for corruption.
 
 use std::time::Duration;
 
-use crossbeam::channel::Receiver;
+use model::Catalog;
 use model::{LogIndex, TableId};
 use storage::Scrubber;
+use storage::Shard;
 use storage::compaction::CompactionMode;
 use storage::log_entry::ApplyOutcome;
+use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
 
 use super::{
@@ -41,7 +43,7 @@ impl IdleTracker {
 
 impl MaintenanceContext {
     /// Runs the compaction loop until it is stopped.
-    pub(crate) fn run_compaction_loop(&self, requests: &Receiver<MaintenanceRequest>) {
+    pub(crate) async fn run_compaction_loop(self, mut requests: Receiver<MaintenanceRequest>) {
         let mut backoff: Option<Backoff> = None;
         let (mut scrub, mut last_scrub) = (Scrubber::default(), Instant::now());
         let mut pending_edit = None;
@@ -56,17 +58,17 @@ impl MaintenanceContext {
             checkpoint: (Instant::now(), flushed()),
             idle_index: None,
         };
-        while let Some(waiters) = self.wait_for_requests(
-            requests,
-            backoff
-                .as_ref()
-                .map_or(POLL_INTERVAL * 12, |backoff| backoff.delay),
-        ) {
+        while let Some(waiters) = self
+            .wait_for_requests(
+                &mut requests,
+                backoff
+                    .as_ref()
+                    .map_or(POLL_INTERVAL * 12, |backoff| backoff.delay),
+            )
+            .await
+        {
             let elapsed = std::mem::replace(&mut last_scrub, Instant::now()).elapsed();
-            self.replica
-                .metrics()
-                .scrubbed_bytes
-                .inc_by(scrub.step(self.replica.store(), elapsed));
+            scrub = self.scrub(scrub, elapsed).await;
             let mut has_failed = false;
             if !self.replica.raft().is_leader() {
                 pending_edit = None;
@@ -78,14 +80,13 @@ impl MaintenanceContext {
                 let upto = flushed();
                 // Refresh first: the files of a table that this node does not know yet would be
                 // skipped.
-                let result = self.wait_for(self.metadata.refresh()).and_then(|()| {
-                    self.compact(
-                        table,
-                        CompactionMode::Full { up_to: upto },
-                        &mut pending_edit,
-                        || !result_tx.is_closed(),
-                    )
-                });
+                let mut result = self.wait_for(self.metadata.refresh()).await;
+                if result.is_ok() {
+                    let mode = CompactionMode::Full { up_to: upto };
+                    result = self
+                        .compact(table, mode, &mut pending_edit, || !result_tx.is_closed())
+                        .await;
+                }
                 if let Err(error) = &result {
                     backoff = Some(self.record_failure(MaintenanceJob::Compact, error, backoff));
                     has_failed = true;
@@ -93,12 +94,15 @@ impl MaintenanceContext {
                 let _ = result_tx.send(result);
             }
             // Interrupt background compaction as soon as a request arrives.
-            if let Err(error) = self.compact(
-                None,
-                idle_tracker.compaction_mode(Instant::now(), flushed()),
-                &mut pending_edit,
-                || requests.is_empty(),
-            ) {
+            if let Err(error) = self
+                .compact(
+                    None,
+                    idle_tracker.compaction_mode(Instant::now(), flushed()),
+                    &mut pending_edit,
+                    || requests.is_empty(),
+                )
+                .await
+            {
                 backoff = Some(self.record_failure(MaintenanceJob::Compact, &error, backoff));
             } else if !has_failed {
                 backoff = None;
@@ -106,9 +110,19 @@ impl MaintenanceContext {
         }
     }
 
+    /// Verifies as much file data as is due after `elapsed`, and returns the advanced scrubber.
+    async fn scrub(&self, mut scrubber: Scrubber, elapsed: Duration) -> Scrubber {
+        let scrubbed_bytes = self.replica.metrics().scrubbed_bytes.clone();
+        let scrubbed = self.with_store(move |store| {
+            scrubbed_bytes.inc_by(scrubber.step(store, elapsed));
+            Ok(scrubber)
+        });
+        scrubbed.await.unwrap_or_default()
+    }
+
     /// Compacts until there is nothing left to do, or until `should_continue` returns `false` after
     /// a step.
-    fn compact(
+    async fn compact(
         &self,
         table: Option<TableId>,
         mode: CompactionMode,
@@ -117,28 +131,27 @@ impl MaintenanceContext {
     ) -> Result<()> {
         loop {
             self.replica.ensure_running()?;
-            let permit = self.acquire_permit(MaintenanceJob::Compact)?;
-            self.replica
-                .store()
-                .load_last_cache(&self.catalog(), &self.cancelled);
+            let load_last_cache = |store: &Shard, catalog: &Catalog| {
+                store.load_last_cache(catalog, store.closing());
+                Ok(())
+            };
+            self.run_job(MaintenanceJob::Compact, load_last_cache)
+                .await?;
             if self.is_stopping() {
                 return Err(Error::ShuttingDown);
             }
             let started = Instant::now();
-            let edit = self.reuse_or_build_edit(pending_edit, || {
-                self.replica.store().compact(&self.catalog(), table, mode)
-            });
-            drop(permit);
-            let edit = edit.map_err(|error| {
-                if self.is_stopping() {
-                    Error::ShuttingDown
-                } else {
-                    error.into()
-                }
-            })?;
+            let build = move |store: &Shard, catalog: &Catalog| store.compact(catalog, table, mode);
+            let edit = match self
+                .reuse_or_build_edit(MaintenanceJob::Compact, pending_edit, build)
+                .await
+            {
+                Err(_) if self.is_stopping() => return Err(Error::ShuttingDown),
+                edit => edit?,
+            };
             let Some(edit) = edit else { return Ok(()) };
             let (rows, bytes) = edit_size(&edit);
-            if self.propose_edit(edit, pending_edit)? == ApplyOutcome::Ignored {
+            if self.propose_edit(edit, pending_edit).await? == ApplyOutcome::Ignored {
                 tracing::debug!(
                     group = self.replica.name(),
                     "discarding compaction: an input file was removed"

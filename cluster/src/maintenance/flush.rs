@@ -1,4 +1,4 @@
-//! A shard's flush thread: writes memtables to files and purges the log that those files cover.
+//! A shard's flush task: writes memtables to files and purges the log that those files cover.
 //!
 //! It also performs the other work that must not wait behind a compaction: fetching missing files,
 //! repairing corrupt ones, and proposing committed metadata changes to the shard. On a follower,
@@ -6,11 +6,12 @@
 
 use std::time::Duration;
 
-use crossbeam::channel::{Receiver, Sender};
 use model::{Catalog, Epoch, LogIndex, NodeId, TableId};
 use openraft::async_runtime::WatchReceiver;
 use storage::CatchUpResult;
+use storage::Shard;
 use storage::log_entry::{ApplyOutcome, Entry};
+use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::time::Instant;
 
 use super::repair::FileRepairer;
@@ -18,6 +19,7 @@ use super::{
     Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
     ResultSender, RetryDelays, edit_size, notify_waiters,
 };
+use crate::data_dir::blocking::run_blocking;
 use crate::raft::group;
 use crate::replica::file_transfer::{self, MissingData};
 use crate::state::ClusterState;
@@ -31,7 +33,7 @@ const RESEAL_GROWTH_DIVISOR: u64 = 4;
 /// Time to wait for openraft to register a flush as a snapshot before the log is purged.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The state of the flush thread between rounds.
+/// The state of the flush task between rounds.
 pub(crate) struct FlushWorker {
     context: MaintenanceContext,
     repairer: FileRepairer,
@@ -61,11 +63,7 @@ struct FetchBackoff {
 impl FlushWorker {
     pub(crate) fn new(context: MaintenanceContext) -> FlushWorker {
         FlushWorker {
-            repairer: FileRepairer::new(
-                context.replica.clone(),
-                context.peers.clone(),
-                context.runtime.clone(),
-            ),
+            repairer: FileRepairer::new(context.replica.clone(), context.peers.clone()),
             context,
             logged_leader: None,
             fetch_backoff: None,
@@ -79,31 +77,35 @@ impl FlushWorker {
     }
 
     /// Runs the flush loop until it is stopped.
-    pub(crate) fn run(
+    pub(crate) async fn run(
         mut self,
-        requests: &Receiver<MaintenanceRequest>,
-        compaction_tx: &Sender<MaintenanceRequest>,
+        mut requests: Receiver<MaintenanceRequest>,
+        compaction_tx: Sender<MaintenanceRequest>,
     ) {
-        while let Some(waiters) = self.context.wait_for_requests(requests, self.next_delay()) {
-            self.free_disk_space();
+        while let Some(waiters) = self
+            .context
+            .wait_for_requests(&mut requests, self.next_delay())
+            .await
+        {
+            self.free_disk_space().await;
             self.repairer.poll();
             self.log_leader_change();
-            self.fetch_missing_files(!waiters.is_empty());
+            self.fetch_missing_files(!waiters.is_empty()).await;
             if !self.context.replica.raft().is_leader() {
-                self.run_follower_round();
+                self.run_follower_round().await;
             }
             if !self.context.replica.raft().is_leader() {
                 notify_waiters(waiters, &Err(self.context.replica.not_leader_error()));
                 continue;
             }
             if self.propagated_versions.is_none() {
-                // The replica has just become leader. Wake the compaction thread to load the
+                // The replica has just become leader. Wake the compaction task to load the
                 // last-value cache, without which `latest` scans everything.
                 let _ = compaction_tx.try_send(MaintenanceRequest::Poll);
             }
-            self.propagate_metadata();
+            self.propagate_metadata().await;
             let seal = self.should_seal(&waiters);
-            let result = self.context.flush(seal, &mut self.pending_edit);
+            let result = self.context.flush(seal, &mut self.pending_edit).await;
             self.backoff = match &result {
                 Ok(flushed) => {
                     if *flushed {
@@ -140,11 +142,18 @@ impl FlushWorker {
 
     /// Releases the log's segment pool if the disk is full or nearly so, or if a flush has run out
     /// of space.
-    fn free_disk_space(&self) {
-        let replica = &self.context.replica;
-        if !replica.disk_space().has_ample_space() || replica.ensure_flushes_have_space().is_err() {
-            replica.log().release_segment_pool();
-        }
+    async fn free_disk_space(&self) {
+        let replica = self.context.replica.clone();
+        let release = move || {
+            if !replica.disk_space().has_ample_space()
+                || replica.ensure_flushes_have_space().is_err()
+            {
+                replica.log().release_segment_pool();
+            }
+            Ok(())
+        };
+        // This fails only during shutdown.
+        let _ = run_blocking(release).await;
     }
 
     /// Logs changes of the shard's leader. A shard is leaderless briefly during an election, or
@@ -183,7 +192,7 @@ impl FlushWorker {
     /// Fetches any files that this replica missed when their edits were applied: immediately if a
     /// caller is waiting, otherwise with exponential backoff, because each attempt requests full
     /// snapshots from peers.
-    fn fetch_missing_files(&mut self, immediately: bool) {
+    async fn fetch_missing_files(&mut self, immediately: bool) {
         let store = self.context.replica.store();
         let is_behind = || store.stats().edits_behind > 0;
         if is_behind()
@@ -194,7 +203,7 @@ impl FlushWorker {
             return;
         }
         let caught_up = if is_behind() {
-            self.context.catch_up(&mut self.pending_rebuild)
+            self.context.catch_up(&mut self.pending_rebuild).await
         } else {
             Ok(MissingData::Nothing)
         };
@@ -224,12 +233,16 @@ impl FlushWorker {
     }
 
     /// Clears leader-only state and releases the files and log that a follower no longer needs.
-    fn run_follower_round(&mut self) {
+    async fn run_follower_round(&mut self) {
         self.backoff = None;
         self.unflushed_since = None;
         self.propagated_versions = None;
         self.pending_edit = None;
-        if let Err(error) = self.context.maintain_follower(self.fetch_backoff.is_some()) {
+        if let Err(error) = self
+            .context
+            .maintain_follower(self.fetch_backoff.is_some())
+            .await
+        {
             tracing::warn!(
                 group = self.context.replica.name(),
                 %error,
@@ -239,7 +252,7 @@ impl FlushWorker {
     }
 
     /// Proposes the metadata changes committed since the last call.
-    fn propagate_metadata(&mut self) {
+    async fn propagate_metadata(&mut self) {
         let state = self.context.metadata.state().clone();
         let versions = Some((
             state.shards.as_ref().map(|map| map.epoch),
@@ -248,7 +261,7 @@ impl FlushWorker {
         if self.propagated_versions == versions {
             return;
         }
-        match self.context.propose_missed_changes(&state) {
+        match self.context.propose_missed_changes(&state).await {
             Ok(()) => self.propagated_versions = versions,
             Err(error) => {
                 tracing::warn!(
@@ -307,7 +320,7 @@ struct SealInputs {
 }
 
 impl SealInputs {
-    /// Returns whether the log size calls for a seal. Every seal wakes the thread, so one that does
+    /// Returns whether the log size calls for a seal. Every seal wakes the task, so one that does
     /// not shrink the log must not trigger the next.
     fn is_log_long(&self) -> bool {
         self.log_bytes
@@ -315,6 +328,11 @@ impl SealInputs {
                 .seal_log_bytes
                 .max(self.log_bytes_at_seal + self.seal_log_bytes / RESEAL_GROWTH_DIVISOR)
     }
+}
+
+/// Puts into effect those files of the shard's manifest that are on the local disk.
+fn catch_up_locally(store: &Shard) -> storage::Result<CatchUpResult> {
+    store.catch_up_from_snapshot(store.snapshot()?)
 }
 
 /// Returns whether to seal now.
@@ -334,15 +352,14 @@ impl MaintenanceContext {
     /// They may be present but not yet in effect; the attempt is then repeated after more of the
     /// log is applied. [`MissingData::Files`] means that the replica has all of its leader's files
     /// and is still missing some.
-    fn catch_up(&self, pending_rebuild: &mut PendingEdit) -> Result<MissingData> {
+    async fn catch_up(&self, pending_rebuild: &mut PendingEdit) -> Result<MissingData> {
         let no_quorum = |reason| Error::NoQuorum {
             shard: self.replica.shard(),
             condition: "has the files that this replica is missing".to_owned(),
             reason,
         };
         // The files may be on the local disk, which was unreadable when the edit was applied.
-        let store = self.replica.store();
-        if store.catch_up_from_snapshot(store.snapshot()?)? == CatchUpResult::Complete {
+        if self.with_store(catch_up_locally).await? == CatchUpResult::Complete {
             return Ok(MissingData::Nothing);
         }
         // No other replica that had the files remains. The rest of the log is applied first, since
@@ -350,6 +367,7 @@ impl MaintenanceContext {
         if group::leader_term(self.replica.raft()).is_some() && self.replica.log().is_sole_voter() {
             return self
                 .rebuild_files(pending_rebuild)
+                .await
                 .map(|()| MissingData::Nothing);
         }
         let Some(peers) = &self.peers else {
@@ -366,11 +384,14 @@ impl MaintenanceContext {
             .filter(|node| *node != peers.me() && Some(*node) != leader);
         let (mut last_error, mut has_leader_files) = (None, false);
         for node in leader.into_iter().chain(members) {
-            match self.wait_for(file_transfer::fetch_missing_files(
-                &self.replica,
-                peers,
-                node,
-            )) {
+            match self
+                .wait_for(file_transfer::fetch_missing_files(
+                    &self.replica,
+                    peers,
+                    node,
+                ))
+                .await
+            {
                 Ok(MissingData::Files) => has_leader_files |= Some(node) == leader,
                 Ok(missing) => return Ok(missing),
                 Err(error) => last_error = Some(error),
@@ -386,75 +407,65 @@ impl MaintenanceContext {
     }
 
     /// Rebuilds files that no replica has from the rows available locally.
-    fn rebuild_files(&self, pending_edit: &mut PendingEdit) -> Result<()> {
-        let store = self.replica.store();
-        let build_edit = || store.rebuild_lost_files(&self.catalog());
-        loop {
-            let mut edit = self.reuse_or_build_edit(pending_edit, build_edit);
-            if matches!(&edit, Err(storage::Error::StaleSchema { .. })) {
-                self.wait_for(self.metadata.refresh())?;
-                edit = build_edit();
-            }
-            let Some(edit) = edit? else { break };
+    async fn rebuild_files(&self, pending_edit: &mut PendingEdit) -> Result<()> {
+        while let Some(edit) = self
+            .reuse_or_build_edit(
+                MaintenanceJob::Flush,
+                pending_edit,
+                Shard::rebuild_lost_files,
+            )
+            .await?
+        {
             // Entries committed meanwhile may have removed some of the files, so the next iteration
             // checks again.
-            self.propose_edit(edit, pending_edit)?;
+            self.propose_edit(edit, pending_edit).await?;
         }
-        store.catch_up_from_snapshot(store.snapshot()?)?;
-        Ok(())
+        self.with_store(catch_up_locally).await.map(drop)
     }
 
     /// Performs a follower's maintenance: saves the manifest, deletes unreferenced files, whose
     /// space may be needed for new ones, and purges the log.
-    fn maintain_follower(&self, is_missing_files: bool) -> Result<()> {
+    async fn maintain_follower(&self, is_missing_files: bool) -> Result<()> {
         self.replica.ensure_running()?;
-        self.replica.store().checkpoint()?;
+        self.with_store(Shard::checkpoint).await?;
         if !is_missing_files {
-            self.purge_log();
+            self.purge_log().await;
         }
         Ok(())
     }
 
     /// Seals if `seal` is set, flushes all sealed memtables, and purges the log that the files
     /// cover. Returns whether any memtable was flushed.
-    fn flush(&self, seal: bool, pending_edit: &mut PendingEdit) -> Result<bool> {
+    async fn flush(&self, seal: bool, pending_edit: &mut PendingEdit) -> Result<bool> {
         self.replica.ensure_running()?;
-        let flushed = self.write_files(seal, pending_edit);
+        let flushed = self.write_files(seal, pending_edit).await;
         // Purge even after a failure: the log of one memtable may occupy the space needed for the
         // files of the next.
         if self.replica.stop_reason().is_none() && self.replica.store().stats().edits_behind == 0 {
-            self.purge_log();
+            self.purge_log().await;
         }
         flushed
     }
 
     /// Writes and commits the files for [`flush`](MaintenanceContext::flush).
-    fn write_files(&self, seal: bool, pending_edit: &mut PendingEdit) -> Result<bool> {
+    async fn write_files(&self, seal: bool, pending_edit: &mut PendingEdit) -> Result<bool> {
         if seal {
-            self.propose(Entry::Seal)?;
+            self.propose(Entry::Seal).await?;
         }
         let mut flushed = false;
         loop {
             let started = Instant::now();
             let is_retry = pending_edit.is_some();
-            let mut build_edit = || {
-                self.acquire_permit(MaintenanceJob::Flush).map(|_permit| {
-                    self.reuse_or_build_edit(pending_edit, || {
-                        self.replica.store().flush(&self.catalog())
-                    })
-                })
-            };
-            let mut edit = build_edit()?;
-            if matches!(&edit, Err(storage::Error::StaleSchema { .. })) {
-                // The rows use a table or column that another node has just committed.
-                self.wait_for(self.metadata.refresh())?;
-                edit = build_edit()?;
-            }
-            self.replica
-                .record_flush(!matches!(&edit, Err(storage::Error::DiskFull { .. })));
+            let edit = self
+                .reuse_or_build_edit(MaintenanceJob::Flush, pending_edit, Shard::flush)
+                .await;
+            self.replica.record_flush(!matches!(
+                &edit,
+                Err(Error::Storage(storage::Error::DiskFull { .. }))
+            ));
             let Some(edit) = edit? else { break };
             let (rows, bytes) = edit_size(&edit);
-            if self.propose_edit(edit, pending_edit)? == ApplyOutcome::Ignored {
+            if self.propose_edit(edit, pending_edit).await? == ApplyOutcome::Ignored {
                 if is_retry {
                     continue;
                 }
@@ -476,7 +487,7 @@ impl MaintenanceContext {
     }
 
     /// Registers the flushed index with openraft as a snapshot, then purges the log up to it.
-    fn purge_log(&self) {
+    async fn purge_log(&self) {
         let (Some((_, flushed)), _) = self.replica.store().flushed() else {
             return;
         };
@@ -500,7 +511,7 @@ impl MaintenanceContext {
         {
             return;
         }
-        let result = self.runtime.block_on(async {
+        let result = async {
             raft.trigger().snapshot().await.map_err(|e| e.to_string())?;
             let covers = |m: &openraft::RaftMetrics<crate::raft::group::TypeConfig>| {
                 m.snapshot.as_ref().is_some_and(|s| s.index >= upto)
@@ -510,8 +521,8 @@ impl MaintenanceContext {
                 .await
                 .map_err(|e| e.to_string())?;
             group::purge(raft, self.replica.log(), upto).await
-        });
-        if let Err(reason) = result {
+        };
+        if let Err(reason) = result.await {
             // The flush itself succeeded; the log is merely retained for longer.
             tracing::warn!(group = self.replica.name(), reason, "failed to purge log");
         }
@@ -535,21 +546,21 @@ impl MaintenanceContext {
 
     /// Proposes table drops and retention cutoffs that this shard may have missed, because the
     /// original proposer stopped early or sent them to the shard's parent.
-    fn propose_missed_changes(&self, state: &ClusterState) -> Result<()> {
-        self.propose_missed_drops(&state.catalog)?;
+    async fn propose_missed_changes(&self, state: &ClusterState) -> Result<()> {
+        self.propose_missed_drops(&state.catalog).await?;
         let local = self.replica.store().cutoffs();
         for (&database, &cutoff) in state
             .cutoffs
             .iter()
             .filter(|(database, cutoff)| local.get(database).is_none_or(|local| local < cutoff))
         {
-            self.propose(Entry::Retention { database, cutoff })?;
+            self.propose(Entry::Retention { database, cutoff }).await?;
         }
         Ok(())
     }
 
     /// Proposes drops for tables that have files here but were dropped from the catalog.
-    fn propose_missed_drops(&self, catalog: &Catalog) -> Result<()> {
+    async fn propose_missed_drops(&self, catalog: &Catalog) -> Result<()> {
         let mut dropped: Vec<TableId> = self
             .replica
             .store()
@@ -561,7 +572,7 @@ impl MaintenanceContext {
         dropped.dedup();
         dropped.retain(|&table| catalog.is_dropped(table));
         for entry in Entry::drop_tables(&dropped) {
-            self.propose(entry)?;
+            self.propose(entry).await?;
         }
         Ok(())
     }

@@ -4,10 +4,10 @@
 //! Only the leader seals, flushes and compacts. Followers fetch its files
 //! (`replica::file_transfer`), apply its edits and purge their own logs.
 //!
-//! Each shard has a flush thread (`flush`) and a compaction thread (`compaction`), so that a long
-//! compaction never delays the flush that frees memory. Neither runs on the Raft runtime, and
-//! `limiter` caps how many run at once on a node. Both threads only propose edits, which every
-//! replica applies.
+//! Each shard has a flush task (`flush`) and a compaction task (`compaction`), so that a long
+//! compaction never delays the flush that frees memory. The tasks run on the Raft runtime and hand
+//! their disk work to other threads, so an idle shard occupies no thread. `limiter` caps how many
+//! jobs run at once on a node. Both tasks only propose edits, which every replica applies.
 //!
 //! A flush that runs out of space or hits an I/O error is retried with exponential backoff. A
 //! corrupt file is skipped until it is repaired (`repair`). Any other corruption stops this shard,
@@ -21,20 +21,22 @@ mod flush;
 mod limiter;
 mod repair;
 
-use std::cell::Cell;
 use std::future::Future;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use model::{Catalog, TableId};
+use storage::Shard;
 use storage::log_entry::{ApplyOutcome, Entry};
 use storage::manifest::ManifestEdit;
 use storage::thread_priority::ThreadPriority;
-use tokio::runtime::Handle;
-use tokio::sync::{SemaphorePermit, oneshot, watch};
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::mpsc::{self, Receiver, Sender};
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use self::backoff::Backoff;
@@ -42,6 +44,7 @@ pub(crate) use self::backoff::RetryDelays;
 use self::flush::FlushWorker;
 pub(crate) use self::limiter::JobLimiter;
 use crate::config::{ClusterOptions, DEFAULT_RETAINED_LOG_BYTES};
+use crate::data_dir::blocking::{run_blocking, run_with_priority};
 use crate::metadata::MetadataClient;
 use crate::replica::{Replica, file_transfer};
 use crate::rpc::PeerClient;
@@ -50,11 +53,11 @@ use crate::{Error, Result};
 /// A log of this many times `flush_bytes` triggers a seal even if the memtable is small, as with
 /// many duplicate writes or retention entries.
 const SEAL_LOG_FACTOR: u64 = 4;
-/// Interval at which a thread checks for work without being woken.
+/// Interval at which a task checks for work without being woken.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of queued requests per thread.
 const MAX_QUEUED_REQUESTS: usize = 1_000;
-/// Time for which the threads may still wait for other nodes during shutdown.
+/// Time for which the tasks may still wait for other nodes during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A kind of maintenance job that a shard's leader runs.
@@ -76,18 +79,16 @@ impl MaintenanceJob {
     }
 }
 
-/// A request to a maintenance thread.
+/// A request to a maintenance task.
 #[derive(Debug)]
 pub(crate) enum MaintenanceRequest {
     /// Check whether there is work to do.
     Poll,
     /// Run the job now for one table, or for all, and send the result.
     Run(Option<TableId>, oneshot::Sender<Result<()>>),
-    /// Exit the thread.
-    Stop,
 }
 
-/// The handle to a shard's flush and compaction threads.
+/// The handle to a shard's flush and compaction tasks.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardMaintenance {
     flush: Arc<Worker>,
@@ -99,27 +100,26 @@ pub(crate) struct ShardMaintenance {
 #[derive(Debug)]
 struct Worker {
     requests: Sender<MaintenanceRequest>,
-    thread: parking_lot::Mutex<Option<JoinHandle<()>>>,
+    task: Shared<BoxFuture<'static, ()>>,
 }
 
 impl Worker {
-    fn start(
-        name: String,
-        priority: ThreadPriority,
-        run: impl FnOnce(Receiver<MaintenanceRequest>) + Send + 'static,
+    /// Spawns the task that `run` returns. If it panics, the replica stops.
+    fn start<F: Future<Output = ()> + Send + 'static>(
+        replica: &Arc<Replica>,
+        run: impl FnOnce(Receiver<MaintenanceRequest>) -> F,
     ) -> Worker {
-        let (requests, receiver) = bounded(MAX_QUEUED_REQUESTS);
-        let run = move || {
-            priority.apply();
-            run(receiver)
-        };
-        let thread = std::thread::Builder::new()
-            .name(name)
-            .spawn(run)
-            .expect("failed to spawn maintenance thread");
+        let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let (work, owner) = (AssertUnwindSafe(run(receiver)), replica.clone());
+        let task = replica.runtime().spawn(async move {
+            if work.catch_unwind().await.is_err() {
+                let reason = "a maintenance task panicked; restart the node".to_owned();
+                owner.health().stop(owner.name(), reason);
+            }
+        });
         Worker {
             requests,
-            thread: parking_lot::Mutex::new(Some(thread)),
+            task: task.map(drop).boxed().shared(),
         }
     }
 
@@ -130,34 +130,24 @@ impl Worker {
             .try_send(MaintenanceRequest::Run(table, result_tx))
         {
             Ok(()) => result_rx.await.unwrap_or(Err(Error::ShuttingDown)),
-            Err(error) if error.is_full() => Err(Error::Busy {
+            Err(TrySendError::Full(_)) => Err(Error::Busy {
                 resource: "the flush and compaction queue".to_owned(),
                 limit: MAX_QUEUED_REQUESTS,
             }),
-            Err(_) => Err(Error::ShuttingDown),
-        }
-    }
-
-    fn join(&self) {
-        if let Some(thread) = self.thread.lock().take()
-            && thread.join().is_err()
-        {
-            tracing::error!("maintenance thread panicked");
+            Err(TrySendError::Closed(_)) => Err(Error::ShuttingDown),
         }
     }
 }
 
 impl ShardMaintenance {
-    /// Starts the shard's threads.
+    /// Starts the shard's tasks.
     pub(crate) fn start(
         replica: Arc<Replica>,
         metadata: Arc<MetadataClient>,
-        runtime: Handle,
         peers: Option<Arc<PeerClient>>,
         limiter: Arc<JobLimiter>,
         options: &ClusterOptions,
     ) -> ShardMaintenance {
-        let shard = replica.shard();
         let retained_log_bytes = options
             .peers
             .as_ref()
@@ -166,29 +156,19 @@ impl ShardMaintenance {
             });
         let (stop, stopping) = watch::channel(None);
         let cancelled = replica.store().closing().clone();
-        let context = MaintenanceContext {
-            stopping,
-            cancelled: cancelled.clone(),
-            replica,
-            metadata,
-            runtime,
-            peers,
-            limiter,
+        let context = || MaintenanceContext {
+            stopping: stopping.clone(),
+            replica: replica.clone(),
+            metadata: metadata.clone(),
+            peers: peers.clone(),
+            limiter: limiter.clone(),
             seal_log_bytes: (SEAL_LOG_FACTOR * options.flush_bytes as u64).max(retained_log_bytes),
-            made_progress: Cell::new(false),
+            made_progress: AtomicBool::new(false),
         };
-        let compaction_context = context.clone();
-        let compact = Worker::start(
-            format!("compact-{shard}"),
-            ThreadPriority::Background,
-            move |requests| compaction_context.run_compaction_loop(&requests),
-        );
-        let compaction_tx = compact.requests.clone();
-        let flush = Worker::start(
-            format!("flush-{shard}"),
-            ThreadPriority::Normal,
-            move |requests| FlushWorker::new(context).run(&requests, &compaction_tx),
-        );
+        let compact = Worker::start(&replica, |requests| context().run_compaction_loop(requests));
+        let flush = Worker::start(&replica, |requests| {
+            FlushWorker::new(context()).run(requests, compact.requests.clone())
+        });
         ShardMaintenance {
             flush: Arc::new(flush),
             compact: Arc::new(compact),
@@ -197,19 +177,19 @@ impl ShardMaintenance {
         }
     }
 
-    /// Returns the function with which the state machine wakes the flush thread.
+    /// Returns the function with which the state machine wakes the flush task.
     pub(crate) fn flush_waker(&self) -> Box<dyn Fn() + Send + Sync> {
         let requests = self.flush.requests.clone();
         Box::new(move || {
-            // Any queued request already wakes the thread. Leave the remaining capacity for
+            // Any queued request already wakes the task. Leave the remaining capacity for
             // explicit flush requests.
-            if requests.is_empty() {
+            if requests.capacity() == requests.max_capacity() {
                 let _ = requests.try_send(MaintenanceRequest::Poll);
             }
         })
     }
 
-    /// Returns the flag that cancels the threads and any other long read of the shard's files.
+    /// Returns the flag that cancels the tasks and any other long read of the shard's files.
     pub(crate) fn cancelled(&self) -> &Arc<AtomicBool> {
         &self.cancelled
     }
@@ -224,43 +204,37 @@ impl ShardMaintenance {
         self.compact.run_now(table).await
     }
 
-    /// Signals the threads to exit, without waiting for them.
+    /// Signals the tasks to exit, without waiting for them.
     pub(crate) fn request_stop(&self) {
         self.stopping
             .send_replace(Some(Instant::now() + SHUTDOWN_TIMEOUT));
         self.cancelled.store(true, Ordering::Relaxed);
-        for worker in [&self.flush, &self.compact] {
-            // If the queue is full, the thread wakes up anyway.
-            let _ = worker.requests.try_send(MaintenanceRequest::Stop);
-        }
     }
 
-    /// Stops the threads of all given shards and blocks until they exit. A running flush completes,
+    /// Stops the tasks of all given shards and waits until they exit. A running flush completes,
     /// and a running compaction is aborted.
-    pub(crate) fn stop(all: &[ShardMaintenance]) {
+    pub(crate) async fn stop(all: &[ShardMaintenance]) {
         all.iter().for_each(ShardMaintenance::request_stop);
         for maintenance in all {
-            maintenance.flush.join();
-            maintenance.compact.join();
+            maintenance.flush.task.clone().await;
+            maintenance.compact.task.clone().await;
         }
     }
 }
 
-/// The state and dependencies of a maintenance thread.
-#[derive(Clone)]
+/// The state and dependencies of a maintenance task.
 struct MaintenanceContext {
     /// Set at shutdown to the deadline for waiting on other nodes.
     stopping: watch::Receiver<Option<Instant>>,
-    /// Cancels long-running file reads.
-    cancelled: Arc<AtomicBool>,
+
     replica: Arc<Replica>,
     metadata: Arc<MetadataClient>,
-    runtime: Handle,
+
     peers: Option<Arc<PeerClient>>,
     limiter: Arc<JobLimiter>,
     seal_log_bytes: u64,
-    /// Whether this thread has applied an edit since its last failure, which resets the backoff.
-    made_progress: Cell<bool>,
+    /// Whether this task has applied an edit since its last failure, which resets the backoff.
+    made_progress: AtomicBool,
 }
 
 /// An edit whose files were written but that could not be replicated to a quorum or proposed yet.
@@ -272,20 +246,54 @@ impl MaintenanceContext {
         self.metadata.state().catalog.clone()
     }
 
+    /// Runs a short blocking operation on the shard's storage.
+    async fn with_store<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Shard) -> storage::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let store = self.replica.store().clone();
+        run_blocking(move || Ok(work(&store)?)).await
+    }
+
+    /// Runs the part of `job` that reads or writes files, once the node's limiter allows it.
+    async fn run_job<T: Send + 'static>(
+        &self,
+        job: MaintenanceJob,
+        work: impl FnOnce(&Shard, &Catalog) -> storage::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let _permit = self.wait_for(self.limiter.acquire(job).map(Ok)).await?;
+        let priority = match job {
+            MaintenanceJob::Flush => ThreadPriority::Normal,
+            MaintenanceJob::Compact => ThreadPriority::Background,
+        };
+        let name = format!("{}-{}", job.name(), self.replica.shard());
+        let (store, catalog) = (self.replica.store().clone(), self.catalog());
+        run_with_priority(name, priority, move || Ok(work(&store, &catalog)?)).await
+    }
+
     /// Returns the pending edit from an earlier attempt, or builds a new one. Reusing it avoids
     /// writing and storing the files twice.
-    fn reuse_or_build_edit(
+    async fn reuse_or_build_edit(
         &self,
+        job: MaintenanceJob,
         pending_edit: &mut PendingEdit,
-        build: impl FnOnce() -> storage::Result<Option<ManifestEdit>>,
-    ) -> storage::Result<Option<ManifestEdit>> {
-        // The files may have been deleted because of later changes to their rows.
-        match pending_edit
-            .take()
-            .filter(|edit| self.replica.store().missing_files(edit.files()).is_empty())
-        {
-            Some(edit) => Ok(Some(edit)),
-            None => build(),
+        build: impl Fn(&Shard, &Catalog) -> storage::Result<PendingEdit> + Copy + Send + 'static,
+    ) -> Result<PendingEdit> {
+        let pending = pending_edit.take();
+        let built = self.run_job(job, move |store, catalog| {
+            // The files may have been deleted because of later changes to their rows.
+            match pending.filter(|edit| store.missing_files(edit.files()).is_empty()) {
+                Some(edit) => Ok(Some(edit)),
+                None => build(store, catalog),
+            }
+        });
+        match built.await {
+            // The rows use a table or column that another node has just committed.
+            Err(Error::Storage(storage::Error::StaleSchema { .. })) => {
+                self.wait_for(self.metadata.refresh()).await?;
+                self.run_job(job, build).await
+            }
+            built => built,
         }
     }
 
@@ -294,64 +302,59 @@ impl MaintenanceContext {
     /// On failure the edit and its files are retained for the next attempt, since new files on
     /// every attempt would pile up. If the failed proposal was committed after all, the repeat has
     /// no effect.
-    fn propose_edit(
+    async fn propose_edit(
         &self,
         edit: ManifestEdit,
         pending_edit: &mut PendingEdit,
     ) -> Result<ApplyOutcome> {
-        let proposed = self.wait_for(async {
-            loop {
-                let voters = self.replica.voters();
-                file_transfer::replicate_files(
-                    &self.replica,
-                    self.peers.as_ref(),
-                    &voters,
-                    edit.files(),
-                )
-                .await?;
-                // A replica that has the files may have left meanwhile. The lock prevents further
-                // membership changes until the edit is applied.
-                let _reconfig_guard = self.replica.reconfig_lock().lock().await;
-                if self.replica.voters() == voters {
-                    return self.replica.propose(Entry::Manifest(edit.clone())).await;
+        let proposed = self
+            .wait_for(async {
+                loop {
+                    let voters = self.replica.voters();
+                    file_transfer::replicate_files(
+                        &self.replica,
+                        self.peers.as_ref(),
+                        &voters,
+                        edit.files(),
+                    )
+                    .await?;
+                    // A replica that has the files may have left meanwhile. The lock prevents further
+                    // membership changes until the edit is applied.
+                    let _reconfig_guard = self.replica.reconfig_lock().lock().await;
+                    if self.replica.voters() == voters {
+                        return self.replica.propose(Entry::Manifest(edit.clone())).await;
+                    }
                 }
-            }
-        });
+            })
+            .await;
         match proposed {
-            Ok(_) => self.made_progress.set(true),
+            Ok(_) => self.made_progress.store(true, Ordering::Relaxed),
             Err(_) => *pending_edit = Some(edit),
         }
         proposed
     }
 
-    fn propose(&self, entry: Entry) -> Result<ApplyOutcome> {
-        self.wait_for(self.replica.propose(entry))
+    async fn propose(&self, entry: Entry) -> Result<ApplyOutcome> {
+        self.wait_for(self.replica.propose(entry)).await
     }
 
-    /// Blocks on a future that depends on other nodes. During shutdown the wait is limited, because
+    /// Waits for a future that depends on other nodes. During shutdown the wait is limited, because
     /// a partitioned leader would wait forever.
-    fn wait_for<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn wait_for<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         let mut stopping = self.stopping.clone();
-        self.runtime.block_on(async {
-            let shutdown_timeout = async {
-                let deadline = stopping
-                    .wait_for(Option::is_some)
-                    .await
-                    .ok()
-                    .and_then(|deadline| *deadline);
-                tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)).await;
-            };
-            tokio::select! {
-                biased;
-                result = future => result,
-                () = shutdown_timeout => Err(Error::ShuttingDown),
-            }
-        })
-    }
-
-    /// Blocks until the node's limiter allows this job to run.
-    fn acquire_permit(&self, job: MaintenanceJob) -> Result<SemaphorePermit<'_>> {
-        self.wait_for(async { Ok(self.limiter.acquire(job).await) })
+        let shutdown_timeout = async {
+            let deadline = stopping
+                .wait_for(Option::is_some)
+                .await
+                .ok()
+                .and_then(|deadline| *deadline);
+            tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)).await;
+        };
+        tokio::select! {
+            biased;
+            result = future => result,
+            () = shutdown_timeout => Err(Error::ShuttingDown),
+        }
     }
 
     fn is_stopping(&self) -> bool {
@@ -359,26 +362,24 @@ impl MaintenanceContext {
     }
 
     /// Waits up to `timeout` for work and returns the callers that expect a result, or `None` if
-    /// the thread must exit.
-    fn wait_for_requests(
+    /// the task must exit.
+    async fn wait_for_requests(
         &self,
-        requests: &Receiver<MaintenanceRequest>,
+        requests: &mut Receiver<MaintenanceRequest>,
         timeout: Duration,
     ) -> Option<Vec<(Option<TableId>, ResultSender)>> {
-        let first = match requests.recv_timeout(timeout) {
-            Ok(request) => Some(request),
-            Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => return None,
-        };
-        let mut waiters = Vec::new();
-        for request in first.into_iter().chain(requests.try_iter()) {
-            match request {
-                MaintenanceRequest::Poll => {}
-                MaintenanceRequest::Run(table, result_tx) => waiters.push((table, result_tx)),
-                MaintenanceRequest::Stop => return None,
-            }
+        let (mut stopping, mut received) = (self.stopping.clone(), Vec::new());
+        tokio::select! {
+            biased;
+            _ = stopping.wait_for(Option::is_some) => return None,
+            _ = requests.recv_many(&mut received, MAX_QUEUED_REQUESTS) => {}
+            () = tokio::time::sleep(timeout) => {}
         }
-        (!self.is_stopping()).then_some(waiters)
+        let waiters = received.into_iter().filter_map(|request| match request {
+            MaintenanceRequest::Poll => None,
+            MaintenanceRequest::Run(table, result_tx) => Some((table, result_tx)),
+        });
+        Some(waiters.collect())
     }
 
     /// Records a failure and returns the new backoff state. `previous` is the state after the last
@@ -399,7 +400,7 @@ impl MaintenanceContext {
             MaintenanceJob::Flush => self.replica.metrics().flush_failures.inc(),
             MaintenanceJob::Compact => self.replica.metrics().compaction_failures.inc(),
         };
-        let previous = if self.made_progress.take() {
+        let previous = if self.made_progress.swap(false, Ordering::Relaxed) {
             None
         } else {
             previous

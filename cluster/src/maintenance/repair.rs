@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use storage::manifest::FileMeta;
-use tokio::runtime::Handle;
+
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -36,22 +36,17 @@ const POLL_DURATION: Duration = Duration::from_secs(10);
 pub(crate) struct FileRepairer {
     replica: Arc<Replica>,
     peers: Option<Arc<PeerClient>>,
-    runtime: Handle,
+
     /// This replica's contribution to the corrupt-files gauge.
     reported_count: u64,
     task: Option<JoinHandle<()>>,
 }
 
 impl FileRepairer {
-    pub(crate) fn new(
-        replica: Arc<Replica>,
-        peers: Option<Arc<PeerClient>>,
-        runtime: Handle,
-    ) -> FileRepairer {
+    pub(crate) fn new(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) -> FileRepairer {
         let mut repairer = FileRepairer {
             replica,
             peers,
-            runtime,
             reported_count: 0,
             task: None,
         };
@@ -68,10 +63,10 @@ impl FileRepairer {
                 .store()
                 .set_repairs_expected(self.peers.is_some());
         } else if self.task.as_ref().is_none_or(JoinHandle::is_finished) {
-            self.task = Some(
-                self.runtime
-                    .spawn(repair(self.replica.clone(), self.peers.clone())),
-            );
+            self.task = Some(tokio::spawn(repair(
+                self.replica.clone(),
+                self.peers.clone(),
+            )));
         }
     }
 

@@ -5,9 +5,9 @@
 //! one request is in flight at a time.
 
 use std::future::Future;
-use std::time::Instant;
 
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use crate::{Error, Result};
 

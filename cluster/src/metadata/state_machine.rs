@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use storage::fs::FileSystem;
 use storage::wal;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::delta::{CommandCache, CommittedEntries, MetadataDelta};
 use crate::Result;

@@ -145,7 +145,7 @@ pub(crate) async fn fetch_snapshot(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use tokio::time::Instant;
 
     use model::ColumnType;
     use model::schema::NewColumn;
@@ -211,7 +211,12 @@ mod tests {
     #[tokio::test]
     async fn node_without_updates_since_startup_tries_all_known_peers() {
         let (published, metadata) = new_watcher(Duration::ZERO);
-        let peers = PeerClient::new(NodeId(1), PeerSecurity::default(), Runtimes::current());
+        let peers = PeerClient::new(
+            NodeId(1),
+            PeerSecurity::default(),
+            Arc::new(crate::rpc::TcpNetwork),
+            Runtimes::current(),
+        );
         let before = NodeInfo {
             rpc: "n7:2559".to_owned(),
             ..NodeInfo::for_test(7)

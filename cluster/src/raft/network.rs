@@ -503,7 +503,8 @@ mod tests {
         let peers = PeerClient::new(
             NodeId(1),
             PeerSecurity::default(),
-            crate::rpc::client::Runtimes::current(),
+            crate::rpc::client::Arc::new(crate::rpc::TcpNetwork),
+            Runtimes::current(),
         );
         let mut group = GroupNetwork {
             group: GroupId::Metadata,
@@ -537,7 +538,8 @@ mod tests {
                 secret: None,
                 tls: None,
             },
-            crate::rpc::client::Runtimes::current(),
+            crate::rpc::client::Arc::new(crate::rpc::TcpNetwork),
+            Runtimes::current(),
         );
         let mut group = GroupNetwork {
             group: GroupId::Metadata,

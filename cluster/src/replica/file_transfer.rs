@@ -293,32 +293,26 @@ async fn receive(
             format!("failed to fetch file {}", file.path),
         ));
     }
-    let (store, handle, mut body) = (
-        replica.store().clone(),
-        tokio::runtime::Handle::current(),
-        response.into_body(),
-    );
-    // Both writing and waiting for data block, so they run on a blocking thread. The transfer
-    // continues if the requester is cancelled, which shortens the wait for the next request.
-    run_blocking(move || {
-        let mut receiver = store.receive_file(&file)?;
-        let mut next = || {
-            handle
-                .block_on(async { tokio::time::timeout(IDLE_TIMEOUT, body.frame()).await })
-                .map_err(timed_out)
-        };
-        while let Some(frame) = next()? {
-            let frame = frame.map_err(|e| Error::peer_failed(from, e))?;
-            if let Ok(data) = frame.into_data() {
-                receiver.write(&data)?;
+    let (store, mut body) = (replica.store().clone(), response.into_body());
+    // The transfer continues if the requester is cancelled, which shortens the wait for the next
+    // request.
+    let download = tokio::spawn(async move {
+        let mut receiver = run_blocking(move || Ok(store.receive_file(&file)?)).await?;
+        while let Some(frame) = tokio::time::timeout(IDLE_TIMEOUT, body.frame())
+            .await
+            .map_err(timed_out)?
+        {
+            if let Ok(data) = frame.map_err(|e| Error::peer_failed(from, e))?.into_data() {
                 transfer.record_bytes(data.len());
+                receiver =
+                    run_blocking(move || Ok(receiver.write(&data).map(|()| receiver)?)).await?;
             }
         }
-        receiver.finish()?;
+        run_blocking(move || Ok(receiver.finish()?)).await?;
         transfer.complete();
         Ok(())
-    })
-    .await
+    });
+    download.await.unwrap_or(Err(Error::ShuttingDown))
 }
 
 /// Fetches the files of an edit that the sender is about to propose.
@@ -361,10 +355,9 @@ pub(crate) fn handle_get_file(replica: &Replica, path: &str) -> Result<PeerBody>
     let file = Arc::new(replica.store().open_for_sending(path)?);
     let chunks = stream::try_unfold((file, 0_u64), |(file, offset)| async move {
         let reader = file.clone();
-        let read = tokio::task::spawn_blocking(move || reader.read(offset, CHUNK_BYTES))
+        let chunk = run_blocking(move || Ok(reader.read(offset, CHUNK_BYTES)?))
             .await
             .map_err(io::Error::other)?;
-        let chunk = read.map_err(io::Error::other)?;
         let next = offset + chunk.len() as u64;
         Ok::<_, io::Error>((!chunk.is_empty()).then(|| (Frame::data(chunk), (file, next))))
     });

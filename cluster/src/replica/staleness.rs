@@ -6,9 +6,10 @@
 //! with the local monotonic clock only.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Maximum number of heartbeats tracked until their commit index is applied. Beyond it, every
 /// second one is dropped, which can only overestimate staleness.

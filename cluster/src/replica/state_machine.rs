@@ -51,7 +51,7 @@ pub(crate) struct ApplyProgress {
     pub(crate) last_manifest_index: AtomicU64,
     /// Rows stored by all shards.
     pub(crate) applied_rows: Counter,
-    /// Wakes the flush thread.
+    /// Wakes the flush task.
     pub(crate) flush_waker: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -66,7 +66,7 @@ impl ApplyProgress {
         }
     }
 
-    /// Wakes the flush thread to check for work.
+    /// Wakes the flush task to check for work.
     pub(crate) fn wake_maintenance(&self) {
         if let Some(wake) = self.flush_waker.get() {
             wake();

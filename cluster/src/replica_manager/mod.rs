@@ -37,14 +37,14 @@ pub(crate) struct ReplicaSlot {
     pub(crate) state: std::result::Result<RunningReplica, String>,
 }
 
-/// An open replica and its maintenance threads.
+/// An open replica and its maintenance tasks.
 pub(crate) struct RunningReplica {
     pub(crate) replica: Arc<Replica>,
     pub(crate) maintenance: ShardMaintenance,
 }
 
 impl Drop for RunningReplica {
-    /// The threads hold the replica. If the node stops while a replica is being opened, nothing
+    /// The tasks hold the replica. If the node stops while a replica is being opened, nothing
     /// else would stop them.
     fn drop(&mut self) {
         self.maintenance.request_stop();
@@ -170,7 +170,7 @@ impl ReplicaManager {
         self.closing.lock().remove(&shard);
     }
 
-    /// Stops the Raft member and the maintenance threads of a slot, if it is open.
+    /// Stops the Raft member and the maintenance tasks of a slot, if it is open.
     pub(crate) async fn stop_replica(&self, slot: &ReplicaSlot) {
         if let Some(groups) = &self.groups {
             groups.unregister(GroupId::Shard(slot.shard));
@@ -179,9 +179,7 @@ impl ReplicaManager {
             // Stop Raft first, so that pending requests fail with an unknown outcome and retry on
             // the current leader.
             running.replica.shut_down().await;
-            let maintenance = running.maintenance.clone();
-            let _ =
-                tokio::task::spawn_blocking(move || ShardMaintenance::stop(&[maintenance])).await;
+            ShardMaintenance::stop(std::slice::from_ref(&running.maintenance)).await;
         }
     }
 

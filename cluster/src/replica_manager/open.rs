@@ -36,7 +36,7 @@ const BOOTSTRAP_BYTES: usize = 64 << 10;
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl ReplicaManager {
-    /// Opens or creates the shard's directory, and starts its Raft member and maintenance threads.
+    /// Opens or creates the shard's directory, and starts its Raft member and maintenance tasks.
     pub(crate) async fn open_shard(
         self: &Arc<Self>,
         shard: ShardId,
@@ -147,7 +147,6 @@ impl ReplicaManager {
         let maintenance = ShardMaintenance::start(
             replica.clone(),
             self.metadata.clone(),
-            self.context.runtime.clone(),
             self.context.peers.clone(),
             self.job_limiter.clone(),
             &self.context.options,

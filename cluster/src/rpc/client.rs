@@ -22,10 +22,11 @@ use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use model::NodeId;
 use parking_lot::{Mutex, RwLock};
-use tokio::net::TcpStream;
+
 use tokio::runtime::Handle;
 
 use crate::error::TransportFailure;
+use crate::rpc::Network;
 use crate::rpc::transport_error::classify;
 use crate::rpc::{
     CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER,
@@ -106,6 +107,7 @@ pub struct PeerClient {
     me: NodeId,
     runtimes: Runtimes,
     security: PeerSecurity,
+    network: Arc<dyn Network>,
     cluster: ArcSwapOption<HeaderValue>,
     addresses: RwLock<HashMap<NodeId, String>>,
     slots: Mutex<HashMap<(Endpoint, ConnectionClass), Arc<ConnectionSlot>>>,
@@ -123,7 +125,6 @@ pub(crate) struct Runtimes {
 
 impl Runtimes {
     /// Uses the current runtime for all connections.
-    #[cfg(test)]
     pub(crate) fn current() -> Runtimes {
         Runtimes {
             raft: Handle::current(),
@@ -189,11 +190,17 @@ impl fmt::Debug for PeerClient {
 }
 
 impl PeerClient {
-    pub(crate) fn new(me: NodeId, security: PeerSecurity, runtimes: Runtimes) -> Arc<PeerClient> {
+    pub(crate) fn new(
+        me: NodeId,
+        security: PeerSecurity,
+        network: Arc<dyn Network>,
+        runtimes: Runtimes,
+    ) -> Arc<PeerClient> {
         Arc::new(PeerClient {
             me,
             runtimes,
             security,
+            network,
             cluster: ArcSwapOption::empty(),
             addresses: RwLock::default(),
             slots: Mutex::default(),
@@ -203,6 +210,11 @@ impl PeerClient {
     /// Returns this node's id.
     pub fn me(&self) -> NodeId {
         self.me
+    }
+
+    /// Returns the network that this client connects through.
+    pub(crate) fn network(&self) -> &Arc<dyn Network> {
+        &self.network
     }
 
     /// Sets the cluster id that all further requests carry.
@@ -438,24 +450,27 @@ impl PeerClient {
         // Connect in a separate task. Heartbeats time out after 100 ms, and a slower connection
         // attempt must survive for the next one.
         let (slot, endpoint, security) = (slot.clone(), endpoint.clone(), self.security.clone());
+        let network = self.network.clone();
         let connecting = self.runtimes.for_class(class).spawn(async move {
-            let opened =
-                match tokio::time::timeout(CONNECT_TIMEOUT, connect(endpoint, class, security))
-                    .await
-                {
-                    Ok(opened) => opened.map_err(|e| Error::Unreachable {
-                        node: name,
-                        cause: classify(&e),
-                        reason: e.to_string(),
-                    }),
-                    Err(_) => Err(Error::unreachable(
-                        name,
-                        format!(
-                            "connection timed out after {} ms",
-                            CONNECT_TIMEOUT.as_millis()
-                        ),
-                    )),
-                };
+            let opened = match tokio::time::timeout(
+                CONNECT_TIMEOUT,
+                connect(&*network, endpoint, class, security),
+            )
+            .await
+            {
+                Ok(opened) => opened.map_err(|e| Error::Unreachable {
+                    node: name,
+                    cause: classify(&e),
+                    reason: e.to_string(),
+                }),
+                Err(_) => Err(Error::unreachable(
+                    name,
+                    format!(
+                        "connection timed out after {} ms",
+                        CONNECT_TIMEOUT.as_millis()
+                    ),
+                )),
+            };
             let counter = if opened.is_ok() {
                 &slot.opened
             } else {
@@ -470,15 +485,15 @@ impl PeerClient {
 }
 
 async fn connect(
+    network: &dyn Network,
     endpoint: Endpoint,
     class: ConnectionClass,
     security: PeerSecurity,
 ) -> io::Result<SendRequest<PeerBody>> {
-    let stream = match endpoint.address {
-        Some(address) => TcpStream::connect(address).await?,
-        None => TcpStream::connect(&endpoint.name).await?,
-    };
-    stream.set_nodelay(true)?;
+    let address = endpoint
+        .address
+        .map_or_else(|| endpoint.name.clone(), |address| address.to_string());
+    let stream = network.connect(address).await?;
     match &security.tls {
         None => handshake(TokioIo::new(stream), endpoint, class).await,
         Some(tls) => {
@@ -578,7 +593,12 @@ mod tests {
     #[tokio::test]
     async fn connection_attempt_survives_caller_cancellation() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let peers = PeerClient::new(NodeId(1), PeerSecurity::default(), Runtimes::current());
+        let peers = PeerClient::new(
+            NodeId(1),
+            PeerSecurity::default(),
+            Arc::new(crate::rpc::TcpNetwork),
+            Runtimes::current(),
+        );
         peers.set_address(NodeId(2), &listener.local_addr().unwrap().to_string());
         assert!(
             peers

@@ -26,6 +26,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 
+use crate::rpc::Connection;
 use crate::rpc::client::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW_BYTES,
 };
@@ -174,6 +175,24 @@ where
     }
 }
 
+/// Serves one established connection without TLS, until the peer closes it.
+///
+/// # Errors
+///
+/// Fails if the connection breaks or the peer violates the HTTP/2 protocol.
+pub async fn serve_stream(stream: Box<dyn Connection>, server: Arc<PeerServer>) -> io::Result<()> {
+    let _connection_guard = server.track_connection();
+    let auth = ConnectionAuth {
+        server: server.clone(),
+        is_authenticated: Arc::default(),
+    };
+    let handler = move |request| {
+        let server = server.clone();
+        async move { server.handle(request).await }
+    };
+    serve_http2(stream, auth, handler).await
+}
+
 async fn serve_http2<T, F, Fut>(stream: T, auth: ConnectionAuth, handler: F) -> io::Result<()>
 where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -229,7 +248,12 @@ mod tests {
             handler,
             closed,
         ));
-        let peers = PeerClient::new(NodeId(1), security, Runtimes::current());
+        let peers = PeerClient::new(
+            NodeId(1),
+            security,
+            Arc::new(crate::rpc::TcpNetwork),
+            Runtimes::current(),
+        );
         peers.set_address(node, &address.to_string());
         peers
             .call(node, ConnectionClass::Log, "/", "")

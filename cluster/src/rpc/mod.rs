@@ -3,6 +3,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `rpc::client` | one connection per node and connection class |
+//! | `rpc::network` | name resolution and TCP, replaceable in simulations |
 //! | `rpc::body` | bodies that are sent and read in one piece |
 //! | `rpc::error_codec` | encoding of errors between nodes |
 //! | `rpc::transport_error` | classification of failed requests |
@@ -21,6 +22,7 @@ mod body;
 pub mod client;
 pub(crate) mod error_codec;
 pub mod listener;
+mod network;
 pub(crate) mod server;
 pub(crate) mod transport_error;
 
@@ -31,6 +33,7 @@ use arc_swap::ArcSwap;
 
 pub use self::body::{PeerBody, full_body, read_to_end};
 pub use self::client::{ConnectionClass, PeerClient};
+pub use self::network::{Connection, Network, TcpNetwork};
 pub use self::server::{PeerIdentity, PeerServer};
 
 /// The cluster id, in hexadecimal.

@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use model::NodeId;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
+use tokio::time::Instant;
 
 use crate::rpc::{
     CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER,

@@ -182,7 +182,12 @@ mod tests {
         let (closing, closed) = watch::channel(false);
         let serving = tokio::spawn(listener::serve(listener, None, server, 10, handler, closed));
         let call = async || {
-            let peers = PeerClient::new(NodeId(1), security("another"), Runtimes::current());
+            let peers = PeerClient::new(
+                NodeId(1),
+                security("another"),
+                Arc::new(crate::rpc::TcpNetwork),
+                Runtimes::current(),
+            );
             peers
                 .call_address(&address, ConnectionClass::Votes, "/peer/v1/hello", "")
                 .await

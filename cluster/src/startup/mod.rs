@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use storage::compaction::CompactionBudget;
 use storage::fs::MonitoredFileSystem;
 use storage::wal::Syncer;
-use tokio::runtime::{Handle, Runtime};
+use tokio::runtime::{Handle, Runtime, RuntimeFlavor};
 use tokio::task::JoinSet;
 
 use self::metadata::MetadataStartup;
@@ -63,8 +63,8 @@ fn core_count() -> usize {
 
 /// A node that has finished startup.
 pub(crate) struct StartedNode {
-    /// The Raft runtime.
-    pub(crate) runtime: Runtime,
+    /// The Raft runtime, unless the node runs on its caller's.
+    pub(crate) runtime: Option<Runtime>,
     pub(crate) services: Arc<Services>,
     /// The tasks of the controllers, which run on `runtime`.
     pub(crate) controllers: JoinSet<()>,
@@ -87,9 +87,18 @@ pub(crate) async fn start(options: ClusterOptions) -> Result<StartedNode> {
     let started = handle.spawn(open(options, runtimes)).await;
     let (services, controllers) =
         started.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
-    let runtime = guard.0.take().expect("the guard holds the runtime");
     Ok(StartedNode {
-        runtime,
+        runtime: guard.0.take(),
+        services,
+        controllers,
+    })
+}
+
+/// Starts the node on the current runtime.
+pub(crate) async fn start_simulated(options: ClusterOptions) -> Result<StartedNode> {
+    let (services, controllers) = open(options, Runtimes::current()).await?;
+    Ok(StartedNode {
+        runtime: None,
         services,
         controllers,
     })
@@ -183,7 +192,12 @@ impl LocalNode {
         let Some(options) = &self.options.peers else {
             return Ok((None, DiscoveryOutcome::AlreadyMember));
         };
-        let peers = PeerClient::new(self.info.id, options.server.security().clone(), runtimes);
+        let peers = PeerClient::new(
+            self.info.id,
+            options.server.security().clone(),
+            options.network.clone(),
+            runtimes,
+        );
         let discovery = Discovery::new(
             self.info.clone(),
             self.identity.clone(),
@@ -204,7 +218,12 @@ impl LocalNode {
     /// Starts the WAL syncer and the disk watchdog, which all Raft groups share.
     fn into_context(self, handlers: Option<&PeerHandlers>, runtime: Handle) -> Result<NodeContext> {
         let dir = &self.options.data_dir;
-        let syncer = Syncer::start();
+        let is_simulated = runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
+        let syncer = if is_simulated {
+            Syncer::inline()
+        } else {
+            Syncer::start()
+        };
         let metrics = Metrics::new(syncer.metrics().clone());
         let cluster_id = handlers
             .map_or(self.identity.cluster, |handlers| {
@@ -217,7 +236,7 @@ impl LocalNode {
             health.clone(),
             metrics.disk_stall_seconds.clone(),
         );
-        if let Some(monitored_fs) = self.monitored_fs {
+        if let Some(monitored_fs) = self.monitored_fs.filter(|_| !is_simulated) {
             watchdog
                 .spawn(monitored_fs)
                 .map_err(|e| storage::Error::io("start threads for", dir, e))?;

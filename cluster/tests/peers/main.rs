@@ -203,6 +203,7 @@ impl TestCluster {
                 replicas: self.replicas,
                 dead_node_timeout: self.dead_node_timeout,
                 retained_log_bytes: self.retained_log_bytes,
+                network: Arc::new(cluster::rpc::TcpNetwork),
                 server: PeerServer::new(PeerSecurity {
                     secret: self.secret.clone(),
                     tls: None,

@@ -225,6 +225,7 @@ pub(super) fn peer_options(
         replicas: settings.replicas.0.map(NonZeroU32::get),
         dead_node_timeout: cluster::DEFAULT_DEAD_NODE_TIMEOUT,
         retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
+        network: Arc::new(cluster::rpc::TcpNetwork),
         server: peer_server,
     }
 }

@@ -162,6 +162,7 @@ async fn start(
         replicas: None,
         dead_node_timeout: cluster::DEFAULT_DEAD_NODE_TIMEOUT,
         retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
+        network: Arc::new(cluster::rpc::TcpNetwork),
         server: peer_server,
     };
     TestNode::start_with_peers(seed, Some(peers), |_| {}).await
