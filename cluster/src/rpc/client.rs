@@ -5,6 +5,9 @@
 //! log replication, files, client-driven requests, statements and query plans each use a separate
 //! connection to every node. A connection whose peer is unresponsive for about a second is closed,
 //! and its pending requests fail. The client never resends a request; retries are up to the caller.
+//!
+//! An address may be reassigned to another process. A connection on which the peer rejects this
+//! node or its target is therefore replaced, which also resolves the name again.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -22,6 +25,7 @@ use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use model::NodeId;
 use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
 
 use tokio::runtime::Handle;
 
@@ -52,6 +56,10 @@ pub(crate) const FRAME_BYTES: u32 = 256 << 10;
 /// Maximum size of a response that is read into memory.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
+/// Minimum age of a connection before it is replaced because it leads to the wrong process. This
+/// limits the rate of reconnects while an address stays wrong.
+const MIN_CONNECTION_AGE: Duration = Duration::from_millis(500);
+
 /// The kind of traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ConnectionClass {
@@ -80,6 +88,20 @@ impl ConnectionClass {
             | ConnectionClass::Log
             | ConnectionClass::Files
             | ConnectionClass::Requests => (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES),
+        }
+    }
+
+    /// Returns whether a response with `status` shows that the connection does not lead to the
+    /// intended node. That node responds with other client errors only to a user's statement.
+    fn is_misdirected(self, status: StatusCode) -> bool {
+        match self {
+            ConnectionClass::Statements | ConnectionClass::Plans => {
+                matches!(
+                    status,
+                    StatusCode::UNAUTHORIZED | StatusCode::MISDIRECTED_REQUEST
+                )
+            }
+            _ => status.is_client_error(),
         }
     }
 
@@ -151,13 +173,17 @@ struct Endpoint {
     name: String,
     /// A specific address of `name`; `None` for any.
     address: Option<SocketAddr>,
+    /// The node that is expected there. A node and its replacement at the same address share no
+    /// connection.
+    node: Option<NodeId>,
 }
 
 impl Endpoint {
-    fn from_name(name: &str) -> Endpoint {
+    fn new(name: &str, node: Option<NodeId>) -> Endpoint {
         Endpoint {
             name: name.to_owned(),
             address: None,
+            node,
         }
     }
 }
@@ -177,7 +203,19 @@ struct ConnectionSlot {
     opened: AtomicU64,
     /// Number of failed connection attempts so far.
     failed: AtomicU64,
-    sender: Arc<tokio::sync::Mutex<Option<SendRequest<PeerBody>>>>,
+    /// The open connection and the time at which it was opened.
+    sender: Arc<tokio::sync::Mutex<Option<(SendRequest<PeerBody>, Instant)>>>,
+}
+
+impl ConnectionSlot {
+    /// Makes the next request resolve the address again and open a new connection. Requests in
+    /// flight are unaffected.
+    fn reconnect(&self) {
+        // If the lock is held, a later response gets here again.
+        if let Ok(mut sender) = self.sender.try_lock() {
+            sender.take_if(|(_, opened_at)| opened_at.elapsed() >= MIN_CONNECTION_AGE);
+        }
+    }
 }
 
 impl fmt::Debug for PeerClient {
@@ -278,7 +316,7 @@ impl PeerClient {
             TO_HEADER,
             HeaderValue::from_str(&node.to_string()).expect("digits are a valid header value"),
         );
-        self.send_to(&Endpoint::from_name(&address), class, request)
+        self.send_to(&Endpoint::new(&address, Some(node)), class, request)
             .await
     }
 
@@ -325,14 +363,18 @@ impl PeerClient {
             value.set_sensitive(true);
             headers.insert(header::AUTHORIZATION, value);
         }
-        sender
+        let response = sender
             .send_request(request)
             .await
             .map_err(|e| Error::PeerFailed {
                 node: endpoint.to_string(),
                 cause: classify(&e),
                 reason: root_cause(&e),
-            })
+            })?;
+        if class.is_misdirected(response.status()) {
+            slot.reconnect();
+        }
+        Ok(response)
     }
 
     /// Posts `body` to `path` on a node and reads the entire response.
@@ -363,7 +405,7 @@ impl PeerClient {
         path: &str,
         body: impl Into<Bytes>,
     ) -> Result<Bytes> {
-        self.call_endpoint(&Endpoint::from_name(address), class, path, body)
+        self.call_endpoint(&Endpoint::new(address, None), class, path, body)
             .await
     }
 
@@ -380,6 +422,7 @@ impl PeerClient {
             &Endpoint {
                 name: name.to_owned(),
                 address: Some(address),
+                node: None,
             },
             class,
             path,
@@ -411,7 +454,7 @@ impl PeerClient {
     ) -> Result<u64> {
         let unknown_address = || Error::unreachable(node, "address is unknown");
         let address = self.address(node).ok_or_else(unknown_address)?;
-        let endpoint = Endpoint::from_name(&address);
+        let endpoint = Endpoint::new(&address, Some(node));
         let slot = self
             .slots
             .lock()
@@ -432,7 +475,7 @@ impl PeerClient {
     ) -> Result<SendRequest<PeerBody>> {
         let failed_before = slot.failed.load(Ordering::Relaxed);
         let mut sender = slot.sender.clone().lock_owned().await;
-        if let Some(open) = sender.as_mut().filter(|open| !open.is_closed())
+        if let Some((open, _)) = sender.as_mut().filter(|(open, _)| !open.is_closed())
             && open.ready().await.is_ok()
         {
             return Ok(open.clone());
@@ -477,7 +520,10 @@ impl PeerClient {
                 &slot.failed
             };
             counter.fetch_add(1, Ordering::Relaxed);
-            *sender = opened.as_ref().ok().cloned();
+            *sender = opened
+                .as_ref()
+                .ok()
+                .map(|open| (open.clone(), Instant::now()));
             opened
         });
         connecting.await.unwrap_or(Err(Error::ShuttingDown))

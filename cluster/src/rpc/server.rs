@@ -176,7 +176,11 @@ impl PeerServer {
                     "cluster mismatch: node {node} belongs to cluster {peer_cluster:032x}, this \
                      node to cluster {own_cluster:032x}"
                 );
-                Err(error_response(&Error::ClusterMismatch { reason: message }))
+                let error = Error::ClusterMismatch { reason: message };
+                Err(status_response(
+                    StatusCode::MISDIRECTED_REQUEST,
+                    error_codec::encode(&error),
+                ))
             }
             _ => Ok(PeerIdentity { node }),
         }
