@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use storage::fs::{FileSystem, LocalFileSystem};
 
+use crate::ClusterVersion;
 use crate::clock::Clock;
 use crate::node_info::Roles;
 use crate::rpc::{Network, PeerServer};
@@ -63,6 +64,10 @@ impl ClusterOptions {
 pub struct PeerOptions {
     /// The node's roles.
     pub roles: Roles,
+    /// The node's failure domain. The replicas of a shard are spread over zones.
+    pub zone: Option<String>,
+    /// The latest cluster version that this node accepts, normally [`ClusterVersion::LATEST`].
+    pub max_cluster_version: ClusterVersion,
     /// The advertised HTTP address, as `HOST:PORT`.
     pub http: String,
     /// The advertised peer RPC address, as `HOST:PORT`.

@@ -135,6 +135,17 @@ pub enum Error {
         /// A description of the failed precondition.
         detail: String,
     },
+    /// The request needs a later cluster version.
+    #[error(
+        "this operation needs cluster version {required}, but the cluster uses version \
+         {current}: finish upgrading all nodes; 'alluvium cluster status' shows their versions"
+    )]
+    UpgradeIncomplete {
+        /// The cluster's version.
+        current: u32,
+        /// The version that the operation needs.
+        required: u32,
+    },
     /// The shard does not exist.
     #[error("shard {shard} not found")]
     ShardNotFound {
@@ -420,6 +431,7 @@ impl Error {
             | Error::NoQuorum { .. }
             | Error::ShuttingDown => ErrorKind::Unavailable,
             Error::PreconditionFailed { .. }
+            | Error::UpgradeIncomplete { .. }
             | Error::QuorumNotLost { .. }
             | Error::OnlyReplicaStopped { .. }
             | Error::SplitIncomplete { .. }

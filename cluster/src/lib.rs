@@ -23,6 +23,7 @@
 //! | `raft` | openraft types, log store, network, read index, replica status |
 //! | `state`, `data_dir`, `rpc` | replicated state; identity and disk monitoring; peer transport |
 //! | `shard_map`, `node_info`, `auth` | hash ranges, node records, access tokens |
+//! | `version` | the cluster version, for rolling upgrades |
 //! | `health`, `clock`, `trace` | fatal-error state; the clock for retention; trace propagation |
 //! | `error`, `metrics` | the error type; Prometheus metrics |
 
@@ -53,6 +54,7 @@ mod startup;
 mod state;
 pub mod trace;
 mod verify;
+mod version;
 
 pub use auth::{Access, AuthorizationError, Permission, Token, TokenHash};
 pub use clock::Clock;
@@ -80,6 +82,7 @@ pub use shard_map::ShardMap;
 pub use state::operations::{OperationKind, OperationState, ShardOperation};
 pub use storage::log_entry::{ApplyOutcome, RetryWindow, ShardWrite};
 pub use verify::{check_data_dir, find_shards_without_manifest, read_catalog};
+pub use version::ClusterVersion;
 
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;

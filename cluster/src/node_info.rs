@@ -6,6 +6,8 @@ use std::str::FromStr;
 use model::{NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::ClusterVersion;
+
 /// The roles of a node (`--roles`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
@@ -127,11 +129,27 @@ pub struct NodeInfo {
     pub started: Option<Timestamp>,
     /// The version of the node's binary.
     pub version: String,
+    /// The latest cluster version that the node supports.
+    #[serde(default)]
+    pub max_cluster_version: ClusterVersion,
+    /// The node's failure domain (`--zone`).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// Whether shards may be placed on the node.
     pub state: NodeState,
     /// Whether the node was permanently removed, by an operator or because another node took its
     /// name. All groups reject its messages.
     pub is_removed: bool,
+}
+
+impl NodeInfo {
+    /// Returns this record as every node of a cluster at `version` would store it.
+    pub(crate) fn for_version(&self, version: ClusterVersion) -> NodeInfo {
+        NodeInfo {
+            zone: self.zone.clone().filter(|_| version >= ClusterVersion::V6),
+            ..self.clone()
+        }
+    }
 }
 
 #[cfg(test)]
@@ -147,6 +165,8 @@ impl NodeInfo {
             incarnation: 1,
             started: None,
             version: String::new(),
+            max_cluster_version: ClusterVersion::LATEST,
+            zone: None,
             state: NodeState::Active,
             is_removed: false,
         }

@@ -30,6 +30,7 @@ use crate::controller::split::is_membership_frozen;
 use crate::error::Component;
 use crate::metadata::{self, MetadataClient};
 use crate::node_info::NodeInfo;
+use crate::node_info::NodeState;
 use crate::raft::group::{self, GroupId, GroupMember, Membership, TypeConfig};
 use crate::raft::status::{is_caught_up, is_superseded};
 use crate::replica::{PARTITION_TIMEOUT, Replica};
@@ -86,7 +87,7 @@ impl MembershipController {
                 ));
             }
             self.reconcile_shards(&mut controller_state).await;
-            self.reregister_if_dropped().await;
+            self.update_registration().await;
             // The leader saves snapshots when it proposes, but a follower's log grows too.
             self.metadata.maybe_snapshot().await;
         }
@@ -574,24 +575,25 @@ impl MembershipController {
         }
     }
 
-    /// Registers this node again if it was dropped from the metadata, which happens to a node
-    /// without replicas that is unreachable for too long. Does nothing if another node has taken
-    /// its name in the meantime.
-    async fn reregister_if_dropped(&self) {
+    /// Registers this node again if its record is missing or lacks its zone.
+    ///
+    /// A node without replicas loses its record when it is unreachable for too long. It stays
+    /// unregistered if another node has taken its name in the meantime. The zone is missing if the
+    /// node registered before the cluster was upgraded.
+    async fn update_registration(&self) {
         let state = self.metadata.state().clone();
-        let local_node = &self.context.local_node;
-        if state.cluster.is_none()
-            || state.nodes.values().any(|node| {
-                node.id == local_node.id || (node.name == local_node.name && !node.is_removed)
-            })
-        {
+        let local_node = self.context.local_node.for_version(state.version);
+        let is_needed = match state.nodes.get(&local_node.id) {
+            Some(record) => record.state != NodeState::Gone && record.zone != local_node.zone,
+            None => !state
+                .nodes
+                .values()
+                .any(|node| node.name == local_node.name && !node.is_removed),
+        };
+        if !is_needed {
             return;
         }
-        if let Err(error) = self
-            .metadata
-            .propose(Command::Register(local_node.clone()))
-            .await
-        {
+        if let Err(error) = self.metadata.propose(Command::Register(local_node)).await {
             tracing::debug!(%error, "failed to re-register this node; retrying");
         }
     }

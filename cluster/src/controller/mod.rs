@@ -12,3 +12,4 @@ pub(crate) mod replicas;
 pub(crate) mod retention;
 pub(crate) mod split;
 mod transfer_backoff;
+pub(crate) mod upgrade;

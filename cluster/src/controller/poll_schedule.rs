@@ -104,6 +104,7 @@ mod tests {
         let mut state = ClusterState::default();
         assert_eq!(
             state.apply(&Command::Bootstrap {
+                version: crate::ClusterVersion::LATEST,
                 cluster: 1,
                 shards,
                 replication: 3,

@@ -156,6 +156,7 @@ impl MetadataClient {
         self: &Arc<MetadataClient>,
         command: Command,
     ) -> Result<CommandResult> {
+        self.version().ensure_at_least(command.required_version())?;
         let (result_tx, result_rx) = oneshot::channel();
         {
             let mut pending = self.pending.lock();
@@ -203,10 +204,23 @@ impl MetadataClient {
                 return Err(Error::ClusterMismatch { reason });
             }
         }
-        let name = node.name.clone();
-        match self.propose(Command::Register(node)).await? {
+        match self
+            .propose(Command::Register(node.for_version(self.version())))
+            .await?
+        {
+            CommandResult::PreconditionFailed if node.max_cluster_version < self.version() => {
+                Err(Error::ClusterMismatch {
+                    reason: format!(
+                        "the cluster uses version {}, but node {} supports only up to version {}: upgrade \
+                 alluvium on that node, or raise its --max-cluster-version",
+                        self.version(),
+                        node.name,
+                        node.max_cluster_version
+                    ),
+                })
+            }
             CommandResult::PreconditionFailed => Err(Error::ClusterMismatch {
-                reason: removed_node_message(&name),
+                reason: removed_node_message(&node.name),
             }),
             _ => Ok(()),
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use model::{Catalog, DatabaseSchema, NodeId, ShardId, Timestamp};
 use tokio::time::Instant;
 
+use crate::ClusterVersion;
 use crate::metadata::MetadataClient;
 use crate::node_info::NodeInfo;
 use crate::shard_map::{ShardMap, ShardRange};
@@ -26,6 +27,11 @@ impl MetadataClient {
             .shards
             .clone()
             .expect("a node only starts in a bootstrapped cluster")
+    }
+
+    /// Returns the version that all nodes of the cluster use.
+    pub fn version(&self) -> ClusterVersion {
+        self.state().version
     }
 
     /// Returns all shards of the cluster.

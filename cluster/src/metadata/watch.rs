@@ -257,6 +257,7 @@ mod tests {
                 retention_ns: Some(rng.random_range(1..9)),
             },
             4 => Command::Bootstrap {
+                version: crate::ClusterVersion::LATEST,
                 cluster: 7,
                 shards: ShardMap::even(3),
                 replication: 1,

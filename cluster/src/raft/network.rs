@@ -503,8 +503,8 @@ mod tests {
         let peers = PeerClient::new(
             NodeId(1),
             PeerSecurity::default(),
-            crate::rpc::client::Arc::new(crate::rpc::TcpNetwork),
-            Runtimes::current(),
+            Arc::new(crate::rpc::TcpNetwork),
+            crate::rpc::client::Runtimes::current(),
         );
         let mut group = GroupNetwork {
             group: GroupId::Metadata,
@@ -538,8 +538,8 @@ mod tests {
                 secret: None,
                 tls: None,
             },
-            crate::rpc::client::Arc::new(crate::rpc::TcpNetwork),
-            Runtimes::current(),
+            Arc::new(crate::rpc::TcpNetwork),
+            crate::rpc::client::Runtimes::current(),
         );
         let mut group = GroupNetwork {
             group: GroupId::Metadata,

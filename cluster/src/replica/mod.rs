@@ -36,6 +36,7 @@ use crate::clock::Clock;
 use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::error::Component;
 use crate::health::{GroupHealth, Health};
+use crate::metadata::MetadataClient;
 use crate::metrics::Metrics;
 use crate::raft::group::TypeConfig;
 use crate::raft::log_store::RaftLog;
@@ -53,6 +54,7 @@ pub(crate) struct ReplicaParts {
     pub(crate) shard: ShardId,
     pub(crate) name: String,
     pub(crate) store: Arc<Shard>,
+    pub(crate) metadata: Arc<MetadataClient>,
     pub(crate) raft: Raft<TypeConfig, ShardStateMachine>,
     pub(crate) log: Arc<RaftLog>,
     pub(crate) leadership: LeadershipChecker,

@@ -19,6 +19,7 @@ use super::chunked_write::{
 use super::write_queue::{
     CompletionGuard, PendingWrite, ResultReceiver, WritePayload, form_group_when_ready,
 };
+use crate::ClusterVersion;
 use crate::error::Component;
 use crate::raft::group::{ApplyResponse, Proposal, TypeConfig};
 use crate::{Error, Result};
@@ -138,6 +139,10 @@ impl Replica {
     /// Proposes a maintenance entry and waits for its outcome.
     pub(crate) async fn propose(&self, entry: Entry) -> Result<ApplyOutcome> {
         self.ensure_running()?;
+        self.parts
+            .metadata
+            .version()
+            .ensure_at_least(ClusterVersion::required_by_entry(&entry))?;
         let mut bytes = Vec::new();
         entry.encode(&mut bytes);
         if bytes.len() > MAX_PAYLOAD_BYTES {

@@ -132,6 +132,7 @@ impl ReplicaManager {
             shard,
             name,
             store,
+            metadata: self.metadata.clone(),
             raft,
             log: raft_log,
             leadership: LeadershipChecker::new(group, self.context.peers.clone()),

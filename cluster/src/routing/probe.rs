@@ -12,6 +12,7 @@ use std::time::Duration;
 use model::{NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 
+use crate::ClusterVersion;
 use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
 use crate::node_info::{NodeInfo, NodeState};
@@ -27,6 +28,9 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Liveness {
     /// Whether the node accepts neither leadership nor new replicas.
     pub(crate) is_cordoned: bool,
+    /// The latest cluster version that the node supports.
+    #[serde(default)]
+    pub(crate) max_cluster_version: ClusterVersion,
 }
 
 /// Checks whether nodes are reachable, and requests the status of their replicas.

@@ -29,12 +29,13 @@ use tokio::time::Instant;
 
 use tokio::runtime::Handle;
 
+use crate::ClusterVersion;
 use crate::error::TransportFailure;
 use crate::rpc::Network;
 use crate::rpc::transport_error::classify;
 use crate::rpc::{
-    CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER,
-    full_body, read_to_end,
+    CLUSTER_HEADER, FORMAT_HEADER, MAX_FORMAT_HEADER, NODE_HEADER, PeerBody, PeerSecurity,
+    TO_HEADER, full_body, read_to_end,
 };
 use crate::{Error, Result, trace};
 
@@ -131,6 +132,8 @@ pub struct PeerClient {
     security: PeerSecurity,
     network: Arc<dyn Network>,
     cluster: ArcSwapOption<HeaderValue>,
+    /// The cluster version in use, and the latest one that this node supports.
+    versions: RwLock<[HeaderValue; 2]>,
     addresses: RwLock<HashMap<NodeId, String>>,
     slots: Mutex<HashMap<(Endpoint, ConnectionClass), Arc<ConnectionSlot>>>,
 }
@@ -240,6 +243,10 @@ impl PeerClient {
             security,
             network,
             cluster: ArcSwapOption::empty(),
+            versions: RwLock::new(
+                [ClusterVersion::OLDEST, ClusterVersion::LATEST]
+                    .map(|version| version.get().into()),
+            ),
             addresses: RwLock::default(),
             slots: Mutex::default(),
         })
@@ -260,6 +267,11 @@ impl PeerClient {
         let value = HeaderValue::from_str(&format!("{cluster:032x}"))
             .expect("hex digits are a valid header value");
         self.cluster.store(Some(Arc::new(value)));
+    }
+
+    /// Sets the versions that all further requests carry: the one in use and the latest supported.
+    pub(crate) fn set_versions(&self, current: ClusterVersion, max: ClusterVersion) {
+        *self.versions.write() = [current, max].map(|version| version.get().into());
     }
 
     /// Returns a node's RPC address, if known.
@@ -350,7 +362,9 @@ impl PeerClient {
             NODE_HEADER,
             HeaderValue::from_str(&self.me.to_string()).expect("digits are a valid header value"),
         );
-        headers.insert(FORMAT_HEADER, HeaderValue::from_static(PEER_FORMAT));
+        let [version, max_version] = self.versions.read().clone();
+        headers.insert(FORMAT_HEADER, version);
+        headers.insert(MAX_FORMAT_HEADER, max_version);
         if let Some(cluster) = self.cluster.load_full() {
             headers.insert(CLUSTER_HEADER, (*cluster).clone());
         }

@@ -13,8 +13,9 @@
 //! | `rpc_server::raft`, `raft::codec` | Raft RPC handlers and their wire format |
 //!
 //! Every request carries the cluster id, the sender's and the target's node ids, the protocol
-//! version and, if configured, the cluster secret. A request with a different cluster, target or
-//! version is rejected with an error that names both values (docs/design/guarantees.md#13). The
+//! version and, if configured, the cluster secret. A request with a different cluster or target, or
+//! without a common version, is rejected
+//! with an error that names both values (docs/design/guarantees.md#13). The
 //! target check matters because a node with an empty disk may have the address of the node whose
 //! disk was lost, and must not respond in its place.
 
@@ -42,10 +43,12 @@ pub(crate) const CLUSTER_HEADER: &str = "alluvium-cluster";
 pub(crate) const NODE_HEADER: &str = "alluvium-node";
 /// The target's node id. A different node may have taken over its address.
 pub(crate) const TO_HEADER: &str = "alluvium-to";
-/// The peer protocol version.
+/// The cluster version that the sender uses.
 pub(crate) const FORMAT_HEADER: &str = "alluvium-format";
-/// The current peer protocol version. Nodes with different versions reject each other's requests.
-pub(crate) const PEER_FORMAT: &str = "5";
+/// The latest cluster version that the sender supports. A node that has no metadata yet uses its
+/// oldest version, which its peers may no longer support.
+pub(crate) const MAX_FORMAT_HEADER: &str = "alluvium-max-format";
+
 /// The response body for a request without the correct secret.
 pub(crate) const WRONG_SECRET: &str =
     "the cluster secret is missing or wrong (--cluster-secret-file)";

@@ -17,9 +17,10 @@ use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 use tokio::time::Instant;
 
+use crate::ClusterVersion;
 use crate::rpc::{
-    CLUSTER_HEADER, FORMAT_HEADER, NODE_HEADER, PEER_FORMAT, PeerBody, PeerSecurity, TO_HEADER,
-    WRONG_SECRET, error_codec, full_body,
+    CLUSTER_HEADER, FORMAT_HEADER, MAX_FORMAT_HEADER, NODE_HEADER, PeerBody, PeerSecurity,
+    TO_HEADER, WRONG_SECRET, error_codec, full_body,
 };
 use crate::{Error, Result, trace};
 
@@ -42,6 +43,9 @@ pub(crate) trait RequestHandler: Send + Sync {
 
     /// Returns the id of this node's cluster, if it has one yet.
     fn cluster_id(&self) -> Option<u128>;
+
+    /// Returns the latest cluster version that this node supports.
+    fn max_cluster_version(&self) -> ClusterVersion;
 
     /// Returns the name of a node, if it is known.
     fn node_name(&self, node: NodeId) -> Option<String>;
@@ -133,16 +137,22 @@ impl PeerServer {
             );
             return Err(status_response(StatusCode::UNAUTHORIZED, WRONG_SECRET));
         }
-        match header_str(FORMAT_HEADER) {
-            Some(PEER_FORMAT) => {}
-            version => {
-                let version = version.unwrap_or("none");
-                let message = format!(
-                    "unsupported peer protocol version {version} (this node uses {PEER_FORMAT}): \
-                     upgrade alluvium"
-                );
-                return Err(status_response(StatusCode::BAD_REQUEST, message));
-            }
+        let number = |name| header_str(name).and_then(|number| number.parse::<u32>().ok());
+        let peer_oldest = number(FORMAT_HEADER).unwrap_or(0);
+        let peer_latest = number(MAX_FORMAT_HEADER).unwrap_or(peer_oldest);
+        let oldest = ClusterVersion::OLDEST;
+        let latest = self
+            .handler
+            .get()
+            .map_or(ClusterVersion::LATEST, |handler| {
+                handler.max_cluster_version()
+            });
+        if peer_oldest > latest.get() || peer_latest < oldest.get() {
+            let message = format!(
+                "incompatible cluster version: the sender needs {peer_oldest} to {peer_latest}, \
+                 and this node supports {oldest} to {latest}; upgrade the older of the two nodes"
+            );
+            return Err(status_response(StatusCode::BAD_REQUEST, message));
         }
         let Some(node) = header_str(NODE_HEADER)
             .and_then(|n| n.parse().ok())

@@ -185,7 +185,7 @@ mod tests {
             let peers = PeerClient::new(
                 NodeId(1),
                 security("another"),
-                Arc::new(crate::rpc::TcpNetwork),
+                std::sync::Arc::new(crate::rpc::TcpNetwork),
                 Runtimes::current(),
             );
             peers

@@ -32,6 +32,7 @@ use hyper::body::{Frame, Incoming};
 use model::{NodeId, ReplicaId, ShardId};
 
 use super::handlers::PeerHandlers;
+use crate::ClusterVersion;
 use crate::maintenance::MaintenanceJob;
 use crate::raft::group::GroupId;
 use crate::recovery::metadata::{local_member_status, recover_local_member};
@@ -53,6 +54,10 @@ impl RequestHandler for PeerHandlers {
 
     fn cluster_id(&self) -> Option<u128> {
         self.discovery.cluster()
+    }
+
+    fn max_cluster_version(&self) -> ClusterVersion {
+        self.discovery.local_node().max_cluster_version
     }
 
     fn node_name(&self, node: NodeId) -> Option<String> {
@@ -103,6 +108,7 @@ async fn route(
     match segments.as_slice() {
         ["hello"] => json_response(&handlers.handle_hello(&read_json(peer, body).await?)?),
         ["alive"] => json_response(&Liveness {
+            max_cluster_version: handlers.max_cluster_version(),
             is_cordoned: handlers
                 .services()
                 .is_ok_and(|services| services.node_health.is_cordoned()),

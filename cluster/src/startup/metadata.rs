@@ -350,11 +350,20 @@ impl MetadataStartup {
                 .as_ref()
                 .and_then(|peer_options| peer_options.replicas)
                 .unwrap_or(DEFAULT_REPLICATION);
+            let version = initial_voters
+                .iter()
+                .map(|node| node.max_cluster_version)
+                .min()
+                .expect("there are initial voters");
             let command = Command::Bootstrap {
+                version,
                 cluster: self.context.cluster_id,
                 shards,
                 replication,
-                nodes: initial_voters.to_vec(),
+                nodes: initial_voters
+                    .iter()
+                    .map(|node| node.for_version(version))
+                    .collect(),
             };
             match metadata.propose(command).await {
                 Ok(_) => {}
@@ -507,8 +516,10 @@ async fn exchange_hellos(
     (responses, failures)
 }
 
-/// Applies changes of the nodes' addresses, and repeats discovery when needed, until the runtime
-/// shuts down. `committed_addresses` holds the addresses last taken from the metadata.
+/// Applies changes of the nodes' addresses and of the cluster version, and repeats discovery when
+/// needed, until the runtime shuts down.
+///
+/// `committed_addresses` holds the addresses last taken from the metadata.
 async fn track_addresses(
     handlers: Arc<PeerHandlers>,
     metadata: Arc<MetadataClient>,
@@ -516,7 +527,11 @@ async fn track_addresses(
     mut committed_addresses: HashMap<NodeId, String>,
 ) {
     let (mut metadata_changes, mut was_disconnected) = (metadata.subscribe(), false);
+    let max_version = handlers.discovery.local_node().max_cluster_version;
     loop {
+        handlers
+            .peers()
+            .set_versions(metadata.state().version.min(max_version), max_version);
         for node in metadata.state().nodes.values() {
             if committed_addresses
                 .insert(node.id, node.rpc.clone())

@@ -27,6 +27,7 @@ use tokio::runtime::{Handle, Runtime, RuntimeFlavor};
 use tokio::task::JoinSet;
 
 use self::metadata::MetadataStartup;
+use crate::ClusterVersion;
 use crate::Result;
 use crate::config::ClusterOptions;
 use crate::context::NodeContext;
@@ -198,6 +199,7 @@ impl LocalNode {
             options.network.clone(),
             runtimes,
         );
+        peers.set_versions(ClusterVersion::OLDEST, self.info.max_cluster_version);
         let discovery = Discovery::new(
             self.info.clone(),
             self.identity.clone(),
@@ -308,7 +310,11 @@ fn local_node_info(options: &ClusterOptions, identity: &Identity) -> NodeInfo {
             peer_options.rpc.clone(),
         ),
     };
+    let peers = options.peers.as_ref();
     NodeInfo {
+        zone: peers.and_then(|peers| peers.zone.clone()),
+        max_cluster_version: peers
+            .map_or(ClusterVersion::LATEST, |peers| peers.max_cluster_version),
         is_removed: false,
         id: identity.node,
         name: options.node.clone(),

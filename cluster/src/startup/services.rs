@@ -12,6 +12,7 @@ use crate::controller::node_health::NodeHealth;
 use crate::controller::replicas::ReplicaController;
 use crate::controller::retention::RetentionController;
 use crate::controller::split::SplitController;
+use crate::controller::upgrade::UpgradeController;
 use crate::metadata::MetadataClient;
 use crate::recovery::UnsafeRecovery;
 use crate::replica_manager::ReplicaManager;
@@ -119,6 +120,12 @@ pub(super) fn spawn_controllers(services: &Services) -> JoinSet<()> {
     };
     tasks.spawn(Arc::new(replica_controller).run());
     tasks.spawn(services.splits.clone().run());
+    let upgrade = UpgradeController {
+        context: services.context.clone(),
+        metadata: services.metadata.clone(),
+        probe: services.probe.clone(),
+    };
+    tasks.spawn(upgrade.run());
     if let Some(peers) = &services.context.peers {
         let balancer = Balancer {
             context: services.context.clone(),

@@ -11,6 +11,7 @@ use model::schema::{NewColumn, SchemaError};
 use model::{DatabaseId, DecodeError, Epoch, NodeId, ShardId, TableId, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use crate::ClusterVersion;
 use crate::auth::Token;
 use crate::node_info::{NodeInfo, NodeState};
 use crate::shard_map::ShardMap;
@@ -36,6 +37,16 @@ pub(crate) enum Command {
         replication: u32,
         /// The initial nodes.
         nodes: Vec<NodeInfo>,
+        /// The latest version that all initial nodes support.
+        #[serde(default)]
+        version: ClusterVersion,
+    },
+    /// Raises the cluster version, provided that no node has registered since the proposer checked that
+    /// all of them support it.
+    SetVersion {
+        version: ClusterVersion,
+        /// The incarnation of every node that is not dead.
+        incarnations: Vec<(NodeId, u64)>,
     },
     /// Registers a new node, or updates the record of one that has restarted.
     Register(NodeInfo),
@@ -195,6 +206,33 @@ impl CommandResult {
 }
 
 impl Command {
+    /// Returns the cluster version from which this command may be proposed.
+    pub(crate) fn required_version(&self) -> ClusterVersion {
+        match self {
+            Command::Register(node) if node.zone.is_some() => ClusterVersion::V6,
+            // The proposer has checked that every node supports the new version.
+            Command::Bootstrap { .. } | Command::SetVersion { .. } => ClusterVersion::OLDEST,
+            Command::Register(_)
+            | Command::SetNodeState { .. }
+            | Command::RemoveNode { .. }
+            | Command::SetPlacement { .. }
+            | Command::CompleteMove { .. }
+            | Command::StartSplit { .. }
+            | Command::RestoreSplit { .. }
+            | Command::CompleteSplit { .. }
+            | Command::CreateDatabase { .. }
+            | Command::AddColumns { .. }
+            | Command::DropDatabase { .. }
+            | Command::DropTable { .. }
+            | Command::SetRetention { .. }
+            | Command::AdvanceCutoff { .. }
+            | Command::RecordTime { .. }
+            | Command::CreateToken { .. }
+            | Command::ResetToken { .. }
+            | Command::RevokeToken { .. } => ClusterVersion::OLDEST,
+        }
+    }
+
     /// Encodes commands in order.
     pub(crate) fn encode(commands: &[Command]) -> Bytes {
         let mut bytes = vec![FORMAT];

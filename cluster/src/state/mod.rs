@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use self::schema::database_size;
 pub(crate) use self::schema::missing_columns;
 pub(crate) use self::shards::{PendingSplit, Placement};
+use crate::ClusterVersion;
 use crate::auth::{MAX_TOKENS, Token};
 use crate::node_info::{NodeInfo, NodeState};
 use crate::shard_map::ShardMap;
@@ -36,6 +37,9 @@ const SKIPPED_SHARD_IDS: u32 = 100;
 pub(crate) struct ClusterState {
     /// The cluster id; `None` before bootstrap.
     pub(crate) cluster: Option<u128>,
+    /// The version that all nodes use.
+    #[serde(default)]
+    pub(crate) version: ClusterVersion,
     /// The shard map; `None` before bootstrap.
     pub(crate) shards: Option<Arc<ShardMap>>,
     /// Databases, tables and columns.
@@ -72,6 +76,7 @@ impl Default for ClusterState {
     fn default() -> ClusterState {
         ClusterState {
             cluster: None,
+            version: ClusterVersion::OLDEST,
             shards: None,
             catalog: Arc::new(Catalog {
                 next_table: 1,
@@ -143,6 +148,14 @@ impl ClusterState {
         self.nodes.get(&node).is_some_and(|node| node.is_removed)
     }
 
+    /// Returns the id and incarnation of every node that is not dead, in id order.
+    pub(crate) fn live_incarnations(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        self.nodes
+            .values()
+            .filter(|node| node.state != NodeState::Gone)
+            .map(|node| (node.id, node.incarnation))
+    }
+
     /// Returns the nodes that are being drained.
     pub(crate) fn draining(&self) -> impl Iterator<Item = NodeId> {
         self.nodes
@@ -159,9 +172,11 @@ impl ClusterState {
                 shards,
                 replication,
                 nodes,
+                version,
             } => {
                 if self.cluster.is_none() {
                     self.cluster = Some(*cluster);
+                    self.version = *version;
                     self.replication = *replication;
                     let storage: Vec<NodeId> = nodes
                         .iter()
@@ -177,6 +192,16 @@ impl ClusterState {
                         Arc::new(nodes.iter().map(|node| (node.id, node.clone())).collect());
                     self.shards = Some(Arc::new(shards.clone()));
                 }
+                CommandResult::Done
+            }
+            Command::SetVersion {
+                version,
+                incarnations,
+            } => {
+                if !self.live_incarnations().eq(incarnations.iter().copied()) {
+                    return CommandResult::PreconditionFailed;
+                }
+                self.version = self.version.max(*version);
                 CommandResult::Done
             }
             Command::Register(node) => self.register(node),
@@ -357,7 +382,7 @@ impl ClusterState {
     /// (docs/design/guarantees.md#13). A removed node that returns with its old disk is rejected
     /// and replaces no other node.
     fn register(&mut self, node: &NodeInfo) -> CommandResult {
-        if self.is_removed(node.id) {
+        if self.is_removed(node.id) || node.max_cluster_version < self.version {
             return CommandResult::PreconditionFailed;
         }
         let nodes = Arc::make_mut(&mut self.nodes);

@@ -9,6 +9,7 @@ use crate::auth::{Permission, TokenHash};
 
 fn bootstrap(cluster: u128, shards: u32) -> Command {
     Command::Bootstrap {
+        version: crate::ClusterVersion::LATEST,
         cluster,
         shards: ShardMap::even(shards),
         replication: 1,

@@ -203,6 +203,8 @@ impl TestCluster {
                 replicas: self.replicas,
                 dead_node_timeout: self.dead_node_timeout,
                 retained_log_bytes: self.retained_log_bytes,
+                zone: None,
+                max_cluster_version: cluster::ClusterVersion::LATEST,
                 network: Arc::new(cluster::rpc::TcpNetwork),
                 server: PeerServer::new(PeerSecurity {
                     secret: self.secret.clone(),

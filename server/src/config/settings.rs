@@ -11,6 +11,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use clap::Args;
+use cluster::ClusterVersion;
 use cluster::Roles;
 
 use super::values::{
@@ -138,6 +139,34 @@ pub struct Settings {
     /// Replication factor of a new cluster [default: 1 standalone, 3 in a cluster]
     #[arg(long, env = "ALLUVIUM_REPLICAS", value_name = "N", default_value = "", hide_default_value = true, value_parser = values::parse_optional_count, help_heading = "Cluster")]
     pub replicas: OptionalValue<NonZeroU32>,
+
+    /// Failure domain of this node, such as an availability zone or a rack; the replicas of a shard are
+    /// placed in different zones if there are enough
+    #[arg(
+        long,
+        env = "ALLUVIUM_ZONE",
+        value_name = "NAME",
+        default_value = "",
+        hide_default_value = true,
+        help_heading = "Cluster"
+    )]
+    pub zone: OptionalValue<String>,
+
+    /// Time after which an unreachable node is considered dead, and its replicas are rebuilt on other
+    /// nodes if there are any; use the same value on all storage nodes
+    #[arg(
+        long,
+        env = "ALLUVIUM_DEAD_NODE_TIMEOUT",
+        value_name = "DURATION",
+        default_value = "10m",
+        help_heading = "Cluster"
+    )]
+    pub dead_node_timeout: HumanDuration,
+
+    /// Latest cluster version to accept; set the current one during an upgrade to be able to go back to
+    /// the previous binary
+    #[arg(long, env = "ALLUVIUM_MAX_CLUSTER_VERSION", value_name = "N", default_value_t = ClusterVersion::LATEST, help_heading = "Cluster")]
+    pub max_cluster_version: ClusterVersion,
 
     /// Listen address for RPC between nodes; used only in a cluster
     #[arg(

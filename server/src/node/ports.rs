@@ -218,12 +218,14 @@ pub(super) fn peer_options(
     };
     PeerOptions {
         roles: settings.roles,
+        zone: settings.zone.0.clone(),
+        max_cluster_version: settings.max_cluster_version,
         http: advertised(&settings.advertise.0, http),
         rpc: advertised(&settings.rpc_advertise.0, rpc),
         join: settings.join.0.clone(),
         bootstrap_expect: settings.bootstrap_expect.0.map(NonZeroU32::get),
         replicas: settings.replicas.0.map(NonZeroU32::get),
-        dead_node_timeout: cluster::DEFAULT_DEAD_NODE_TIMEOUT,
+        dead_node_timeout: settings.dead_node_timeout.0,
         retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
         network: Arc::new(cluster::rpc::TcpNetwork),
         server: peer_server,

@@ -256,6 +256,8 @@ mod tests {
             incarnation: 1,
             started: None,
             version: String::new(),
+            max_cluster_version: cluster::ClusterVersion::LATEST,
+            zone: None,
             state,
             is_removed: state == NodeState::Gone,
         };

@@ -1,0 +1,87 @@
+//! The cluster version, which makes rolling upgrades possible (decision 0021).
+//!
+//! A binary supports a range of versions. The metadata records the version that the cluster uses,
+//! and raises it once every node supports a later one (`controller::upgrade`). Until then, no node
+//! proposes anything that an older node could not decode or would apply differently.
+//!
+//! To add a log entry kind or a metadata command, add a version here and return it from
+//! [`ClusterVersion::required_by_entry`] or `Command::required_version`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use storage::Entry;
+
+use crate::{Error, Result};
+
+/// A version of the peer protocol, the log entries and the metadata commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClusterVersion(u32);
+
+impl ClusterVersion {
+    /// The oldest version that this binary supports.
+    pub const OLDEST: ClusterVersion = ClusterVersion(5);
+    /// Adds zones, and lets a replaced node return with its old disk.
+    pub(crate) const V6: ClusterVersion = ClusterVersion(6);
+    /// The latest version that this binary supports.
+    pub const LATEST: ClusterVersion = ClusterVersion::V6;
+
+    /// Returns the version's number.
+    pub fn get(self) -> u32 {
+        self.0
+    }
+
+    /// Returns the first version in which every node can apply `entry`.
+    pub(crate) fn required_by_entry(entry: &Entry) -> ClusterVersion {
+        match entry {
+            Entry::Write(_)
+            | Entry::Chunk(_)
+            | Entry::Seal
+            | Entry::Manifest(_)
+            | Entry::Retention { .. }
+            | Entry::DropTables(_)
+            | Entry::Split(_)
+            | Entry::Range(_)
+            | Entry::SplitDone { .. } => ClusterVersion::OLDEST,
+        }
+    }
+
+    /// Fails with [`Error::UpgradeIncomplete`] if this version is older than `required`.
+    pub(crate) fn ensure_at_least(self, required: ClusterVersion) -> Result<()> {
+        match self >= required {
+            true => Ok(()),
+            false => Err(Error::UpgradeIncomplete {
+                current: self.0,
+                required: required.0,
+            }),
+        }
+    }
+}
+
+/// Records and messages without a version come from version 5, which did not write one.
+impl Default for ClusterVersion {
+    fn default() -> ClusterVersion {
+        ClusterVersion(5)
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Parses a version that this binary supports.
+impl FromStr for ClusterVersion {
+    type Err = String;
+
+    fn from_str(text: &str) -> std::result::Result<ClusterVersion, String> {
+        let (oldest, latest) = (ClusterVersion::OLDEST, ClusterVersion::LATEST);
+        text.parse()
+            .ok()
+            .map(ClusterVersion)
+            .filter(|version| (oldest..=latest).contains(version))
+            .ok_or_else(|| format!("expected a cluster version from {oldest} to {latest}"))
+    }
+}
