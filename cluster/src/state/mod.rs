@@ -183,13 +183,14 @@ impl ClusterState {
                         .filter(|n| n.roles.storage)
                         .map(|n| n.id)
                         .collect();
+                    self.nodes =
+                        Arc::new(nodes.iter().map(|node| (node.id, node.clone())).collect());
                     self.placements = Arc::new(placement_policy::initial_placements(
                         shards,
+                        &self.nodes,
                         &storage,
                         *replication,
                     ));
-                    self.nodes =
-                        Arc::new(nodes.iter().map(|node| (node.id, node.clone())).collect());
                     self.shards = Some(Arc::new(shards.clone()));
                 }
                 CommandResult::Done

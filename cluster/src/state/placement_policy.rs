@@ -4,6 +4,11 @@
 //! Replicas and preferred leaders are both balanced: no node has two more of either than another
 //! node that could take one. The policy moves as little as possible.
 //!
+//! Zones come before balance: a shard's replicas are spread over as many zones as possible. A node
+//! without a zone shares a zone with no other node.
+//!
+//! A dead node may return, so it loses a replica or its metadata vote only to a replacement.
+//!
 //! The modules in `controller/` apply the policy:
 //!
 //! | Module | Purpose |
@@ -23,20 +28,54 @@ use crate::shard_map::ShardMap;
 use crate::state::Placement;
 use crate::state::operations::OperationHistory;
 
-/// Returns the placements of a new cluster, assigned round-robin.
+/// All nodes by id.
+type Nodes = BTreeMap<NodeId, NodeInfo>;
+
+/// Returns how many of `members`, other than `node` itself, are in the zone of `node`.
+fn zone_neighbors(nodes: &Nodes, node: NodeId, members: &[NodeId]) -> usize {
+    let zone = |node: &NodeId| nodes.get(node)?.zone.as_deref();
+    let is_neighbor =
+        |other: &&NodeId| **other != node && zone(other).is_some() && zone(other) == zone(&node);
+    members.iter().filter(is_neighbor).count()
+}
+
+fn without(members: &[NodeId], node: NodeId) -> Vec<NodeId> {
+    members
+        .iter()
+        .copied()
+        .filter(|member| *member != node)
+        .collect()
+}
+
+fn replaced(members: &[NodeId], from: NodeId, to: NodeId) -> Vec<NodeId> {
+    members
+        .iter()
+        .map(|&member| if member == from { to } else { member })
+        .collect()
+}
+
+/// Returns whether `node` is dead but may still return with its data.
+fn may_return(nodes: &Nodes, node: &NodeId) -> bool {
+    nodes
+        .get(node)
+        .is_some_and(|node| node.state == NodeState::Gone && !node.is_removed)
+}
+
+/// Returns the placements of a new cluster, assigned round-robin and spread over zones.
 pub(crate) fn initial_placements(
     shards: &ShardMap,
+    nodes: &Nodes,
     storage_nodes: &[NodeId],
     replication: u32,
 ) -> BTreeMap<ShardId, Placement> {
     if storage_nodes.is_empty() {
         return BTreeMap::new();
     }
-    let count = (replication.max(1) as usize).min(storage_nodes.len());
     let place = |(i, shard): (usize, ShardId)| {
-        let replicas: Vec<NodeId> = (0..count)
-            .map(|r| storage_nodes[(i + r) % storage_nodes.len()])
-            .collect();
+        let mut order = storage_nodes.to_vec();
+        order.rotate_left(i % storage_nodes.len());
+        let mut replicas = Vec::new();
+        fill_across_zones(nodes, &mut replicas, &order, replication.max(1) as usize);
         (
             shard,
             Placement {
@@ -55,6 +94,133 @@ pub(crate) fn initial_placements(
         .collect()
 }
 
+/// Adds `candidates` to `members` until there are `count`. Each addition is the first candidate in
+/// a least used zone.
+fn fill_across_zones(
+    nodes: &Nodes,
+    members: &mut Vec<NodeId>,
+    candidates: &[NodeId],
+    count: usize,
+) {
+    while members.len() < count
+        && let Some(&node) = candidates
+            .iter()
+            .filter(|node| !members.contains(node))
+            .min_by_key(|node| zone_neighbors(nodes, **node, members))
+    {
+        members.push(node);
+    }
+}
+
+/// The state from which replica changes are chosen.
+struct Planner<'a> {
+    nodes: &'a Nodes,
+    candidates: &'a [NodeId],
+    replication: usize,
+    replica_counts: BTreeMap<NodeId, usize>,
+}
+
+impl Planner<'_> {
+    /// Returns the best node to join `replicas`, in place of `leaving` if that is set.
+    fn destination(&self, replicas: &[NodeId], leaving: Option<NodeId>) -> Option<NodeId> {
+        let staying = leaving.map_or_else(|| replicas.to_vec(), |node| without(replicas, node));
+        let name = |node: NodeId| self.nodes.get(&node).map(|node| &node.name);
+        let is_successor =
+            |node: NodeId| leaving.is_some_and(|leaving| name(leaving) == name(node));
+        self.candidates
+            .iter()
+            .copied()
+            .filter(|node| !replicas.contains(node))
+            .min_by_key(|&node| {
+                (
+                    zone_neighbors(self.nodes, node, &staying),
+                    !is_successor(node),
+                    self.replica_counts[&node],
+                    node,
+                )
+            })
+    }
+
+    /// Replaces a replica on a departing node, or corrects the number of replicas.
+    fn repair(&self, replicas: &[NodeId]) -> Option<Vec<NodeId>> {
+        let departing = || {
+            replicas
+                .iter()
+                .copied()
+                .filter(|node| is_departing(self.nodes, node))
+        };
+        if let Some(from) = departing().next() {
+            if let Some(to) = self.destination(replicas, Some(from)) {
+                return Some(replaced(replicas, from, to));
+            }
+            // There is no destination. Drop a replica only if it is surplus, or if its node has
+            // left for good and the remaining nodes cannot hold more.
+            let may_hold =
+                |node: &&NodeId| !is_departing(self.nodes, node) || may_return(self.nodes, node);
+            let min_replicas = self
+                .nodes
+                .keys()
+                .filter(may_hold)
+                .count()
+                .clamp(1, self.replication);
+            let dropped = departing().min_by_key(|node| may_return(self.nodes, node))?;
+            let is_surplus = replicas.len() > self.replication;
+            let has_left = replicas.len() > min_replicas && !may_return(self.nodes, &dropped);
+            return (is_surplus || has_left).then(|| without(replicas, dropped));
+        }
+        if replicas.len() < self.replication.min(self.candidates.len()) {
+            return Some([replicas, &[self.destination(replicas, None)?]].concat());
+        }
+        if replicas.len() > self.replication && self.candidates.len() >= self.replication {
+            let cost = |node: &&NodeId| {
+                (
+                    zone_neighbors(self.nodes, **node, replicas),
+                    self.replica_counts[node],
+                )
+            };
+            return Some(without(replicas, *replicas.iter().rev().max_by_key(cost)?));
+        }
+        None
+    }
+
+    /// Returns by how much the number of replicas that share a zone with the moved one would grow.
+    fn zone_cost(&self, replicas: &[NodeId], from: NodeId, to: NodeId) -> isize {
+        let staying = without(replicas, from);
+        zone_neighbors(self.nodes, to, &staying) as isize
+            - zone_neighbors(self.nodes, from, &staying) as isize
+    }
+
+    /// Moves a replica to a less used zone.
+    fn spread_over_zones(&self, replicas: &[NodeId]) -> Option<Vec<NodeId>> {
+        let moves = replicas
+            .iter()
+            .filter_map(|&from| Some((from, self.destination(replicas, Some(from))?)));
+        let (from, to) = moves
+            .filter(|&(from, to)| self.zone_cost(replicas, from, to) < 0)
+            .max_by_key(|(from, _)| self.replica_counts[from])?;
+        Some(replaced(replicas, from, to))
+    }
+
+    /// Moves a replica from the most loaded node to the least loaded one that zones allow.
+    fn balance(&self, shards: &[(&ShardId, &Placement)]) -> Option<(ShardId, Vec<NodeId>)> {
+        let mut by_load = self.candidates.to_vec();
+        by_load.sort_by_key(|node| self.replica_counts[node]);
+        by_load.iter().rev().find_map(|&from| {
+            let is_lighter =
+                |to: &&NodeId| self.replica_counts[to] + 2 <= self.replica_counts[&from];
+            by_load.iter().take_while(is_lighter).find_map(|&to| {
+                let (shard, placement) = shards.iter().find(|(_, placement)| {
+                    let replicas = &placement.replicas;
+                    replicas.contains(&from)
+                        && !replicas.contains(&to)
+                        && self.zone_cost(replicas, from, to) <= 0
+                })?;
+                Some((**shard, replaced(&placement.replicas, from, to)))
+            })
+        })
+    }
+}
+
 /// Returns the next placement change, if one is needed. Each change affects one shard.
 ///
 /// `movable` are the shards that can be moved now. `candidates` are the storage nodes that can
@@ -64,12 +230,11 @@ pub(crate) fn initial_placements(
 pub(crate) fn next_change(
     placements: &BTreeMap<ShardId, Placement>,
     movable: &BTreeSet<ShardId>,
-    nodes: &BTreeMap<NodeId, NodeInfo>,
+    nodes: &Nodes,
     candidates: &[NodeId],
     replication: u32,
     history: &OperationHistory,
 ) -> Option<(ShardId, Vec<NodeId>)> {
-    let is_departing = |node: &NodeId| is_departing(nodes, node);
     let mut replica_counts: BTreeMap<NodeId, usize> =
         candidates.iter().map(|&node| (node, 0)).collect();
     for placement in placements.values() {
@@ -77,83 +242,28 @@ pub(crate) fn next_change(
             *replica_counts.entry(*node).or_default() += 1;
         }
     }
-    let least_loaded_except = |excluded: &[NodeId]| {
-        candidates
-            .iter()
-            .filter(|n| !excluded.contains(n))
-            .min_by_key(|n| (replica_counts[n], **n))
-            .copied()
+    let planner = Planner {
+        nodes,
+        candidates,
+        replication: replication.max(1) as usize,
+        replica_counts,
     };
-    let target_count = (replication.max(1) as usize).min(candidates.len().max(1));
-    // Count temporarily unreachable nodes, since they will accept replicas again.
-    let remaining_nodes = nodes.keys().filter(|&node| !is_departing(node)).count();
-    let min_replicas = (replication.max(1) as usize).min(remaining_nodes.max(1));
-    // Repairs come first: a missing replica, or a replica on a departing node.
-    for (&shard, placement) in placements
-        .iter()
-        .filter(|(shard, _)| movable.contains(shard))
-    {
-        if let Some(position) = placement.replicas.iter().position(is_departing) {
-            let mut replicas = placement.replicas.clone();
-            match least_loaded_except(&replicas) {
-                Some(node) => replicas[position] = node,
-                // There is no destination. Drop the replica only if enough remain.
-                None if replicas.len() > min_replicas => {
-                    replicas.remove(position);
-                }
-                None => continue,
-            }
-            return Some((shard, replicas));
-        }
-        if placement.replicas.len() < target_count
-            && let Some(node) = least_loaded_except(&placement.replicas)
-        {
-            let mut replicas = placement.replicas.clone();
-            replicas.push(node);
-            return Some((shard, replicas));
-        }
-        if placement.replicas.len() > target_count && target_count >= replication as usize {
-            let mut replicas = placement.replicas.clone();
-            let busiest_index = (0..replicas.len())
-                .rev()
-                .max_by_key(|&i| replica_counts[&replicas[i]])
-                .expect("placement has replicas");
-            replicas.remove(busiest_index);
-            return Some((shard, replicas));
-        }
-    }
-    let mut least_recently_moved: Vec<_> = placements
+    let mut shards: Vec<_> = placements
         .iter()
         .filter(|(shard, _)| movable.contains(shard))
         .collect();
-    least_recently_moved.sort_by_key(|(shard, _)| history.last_id(**shard));
-    // Move one replica from the most loaded node to the least loaded.
-    let most_loaded = replica_counts
+    let repair = shards
         .iter()
-        .filter(|(node, _)| candidates.contains(node))
-        .max_by_key(|(_, count)| **count)?;
-    let least_loaded = candidates.iter().min_by_key(|n| replica_counts[n])?;
-    if *most_loaded.1 >= replica_counts[least_loaded] + 2 {
-        let can_move = |p: &Placement| {
-            p.replicas.contains(most_loaded.0) && !p.replicas.contains(least_loaded)
-        };
-        let (&shard, placement) = least_recently_moved
-            .into_iter()
-            .find(|(_, p)| can_move(p))?;
-        let replicas = placement
-            .replicas
-            .iter()
-            .map(|n| {
-                if n == most_loaded.0 {
-                    *least_loaded
-                } else {
-                    *n
-                }
+        .find_map(|(shard, placement)| Some((**shard, planner.repair(&placement.replicas)?)));
+    shards.sort_by_key(|(shard, _)| history.last_id(**shard));
+    repair
+        .or_else(|| {
+            shards.iter().find_map(|(shard, placement)| {
+                Some((**shard, planner.spread_over_zones(&placement.replicas)?))
             })
-            .collect();
-        return Some((shard, replicas));
-    }
-    next_leader_change(placements, &least_recently_moved, candidates)
+        })
+        .or_else(|| planner.balance(&shards))
+        .or_else(|| next_leader_change(placements, &shards, candidates))
 }
 
 /// Returns the change that `plan` finds among the `candidates` that are not `avoided`. An avoided
@@ -184,26 +294,23 @@ pub(crate) fn plan_avoiding<C>(
 
 /// Returns `true` if the change replaces a missing replica or one on a departing node. All other
 /// changes only rebalance load.
-pub(crate) fn is_repair(
-    from: &[NodeId],
-    to: &[NodeId],
-    nodes: &BTreeMap<NodeId, NodeInfo>,
-) -> bool {
+pub(crate) fn is_repair(from: &[NodeId], to: &[NodeId], nodes: &Nodes) -> bool {
     to.len() > from.len() || from.iter().any(|node| is_departing(nodes, node))
 }
 
 /// Returns `true` if `node` must not keep any replicas. This includes a node that was restarted
 /// without the storage role and still has its data.
-pub(crate) fn is_departing(nodes: &BTreeMap<NodeId, NodeInfo>, node: &NodeId) -> bool {
+pub(crate) fn is_departing(nodes: &Nodes, node: &NodeId) -> bool {
     nodes
         .get(node)
         .is_none_or(|n| n.state != NodeState::Active || !n.roles.storage)
 }
 
 /// Chooses the voters of the metadata group: three, or five if there are at least five storage
-/// nodes. Current voters stay unless they are departing, and only reachable nodes are added.
+/// nodes. Current voters stay unless they are departing or another zone can take their vote. Only
+/// reachable nodes are added.
 pub(crate) fn metadata_voters(
-    nodes: &BTreeMap<NodeId, NodeInfo>,
+    nodes: &Nodes,
     voters: &BTreeSet<NodeId>,
     candidates: &[NodeId],
 ) -> Vec<NodeId> {
@@ -220,15 +327,31 @@ pub(crate) fn metadata_voters(
         .filter(is_staying)
         .take(target_count.max(voters.len().min(5)))
         .collect();
-    let additions: Vec<NodeId> = candidates
+    fill_across_zones(
+        nodes,
+        &mut chosen,
+        candidates,
+        target_count.max(voters.len().min(5)),
+    );
+    if let Some(&crowded) = chosen
         .iter()
-        .copied()
-        .filter(|node| !chosen.contains(node))
-        .collect();
+        .max_by_key(|node| zone_neighbors(nodes, **node, &chosen))
+    {
+        let staying = without(&chosen, crowded);
+        let neighbors = |node: NodeId| zone_neighbors(nodes, node, &staying);
+        if let Some(&to) = candidates
+            .iter()
+            .find(|node| !chosen.contains(node) && neighbors(**node) < neighbors(crowded))
+        {
+            chosen = replaced(&chosen, crowded, to);
+        }
+    }
+    let unreplaced = voters.len().min(5).saturating_sub(chosen.len());
     chosen.extend(
-        additions
-            .into_iter()
-            .take(target_count.saturating_sub(chosen.len())),
+        voters
+            .iter()
+            .filter(|node| may_return(nodes, node))
+            .take(unreplaced),
     );
     if chosen.is_empty() {
         // All nodes are departing. Keep the current voters until a replacement is available.
@@ -443,7 +566,8 @@ mod tests {
         for (shards, count) in [(1, 1), (6, 3), (16, 5)] {
             let storage_nodes: Vec<NodeId> = (1..=count).map(NodeId).collect();
             let nodes: BTreeMap<_, _> = (1..=count).map(|id| node(id, NodeState::Active)).collect();
-            let mut placements = initial_placements(&ShardMap::even(shards), &storage_nodes, 3);
+            let mut placements =
+                initial_placements(&ShardMap::even(shards), &nodes, &storage_nodes, 3);
             let (least, most) = count_range(&placements, |p| p.replicas.clone());
             assert!(most - least <= 3);
             assert!(converge(&mut placements, &nodes, &storage_nodes, 3) <= 2);
@@ -454,7 +578,7 @@ mod tests {
     fn growing_from_one_node_to_three_balances_leaders() {
         let storage_nodes = ids(&[1, 2, 3]);
         let nodes: BTreeMap<_, _> = (1..=3).map(|id| node(id, NodeState::Active)).collect();
-        let mut placements = initial_placements(&ShardMap::even(6), &ids(&[1]), 1);
+        let mut placements = initial_placements(&ShardMap::even(6), &nodes, &ids(&[1]), 1);
         converge(&mut placements, &nodes, &storage_nodes, 3);
         assert!(placements.values().all(|p| p.replicas.len() == 3));
         assert_eq!(count_range(&placements, |p| vec![p.replicas[0]]), (2, 2));
@@ -470,7 +594,7 @@ mod tests {
         ]
         .map(|(id, state)| node(id, state))
         .into();
-        let mut placements = initial_placements(&ShardMap::even(6), &ids(&[1, 2, 3]), 3);
+        let mut placements = initial_placements(&ShardMap::even(6), &nodes, &ids(&[1, 2, 3]), 3);
         converge(&mut placements, &nodes, &ids(&[1, 3, 4]), 3);
         assert!(
             placements
@@ -499,7 +623,8 @@ mod tests {
                 .filter(|node| node.roles.storage)
                 .map(|node| node.id)
                 .collect();
-            let mut placements = initial_placements(&ShardMap::even(1), &ids(&[1, 2, 3]), 3);
+            let mut placements =
+                initial_placements(&ShardMap::even(1), &nodes, &ids(&[1, 2, 3]), 3);
             converge(&mut placements, &nodes, &candidates, 3);
             let mut placed = placements[&ShardId(0)].replicas.clone();
             placed.sort_unstable();
@@ -515,7 +640,7 @@ mod tests {
     #[test]
     fn replicas_stay_on_a_temporarily_unreachable_node() {
         let nodes: BTreeMap<_, _> = (1..=3).map(|id| node(id, NodeState::Active)).collect();
-        let mut placements = initial_placements(&ShardMap::even(4), &ids(&[1, 2, 3]), 3);
+        let mut placements = initial_placements(&ShardMap::even(4), &nodes, &ids(&[1, 2, 3]), 3);
         let before = placements.clone();
         converge(&mut placements, &nodes, &ids(&[1, 3]), 3);
         assert!(before.iter().all(|(shard, p)| {
@@ -535,7 +660,7 @@ mod tests {
         ]
         .map(|(id, state)| node(id, state))
         .into();
-        let placements = initial_placements(&ShardMap::even(2), &ids(&[1, 2, 3]), 3);
+        let placements = initial_placements(&ShardMap::even(2), &nodes, &ids(&[1, 2, 3]), 3);
         let next_shard = |movable: &[u32]| {
             let movable = movable.iter().copied().map(ShardId).collect();
             next_change(
@@ -574,8 +699,95 @@ mod tests {
         let nodes: BTreeMap<_, _> = [(1, NodeState::Draining), (2, NodeState::Active)]
             .map(|(id, state)| node(id, state))
             .into();
-        let mut placements = initial_placements(&ShardMap::even(2), &ids(&[1]), 1);
+        let mut placements = initial_placements(&ShardMap::even(2), &nodes, &ids(&[1]), 1);
         converge(&mut placements, &nodes, &ids(&[2]), 1);
         assert!(placements.values().all(|p| p.replicas == ids(&[2])));
+    }
+
+    #[test]
+    fn dead_node_keeps_its_replicas_and_vote_without_a_replacement() {
+        let mut nodes: Nodes = (1..=3).map(|id| node(id, NodeState::Active)).collect();
+        let mut placements = initial_placements(&ShardMap::even(3), &nodes, &ids(&[1, 2, 3]), 3);
+        let voters = ids(&[1, 2, 3]).into_iter().collect();
+        nodes.get_mut(&NodeId(2)).unwrap().state = NodeState::Gone;
+        converge(&mut placements, &nodes, &ids(&[1, 3]), 3);
+        assert!(placements.values().all(|p| p.replicas.len() == 3));
+        assert_eq!(
+            metadata_voters(&nodes, &voters, &ids(&[1, 3])),
+            ids(&[1, 3, 2])
+        );
+
+        nodes.get_mut(&NodeId(2)).unwrap().is_removed = true;
+        converge(&mut placements, &nodes, &ids(&[1, 3]), 3);
+        assert!(placements.values().all(|p| p.replicas.len() == 2));
+        assert_eq!(
+            metadata_voters(&nodes, &voters, &ids(&[1, 3])),
+            ids(&[1, 3])
+        );
+    }
+
+    /// Returns active nodes with ids from 1, in the zones named by the letters of `zones`.
+    fn nodes_in_zones(zones: &str) -> Nodes {
+        let in_zone = |(id, zone): (u64, char)| {
+            (
+                NodeId(id),
+                NodeInfo {
+                    zone: Some(zone.to_string()),
+                    ..NodeInfo::for_test(id)
+                },
+            )
+        };
+        (1..).zip(zones.chars()).map(in_zone).collect()
+    }
+
+    fn zone_count(nodes: &Nodes, members: &[NodeId]) -> usize {
+        members
+            .iter()
+            .map(|node| &nodes[node].zone)
+            .collect::<BTreeSet<_>>()
+            .len()
+    }
+
+    #[test]
+    fn replicas_are_spread_over_zones_initially_and_when_zones_are_added() {
+        for (zones, expected) in [
+            ("aabbcc", 3),
+            ("aaaabc", 3),
+            ("aaabbb", 2),
+            ("aaabcd", 3),
+            ("aaaa", 1),
+        ] {
+            let nodes = nodes_in_zones(zones);
+            let all: Vec<NodeId> = nodes.keys().copied().collect();
+            for initial_nodes in [&all[..], &all[..3]] {
+                let mut placements =
+                    initial_placements(&ShardMap::even(12), &nodes, initial_nodes, 3);
+                let is_spread = |placements: &BTreeMap<ShardId, Placement>| {
+                    placements
+                        .values()
+                        .all(|p| zone_count(&nodes, &p.replicas) == expected)
+                };
+                assert!(
+                    initial_nodes.len() == 3 || is_spread(&placements),
+                    "{zones}"
+                );
+                converge(&mut placements, &nodes, &all, 3);
+                assert!(is_spread(&placements), "{zones}: {placements:?}");
+                if zones == "aabbcc" {
+                    assert_eq!(count_range(&placements, |p| p.replicas.clone()), (6, 6));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn metadata_voters_are_spread_over_zones() {
+        let nodes = nodes_in_zones("aabc");
+        let voters = metadata_voters(
+            &nodes,
+            &ids(&[1, 2, 3]).into_iter().collect(),
+            &ids(&[1, 2, 3, 4]),
+        );
+        assert_eq!((voters.len(), zone_count(&nodes, &voters)), (3, 3));
     }
 }
