@@ -22,6 +22,7 @@ use crate::node_info::NodeState;
 use crate::raft::group::GroupId;
 use crate::raft::status::ReplicaProgress;
 use crate::routing::ShardRouter;
+use crate::routing::probe::Liveness;
 use crate::routing::probe::{PROBE_TIMEOUT, PeerProbe};
 use crate::state::command::Command;
 use crate::state::operations::OperationKind;
@@ -57,6 +58,8 @@ struct BalancerState {
     /// Nodes that reported being cordoned at their last probe: the disk is nearly full or stalled,
     /// or the node is about to stop.
     cordoned: BTreeSet<NodeId>,
+    /// The shards whose files each node had at its last probe, without being assigned them.
+    spare_shards: BTreeMap<NodeId, Vec<ShardId>>,
     /// Moves in progress.
     moves: BTreeMap<ShardId, MoveProgress>,
     /// Time at which a move last stalled on each node.
@@ -271,15 +274,15 @@ impl Balancer {
             .await
     }
 
-    /// Returns whether `node` is cordoned, or `None` if it is unreachable.
-    async fn probe_cordoned(&self, node: NodeId) -> Option<bool> {
+    /// Returns the liveness of `node`, or `None` if it is unreachable.
+    async fn probe_node(&self, node: NodeId) -> Option<Liveness> {
         match node == self.context.node_id() {
-            true => Some(self.node_health.is_cordoned()),
-            false => self
-                .probe
-                .liveness(node, PROBE_TIMEOUT)
-                .await
-                .map(|liveness| liveness.is_cordoned),
+            true => Some(Liveness {
+                is_cordoned: self.node_health.is_cordoned(),
+                max_cluster_version: self.context.local_node.max_cluster_version,
+                spare_shards: self.probe.replicas.spare_shards(),
+            }),
+            false => self.probe.liveness(node, PROBE_TIMEOUT).await,
         }
     }
 
@@ -294,9 +297,18 @@ impl Balancer {
         let responses = join_all(
             nodes
                 .into_iter()
-                .map(|node| async move { (node, self.probe_cordoned(node).await) }),
+                .map(|node| async move { (node, self.probe_node(node).await) }),
         )
         .await;
+        let record_spares = |(node, liveness): (NodeId, Option<Liveness>)| {
+            let (cordoned, spare_shards) =
+                liveness.map(|l| (l.is_cordoned, l.spare_shards)).unzip();
+            balancer_state
+                .spare_shards
+                .insert(node, spare_shards.unwrap_or_default());
+            (node, cordoned)
+        };
+        let responses: Vec<_> = responses.into_iter().map(record_spares).collect();
         let at = Instant::now();
         balancer_state.record_probe_round(at);
         for &(node, cordoned) in &responses {
@@ -528,15 +540,34 @@ impl Balancer {
         let is_repair = |(shard, to): &(ShardId, Vec<NodeId>)| {
             placement_policy::is_repair(&state.placements[shard].replicas, to, &state.nodes)
         };
-        let plan = |candidates: &[NodeId]| {
+        let plan_among = |movable: &BTreeSet<ShardId>, candidates: &[NodeId]| {
             placement_policy::next_change(
                 &state.placements,
-                &active_moves.movable,
+                movable,
                 &state.nodes,
                 candidates,
                 state.replication,
                 &state.operations,
             )
+        };
+        let plan = |candidates: &[NodeId]| {
+            let change = plan_among(&active_moves.movable, candidates)?;
+            // When rebalancing, prefer a shard whose files the destination still has.
+            let reusing_files = balancer_state
+                .spare_shards
+                .iter()
+                .filter(|(_, shards)| !shards.is_empty())
+                .find_map(|(node, shards)| {
+                    let shards = shards
+                        .iter()
+                        .copied()
+                        .filter(|shard| active_moves.movable.contains(shard));
+                    plan_among(&shards.collect(), candidates)
+                        .filter(|(_, replicas)| replicas.contains(node))
+                });
+            reusing_files
+                .filter(|_| !is_repair(&change))
+                .or(Some(change))
         };
         // Prefer waiting for a node that just missed a probe over using an avoided node, where an
         // attempt takes minutes.

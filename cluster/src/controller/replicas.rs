@@ -2,24 +2,30 @@
 //! that were removed.
 //!
 //! A replica that is assigned elsewhere is closed only after its group has removed it, and its
-//! directory is deleted once no query reads it.
+//! directory is deleted once no query reads it. If it was removed while this node was away, the files
+//! stay a while longer, because the balancer is likely to move the shard back.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use model::ShardId;
 use storage::Shard;
+use tokio::time::Instant;
 
 use crate::context::NodeContext;
 use crate::data_dir::blocking::run_blocking;
+use crate::data_dir::tombstone;
 use crate::metadata::MetadataClient;
 use crate::raft::status::is_superseded;
 use crate::replica_manager::{ReplicaManager, ReplicaSlot};
 use crate::routing::probe::PeerProbe;
-use crate::state::operations::OperationKind;
+use crate::state::operations::{OperationKind, OperationState};
 
 /// Reconciliation interval when the metadata does not change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time after the last running move for which the files of such a replica are retained.
+const REUSE_PERIOD: Duration = Duration::from_secs(600);
 
 /// Reconciles the local replicas with the placement in the metadata.
 pub(crate) struct ReplicaController {
@@ -56,6 +62,9 @@ impl ReplicaController {
                 continue;
             }
             tracing::info!(shard = %slot.shard, "replica removed from this node");
+            let was_away = slot
+                .replica()
+                .is_ok_and(|replica| !self.replicas.has_caught_up(replica));
             self.replicas.begin_close(slot.shard);
             // Stopping a compaction may take long, and must not delay the reconciliation of other
             // shards.
@@ -73,7 +82,7 @@ impl ReplicaController {
                 let weak = Arc::downgrade(&controller);
                 drop(controller);
                 if is_tombstoned {
-                    delete_when_unused(&weak, shard, store).await;
+                    delete_when_unused(&weak, shard, store, was_away).await;
                 }
                 if let Some(controller) = weak.upgrade() {
                     controller.replicas.finish_close(shard);
@@ -150,29 +159,47 @@ impl ReplicaController {
     }
 }
 
-/// Deletes the data of a removed replica once no query reads it (docs/design/guarantees.md#9). Does
-/// not wait for queries if the shard has been assigned to this node again.
+/// Deletes the data of a removed replica once no query reads it (docs/design/guarantees.md#9). If
+/// the shard is assigned to this node again first, the Parquet files stay for the new replica.
 async fn delete_when_unused(
     controller: &Weak<ReplicaController>,
     shard: ShardId,
     store: Option<Arc<Shard>>,
+    was_away: bool,
 ) {
+    let mut last_move_at = Instant::now();
     while let Some(controller) = controller.upgrade() {
-        let placement = controller
-            .metadata
-            .state()
-            .placements
-            .get(&shard)
-            .cloned()
-            .unwrap_or_default();
-        if placement.replicas.contains(&controller.context.node_id())
-            || store.as_ref().is_none_or(|store| !store.is_in_use())
+        let (context, state) = (
+            controller.context.clone(),
+            controller.metadata.state().clone(),
+        );
+        if state
+            .operations
+            .operations()
+            .iter()
+            .any(|operation| operation.state == OperationState::Running)
         {
-            let context = controller.context.clone();
-            let removed =
-                run_blocking(move || Ok(context.remove_tombstoned(&context.shard_dir(shard))))
-                    .await;
-            if let Ok(Err(error)) = removed {
+            last_move_at = Instant::now();
+        }
+        let is_assigned = controller
+            .metadata
+            .replicas(shard)
+            .contains(&context.node_id());
+        let may_move_back = was_away
+            && last_move_at.elapsed() < REUSE_PERIOD
+            && context.disk_space.has_ample_space()
+            && context.local_node.roles.storage
+            && !state.draining().any(|node| node == context.node_id());
+        if is_assigned || !(may_move_back || store.as_ref().is_some_and(|store| store.is_in_use()))
+        {
+            let removed = run_blocking(move || {
+                let dir = context.shard_dir(shard);
+                Ok(match is_assigned {
+                    true => tombstone::reset_replica_dir(&*context.options.fs, &dir),
+                    false => context.remove_tombstoned(&dir),
+                })
+            });
+            if let Ok(Err(error)) = removed.await {
                 tracing::warn!(%shard, %error, "failed to delete data of removed replica");
             }
             return;

@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 
 use storage::fs::FileSystem;
+use storage::manifest;
 
 /// The name of the tombstone file in the replica's directory.
 const TOMBSTONE_FILE: &str = "tombstone";
@@ -35,6 +36,25 @@ pub(crate) fn delete_replica_dir(fs: &dyn FileSystem, dir: &Path) -> io::Result<
     }
     fs.sync_dir(dir)?;
     fs.remove_dir_all(dir)
+}
+
+/// Turns a tombstoned directory into one for a new replica. The Parquet files stay, so that the
+/// replica need not fetch those that are still live.
+pub(crate) fn reset_replica_dir(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
+    fs.remove_dir_all(&dir.join("wal"))?;
+    fs.sync_dir(dir)?;
+    for path in [
+        dir.join("data").join(manifest::FILE_NAME),
+        dir.join("replica"),
+        dir.join(TOMBSTONE_FILE),
+    ] {
+        let parent = path.parent().expect("the path is in the directory");
+        if fs.list(parent)?.contains(&path) {
+            fs.remove(&path)?;
+            fs.sync_dir(parent)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

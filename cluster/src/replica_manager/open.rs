@@ -222,9 +222,8 @@ impl ReplicaManager {
             (self.context.local_node.id.0, replica),
             health_handles,
         )?;
-        if let Some(last) = log.log().last() {
-            store.set_recovered_log_end(LogIndex(last.index));
-        }
+        // A new replica may have the files of an earlier one, and deletes those that it does not need.
+        store.set_recovered_log_end(LogIndex(log.log().last().map_or(0, |last| last.index)));
         let flushed = store.flushed().0.map(|(_, index)| index.0);
         if let Some(purged) = log.log().purged_index()
             && flushed.is_none_or(|flushed| flushed < purged)

@@ -98,7 +98,22 @@ impl ReplicaManager {
             .map(|member| member.staleness)
     }
 
-    fn has_caught_up(&self, replica: &Replica) -> bool {
+    /// Returns the shards that are not assigned to this node, but whose files are still here.
+    pub(crate) fn spare_shards(&self) -> Vec<ShardId> {
+        let mut shards: Vec<ShardId> = self.closing.lock().iter().copied().collect();
+        shards.extend(self.all().iter().map(|slot| slot.shard));
+        shards.retain(|shard| {
+            !self
+                .metadata
+                .replicas(*shard)
+                .contains(&self.context.node_id())
+        });
+        shards
+    }
+
+    /// Returns whether `replica` is the leader, or has at some time since it was opened caught up with
+    /// the leader.
+    pub(crate) fn has_caught_up(&self, replica: &Replica) -> bool {
         let applied = replica.store().stats().applied.map(|index| index.0);
         replica.leader_staleness().is_some()
             || self

@@ -24,13 +24,16 @@ use crate::rpc::ConnectionClass;
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The response to a liveness probe.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Liveness {
     /// Whether the node accepts neither leadership nor new replicas.
     pub(crate) is_cordoned: bool,
     /// The latest cluster version that the node supports.
     #[serde(default)]
     pub(crate) max_cluster_version: ClusterVersion,
+    /// The shards whose files the node has although they are not assigned to it.
+    #[serde(default)]
+    pub(crate) spare_shards: Vec<ShardId>,
 }
 
 /// Checks whether nodes are reachable, and requests the status of their replicas.

@@ -14,6 +14,7 @@ use crate::raft::group::{GroupId, LogId, RaftEntry};
 use crate::raft::log_store::payload_bytes;
 use crate::replica::LOG_SLACK_BYTES as SHARD_SLACK_BYTES;
 use crate::replica_manager::groups::GroupRegistry;
+use crate::routing::probe::Liveness;
 use crate::rpc::PeerClient;
 use crate::service::Services;
 use crate::{Error, Result};
@@ -139,6 +140,20 @@ impl PeerHandlers {
             .get()
             .and_then(Weak::upgrade)
             .ok_or(Error::ShuttingDown)
+    }
+
+    /// Responds to a liveness probe, also while the node is starting.
+    pub(crate) fn handle_alive(&self) -> Result<Liveness> {
+        let services = self.services().ok();
+        Ok(Liveness {
+            is_cordoned: services
+                .as_ref()
+                .is_some_and(|services| services.node_health.is_cordoned()),
+            max_cluster_version: self.discovery.local_node().max_cluster_version,
+            spare_shards: services
+                .map(|services| services.replicas.spare_shards())
+                .unwrap_or_default(),
+        })
     }
 
     /// Responds to a discovery request with this node's identity.

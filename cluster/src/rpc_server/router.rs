@@ -37,7 +37,7 @@ use crate::maintenance::MaintenanceJob;
 use crate::raft::group::GroupId;
 use crate::recovery::metadata::{local_member_status, recover_local_member};
 use crate::replica::file_transfer;
-use crate::routing::probe::Liveness;
+
 use crate::rpc::PeerBody;
 use crate::rpc::server::{PeerIdentity, RequestHandler, status_response};
 use crate::rpc_server::raft;
@@ -107,12 +107,7 @@ async fn route(
     let body = request.into_body();
     match segments.as_slice() {
         ["hello"] => json_response(&handlers.handle_hello(&read_json(peer, body).await?)?),
-        ["alive"] => json_response(&Liveness {
-            max_cluster_version: handlers.max_cluster_version(),
-            is_cordoned: handlers
-                .services()
-                .is_ok_and(|services| services.node_health.is_cordoned()),
-        }),
+        ["alive"] => json_response(&handlers.handle_alive()?),
         ["bootstrap", "promise"] => {
             handlers
                 .discovery
