@@ -57,8 +57,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Opens or bootstraps the node's groups and replays their logs. The node is ready when the
-    /// future completes.
+    /// Opens or bootstraps the node's groups and replays their logs. The node serves
+    /// requests when the future completes; see also [`unready_reason`](Self::unready_reason).
     pub fn start(options: ClusterOptions) -> BoxFuture<'static, Result<Arc<Cluster>>> {
         // Return a boxed future: an `async fn` would be compiled again, with all of openraft, in
         // every crate that awaits it.
@@ -162,6 +162,12 @@ impl Cluster {
     /// Returns the service that recovers groups after quorum loss.
     pub fn recovery(&self) -> &UnsafeRecovery {
         &self.services.recovery
+    }
+
+    /// Returns what this node has yet to catch up on since it started. Until that is `None`, stopping
+    /// another storage node may cost a shard its quorum.
+    pub fn unready_reason(&self) -> Option<String> {
+        self.services.node_health.unready_reason()
     }
 
     /// Waits for a fatal error, such as a failed log sync or a hung disk, and returns its

@@ -137,8 +137,7 @@ pub struct NodeInfo {
     pub zone: Option<String>,
     /// Whether shards may be placed on the node.
     pub state: NodeState,
-    /// Whether the node was permanently removed, by an operator or because another node took its
-    /// name. All groups reject its messages.
+    /// Whether an operator has permanently removed the node. All groups reject its messages.
     pub is_removed: bool,
 }
 

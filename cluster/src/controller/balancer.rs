@@ -328,7 +328,11 @@ impl Balancer {
         // Update all probed nodes now. In a large cluster, their next probe is a long time away.
         for (node, cordoned) in responses {
             let (info, is_reachable) = (&state.nodes[&node], cordoned.is_some());
-            let state = if is_reachable && info.state == NodeState::Gone && !info.is_removed {
+            let state = if is_reachable
+                && info.state == NodeState::Gone
+                && !info.is_removed
+                && !state.is_replaced(node)
+            {
                 tracing::info!(node = info.name, "dead node is reachable again");
                 NodeState::Active
             } else if !is_reachable

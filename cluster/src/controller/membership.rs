@@ -86,6 +86,11 @@ impl MembershipController {
                     &self.context.local_node.name,
                 ));
             }
+            if self.metadata.state().is_replaced(self.context.node_id()) {
+                self.context.health.stop(format!(
+        "another node took the name {} while this one was unreachable: to use this data \
+                     directory again, stop that node first", self.context.local_node.name));
+            }
             self.reconcile_shards(&mut controller_state).await;
             self.update_registration().await;
             // The leader saves snapshots when it proposes, but a follower's log grows too.

@@ -8,6 +8,7 @@ pub(crate) mod membership;
 mod move_progress;
 pub(crate) mod node_health;
 mod poll_schedule;
+pub(crate) mod readiness;
 pub(crate) mod replicas;
 pub(crate) mod retention;
 pub(crate) mod split;

@@ -17,6 +17,8 @@ pub(crate) struct NodeHealth {
     context: Arc<NodeContext>,
     /// The time at which this node last transferred its leaderships.
     leadership_transferred_at: Mutex<Option<Instant>>,
+    /// See `controller::readiness`.
+    unready_reason: Mutex<Option<String>>,
 }
 
 impl NodeHealth {
@@ -24,7 +26,17 @@ impl NodeHealth {
         NodeHealth {
             context,
             leadership_transferred_at: Mutex::default(),
+            unready_reason: Mutex::default(),
         }
+    }
+
+    /// Returns what this node has yet to catch up on since it started, if anything.
+    pub(crate) fn unready_reason(&self) -> Option<String> {
+        self.unready_reason.lock().clone()
+    }
+
+    pub(crate) fn set_unready_reason(&self, reason: Option<String>) {
+        *self.unready_reason.lock() = reason;
     }
 
     /// Cordons this node for [`CORDON_DURATION`].

@@ -177,20 +177,17 @@ impl MetadataClient {
         result_rx.await.unwrap_or(Err(Error::ShuttingDown))
     }
 
-    /// Registers a node or updates its addresses. Names are unique, so a previous node with the
-    /// same name must be unreachable.
-    pub(crate) async fn register(
-        self: &Arc<MetadataClient>,
-        node: NodeInfo,
-        peers: Option<&Arc<PeerClient>>,
-    ) -> Result<()> {
+    /// Fails if another node with the name of `node` is running.
+    pub(crate) async fn ensure_name_is_free(&self, node: &NodeInfo) -> Result<()> {
+        if self.peers.is_some() {
+            self.refresh().await?;
+        }
         let same_name = self
             .state()
-            .nodes
-            .values()
-            .find(|n| n.name == node.name && n.id != node.id && n.state != NodeState::Gone)
+            .namesakes(node)
+            .find(|other| other.state != NodeState::Gone)
             .cloned();
-        if let (Some(other), Some(peers)) = (same_name, peers) {
+        if let (Some(other), Some(peers)) = (same_name, &self.peers) {
             // The request is addressed by node id, so a new node at the same address does not
             // respond in its place.
             let call = peers.call(other.id, ConnectionClass::Votes, "/peer/v1/alive", "");
@@ -204,6 +201,13 @@ impl MetadataClient {
                 return Err(Error::ClusterMismatch { reason });
             }
         }
+        Ok(())
+    }
+
+    /// Registers a node or updates its addresses. Names are unique, so a previous node with the same
+    /// name must be unreachable.
+    pub(crate) async fn register(self: &Arc<MetadataClient>, node: NodeInfo) -> Result<()> {
+        self.ensure_name_is_free(&node).await?;
         match self
             .propose(Command::Register(node.for_version(self.version())))
             .await?

@@ -53,6 +53,11 @@ impl MetadataClient {
         self.state().nodes.get(&node).cloned()
     }
 
+    /// Returns a node's name, with a suffix if it was removed or replaced.
+    pub fn display_name(&self, node: NodeId) -> String {
+        self.state().display_name(node)
+    }
+
     /// Returns the nodes that are being drained.
     pub fn draining_nodes(&self) -> Vec<NodeId> {
         self.state().draining().collect()

@@ -5,10 +5,11 @@
 //! POST /peer/v1/shards/N/leader   -> JSON ReplicaStatus
 //! ```
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use model::{NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +20,7 @@ use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::status::ReplicaStatus;
 use crate::replica_manager::ReplicaManager;
 use crate::rpc::ConnectionClass;
+use crate::{Error, Result};
 
 /// Timeout of a probe request to another node.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -75,6 +77,65 @@ impl PeerProbe {
         serde_json::from_slice(&response).ok()
     }
 
+    /// Returns whether the replicas of `shard` other than that on `node` have a leader and form a
+    /// quorum in which every member has all its files.
+    pub(crate) async fn has_quorum_without(&self, shard: ShardId, node: NodeId) -> bool {
+        let mut others: BTreeSet<NodeId> = self.metadata.replicas(shard).into_iter().collect();
+        others.extend(self.metadata.state().operations.possible_holders(shard));
+        others.remove(&node);
+        let probes = others
+            .into_iter()
+            .map(|other| async move { Some((other, self.replica_status(shard, other).await?)) });
+        let mut intact: BTreeMap<NodeId, ReplicaStatus> =
+            join_all(probes).await.into_iter().flatten().collect();
+        intact.retain(|_, status| {
+            status.is_in_membership
+                && status
+                    .progress
+                    .is_some_and(|progress| progress.complete_index.is_some())
+        });
+        let is_quorum = |voters: &BTreeSet<NodeId>| {
+            voters
+                .iter()
+                .filter(|voter| intact.contains_key(voter))
+                .count()
+                * 2
+                > voters.len()
+        };
+        let latest_term = intact.values().map(|status| status.term).max();
+        intact.iter().any(|(other, status)| {
+            status.leader == Some(*other)
+                && Some(status.term) == latest_term
+                && status.voter_sets.iter().all(is_quorum)
+        })
+    }
+
+    /// Checks that the metadata group and every shard on `node` have a quorum without it, so that its
+    /// replicas can be rebuilt. Returns those shards.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Unavailable`] with the shards that depend on the node.
+    pub(crate) async fn ensure_replaceable(&self, node: NodeId) -> Result<Vec<ShardId>> {
+        self.metadata.refresh().await?;
+        let state = self.metadata.state().clone();
+        let shards: Vec<ShardId> = state.shards_held_by(node).collect();
+        let checks = shards.iter().map(|&shard| async move {
+            (!self.has_quorum_without(shard, node).await).then(|| shard.to_string())
+        });
+        let dependent: Vec<String> = join_all(checks).await.into_iter().flatten().collect();
+        if dependent.is_empty() {
+            return Ok(shards);
+        }
+        Err(Error::Unavailable(format!(
+            "cannot replace the data directory of {}: shards {} have no quorum without it; start the \
+             other storage nodes or put that directory back, or give up its data with 'alluvium \
+             cluster recover'",
+            state.display_name(node),
+            dependent.join(", ")
+        )))
+    }
+
     /// Returns `true` if `node` responds to a liveness probe within one second.
     pub async fn is_reachable(&self, node: NodeId) -> bool {
         node == self.context.node_id() || self.liveness(node, PROBE_TIMEOUT).await.is_some()
@@ -98,7 +159,7 @@ impl PeerProbe {
             .into_iter()
             .filter(is_other)
             .map(|node| async move { (node.id, self.is_leader_eligible(node.id).await) });
-        futures::future::join_all(probes)
+        join_all(probes)
             .await
             .into_iter()
             .filter_map(|(node, is_leader_eligible)| is_leader_eligible.then_some(node))

@@ -170,7 +170,15 @@ impl PeerHandlers {
     /// [`JoinResponse`](crate::discovery::JoinResponse).
     pub(crate) async fn handle_join(&self, node: NodeInfo) -> Result<Vec<Bytes>> {
         let metadata = self.metadata()?;
-        metadata.register(node, Some(&self.peers)).await?;
+        metadata.ensure_name_is_free(&node).await?;
+        let state = metadata.state().clone();
+        for predecessor in state.namesakes(&node).filter(|other| !other.is_removed) {
+            self.services()?
+                .probe
+                .ensure_replaceable(predecessor.id)
+                .await?;
+        }
+        metadata.register(node).await?;
         let not_bootstrapped = || Error::NoMetadataLeader {
             reason: "the cluster is not bootstrapped yet".to_owned(),
         };

@@ -440,9 +440,7 @@ impl MetadataStartup {
             .clone()
             .filter(|handlers| handlers.discovery.is_renamed())
         else {
-            return metadata
-                .register(self.context.local_node.clone(), self.context.peers.as_ref())
-                .await;
+            return metadata.register(self.context.local_node.clone()).await;
         };
         // Only a node with an empty directory may replace the node that has its name. This one may
         // have been renamed by mistake.
@@ -475,9 +473,7 @@ impl MetadataStartup {
             );
             return Err(Error::ClusterMismatch { reason });
         }
-        metadata
-            .register(self.context.local_node.clone(), self.context.peers.as_ref())
-            .await?;
+        metadata.register(self.context.local_node.clone()).await?;
         run_blocking(move || handlers.discovery.record_name()).await
     }
 

@@ -3,9 +3,9 @@
 //!
 //! A standalone node finishes startup once every log is replayed and it leads every group. A node
 //! with peers finishes once it belongs to its cluster, has the committed metadata, and its replicas
-//! have caught up to the point at which their leaders first contacted them. A rolling restart
-//! therefore never takes down a quorum. Groups whose other members are still starting elect a
-//! leader later.
+//! have caught up to the point at which their leaders first contacted them. It does not wait
+//! for groups without a leader or for replicas that are yet to be built, and is then not ready
+//! (`controller::readiness`).
 //!
 //! A corrupt metadata group prevents startup, because no data can be read without the catalog. A
 //! corrupt shard does not (`replica_manager/mod.rs`).
@@ -31,6 +31,7 @@ use crate::ClusterVersion;
 use crate::Result;
 use crate::config::ClusterOptions;
 use crate::context::NodeContext;
+use crate::controller::readiness::ReadinessController;
 use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::data_dir::identity::{IdGenerator, Identity, KnownReplicas};
 use crate::data_dir::watchdog::DiskWatchdog;
@@ -48,7 +49,7 @@ use crate::service::Services;
 
 /// Writes are rejected when free disk space falls below this size.
 const RESERVE_BYTES: u64 = 32 << 20;
-/// A node with peers reports ready after this time even if its replicas have no leader or make no
+/// A node with peers starts serving after this time even if its replicas have no leader or make no
 /// progress.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -130,7 +131,7 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<(Arc<Servic
     let metadata = metadata_startup.run(discovery_outcome).await?;
     let services = open_replicas(context, metadata, peer_handlers.as_deref()).await;
     let mut controllers = services::spawn_controllers(&services);
-    wait_until_ready(&services).await?;
+    wait_until_serving(&services, &mut controllers).await?;
     controllers.spawn(services.retention.clone().run());
     let node = &services.context.local_node;
     tracing::info!(
@@ -282,13 +283,22 @@ async fn open_replicas(
     services
 }
 
-/// Waits until the replicas have caught up or, on a standalone node, until expired rows are hidden.
-async fn wait_until_ready(services: &Services) -> Result<()> {
+/// Waits while the replicas are catching up or, on a standalone node, until expired rows are hidden.
+async fn wait_until_serving(services: &Services, controllers: &mut JoinSet<()>) -> Result<()> {
     if services.context.peers.is_some() {
+        let mut readiness = ReadinessController::new(
+            services.context.clone(),
+            services.metadata.clone(),
+            services.replicas.clone(),
+            services.node_health.clone(),
+        );
         services
             .replicas
             .wait_for_leaders(LEADER_WAIT_TIMEOUT)
             .await;
+        if !readiness.update().await {
+            controllers.spawn(readiness.run());
+        }
         return Ok(());
     }
     match services.retention.advance(None).await {

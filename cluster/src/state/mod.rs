@@ -112,11 +112,12 @@ impl ClusterState {
         self
     }
 
-    /// Returns a node's name for display. Removed nodes are marked, since another node may have
-    /// reused the name.
+    /// Returns a node's name for display. Removed and replaced nodes are marked, since another node
+    /// may have the same name.
     pub(crate) fn display_name(&self, node: NodeId) -> String {
         match self.nodes.get(&node) {
             Some(node) if node.is_removed => format!("{} (removed)", node.name),
+            Some(node) if self.is_replaced(node.id) => format!("{} (replaced)", node.name),
             Some(node) => node.name.clone(),
             None => node.to_string(),
         }
@@ -146,6 +147,42 @@ impl ClusterState {
     /// Returns whether a node has been permanently removed.
     pub(crate) fn is_removed(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.is_removed)
+    }
+
+    /// Returns the other nodes with the name of `node`: earlier or later disks of the same machine.
+    pub(crate) fn namesakes<'a>(
+        &'a self,
+        node: &'a NodeInfo,
+    ) -> impl Iterator<Item = &'a NodeInfo> {
+        self.nodes
+            .values()
+            .filter(|other| other.name == node.name && other.id != node.id)
+    }
+
+    /// Returns whether another node has taken the name of `node`. It can take the name back by
+    /// registering while that node is down.
+    pub(crate) fn is_replaced(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| {
+            node.state == NodeState::Gone
+                && self
+                    .namesakes(node)
+                    .any(|other| other.state != NodeState::Gone)
+        })
+    }
+
+    /// Returns the shards that are placed on `node` or are being moved away from it.
+    pub(crate) fn shards_held_by(&self, node: NodeId) -> impl Iterator<Item = ShardId> {
+        let holds = move |(shard, placement): &(&ShardId, &Placement)| {
+            placement.replicas.contains(&node)
+                || self
+                    .operations
+                    .possible_holders(**shard)
+                    .any(|holder| holder == node)
+        };
+        self.placements
+            .iter()
+            .filter(holds)
+            .map(|(shard, _)| *shard)
     }
 
     /// Returns the id and incarnation of every node that is not dead, in id order.
@@ -379,9 +416,9 @@ impl ClusterState {
 
     /// Registers a node or updates its addresses.
     ///
-    /// Any other node with the same name has lost its disk and is removed
-    /// (docs/design/guarantees.md#13). A removed node that returns with its old disk is rejected
-    /// and replaces no other node.
+    /// Any other node with the same name is marked dead, so that its replicas are rebuilt
+    /// (docs/design/guarantees.md#13). It may return with its disk. A removed node is rejected and
+    /// replaces no other node.
     fn register(&mut self, node: &NodeInfo) -> CommandResult {
         if self.is_removed(node.id) || node.max_cluster_version < self.version {
             return CommandResult::PreconditionFailed;
@@ -391,7 +428,8 @@ impl ClusterState {
             .values_mut()
             .filter(|other| other.name == node.name && other.id != node.id)
         {
-            (other.state, other.is_removed) = (NodeState::Gone, true);
+            other.state = NodeState::Gone;
+            other.is_removed |= self.version < ClusterVersion::V6;
         }
         let state = match nodes.get(&node.id) {
             // A node marked as dead was only unreachable, and becomes active again.

@@ -84,6 +84,9 @@ pub(super) enum ApiError {
         /// The reason why the replica stopped.
         reason: String,
     },
+    /// The node has not caught up with all its groups since it started.
+    #[error("this node is not ready: it is {0}; do not stop another storage node yet")]
+    CatchingUp(String),
     /// The client's token does not permit the operation.
     #[error(transparent)]
     Forbidden(#[from] cluster::AuthorizationError),
@@ -219,7 +222,9 @@ fn status_and_code(error: &ApiError) -> (StatusCode, &'static str) {
         ApiError::InvalidParameter { .. }
         | ApiError::InvalidDatabaseName(_)
         | ApiError::EmptyBody => for_kind(ErrorKind::InvalidRequest),
-        ApiError::ReplicaStopped { .. } => for_kind(ErrorKind::Unavailable),
+        ApiError::ReplicaStopped { .. } | ApiError::CatchingUp(_) => {
+            for_kind(ErrorKind::Unavailable)
+        }
         ApiError::Ingest(error) => for_kind(error.kind()),
     }
 }

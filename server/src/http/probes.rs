@@ -64,6 +64,9 @@ fn readiness_error(api: &ApiState) -> Option<ApiError> {
     if let Err(error) = api.ingest.ensure_not_draining() {
         return Some(error.into());
     }
+    if let Some(reason) = api.cluster.unready_reason() {
+        return Some(ApiError::CatchingUp(reason));
+    }
     let roles = api.cluster.this_node().roles;
     if roles.ingest || roles.query {
         return None;
