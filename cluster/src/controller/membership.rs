@@ -91,6 +91,7 @@ impl MembershipController {
         "another node took the name {} while this one was unreachable: to use this data \
                      directory again, stop that node first", self.context.local_node.name));
             }
+            self.track_lag();
             self.reconcile_shards(&mut controller_state).await;
             self.update_registration().await;
             // The leader saves snapshots when it proposes, but a follower's log grows too.
@@ -125,6 +126,14 @@ impl MembershipController {
             }
         };
         futures::future::join(join_all(shards), metadata).await;
+    }
+
+    /// Samples the progress of the voters, so that lag shows as soon as the status is requested.
+    fn track_lag(&self) {
+        self.metadata.voter_lags();
+        for replica in self.replicas.running() {
+            replica.voter_lags();
+        }
     }
 
     async fn reconcile_shards(&self, controller_state: &mut MembershipState) {

@@ -41,6 +41,7 @@ pub(crate) use self::state_machine::{MetadataSnapshot, MetadataStateMachine, Pub
 use crate::error::Component;
 use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::group::{self, ApplyResponse, METADATA_GROUP_NAME, Proposal, TypeConfig};
+use crate::raft::lag::{LagTracker, VoterLag};
 use crate::raft::log_store::RaftLog;
 use crate::raft::read_index::LeadershipChecker;
 use crate::rpc::transport_error::is_peer_down;
@@ -78,6 +79,7 @@ pub(crate) struct MetadataReplica {
     pub(crate) raft: Raft<TypeConfig, MetadataStateMachine>,
     pub(crate) log: Arc<RaftLog>,
     pub(crate) leadership: LeadershipChecker,
+    pub(crate) lag: LagTracker,
 }
 
 /// The response to forwarded commands: their results and the index after their entry.
@@ -543,6 +545,12 @@ impl MetadataClient {
             node,
             local_view: self.local_view(),
         });
+    }
+
+    /// Returns the replication state of the voters, if this node leads the metadata group.
+    pub(crate) fn voter_lags(&self) -> Option<Vec<VoterLag>> {
+        let member = self.member.as_ref()?;
+        member.lag.observe(&member.raft.metrics().borrow_watched())
     }
 
     /// Returns whether this node leads the metadata group.

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use http::HeaderValue;
 use model::{LogIndex, NodeId, ReplicaId, ShardId, Term};
 use openraft::async_runtime::WatchReceiver;
+use openraft::errors::Fatal;
 use openraft::raft::responder::Responder;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
@@ -443,6 +444,20 @@ async fn enable_elections_once_member<SM: RaftStateMachine<TypeConfig>>(
             return;
         }
     }
+}
+
+/// Waits until the member's Raft task ends. Returns the cause, such as a panic, unless the member was
+/// shut down.
+pub(crate) async fn wait_for_failure<SM: RaftStateMachine<TypeConfig>>(
+    raft: Raft<TypeConfig, SM>,
+) -> Option<Fatal<TypeConfig>> {
+    // Unlike the other metrics, these do not change with every entry.
+    let mut metrics = raft.server_metrics();
+    while metrics.changed().await.is_ok() {}
+    raft.with_raft_state(|_| ())
+        .await
+        .err()
+        .filter(|error| *error != Fatal::Stopped)
 }
 
 /// Bootstraps a group if its first initial voter has not done so within `timeout`.

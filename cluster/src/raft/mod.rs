@@ -2,6 +2,7 @@
 
 pub(crate) mod codec;
 pub(crate) mod group;
+pub(crate) mod lag;
 pub(crate) mod log_codec;
 pub(crate) mod log_store;
 pub(crate) mod network;

@@ -39,6 +39,7 @@ use crate::health::{GroupHealth, Health};
 use crate::metadata::MetadataClient;
 use crate::metrics::Metrics;
 use crate::raft::group::TypeConfig;
+use crate::raft::lag::{LagTracker, VoterLag};
 use crate::raft::log_store::RaftLog;
 use crate::raft::read_index::LeadershipChecker;
 use crate::raft::status::ReplicaProgress;
@@ -88,6 +89,7 @@ pub(crate) struct Replica {
     /// The most recent rejection of entries from the leader.
     last_rejection: Mutex<Option<AppendRejection>>,
     incoming_transfers: Arc<IncomingTransfers>,
+    lag: LagTracker,
 }
 
 impl Replica {
@@ -104,6 +106,7 @@ impl Replica {
             flush_out_of_space: AtomicBool::new(false),
             last_rejection: Mutex::default(),
             incoming_transfers: Arc::default(),
+            lag: LagTracker::default(),
         })
     }
 
@@ -180,6 +183,12 @@ impl Replica {
     /// Returns the lock that the leader holds while it starts a split.
     pub(crate) fn split_lock(&self) -> &Arc<tokio::sync::Mutex<()>> {
         &self.split_lock
+    }
+
+    /// Returns the replication state of the voters, if this replica is the leader.
+    pub(crate) fn voter_lags(&self) -> Option<Vec<VoterLag>> {
+        self.lag
+            .observe(&self.parts.raft.metrics().borrow_watched())
     }
 
     /// Returns this replica's catch-up progress.

@@ -128,6 +128,12 @@ impl ReplicaManager {
                 BOOTSTRAP_TIMEOUT,
             ));
         }
+        let (failure, group_health) = (group::wait_for_failure(raft.clone()), health.clone());
+        self.context.runtime.spawn(async move {
+            if let Some(error) = failure.await {
+                group_health.stop(&group.name(), format!("the Raft task failed: {error}"));
+            }
+        });
         let replica = Replica::new(ReplicaParts {
             shard,
             name,

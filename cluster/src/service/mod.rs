@@ -3,6 +3,7 @@
 pub(crate) mod catalog;
 pub(crate) mod maintenance;
 pub(crate) mod placement;
+pub(crate) mod replication;
 pub(crate) mod status;
 pub(crate) mod tokens;
 

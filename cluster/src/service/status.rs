@@ -12,12 +12,14 @@ use storage::HashRange;
 use storage::manifest::FileMeta;
 
 use crate::context::NodeContext;
+use crate::controller::node_health::NodeHealth;
 use crate::data_dir::blocking::run_blocking;
 use crate::metadata::MetadataClient;
 use crate::node_info::NodeState;
 use crate::replica_manager::{ReplicaManager, ReplicaSlot, RunningReplica};
 use crate::routing::ShardRouter;
 use crate::rpc::ConnectionClass;
+use crate::service::replication::{Replication, VoterProblem};
 use crate::shard_map::{ShardMap, ShardRange};
 use crate::state::ClusterState;
 use crate::state::operations::OperationKind;
@@ -57,6 +59,24 @@ pub struct ShardStatus {
     pub stopped: Option<String>,
     /// The nodes whose replicas currently cannot accept writes, with the reason for each.
     pub stalled: BTreeMap<String, String>,
+    /// The state of the voters; `None` if the reporting node is not the leader.
+    #[serde(default)]
+    pub replication: Option<Replication>,
+    /// The period for which retries with an `Idempotency-Key` are deduplicated, in seconds.
+    #[serde(default)]
+    pub idempotency_window_seconds: u64,
+}
+
+/// Problems that do not belong to a single shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterHealth {
+    /// The state of the metadata group's voters, if its leader reported it.
+    pub metadata: Option<Replication>,
+    /// The nodes that are not ready, by name, each with the reason.
+    pub unready: BTreeMap<String, String>,
+    /// The nodes that are excluded because their data has diverged from the reporting nodes', by name,
+    /// each with the name of the node whose disk was rolled back.
+    pub diverged: BTreeMap<String, String>,
 }
 
 /// One node's statistics for its shards.
@@ -66,6 +86,8 @@ pub(crate) struct NodeStats {
     files: Vec<(ShardId, FileMeta)>,
     /// The epoch of the node's shard map at the time.
     epoch: Epoch,
+    #[serde(default)]
+    health: ClusterHealth,
 }
 
 /// The shard statuses and files of the entire cluster.
@@ -77,6 +99,7 @@ pub struct StatusService {
     pub(crate) metadata: Arc<MetadataClient>,
     pub(crate) replicas: Arc<ReplicaManager>,
     pub(crate) router: Arc<ShardRouter>,
+    pub(crate) node_health: Arc<NodeHealth>,
 }
 
 impl StatusService {
@@ -110,6 +133,8 @@ impl StatusService {
                 wal_bytes: 0,
                 stopped: None,
                 stalled: BTreeMap::new(),
+                replication: None,
+                idempotency_window_seconds: 0,
             };
             match self
                 .replicas
@@ -133,6 +158,12 @@ impl StatusService {
                             .stall_reason()
                             .map(|reason| (self.context.local_node.name.clone(), reason)),
                     );
+                    status.replication = replica
+                        .voter_lags()
+                        .filter(|_| status.stopped.is_none())
+                        .map(|lags| Replication::of_shard(&state, range.shard, &lags));
+                    status.idempotency_window_seconds =
+                        replica.store().idempotency_window().as_secs();
                     status.term = replica.term();
                     status.applied = stats.applied;
                     status.durable = replica.log().durable_index();
@@ -196,6 +227,34 @@ impl StatusService {
             .gather_stats(self.local_stats(), Bytes::new(), STATUS_TIMEOUT)
             .await;
         (merged.shards, merged.files)
+    }
+
+    /// Like [`cluster_shard_stats`](Self::cluster_shard_stats), with the health of the cluster instead
+    /// of its files.
+    pub async fn cluster_health(&self) -> (Vec<ShardStatus>, ClusterHealth) {
+        let merged = self
+            .gather_stats(self.local_stats(), Bytes::new(), STATUS_TIMEOUT)
+            .await;
+        (merged.shards, merged.health)
+    }
+
+    /// Returns what this node knows of the cluster's health without contacting others.
+    pub fn local_health(&self) -> ClusterHealth {
+        let state = self.metadata.state();
+        let name = || self.context.local_node.name.clone();
+        ClusterHealth {
+            metadata: self
+                .metadata
+                .voter_lags()
+                .map(|lags| Replication::of_metadata(&state, &lags)),
+            unready: self
+                .node_health
+                .unready_reason()
+                .map(|reason| (name(), reason))
+                .into_iter()
+                .collect(),
+            diverged: BTreeMap::new(),
+        }
     }
 
     /// Like [`cluster_shard_stats`](Self::cluster_shard_stats), for `system.files`: each file's row
@@ -269,10 +328,10 @@ impl StatusService {
                     .filter(|report| applied(report).is_some())
                     .max_by_key(applied)
             };
-            let stopped = reports.iter().filter_map(|(name, stats)| {
-                Some(format!("{name}: {}", status_in(stats)?.stopped?))
-            });
-            let stopped: Vec<String> = stopped.collect();
+            let stopped: Vec<(&String, String)> = reports
+                .iter()
+                .filter_map(|(name, stats)| Some((name, status_in(stats)?.stopped?)))
+                .collect();
             let stalled = reports
                 .iter()
                 .filter_map(|(_, stats)| status_in(stats))
@@ -294,6 +353,15 @@ impl StatusService {
                     ..status_in(best).expect("the node was selected by this shard's status")
                 };
             }
+            if let Some(replication) = &mut status.replication {
+                for (name, _) in &stopped {
+                    replication.report_problem(name, VoterProblem::Stopped);
+                }
+            }
+            let stopped: Vec<String> = stopped
+                .iter()
+                .map(|(name, reason)| format!("{name}: {reason}"))
+                .collect();
             status.stopped = (!stopped.is_empty()).then(|| stopped.join("; "));
             status.stalled = stalled;
         }
@@ -301,10 +369,22 @@ impl StatusService {
             .iter()
             .map(|(_, stats)| stats.epoch)
             .fold(self.metadata.shard_map().epoch, Epoch::max);
+        let mut health = ClusterHealth::default();
+        for (_, stats) in reports {
+            // A deposed leader reaches fewer voters than the current one.
+            health.metadata = health
+                .metadata
+                .into_iter()
+                .chain(stats.health.metadata)
+                .max_by_key(Replication::healthy);
+            health.unready.extend(stats.health.unready);
+            health.diverged.extend(stats.health.diverged);
+        }
         NodeStats {
             shards,
             files,
             epoch,
+            health,
         }
     }
 
@@ -324,6 +404,7 @@ impl StatusService {
             shards: self.shard_status(),
             files: self.files(),
             epoch: self.metadata.shard_map().epoch,
+            health: self.local_health(),
         }
     }
 
@@ -366,6 +447,7 @@ impl StatusService {
             shards,
             files,
             epoch: self.metadata.shard_map().epoch,
+            health: self.local_health(),
         })
     }
 

@@ -25,6 +25,7 @@ use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::group::{
     self, BootstrapMode, GroupId, GroupKind, METADATA_GROUP_NAME, TypeConfig,
 };
+use crate::raft::lag::LagTracker;
 use crate::raft::log_store::{HealthHandles, LogStore};
 use crate::raft::network::GroupNetwork;
 use crate::raft::read_index::LeadershipChecker;
@@ -224,6 +225,7 @@ impl MetadataStartup {
                 raft,
                 log: group_log,
                 leadership,
+                lag: LagTracker::default(),
             },
             published,
         )))
@@ -560,15 +562,7 @@ async fn track_addresses(
 /// Stops the node when its metadata group member fails. Without the member, no metadata change can
 /// be committed here, and a restart may fix it.
 async fn stop_node_on_failure(member: Raft<TypeConfig, MetadataStateMachine>, health: Arc<Health>) {
-    let mut metrics = member.metrics();
-    loop {
-        match &metrics.borrow_watched().running_state {
-            Ok(()) => {}
-            Err(Fatal::Stopped) => return,
-            Err(error) => return health.stop(format!("metadata group member failed: {error}")),
-        }
-        if metrics.changed().await.is_err() {
-            return;
-        }
+    if let Some(error) = group::wait_for_failure(member).await {
+        health.stop(format!("metadata group member failed: {error}"));
     }
 }

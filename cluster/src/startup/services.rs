@@ -93,6 +93,7 @@ pub(super) fn build(
             metadata: metadata.clone(),
             replicas: replicas.clone(),
             router: router.clone(),
+            node_health: node_health.clone(),
         },
         tokens: TokenService {
             metadata: metadata.clone(),

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster::{ClusterHealth, Replication, VoterProblem};
 use serde::{Deserialize, Serialize};
 
 /// Status of a cluster as seen by one of its nodes.
@@ -25,6 +26,12 @@ pub struct ClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "undecided")]
     pub metadata_error: Option<String>,
+    /// Version that all nodes use.
+    #[serde(default)]
+    pub cluster_version: u32,
+    /// Health of the metadata group and of the nodes.
+    #[serde(default)]
+    pub health: ClusterHealth,
 }
 
 /// Status of one node.
@@ -49,6 +56,9 @@ pub struct NodeStatus {
     pub incarnation: u64,
     /// Version of the node's binary.
     pub version: String,
+    /// Zone of the node, if it has one.
+    #[serde(default)]
+    pub zone: Option<String>,
 }
 
 /// Status of one shard.
@@ -81,6 +91,9 @@ pub struct ShardStatus {
     /// Nodes whose replica currently has no capacity for writes, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stalled: BTreeMap<String, String>,
+    /// Lag and last contact of each replica, if the shard has a leader.
+    #[serde(default)]
+    pub replication: Option<Replication>,
 }
 
 impl ShardStatus {
@@ -112,6 +125,26 @@ impl ClusterStatus {
             shard.unresponsive_leader = shard
                 .leader
                 .take_if(|leader| !nodes.iter().any(|n| n.name == *leader && n.is_responsive));
+        }
+    }
+
+    /// Marks the replicas on unresponsive nodes as unhealthy, without waiting for their leaders to
+    /// notice.
+    pub fn mark_unresponsive_replicas(&mut self) {
+        let shards = self
+            .shards
+            .iter_mut()
+            .filter_map(|shard| shard.replication.as_mut());
+        for replication in shards.chain(&mut self.health.metadata) {
+            for voter in &mut replication.voters {
+                if !self
+                    .nodes
+                    .iter()
+                    .any(|node| node.name == voter.node && node.is_responsive)
+                {
+                    voter.problem = Some(VoterProblem::Unresponsive);
+                }
+            }
         }
     }
 

@@ -12,7 +12,6 @@
 //!
 //! `at` is the first routing hash of the new shard, as a string or a number.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,26 +86,18 @@ async fn status(State(cluster): State<Arc<Cluster>>, http: String) -> Response {
 
 async fn collect_status(cluster: &Cluster) -> ClusterStatus {
     let infos = cluster.metadata().nodes();
-    let names: BTreeMap<NodeId, &str> = infos
-        .iter()
-        .map(|info| (info.id, info.name.as_str()))
-        .collect();
     let responsive = join_all(infos.iter().map(|info| async {
         info.state != NodeState::Gone && cluster.probe().is_reachable(info.id).await
     }));
     let refreshed = tokio::time::timeout(METADATA_TIMEOUT, cluster.metadata().refresh());
     let voters = tokio::time::timeout(METADATA_TIMEOUT, cluster.metadata().voters());
-    let (responsive, (shards, _), refreshed, voters) = tokio::join!(
+    let (responsive, (shards, health), refreshed, voters) = tokio::join!(
         responsive,
-        cluster.status_service().cluster_shard_stats(),
+        cluster.status_service().cluster_health(),
         refreshed,
         voters
     );
-    let node_name = |node: &NodeId| {
-        names
-            .get(node)
-            .map_or_else(|| node.to_string(), |name| (*name).to_owned())
-    };
+    let node_name = |node: &NodeId| cluster.metadata().display_name(*node);
     let metadata_voters = voters
         .ok()
         .and_then(Result::ok)
@@ -129,6 +120,7 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
             is_responsive: responsive,
             incarnation: info.incarnation,
             version: info.version.clone(),
+            zone: info.zone.clone(),
         })
         .collect();
     nodes.sort_by(|a, b| (a.state == "gone", &a.name).cmp(&(b.state == "gone", &b.name)));
@@ -151,6 +143,7 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
             wal_bytes: s.wal_bytes,
             stopped: s.stopped,
             stalled: s.stalled,
+            replication: s.replication,
         })
         .collect();
     let mut status = ClusterStatus {
@@ -159,8 +152,11 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
         shards,
         metadata_voters,
         metadata_error,
+        cluster_version: cluster.metadata().version().get(),
+        health,
     };
     status.clear_unresponsive_leaders();
+    status.mark_unresponsive_replicas();
     status
 }
 
@@ -216,7 +212,8 @@ fn find_node_id(cluster: &Cluster, name: &str) -> Result<NodeId, AdminError> {
         .metadata()
         .nodes()
         .into_iter()
-        .find(|info| info.name == name && info.state != NodeState::Gone);
+        .filter(|info| info.name == name && !info.is_removed)
+        .min_by_key(|info| info.state == NodeState::Gone);
     node.map(|info| info.id)
         .ok_or_else(|| AdminError::bad_request(format!("node '{name}' not found")))
 }

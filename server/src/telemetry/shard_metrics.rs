@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster::Cluster;
+use cluster::{Cluster, ShardStatus, VoterStatus};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
@@ -26,81 +26,135 @@ impl std::fmt::Debug for ShardMetrics {
     }
 }
 
+/// The label values and the value of one sample.
+type Sample = (Vec<(&'static str, String)>, f64);
+
+/// Encodes a gauge family, unless it has no samples.
+fn encode_gauges(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    samples: Vec<Sample>,
+) -> std::fmt::Result {
+    if samples.is_empty() {
+        return Ok(());
+    }
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for (labels, value) in samples {
+        let mut sample = family.encode_family(&labels)?;
+        match value.fract() == 0.0 {
+            true => sample.encode_gauge(&(value as i64))?,
+            false => sample.encode_gauge(&value)?,
+        }
+    }
+    Ok(())
+}
+
 impl Collector for ShardMetrics {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
         let node_name = &self.cluster.this_node().name;
-        let statuses = self.cluster.status_service().shard_status();
-        let open_replicas: Vec<_> = statuses
-            .iter()
-            .filter_map(|status| Some((status, status.applied?.0)))
-            .collect();
+        let mut statuses = self.cluster.status_service().shard_status();
+        statuses.retain(|status| status.applied.is_some() || status.stopped.is_some());
+        let label = |status: &ShardStatus| ("shard", status.shard.to_string());
+        let per_shard = |value: &dyn Fn(&ShardStatus) -> Option<u64>| -> Vec<Sample> {
+            statuses
+                .iter()
+                .filter_map(|status| Some((vec![label(status)], value(status)? as f64)))
+                .collect()
+        };
         // A replica that failed to open reports only `alluvium_shard_stopped`.
-        let local_replicas: Vec<_> = statuses
-            .iter()
-            .filter(|status| status.applied.is_some() || status.stopped.is_some())
-            .collect();
-        if !local_replicas.is_empty() {
-            let help = "1 if this node's replica of the shard has stopped because of corruption; other \
-                 replicas are unaffected";
-            let mut stopped = encoder.encode_descriptor(
+        let per_open_shard = |value: &dyn Fn(&ShardStatus) -> u64| {
+            per_shard(&|status| status.applied.map(|_| value(status)))
+        };
+        let per_voter = |value: &dyn Fn(&VoterStatus) -> f64| -> Vec<Sample> {
+            let voters = statuses
+                .iter()
+                .filter_map(|status| Some((status, &status.replication.as_ref()?.voters)));
+            voters
+                .flat_map(|(status, voters)| {
+                    voters.iter().map(move |voter| {
+                        (
+                            vec![label(status), ("replica", voter.node.clone())],
+                            value(voter),
+                        )
+                    })
+                })
+                .collect()
+        };
+        let health = self.cluster.status_service().local_health();
+        let unlabeled =
+            |value: Option<u64>| Vec::from_iter(value.map(|value| (Vec::new(), value as f64)));
+        let families = [
+            (
                 "alluvium_shard_stopped",
-                help,
-                None,
-                MetricType::Gauge,
-            )?;
-            for status in local_replicas {
-                let is_stopped = i64::from(status.stopped.is_some());
-                stopped
-                    .encode_family(&[("shard", status.shard.0.to_string())])?
-                    .encode_gauge(&is_stopped)?;
-            }
-        }
-        if open_replicas.is_empty() {
-            return Ok(());
-        }
-        let mut applied = encoder.encode_descriptor(
-            "alluvium_shard_applied_index",
-            "Index of the last log entry applied by this node",
-            None,
-            MetricType::Gauge,
-        )?;
-        for (status, index) in &open_replicas {
-            applied
-                .encode_family(&[("shard", status.shard.0.to_string())])?
-                .encode_gauge(&i64::try_from(*index).unwrap_or(i64::MAX))?;
-        }
-        let mut leader = encoder.encode_descriptor(
-            "alluvium_shard_leader",
-            "1 if this node is the leader of the shard",
-            None,
-            MetricType::Gauge,
-        )?;
-        for (status, _) in &open_replicas {
-            let is_leader = i64::from(status.leader.as_ref() == Some(node_name));
-            leader
-                .encode_family(&[("shard", status.shard.0.to_string())])?
-                .encode_gauge(&is_leader)?;
-        }
-        let help = "1 if this node's replica of the shard has no capacity for writes";
-        let mut stalled =
-            encoder.encode_descriptor("alluvium_shard_stalled", help, None, MetricType::Gauge)?;
-        for (status, _) in &open_replicas {
-            let is_stalled = i64::from(status.stalled.contains_key(node_name));
-            stalled
-                .encode_family(&[("shard", status.shard.0.to_string())])?
-                .encode_gauge(&is_stalled)?;
-        }
-        let mut wal = encoder.encode_descriptor(
-            "alluvium_shard_wal_bytes",
-            "Size of the WAL segments in use, in bytes",
-            None,
-            MetricType::Gauge,
-        )?;
-        for (status, _) in &open_replicas {
-            let bytes = i64::try_from(status.wal_bytes).unwrap_or(i64::MAX);
-            wal.encode_family(&[("shard", status.shard.0.to_string())])?
-                .encode_gauge(&bytes)?;
-        }
-        Ok(())
+                "1 if this node's replica of the shard has stopped because of corruption; other \
+                 replicas are unaffected",
+                per_shard(&|status| Some(status.stopped.is_some().into())),
+            ),
+            (
+                "alluvium_shard_applied_index",
+                "Index of the last log entry applied by this node",
+                per_shard(&|status| Some(status.applied?.0)),
+            ),
+            (
+                "alluvium_shard_leader",
+                "1 if this node is the leader of the shard",
+                per_open_shard(&|status| (status.leader.as_ref() == Some(node_name)).into()),
+            ),
+            (
+                "alluvium_shard_stalled",
+                "1 if this node's replica of the shard has no capacity for writes",
+                per_open_shard(&|status| status.stalled.contains_key(node_name).into()),
+            ),
+            (
+                "alluvium_shard_wal_bytes",
+                "Size of the WAL segments in use, in bytes",
+                per_open_shard(&|status| status.wal_bytes),
+            ),
+            (
+                "alluvium_shard_idempotency_window_seconds",
+                "Period for which a retry with an Idempotency-Key is deduplicated",
+                per_open_shard(&|status| status.idempotency_window_seconds),
+            ),
+            (
+                "alluvium_shard_under_replicated",
+                "1 if too few replicas of the shard are healthy; reported by its leader",
+                per_shard(&|status| {
+                    Some(status.replication.as_ref()?.is_under_replicated().into())
+                }),
+            ),
+            (
+                "alluvium_shard_replica_lag_entries",
+                "Log entries that the replica has not acknowledged; reported by the leader",
+                per_voter(&|voter| voter.lag_entries as f64),
+            ),
+            (
+                "alluvium_shard_replica_last_contact_seconds",
+                "Time since the replica last responded; reported by the leader",
+                per_voter(&|voter| voter.last_contact_ms as f64 / 1e3),
+            ),
+            (
+                "alluvium_metadata_under_replicated",
+                "1 if a voter of the metadata group is unhealthy; reported by its leader",
+                unlabeled(
+                    health
+                        .metadata
+                        .map(|group| group.is_under_replicated().into()),
+                ),
+            ),
+            (
+                "alluvium_diverged_nodes",
+                "Nodes that this node excludes because their data has diverged from its own",
+                unlabeled(Some(health.diverged.len() as u64)),
+            ),
+            (
+                "alluvium_cluster_version",
+                "Version that all nodes of the cluster use",
+                unlabeled(Some(self.cluster.metadata().version().get().into())),
+            ),
+        ];
+        families
+            .into_iter()
+            .try_for_each(|(name, help, samples)| encode_gauges(&mut encoder, name, help, samples))
     }
 }

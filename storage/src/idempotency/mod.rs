@@ -26,6 +26,7 @@ mod index;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hashbrown::HashMap;
 use model::{DecodeError, Timestamp};
@@ -136,6 +137,19 @@ impl IdempotencyTable {
             rows,
         });
         window.evict();
+    }
+
+    /// Returns the period for which `Idempotency-Key`s are retained: a day, or less if the count limit
+    /// evicts them sooner.
+    pub fn key_window(&self) -> Duration {
+        let window = &self.day;
+        let nanos = match window.records.first() {
+            Some(oldest) if window.records.count >= window.max_count => {
+                window.now.saturating_sub(oldest.time)
+            }
+            _ => window.max_age_ns,
+        };
+        Duration::from_nanos(nanos.max(0) as u64)
     }
 
     /// Returns the number of records.

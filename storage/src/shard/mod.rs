@@ -33,7 +33,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use model::{
     Catalog, DatabaseId, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term, Timestamp,
@@ -180,6 +180,11 @@ impl Shard {
             state: Arc::new(Mutex::new(state)),
             options,
         })
+    }
+
+    /// Returns the period for which retries with an `Idempotency-Key` are currently deduplicated.
+    pub fn idempotency_window(&self) -> Duration {
+        self.state.lock().idempotency_window()
     }
 
     /// Returns the replica id.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use client::Client;
-use cluster::{RecoveredMetadata, ShardRecoveryReport};
+use cluster::{RecoveredMetadata, Replication, ShardRecoveryReport, VoterStatus};
 use indicatif::{ProgressBar, ProgressStyle};
 use model::Timestamp;
 use serde_json::{Value, json};
@@ -196,6 +196,8 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
             "shards": shards,
             "metadata_voters": status.metadata_voters,
             "undecided": status.metadata_error,
+            "cluster_version": status.cluster_version,
+            "metadata": status.health.metadata,
         });
         writeln!(out, "{}", serde_json::to_string_pretty(&all)?)?;
     } else {
@@ -248,8 +250,8 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
     let degraded = (degraded > 0).then(|| {
         format!(
             "{degraded} of {total} shards have a stopped replica and may lose quorum if another \
-             node fails. Stop the affected node, remove shards/SHARD from its data directory and \
-             restart it; the replica is then rebuilt from the others"
+             node fails. A corrupt replica is rebuilt automatically once the others form a quorum; \
+             after any other error, see the log of its node and restart it"
         )
     });
     let stalled: BTreeSet<&str> = status
@@ -272,13 +274,36 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
              alluvium cluster recover --accept-loss metadata"
         )
     });
-    let problems: Vec<String> = unavailable
-        .into_iter()
+    let under_replicated = others
+        .iter()
+        .filter(|shard| describe_shortfall(shard).is_some())
+        .count();
+    let under_replicated = (under_replicated > 0).then(|| format!(
+    "{under_replicated} of {total} shards are under-replicated: start or replace the unhealthy \
+             nodes before stopping another one"));
+    let metadata_shortfall = status
+        .health
+        .metadata
+        .as_ref()
+        .and_then(Replication::describe_shortfall)
+        .map(|shortfall| format!("the metadata group is under-replicated: {shortfall}"));
+    let diverged = status.health.diverged.iter().map(|(node, rolled_back)| format!(
+    "{node} has diverged and is excluded: {rolled_back} was started from an older copy of its \
+             data, so {node} may hold acknowledged writes that the others have lost. Its data is \
+             untouched; see \"A node has diverged\" in docs/guides/recover.md"));
+    let problems: Vec<String> = diverged
+        .chain(unavailable)
         .chain(degraded)
+        .chain(under_replicated)
+        .chain(metadata_shortfall)
         .chain(stalled)
         .chain(metadata_problem)
         .collect();
     (!problems.is_empty()).then(|| problems.join("\n"))
+}
+
+fn describe_shortfall(shard: &ShardStatus) -> Option<String> {
+    shard.replication.as_ref()?.describe_shortfall()
 }
 
 /// State of an unresponsive node in the machine-readable formats.
@@ -296,8 +321,9 @@ const NODE_COLUMNS: OutputSchema = OutputSchema {
         Text("http"),
         Text("rpc"),
         Text("version"),
+        Text("zone"),
     ],
-    hide_first: &["rpc", "version", "http"],
+    hide_first: &["rpc", "version", "http", "zone"],
     extra_columns: &[Text("id"), Number("incarnation")],
     table_headers: &[("leads", "leaders"), ("holds", "replicas")],
     table_states: &[("gone", "dead"), (UNRESPONSIVE_STATE, "unresponsive")],
@@ -311,8 +337,10 @@ const SHARD_COLUMNS: OutputSchema = OutputSchema {
         Number("applied"),
         Number("rows_in_memory"),
         Text("state"),
+        Text("lag"),
+        Text("last_contact"),
     ],
-    hide_first: &["rows_in_memory", "term", "applied"],
+    hide_first: &["rows_in_memory", "term", "applied", "last_contact", "lag"],
     extra_columns: &[Text("placed"), Number("wal_bytes")],
     table_states: &[(HEALTHY_STATE, "healthy")],
     ..OutputSchema::EMPTY
@@ -321,6 +349,10 @@ const SHARD_COLUMNS: OutputSchema = OutputSchema {
 fn node_rows(status: &ClusterStatus) -> Vec<Value> {
     let state_label = |node: &NodeStatus| match (node.state.as_str(), node.is_responsive) {
         ("gone", _) => "gone".to_owned(),
+        _ if status.health.diverged.contains_key(&node.name) => "diverged".to_owned(),
+        ("active", true) if status.health.unready.contains_key(&node.name) => {
+            "catching up".to_owned()
+        }
         ("active", true) => "ready".to_owned(),
         (state, true) => state.to_owned(),
         (_, false) => UNRESPONSIVE_STATE.to_owned(),
@@ -346,6 +378,7 @@ fn node_rows(status: &ClusterStatus) -> Vec<Value> {
             "http": n.http,
             "rpc": n.rpc,
             "version": n.version,
+            "zone": n.zone,
             "id": n.id,
             "incarnation": n.incarnation,
         })
@@ -380,6 +413,9 @@ fn abnormal_condition(status: &ClusterStatus, shard: &ShardStatus) -> Option<Str
             (None, None, _) if let Some(stalls) = shard.describe_stalls() => {
                 format!("replica stalled: {stalls}")
             }
+            (None, None, _) if let Some(shortfall) = describe_shortfall(shard) => {
+                format!("under-replicated: {shortfall}")
+            }
             (None, None, Some(leader))
                 if placement != sorted(&shard.replicas) || !placement.contains(leader) =>
             {
@@ -396,6 +432,13 @@ fn sorted(names: &[String]) -> Vec<String> {
     names
 }
 
+/// Lists a value of each replica, in the order of their names.
+fn per_replica(shard: &ShardStatus, value: impl Fn(&VoterStatus) -> String) -> Option<String> {
+    let mut voters: Vec<&VoterStatus> = shard.replication.as_ref()?.voters.iter().collect();
+    voters.sort_by_key(|voter| &voter.node);
+    Some(voters.into_iter().map(value).collect::<Vec<_>>().join(" "))
+}
+
 fn shard_rows(status: &ClusterStatus) -> Vec<Value> {
     let row = |s: &ShardStatus| {
         json!({
@@ -408,6 +451,8 @@ fn shard_rows(status: &ClusterStatus) -> Vec<Value> {
             "state": abnormal_condition(status, s).as_deref().unwrap_or(HEALTHY_STATE),
             "placed": s.placement.join(" "),
             "wal_bytes": s.wal_bytes,
+            "lag": per_replica(s, |voter| voter.lag_entries.to_string()),
+            "last_contact": per_replica(s, |voter| format!("{:.1}s", voter.last_contact_ms as f64 / 1e3)),
         })
     };
     status.shards.iter().map(row).collect()

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cluster::{ShardOperation, ShardStatus};
+use cluster::{Replication, ShardOperation, ShardStatus, VoterStatus};
 use datafusion::arrow::array::{
     ArrayRef, BooleanArray, Date32Array, Int64Array, StringBuilder, TimestampNanosecondArray,
     UInt64Array,
@@ -71,6 +71,19 @@ pub(crate) fn nodes(nodes: &[NodeRow]) -> Columns {
     ]
 }
 
+/// Returns one text per shard of the form `s1=0,s2=17`, or null if the shard has no leader.
+fn per_voter(shards: &[ShardStatus], value: impl Fn(&VoterStatus) -> u64) -> ArrayRef {
+    nullable_strings(shards.iter().map(|shard| {
+        let voters = shard.replication.as_ref()?.voters.iter();
+        Some(
+            voters
+                .map(|voter| format!("{}={}", voter.node, value(voter)))
+                .collect::<Vec<_>>()
+                .join(","),
+        )
+    }))
+}
+
 pub(crate) fn shards(shards: &[ShardStatus]) -> Columns {
     vec![
         ("shard_id", counts(shards.iter().map(|s| s.shard.0.into()))),
@@ -101,6 +114,24 @@ pub(crate) fn shards(shards: &[ShardStatus]) -> Columns {
         (
             "stopped",
             nullable_strings(shards.iter().map(|s| s.stopped.as_ref())),
+        ),
+        (
+            "under_replicated",
+            Arc::new(BooleanArray::from_iter(shards.iter().map(|s| {
+                Some(
+                    s.replication
+                        .as_ref()
+                        .is_none_or(Replication::is_under_replicated),
+                )
+            }))),
+        ),
+        (
+            "replica_lag_entries",
+            per_voter(shards, |voter| voter.lag_entries),
+        ),
+        (
+            "replica_last_contact_ms",
+            per_voter(shards, |voter| voter.last_contact_ms),
         ),
     ]
 }

@@ -602,6 +602,10 @@ impl ShardState {
         self.unsaved = UnsavedChanges::Other;
     }
 
+    pub(super) fn idempotency_window(&self) -> Duration {
+        self.idempotency.key_window()
+    }
+
     pub(super) fn stats(&self) -> ShardStats {
         ShardStats {
             applied: self.applied,
