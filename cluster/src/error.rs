@@ -340,6 +340,11 @@ impl Error {
         }
     }
 
+    /// Returns whether data on the local disk is corrupt or missing.
+    pub(crate) fn is_corruption(&self) -> bool {
+        matches!(self, Error::Storage(storage::Error::Corrupt { .. }))
+    }
+
     /// Returns an equivalent error for another caller that waited on the same operation.
     pub fn duplicate(&self) -> Error {
         match self {

@@ -1,6 +1,7 @@
 //! Fatal-error state of the node and of each Raft group. Only the first reason is recorded.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 
@@ -50,6 +51,7 @@ impl Health {
 #[derive(Debug, Default)]
 pub(crate) struct GroupHealth {
     reason: OnceLock<String>,
+    is_corrupt: AtomicBool,
 }
 
 impl GroupHealth {
@@ -61,6 +63,15 @@ impl GroupHealth {
                 "group stopped; other groups keep running"
             );
         }
+    }
+
+    /// Records that the group's log is corrupt, so that a restart would not help.
+    pub(crate) fn mark_corrupt(&self) {
+        self.is_corrupt.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.is_corrupt.load(Ordering::Relaxed)
     }
 
     pub(crate) fn stop_reason(&self) -> Option<&str> {

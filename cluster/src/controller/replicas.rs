@@ -4,7 +4,11 @@
 //! A replica that is assigned elsewhere is closed only after its group has removed it, and its
 //! directory is deleted once no query reads it. If it was removed while this node was away, the files
 //! stay a while longer, because the balancer is likely to move the shard back.
+//!
+//! A corrupt replica is set aside and opened again as a new, empty one, provided that the others
+//! form an intact quorum (docs/design/guarantees.md#14). The leader then adds it to the group.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,18 +18,25 @@ use tokio::time::Instant;
 
 use crate::context::NodeContext;
 use crate::data_dir::blocking::run_blocking;
+use crate::data_dir::identity::belongs_to_other_shard;
+use crate::data_dir::set_aside::{SET_ASIDE_DIR, set_aside};
 use crate::data_dir::tombstone;
 use crate::metadata::MetadataClient;
 use crate::raft::status::is_superseded;
 use crate::replica_manager::{ReplicaManager, ReplicaSlot};
 use crate::routing::probe::PeerProbe;
 use crate::state::operations::{OperationKind, OperationState};
+use crate::{Error, Result};
 
 /// Reconciliation interval when the metadata does not change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time after the last running move for which the files of such a replica are retained.
 const REUSE_PERIOD: Duration = Duration::from_secs(600);
+
+/// Minimum interval between rebuilds of one replica. A disk that corrupts it again sooner needs an
+/// operator.
+const REBUILD_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Reconciles the local replicas with the placement in the metadata.
 pub(crate) struct ReplicaController {
@@ -38,12 +49,62 @@ pub(crate) struct ReplicaController {
 impl ReplicaController {
     /// Runs until the task is aborted.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut changes = self.metadata.subscribe();
+        let (mut changes, mut rebuilt_at) = (self.metadata.subscribe(), BTreeMap::new());
         loop {
+            self.set_aside_corrupt_replicas(&mut rebuilt_at).await;
             self.replicas.open_assigned_replicas().await;
             self.close_removed_replicas().await;
             let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
         }
+    }
+
+    /// Sets aside the corrupt replicas that can be rebuilt. `rebuilt_at` has the time of each shard's last
+    /// rebuild.
+    async fn set_aside_corrupt_replicas(&self, rebuilt_at: &mut BTreeMap<ShardId, Instant>) {
+        let me = self.context.node_id();
+        for slot in self.replicas.all().iter().filter(|slot| slot.is_corrupt()) {
+            let (shard, dir) = (slot.shard, self.context.shard_dir(slot.shard));
+            if rebuilt_at
+                .get(&shard)
+                .is_some_and(|at| at.elapsed() < REBUILD_INTERVAL)
+                || !self.metadata.replicas(shard).contains(&me)
+                || !self.probe.has_quorum_without(shard, me).await
+            {
+                continue;
+            }
+            rebuilt_at.insert(shard, Instant::now());
+            match self.set_aside_replica(slot).await {
+                Ok(()) => tracing::warn!(
+                    %shard,
+                    reason = slot.stop_reason(),
+                    moved_to = %dir.join(SET_ASIDE_DIR).display(),
+                    "rebuilding corrupt replica from the others"
+                ),
+                Err(error) => {
+                    tracing::error!(%shard, %error, "failed to set aside corrupt replica")
+                }
+            }
+        }
+    }
+
+    async fn set_aside_replica(&self, slot: &ReplicaSlot) -> Result<()> {
+        let (context, shard) = (self.context.clone(), slot.shard);
+        self.replicas.stop_replica(slot).await;
+        run_blocking(move || {
+            let (fs, dir) = (&*context.options.fs, context.shard_dir(shard));
+            if belongs_to_other_shard(fs, &dir, shard) {
+                return Err(Error::InvalidRequest(format!(
+                    "{} belongs to another shard",
+                    dir.display()
+                )));
+            }
+            context.known_replicas.mark_lost(shard)?;
+            Ok(set_aside(fs, &dir).map_err(|e| storage::Error::io("set aside", dir, e))?)
+        })
+        .await?;
+        self.replicas.begin_close(shard);
+        self.replicas.finish_close(shard);
+        Ok(())
     }
 
     /// Closes the replicas that their groups have removed, and deletes their data.

@@ -210,6 +210,13 @@ pub(crate) fn load_or_create_replica_id(
     Ok(ReplicaId(u128::from_le_bytes(*id_bytes)))
 }
 
+/// Returns whether `dir` holds a replica of a shard other than `shard`.
+pub(crate) fn belongs_to_other_shard(disk: &dyn FileSystem, dir: &Path, shard: ShardId) -> bool {
+    load(disk, &dir.join("replica"), StateFileKind::Replica).is_ok_and(|payload| {
+        payload.is_some_and(|payload| !payload.ends_with(&shard.0.to_le_bytes()))
+    })
+}
+
 /// The replicas that were opened in a data directory and not removed since, stored in
 /// `DIR/replicas`.
 pub(crate) struct KnownReplicas {
@@ -220,6 +227,9 @@ pub(crate) struct KnownReplicas {
 
 /// Placeholder for a replica whose id is no longer known. It matches every id.
 const ANY_REPLICA: ReplicaId = ReplicaId(0);
+
+/// Placeholder for a replica that was set aside. It matches no id.
+const LOST_REPLICA: ReplicaId = ReplicaId(1);
 
 impl KnownReplicas {
     /// Loads the list. It is empty if the file does not exist.
@@ -275,6 +285,11 @@ impl KnownReplicas {
     /// Durably records that a replica was opened.
     pub(crate) fn insert(&self, shard: ShardId, replica: ReplicaId) -> Result<()> {
         self.update(|replica_ids| replica_ids.insert(shard, replica) != Some(replica))
+    }
+
+    /// Durably records that the replica of `shard` is lost, so that its successor gets a new id.
+    pub(crate) fn mark_lost(&self, shard: ShardId) -> Result<()> {
+        self.insert(shard, LOST_REPLICA)
     }
 
     /// Durably removes the replica of `shard` from the list.

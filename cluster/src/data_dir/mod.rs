@@ -13,6 +13,7 @@
 pub(crate) mod blocking;
 pub(crate) mod disk_space;
 pub(crate) mod identity;
+pub(crate) mod set_aside;
 pub(crate) mod state_file;
 pub(crate) mod tombstone;
 pub(crate) mod watchdog;

@@ -92,6 +92,7 @@ impl FailureReporter {
     fn report(&self, error: &storage::Error) {
         match error {
             storage::Error::Closed { .. } => return,
+            storage::Error::Corrupt { .. } => self.health.group.mark_corrupt(),
             storage::Error::SyncFailed { .. } => self.health.node.stop(error.to_string()),
             _ => {}
         }

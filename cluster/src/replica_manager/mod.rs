@@ -34,7 +34,13 @@ pub(crate) struct ReplicaSlot {
     pub(crate) shard: ShardId,
     /// The running replica, or the reason why it failed to open. Other shards are unaffected by
     /// such a failure.
-    pub(crate) state: std::result::Result<RunningReplica, String>,
+    pub(crate) state: std::result::Result<RunningReplica, OpenFailure>,
+}
+
+/// The error with which a replica failed to open.
+pub(crate) struct OpenFailure {
+    pub(crate) reason: String,
+    is_corruption: bool,
 }
 
 /// An open replica and its maintenance tasks.
@@ -61,15 +67,23 @@ impl ReplicaSlot {
     pub(crate) fn stop_reason(&self) -> Option<String> {
         match &self.state {
             Ok(running) => running.replica.stop_reason(),
-            Err(reason) => Some(reason.clone()),
+            Err(failure) => Some(failure.reason.clone()),
+        }
+    }
+
+    /// Returns whether the replica failed to open or has stopped because its WAL or manifest is corrupt.
+    pub(crate) fn is_corrupt(&self) -> bool {
+        match &self.state {
+            Ok(running) => running.replica.health().is_corrupt(),
+            Err(failure) => failure.is_corruption,
         }
     }
 
     /// Returns the running replica, or the error with which it failed to open.
     pub(crate) fn running(&self) -> Result<&RunningReplica> {
-        let stopped_error = |reason: &String| Error::Stopped {
+        let stopped_error = |failure: &OpenFailure| Error::Stopped {
             component: Component::Shard(self.shard),
-            reason: reason.clone(),
+            reason: failure.reason.clone(),
         };
         self.state.as_ref().map_err(stopped_error)
     }
@@ -253,7 +267,10 @@ impl ReplicaManager {
                         %error,
                         "failed to open shard; other shards keep running"
                     );
-                    Err(error.to_string())
+                    Err(OpenFailure {
+                        reason: error.to_string(),
+                        is_corruption: error.is_corruption(),
+                    })
                 }
                 Err(error) => {
                     tracing::warn!(%shard, %error, "failed to open shard; will retry");

@@ -12,6 +12,7 @@ use crate::Result;
 use crate::context::{create_dir_durably, is_dir_empty};
 use crate::data_dir::blocking::run_blocking;
 use crate::data_dir::identity::load_or_create_replica_id;
+use crate::data_dir::set_aside::complete_set_aside;
 use crate::data_dir::tombstone;
 use crate::health::GroupHealth;
 use crate::maintenance::ShardMaintenance;
@@ -46,7 +47,14 @@ impl ReplicaManager {
         let name = group.name();
         let node = self.context.local_node.id;
         let is_initial_voter = placement.initial_voters.contains(&node);
-        let is_dir_missing = self.context.is_dir_missing(shard)?;
+        let context = self.context.clone();
+        let is_dir_missing = run_blocking(move || {
+            let dir = context.shard_dir(shard);
+            complete_set_aside(&*context.options.fs, &dir)
+                .map_err(|e| storage::Error::io("set aside", dir, e))?;
+            context.is_dir_missing(shard)
+        })
+        .await?;
         if is_dir_missing && self.context.options.peers.is_none() {
             let message =
                 "shard directory is missing: restore it, since there is no other copy of its rows"
@@ -59,10 +67,8 @@ impl ReplicaManager {
             .into());
         }
         if is_dir_missing {
-            tracing::error!(
-                %shard,
-                dir = %self.context.shard_dir(shard).display(),
-                "replica directory is missing; creating a new, empty replica"
+            tracing::warn!( %shard, dir = %self.context.shard_dir(shard).display(),
+                "replica is missing or was set aside; creating a new, empty replica"
             );
         }
         let is_bootstrapped =
@@ -188,11 +194,7 @@ impl ReplicaManager {
         if self.context.known_replicas.contains(shard, replica)
             && is_dir_empty(&*options.fs, &dir.join("wal"))?
         {
-            let message = format!(
-                "shard log is missing, and acknowledged rows with it: restore it, or, if other \
-                 nodes have replicas, delete {} to rebuild this replica from them",
-                dir.display()
-            );
+            let message = "shard log is missing, and acknowledged rows with it".to_owned();
             return Err(storage::Error::Corrupt {
                 path: dir.join("wal"),
                 offset: 0,

@@ -143,8 +143,9 @@ impl StatusService {
                 .map(|slot| &slot.state)
             {
                 None => {}
-                Some(Err(reason)) => {
-                    status.stopped = Some(reason.clone()).filter(|_| is_assigned(range.shard));
+                Some(Err(failure)) => {
+                    status.stopped =
+                        Some(failure.reason.clone()).filter(|_| is_assigned(range.shard));
                     status.leader = None;
                 }
                 Some(Ok(RunningReplica { replica, .. })) => {
