@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! DIR/identity            cluster id, node id, incarnation    data_dir::identity
+//! DIR/history             what this node has seen of all disks  disk_history
 //! DIR/meta/wal/…          the metadata group's log            storage::wal
 //! DIR/meta/snapshot       periodic snapshot of its state      metadata::state_machine
 //! DIR/shards/N/replica    the replica id                      data_dir::identity

@@ -18,6 +18,7 @@ use crate::data_dir::identity::{IdGenerator, KnownReplicas};
 use crate::data_dir::state_file::parse_shard_dir;
 use crate::data_dir::tombstone;
 use crate::data_dir::watchdog::DiskWatchdog;
+use crate::disk_history::DiskHistories;
 use crate::health::Health;
 use crate::metrics::Metrics;
 use crate::node_info::NodeInfo;
@@ -32,6 +33,8 @@ pub(crate) struct NodeContext {
     pub(crate) health: Arc<Health>,
     /// `None` on a standalone node.
     pub(crate) peers: Option<Arc<PeerClient>>,
+    /// `None` on a standalone node.
+    pub(crate) histories: Option<Arc<DiskHistories>>,
     pub(crate) disk_space: Arc<DiskSpaceMonitor>,
     pub(crate) watchdog: Arc<DiskWatchdog>,
 

@@ -168,6 +168,17 @@ impl Discovery {
         })
     }
 
+    /// Durably gives this data directory to a new node with the id `successor`, which replaces this one
+    /// at the next start.
+    pub(crate) fn record_successor(&self, successor: NodeId) -> Result<()> {
+        self.update_identity(|identity| {
+            (identity.node, identity.incarnation) = (successor, 0);
+            (identity.has_metadata, identity.is_rejoining) = (false, true);
+            identity.initial_voters.clear();
+            Ok(())
+        })
+    }
+
     /// Returns `true` if this node was started with a name other than the one last accepted by its
     /// cluster.
     pub(crate) fn is_renamed(&self) -> bool {
@@ -816,6 +827,7 @@ mod tests {
                 promised_to: None,
                 has_metadata: false,
                 rpc: None,
+                is_rejoining: false,
             };
             let peers = PeerClient::new(
                 local_node.id,

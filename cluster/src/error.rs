@@ -252,6 +252,12 @@ pub enum Error {
     /// Any other invalid request, as duplicated for another waiter or received from another node.
     #[error("{0}")]
     InvalidRequest(String),
+    /// The node has given up its identity, or is about to. Starting it again completes the change.
+    #[error("the node must be started again: {reason}")]
+    RestartRequired {
+        /// The problem with its data directory.
+        reason: String,
+    },
     /// The node is shutting down.
     #[error("the node is shutting down")]
     ShuttingDown,
@@ -434,6 +440,7 @@ impl Error {
             | Error::NoMetadataLeader { .. }
             | Error::NotMetadataLeader { .. }
             | Error::NoQuorum { .. }
+            | Error::RestartRequired { .. }
             | Error::ShuttingDown => ErrorKind::Unavailable,
             Error::PreconditionFailed { .. }
             | Error::UpgradeIncomplete { .. }

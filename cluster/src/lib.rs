@@ -20,6 +20,7 @@
 //! | `replica` | group commit, reads, shard state machine, file transfer |
 //! | `discovery`, `metadata` | peer discovery and bootstrap; the metadata group |
 //! | `context`, `config` | resources shared by all groups; node options |
+//! | `disk_history` | detection of data directories that were rolled back |
 //! | `raft` | openraft types, log store, network, read index, replica status |
 //! | `state`, `data_dir`, `rpc` | replicated state; identity and disk monitoring; peer transport |
 //! | `shard_map`, `node_info`, `auth` | hash ranges, node records, access tokens |
@@ -35,6 +36,7 @@ mod context;
 mod controller;
 mod data_dir;
 mod discovery;
+mod disk_history;
 pub mod error;
 mod health;
 mod maintenance;
@@ -62,6 +64,7 @@ pub use cluster::Cluster;
 pub use config::{
     ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, PeerOptions,
 };
+pub use disk_history::accept_rollback;
 pub use error::{Component, Error, TransportFailure};
 pub use metadata::MetadataClient;
 pub use metrics::Metrics;

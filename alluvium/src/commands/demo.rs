@@ -6,13 +6,14 @@
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::Args;
 use http::Method;
 use simulator::{DeviceKind, FleetOptions, SendOptions};
 
 use super::connection::{ConnectionArgs, ServerArgs, parse_token};
+use super::now_ns;
 use super::simulate::{format_summary, format_verification, run_simulation, tls_config_for};
 use super::sql::{DisplayOptions, execute_and_print};
 use crate::exit::ExitError;
@@ -243,14 +244,4 @@ async fn run_demo(server: &ServerArgs) -> anyhow::Result<()> {
         .into());
     }
     Ok(())
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the CLI is allowed to read the wall clock"
-)]
-fn now_ns() -> i64 {
-    SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| since.as_nanos() as i64)
 }

@@ -21,6 +21,7 @@ use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
+use std::time::SystemTime;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -392,6 +393,17 @@ fn exit_code(error: &anyhow::Error) -> Option<u8> {
         }
     }
     Some(1)
+}
+
+/// Returns the wall-clock time in nanoseconds since the Unix epoch.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the CLI is allowed to read the wall clock"
+)]
+fn now_ns() -> i64 {
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |since| since.as_nanos() as i64)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 
 pub(crate) mod balancer;
 pub(crate) mod failure_detector;
+pub(crate) mod gossip;
 pub(crate) mod membership;
 mod move_progress;
 pub(crate) mod node_health;

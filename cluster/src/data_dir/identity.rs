@@ -5,7 +5,7 @@
 //! DIR/identity          JSON {"cluster": u128 or null, "node": u64, "name": string,
 //!                             "incarnation": u64, "bootstrap_committed": bool,
 //!                             "initial_voters": [node …]?, "promised_to": u64?,
-//!                             "has_metadata": bool?, "rpc": string?}
+//!                             "has_metadata": bool?, "rpc": string?, "is_rejoining": bool?}
 //! DIR/shards/N/replica  replica id (u128 LE), shard id (u32 LE)
 //! DIR/replicas          JSON {"N": u128 …}: replicas opened here and not removed since
 //! ```
@@ -58,6 +58,9 @@ pub(crate) struct Identity {
     /// RPC address at the most recent startup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rpc: Option<String>,
+    /// Whether the state of this node's predecessor has yet to be set aside (`startup::rejoin`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_rejoining: bool,
 }
 
 /// Number of random bits in a node id: short enough to read out, long enough to make collisions
@@ -93,7 +96,7 @@ impl Identity {
             }
             None => Identity {
                 cluster: (!has_peers).then(|| id_generator.next_id()),
-                node: NodeId(1 + (id_generator.next_id() as u64 >> (u64::BITS - NODE_ID_BITS))),
+                node: id_generator.next_node_id(),
                 name: name.to_owned(),
                 incarnation: 0,
                 bootstrap_committed: !has_peers,
@@ -101,6 +104,7 @@ impl Identity {
                 promised_to: None,
                 has_metadata: false,
                 rpc: None,
+                is_rejoining: false,
             },
         };
         if !(has_peers || identity.bootstrap_committed && identity.cluster.is_some()) {
@@ -317,6 +321,11 @@ pub(crate) struct IdGenerator(StdRng);
 impl IdGenerator {
     pub(crate) fn new(seed: u64) -> IdGenerator {
         IdGenerator(StdRng::seed_from_u64(seed))
+    }
+
+    /// Returns a node id, which is never zero.
+    pub(crate) fn next_node_id(&mut self) -> NodeId {
+        NodeId(1 + (self.next_id() as u64 >> (u64::BITS - NODE_ID_BITS)))
     }
 
     /// Returns an id in the format of a random UUID.

@@ -30,6 +30,7 @@ pub(crate) enum StateFileKind {
     Replica = 2,
     Metadata = 3,
     Replicas = 4,
+    History = 5,
 }
 
 /// The only format version that this binary reads and writes. Version 2 renamed the fields of the

@@ -13,12 +13,13 @@ use std::collections::HashMap;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response, StatusCode, Uri, header};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
@@ -125,6 +126,25 @@ impl ConnectionClass {
     }
 }
 
+/// Decides whether requests may be sent to a node (`disk_history`).
+pub(crate) trait PeerGate: Send + Sync {
+    /// Returns whether `node` has passed [`verify`](Self::verify).
+    fn is_verified(&self, node: NodeId) -> bool;
+
+    /// Checks `node`, and fails if no requests may be sent to it.
+    fn verify(self: Arc<Self>, node: NodeId) -> BoxFuture<'static, Result<()>>;
+}
+
+/// Returns whether a request to `path` needs a verified peer. The others change no replicated state
+/// on behalf of the sender's data.
+pub(crate) fn is_gated(path: &str) -> bool {
+    let endpoint = path.strip_prefix("/peer/v1/").unwrap_or(path);
+    !(matches!(
+        endpoint,
+        "alive" | "hello" | "history" | "join" | "replaceable"
+    ) || endpoint.starts_with("bootstrap/"))
+}
+
 /// The client for RPCs to other nodes, shared by all components of a node.
 pub struct PeerClient {
     me: NodeId,
@@ -132,6 +152,7 @@ pub struct PeerClient {
     security: PeerSecurity,
     network: Arc<dyn Network>,
     cluster: ArcSwapOption<HeaderValue>,
+    gate: OnceLock<Weak<dyn PeerGate>>,
     /// The cluster version in use, and the latest one that this node supports.
     versions: RwLock<[HeaderValue; 2]>,
     addresses: RwLock<HashMap<NodeId, String>>,
@@ -243,6 +264,7 @@ impl PeerClient {
             security,
             network,
             cluster: ArcSwapOption::empty(),
+            gate: OnceLock::new(),
             versions: RwLock::new(
                 [ClusterVersion::OLDEST, ClusterVersion::LATEST]
                     .map(|version| version.get().into()),
@@ -255,6 +277,16 @@ impl PeerClient {
     /// Returns this node's id.
     pub fn me(&self) -> NodeId {
         self.me
+    }
+
+    /// Returns the Raft runtime.
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.runtimes.raft
+    }
+
+    /// Makes requests to a node wait until `gate` has verified it.
+    pub(crate) fn set_gate(&self, gate: Weak<dyn PeerGate>) {
+        assert!(self.gate.set(gate).is_ok(), "the gate is set only once");
     }
 
     /// Returns the network that this client connects through.
@@ -324,6 +356,12 @@ impl PeerClient {
     ) -> Result<Response<Incoming>> {
         let unknown_address = || Error::unreachable(node, "address is unknown");
         let address = self.address(node).ok_or_else(unknown_address)?;
+        if let Some(gate) = self.gate.get().and_then(Weak::upgrade)
+            && is_gated(request.uri().path())
+            && !gate.is_verified(node)
+        {
+            gate.verify(node).await?;
+        }
         request.headers_mut().insert(
             TO_HEADER,
             HeaderValue::from_str(&node.to_string()).expect("digits are a valid header value"),

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::discovery::{Discovery, HelloRequest, HelloResponse};
+use crate::disk_history::DiskHistories;
 use crate::metadata::{LOG_SLACK_BYTES, MetadataClient};
 use crate::node_info::NodeInfo;
 use crate::raft::group::{GroupId, LogId, RaftEntry};
@@ -37,6 +38,7 @@ impl AdmittedEntries {
 /// The targets of peer requests.
 pub(crate) struct PeerHandlers {
     pub(crate) discovery: Discovery,
+    pub(crate) histories: Arc<DiskHistories>,
     pub(crate) disk_space: Arc<DiskSpaceMonitor>,
     peers: Arc<PeerClient>,
     pub(crate) groups: Arc<GroupRegistry>,
@@ -49,11 +51,13 @@ pub(crate) struct PeerHandlers {
 impl PeerHandlers {
     pub(crate) fn new(
         discovery: Discovery,
+        histories: Arc<DiskHistories>,
         peers: Arc<PeerClient>,
         disk_space: Arc<DiskSpaceMonitor>,
     ) -> Arc<PeerHandlers> {
         Arc::new(PeerHandlers {
             discovery,
+            histories,
             disk_space,
             peers,
             groups: Arc::default(),
@@ -144,6 +148,8 @@ impl PeerHandlers {
 
     /// Responds to a liveness probe, also while the node is starting.
     pub(crate) fn handle_alive(&self) -> Result<Liveness> {
+        // A node that waits to be replaced counts as down.
+        self.histories.ensure_not_fenced()?;
         let services = self.services().ok();
         Ok(Liveness {
             is_cordoned: services

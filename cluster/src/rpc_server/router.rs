@@ -6,6 +6,8 @@
 //! hello, join                                      discovery
 //! bootstrap/{promise, commit, release}             discovery
 //! alive                                            routing::probe
+//! history                                          disk_history
+//! replaceable                                      startup::rejoin
 //! metadata/{propose, read, voters, after/N}        metadata
 //! metadata/{member, snapshot/N, recover}           recovery::metadata
 //! raft/GROUP/{append, stream, vote, pre-vote}      rpc_server::raft, raft::network
@@ -37,6 +39,7 @@ use crate::maintenance::MaintenanceJob;
 use crate::raft::group::GroupId;
 use crate::recovery::metadata::{local_member_status, recover_local_member};
 use crate::replica::file_transfer;
+use crate::rpc::client::is_gated;
 
 use crate::rpc::PeerBody;
 use crate::rpc::server::{PeerIdentity, RequestHandler, status_response};
@@ -97,6 +100,9 @@ async fn route(
     request: Request<Incoming>,
 ) -> Result<Response<PeerBody>> {
     let path = request.uri().path().to_owned();
+    if is_gated(&path) {
+        handlers.histories.admit(peer.node)?;
+    }
     let Some(path) = path.strip_prefix("/peer/v1/") else {
         return Ok(status_response(
             StatusCode::NOT_FOUND,
@@ -108,6 +114,23 @@ async fn route(
     match segments.as_slice() {
         ["hello"] => json_response(&handlers.handle_hello(&read_json(peer, body).await?)?),
         ["alive"] => json_response(&handlers.handle_alive()?),
+        ["history"] => {
+            // The sender may belong to any cluster until this node has one.
+            handlers.discovery.cluster().ok_or(Error::ShuttingDown)?;
+            json_response(
+                &handlers
+                    .histories
+                    .handle_exchange(peer.node, read_json(peer, body).await?)
+                    .await,
+            )
+        }
+        ["replaceable"] => json_response(
+            &handlers
+                .services()?
+                .probe
+                .ensure_replaceable(peer.node)
+                .await?,
+        ),
         ["bootstrap", "promise"] => {
             handlers
                 .discovery

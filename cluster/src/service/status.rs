@@ -254,7 +254,16 @@ impl StatusService {
                 .map(|reason| (name(), reason))
                 .into_iter()
                 .collect(),
-            diverged: BTreeMap::new(),
+            diverged: self
+                .context
+                .histories
+                .iter()
+                .flat_map(|histories| histories.conflicts())
+                .filter(|(node, _)| !state.is_removed(*node) && !state.is_replaced(*node))
+                .map(|(node, rolled_back)| {
+                    (state.display_name(node), state.display_name(rolled_back))
+                })
+                .collect(),
         }
     }
 

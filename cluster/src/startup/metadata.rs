@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use model::NodeId;
 use openraft::Raft;
-use openraft::async_runtime::WatchReceiver;
-use openraft::errors::Fatal;
+
 use tokio::time::Instant;
 
 use crate::context::{NodeContext, create_dir_durably, is_dir_empty};
+use crate::controller::gossip::run_gossip;
 use crate::data_dir::blocking::run_blocking;
 use crate::discovery::{self, DiscoveryOutcome, HelloResponse};
 use crate::health::Health;
@@ -33,6 +33,7 @@ use crate::replica_manager::groups::GroupHandle;
 use crate::rpc::transport_error::{describe_with_hint, is_peer_response};
 use crate::rpc_server::handlers::PeerHandlers;
 use crate::shard_map::ShardMap;
+use crate::startup::rejoin::{ROLLED_BACK, rejoin};
 use crate::state::command::Command;
 use crate::{Error, Result};
 
@@ -41,6 +42,8 @@ const DEFAULT_REPLICATION: u32 = 3;
 /// Time to wait for nodes of this node's cluster to start while only nodes of another cluster
 /// respond.
 const CLUSTER_MISMATCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a node with corrupt metadata waits for the others to form a quorum.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between proposal attempts while the cluster is starting.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which a node that receives no metadata updates repeats discovery.
@@ -79,14 +82,50 @@ impl MetadataStartup {
             (_, None) => vec![self.context.local_node.clone()],
             _ => Vec::new(),
         };
-        let metadata = self
-            .open_metadata(discovery_outcome, &initial_voters)
-            .await?;
-        self.announce_to_peers(&metadata).await?;
-        self.initialize_cluster(&metadata, &initial_voters).await?;
-        self.ensure_same_cluster(&metadata)?;
-        self.register(&metadata).await?;
-        Ok(metadata)
+        self.check_disk_history().await?;
+        let metadata = match self.open_metadata(discovery_outcome, &initial_voters).await {
+            Err(error) if error.is_corruption() => return Err(self.rejoin_after(error).await),
+            opened => opened?,
+        };
+        let join = async {
+            self.announce_to_peers(&metadata).await?;
+            self.initialize_cluster(&metadata, &initial_voters).await?;
+            self.ensure_same_cluster(&metadata)?;
+            self.register(&metadata).await
+        };
+        tokio::select! {
+            joined = join => joined.map(|()| metadata),
+            () = wait_until_fenced(&self.context) => Err(Error::RestartRequired { reason: ROLLED_BACK.to_owned() }),
+        }
+    }
+
+    /// Rejoins as a new node if a running peer knows that this one was rolled back.
+    async fn check_disk_history(&self) -> Result<()> {
+        let (Some(handlers), Some(options)) = (&self.peer_handlers, &self.context.options.peers)
+        else {
+            return Ok(());
+        };
+        if self.context.local_node.incarnation > 1 {
+            // The peers may have new addresses.
+            handlers.discovery.exchange_hellos(&options.join).await;
+        }
+        handlers.histories.check_with_peers().await;
+        match handlers.histories.is_fenced() {
+            true => Err(rejoin(&self.context, handlers, ROLLED_BACK).await),
+            false => Ok(()),
+        }
+    }
+
+    /// Tries for a while to rejoin as a new node after `corruption` of the metadata. Returns the error
+    /// with which this start ends.
+    async fn rejoin_after(&self, corruption: Error) -> Error {
+        let Some(handlers) = &self.peer_handlers else {
+            return corruption;
+        };
+        let reason = format!("its metadata is unreadable ({corruption})");
+        tokio::time::timeout(REJOIN_TIMEOUT, rejoin(&self.context, handlers, &reason))
+            .await
+            .unwrap_or(corruption)
     }
 
     /// Opens this node's copy of the metadata, and starts watching its peers for changes.
@@ -111,6 +150,11 @@ impl MetadataStartup {
         );
         if let Some(handlers) = &self.peer_handlers {
             handlers.register_metadata(metadata.clone());
+            tokio::spawn(run_gossip(
+                self.context.clone(),
+                metadata.clone(),
+                handlers.histories.clone(),
+            ));
             tokio::spawn(metadata::watch::run_watch(
                 metadata.clone(),
                 published,
@@ -490,6 +534,14 @@ impl MetadataStartup {
             offset: 0,
             reason: message,
         }))
+    }
+}
+
+/// Completes when a peer reports that this node was rolled back. Never completes without peers.
+pub(super) async fn wait_until_fenced(context: &NodeContext) {
+    match &context.histories {
+        Some(histories) => histories.wait_until_fenced().await,
+        None => std::future::pending().await,
     }
 }
 

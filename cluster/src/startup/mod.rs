@@ -7,12 +7,14 @@
 //! for groups without a leader or for replicas that are yet to be built, and is then not ready
 //! (`controller::readiness`).
 //!
-//! A corrupt metadata group prevents startup, because no data can be read without the catalog. A
-//! corrupt shard does not (`replica_manager/mod.rs`).
+//! A corrupt shard does not prevent startup (`replica_manager/mod.rs`). Corrupt metadata does, because
+//! no data can be read without the catalog. A node with peers then rejoins as a new node if it can
+//! (`rejoin`).
 //!
 //! Discovery and cluster bootstrap are in `discovery.rs`.
 
 mod metadata;
+mod rejoin;
 mod services;
 
 use std::sync::Arc;
@@ -36,6 +38,7 @@ use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::data_dir::identity::{IdGenerator, Identity, KnownReplicas};
 use crate::data_dir::watchdog::DiskWatchdog;
 use crate::discovery::{Discovery, DiscoveryOutcome};
+use crate::disk_history::DiskHistories;
 use crate::health::Health;
 use crate::maintenance::JobLimiter;
 use crate::metadata::MetadataClient;
@@ -168,8 +171,9 @@ impl LocalNode {
         let mut id_generator = IdGenerator::new(options.seed);
         fs.create_dir_all(dir)
             .map_err(|e| storage::Error::io("create", dir, e))?;
-        let identity =
+        let mut identity =
             Identity::load_or_create(&**fs, dir, &options.node, has_peers, &mut id_generator)?;
+        rejoin::complete_rejoin(&**fs, dir, &mut identity)?;
         Ok(LocalNode {
             info: local_node_info(&options, &identity),
             disk_space: Arc::new(DiskSpaceMonitor::new(
@@ -208,7 +212,15 @@ impl LocalNode {
             self.options.data_dir.clone(),
             peers.clone(),
         );
-        let handlers = PeerHandlers::new(discovery, peers, self.disk_space.clone());
+        let histories = DiskHistories::open(
+            self.info.clone(),
+            options.roles.storage || self.identity.has_metadata,
+            self.options.fs.clone(),
+            &self.options.data_dir,
+            peers.clone(),
+            self.id_generator.next_id() as u64,
+        )?;
+        let handlers = PeerHandlers::new(discovery, histories, peers, self.disk_space.clone());
         options.server.set_handler(handlers.clone());
         let discovery = &handlers.discovery;
         discovery.ensure_not_duplicate(&options.join).await?;
@@ -251,6 +263,7 @@ impl LocalNode {
             cluster_id,
             health,
             peers: handlers.map(|handlers| handlers.peers().clone()),
+            histories: handlers.map(|handlers| handlers.histories.clone()),
             disk_space: self.disk_space,
             watchdog,
             syncer,

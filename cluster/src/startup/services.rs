@@ -24,6 +24,8 @@ use crate::service::maintenance::MaintenanceService;
 use crate::service::placement::PlacementService;
 use crate::service::status::StatusService;
 use crate::service::tokens::TokenService;
+use crate::startup::metadata::wait_until_fenced;
+use crate::startup::rejoin::ROLLED_BACK;
 
 /// Creates the services, from the lowest layer up.
 pub(super) fn build(
@@ -142,6 +144,13 @@ pub(super) fn spawn_controllers(services: &Services) -> JoinSet<()> {
             peers: peers.clone(),
         };
         tasks.spawn(services.membership.clone().run());
+        let context = services.context.clone();
+        tasks.spawn(async move {
+            wait_until_fenced(&context).await;
+            context
+                .health
+                .stop(format!("the node must be started again: {ROLLED_BACK}"));
+        });
         tasks.spawn(balancer.run());
         tasks.spawn(failure_detector.run());
     }

@@ -99,6 +99,17 @@ impl Node {
     /// Fails if the configuration is invalid or insecure, if a port or the data directory is in
     /// use, or if the stored data cannot be opened.
     pub async fn start(config: &LoadedConfig) -> Result<Node, Error> {
+        loop {
+            match Node::start_once(config).await {
+                Err(Error::Cluster(cluster::Error::RestartRequired { reason })) => {
+                    tracing::info!(reason, "starting again")
+                }
+                started => return started,
+            }
+        }
+    }
+
+    async fn start_once(config: &LoadedConfig) -> Result<Node, Error> {
         let started = Instant::now();
         let settings = &config.settings;
         let has_peers = data_dir::has_peers(settings);

@@ -30,6 +30,11 @@ impl Default for WalMetrics {
 }
 
 impl WalMetrics {
+    /// Returns the number of records appended so far.
+    pub fn appended_records(&self) -> u64 {
+        self.appended_records.get()
+    }
+
     /// Registers the metrics under names that start with `alluvium_wal_`.
     pub fn register(&self, registry: &mut Registry) {
         registry.register_with_unit(

@@ -134,14 +134,17 @@ pub(super) struct TransferLeadershipArgs {
          If the metadata group has lost its quorum (for example, two of three storage nodes are \
          dead), recover it first, then the shards. Use --data-dir if the surviving node cannot \
          start without the dead ones.\n\n\
+         A node that is started from an older copy of its data directory is rebuilt from the others. \
+         If all nodes are restored from copies, run 'recover --accept-loss rollback --data-dir DIR' \
+         on each before starting it.\n\n\
          The surviving replica with the longest log becomes the only voter and is then \
          re-replicated. If no replica survives, the shard restarts empty. The dead nodes are \
          removed permanently and are rejected if they return. Never restart them with their old \
          disks.")]
 pub(super) struct RecoverArgs {
     /// Shard ID, or 'metadata' for the metadata group, which must have a quorum before shards can
-    /// be recovered
-    #[arg(value_name = "SHARD|metadata")]
+    /// be recovered, or 'rollback' to use a restored data directory as it is
+    #[arg(value_name = "SHARD|metadata|rollback")]
     target: RecoveryTarget,
 
     /// Confirm that the dead nodes will never return, and that data stored only on them is lost
@@ -157,10 +160,11 @@ pub(super) struct RecoverArgs {
     server: ConnectionArgs,
 }
 
-/// Raft group that has lost its quorum.
+/// Raft group that has lost its quorum, or a data directory that was rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RecoveryTarget {
     Metadata,
+    Rollback,
     Shard(u32),
 }
 
@@ -170,10 +174,11 @@ impl FromStr for RecoveryTarget {
     fn from_str(text: &str) -> Result<RecoveryTarget, String> {
         match text {
             "metadata" => Ok(RecoveryTarget::Metadata),
+            "rollback" => Ok(RecoveryTarget::Rollback),
             shard => shard
                 .parse()
                 .map(RecoveryTarget::Shard)
-                .map_err(|_| "expected a shard ID or 'metadata'".to_owned()),
+                .map_err(|_| "expected a shard ID, 'metadata' or 'rollback'".to_owned()),
         }
     }
 }
@@ -621,26 +626,32 @@ pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
                  node with --url";
             return Err(ExitError::Usage(reason.to_owned()).into());
         }
-        (target, None) => {
+        (RecoveryTarget::Rollback, Some(dir)) => {
+            let _lock = crate::commands::lock_stopped_data_dir(&dir)?;
+            cluster::accept_rollback(&LocalFileSystem, &dir, Timestamp(crate::commands::now_ns()))?;
+            format!(
+                "{} will be used as it is; writes acknowledged after it was copied may be lost",
+                dir.display()
+            )
+        }
+        (RecoveryTarget::Rollback, None) => {
+            let reason = "name the restored directory of a stopped node with --data-dir DIR";
+            return Err(ExitError::Usage(reason.to_owned()).into());
+        }
+        (RecoveryTarget::Metadata, None) => {
             let client = args.server.client()?;
-            let request = match target {
-                RecoveryTarget::Metadata => {
-                    json!({"metadata": true, "accept_loss": args.accept_loss})
-                }
-                RecoveryTarget::Shard(shard) => {
-                    json!({"shard": shard, "accept_loss": args.accept_loss})
-                }
-            };
+            let request = json!({"metadata": true, "accept_loss": args.accept_loss});
             let response = client.post_json("/cluster/v1/recover", &request).await?;
-            match target {
-                RecoveryTarget::Metadata => format_metadata_recovery(
-                    &serde_json::from_slice(&response)?,
-                    Some(client.url()),
-                ),
-                RecoveryTarget::Shard(_) => {
-                    format_shard_recovery(&serde_json::from_slice(&response)?)
-                }
-            }
+            format_metadata_recovery(&serde_json::from_slice(&response)?, Some(client.url()))
+        }
+        (RecoveryTarget::Shard(shard), None) => {
+            let request = json!({"shard": shard, "accept_loss": args.accept_loss});
+            let response = args
+                .server
+                .client()?
+                .post_json("/cluster/v1/recover", &request)
+                .await?;
+            format_shard_recovery(&serde_json::from_slice(&response)?)
         }
     };
     Ok(writeln!(std::io::stdout(), "{message}")?)
