@@ -39,6 +39,8 @@ pub mod log_entry;
 pub mod manifest;
 mod memtable;
 pub mod merge;
+#[cfg(feature = "planted-bugs")]
+pub mod planted_bugs;
 pub mod scan;
 mod scan_request;
 mod series_keys;

@@ -426,6 +426,11 @@ impl RaftLog {
             vote: Some(*vote),
             purged: self.hard_state.lock().purged,
         };
+        #[cfg(feature = "planted-bugs")]
+        if storage::planted_bugs::Bug::VoteNotSynced.is_planted() {
+            *self.hard_state.lock() = new;
+            return Ok(());
+        }
         let mut wal = self.wal.lock();
         // openraft treats a saved vote as proof that all earlier appends are durable, and reports
         // them to the leader.
@@ -638,6 +643,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 }
                 cache.push(entry);
             }
+        }
+        #[cfg(feature = "planted-bugs")]
+        if storage::planted_bugs::Bug::AckBeforeSync.is_planted() {
+            callback.io_completed(Ok(()));
+            return Ok(());
         }
         let failure_reporter = self.log.failure_reporter.clone();
         wal.sync_async(

@@ -271,6 +271,24 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         if self.is_heartbeat_client {
             return stream_append_sequential(self, input, option);
         }
+        #[cfg(feature = "planted-bugs")]
+        if storage::planted_bugs::Bug::AckBeforeQuorum.is_planted()
+            && self.group != GroupId::Metadata
+            && self
+                .local
+                .get()
+                .is_some_and(|local| local.metrics.borrow_watched().last_quorum_acked.is_some())
+            && !self.has_valid_lease()
+        {
+            let acknowledge = |request: AppendEntriesRequest<TypeConfig>| {
+                Ok(Ok(request
+                    .entries
+                    .last()
+                    .map(|entry| entry.log_id)
+                    .or(request.prev_log_id)))
+            };
+            return std::future::ready(Ok(input.map(acknowledge).boxed())).boxed();
+        }
         async move {
             // hyper keeps sending a request body after its response is dropped, which would steal
             // entries from the next stream.

@@ -62,6 +62,10 @@ impl LeadershipChecker {
         raft: &Raft<TypeConfig, SM>,
         log: &RaftLog,
     ) -> bool {
+        #[cfg(feature = "planted-bugs")]
+        if storage::planted_bugs::Bug::ReadFromDeposedLeader.is_planted() {
+            return leader_term(raft).is_some();
+        }
         match &self.peers {
             // No other member can have acknowledged a write.
             _ if log.is_sole_voter() => leader_term(raft).is_some(),

@@ -77,6 +77,15 @@ impl ReplicaManager {
             true => self.context.initial_replica_id(group, node),
             false => ReplicaId(self.context.id_generator.lock().next_id()),
         };
+        #[cfg(feature = "planted-bugs")]
+        let new_id =
+            match storage::planted_bugs::Bug::ReplicaIdReused.is_planted() && is_dir_missing {
+                true => {
+                    self.context.known_replicas.remove(shard)?;
+                    self.context.initial_replica_id(group, node)
+                }
+                false => new_id,
+            };
         let health = Arc::new(GroupHealth::default());
         let (manager, group_health) = (self.clone(), health.clone());
         let (log, store, replica) =

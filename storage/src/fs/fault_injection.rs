@@ -208,6 +208,20 @@ impl FaultInjectionFileSystem {
         }
     }
 
+    /// Returns a copy in which everything written so far is durable.
+    pub fn synced(&self) -> FaultInjectionFileSystem {
+        let copy = self.kill();
+        let mut state = copy.state.lock();
+        state.durable_names = state.names.clone();
+        state.unsynced_dir_changes.clear();
+        for content in state.files.values_mut() {
+            content.durable.clone_from(&content.current);
+            content.dirty.clear();
+        }
+        drop(state);
+        copy
+    }
+
     /// Returns the path and length of every file.
     pub fn files(&self) -> Vec<(PathBuf, u64)> {
         let state = self.state.lock();

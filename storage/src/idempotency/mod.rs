@@ -173,6 +173,10 @@ impl IdempotencyTable {
     /// Decodes a table. Empty input is an empty table. Never panics on malformed input.
     pub fn decode(bytes: &[u8]) -> Result<IdempotencyTable, DecodeError> {
         let mut table = IdempotencyTable::default();
+        #[cfg(feature = "planted-bugs")]
+        if crate::planted_bugs::Bug::IdempotencyForgotten.is_planted() {
+            return Ok(table);
+        }
         if bytes.is_empty() {
             return Ok(table);
         }

@@ -292,6 +292,8 @@ impl FileReceiver {
             .temp_file
             .take()
             .expect("the file is open until it is finished");
+        #[cfg(feature = "planted-bugs")]
+        crate::planted_bugs::skip_sync(&mut temp_file);
         // A failed sync is not fatal here: nothing references the file yet, so it is removed and
         // fetched again.
         let synced = temp_file

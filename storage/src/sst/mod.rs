@@ -242,6 +242,10 @@ impl ParquetFiles {
     /// Syncs the directories that contain `files`, each once. Must be called before a manifest
     /// references the files.
     pub fn sync_dirs<'a>(&self, files: impl IntoIterator<Item = &'a FileMeta>) -> Result<()> {
+        #[cfg(feature = "planted-bugs")]
+        if crate::planted_bugs::Bug::SkippedDirectorySync.is_planted() {
+            return Ok(());
+        }
         let mut dirs = BTreeSet::new();
         for file in files {
             let path = self.dir.join(&file.path);

@@ -441,6 +441,8 @@ impl FileWriter {
             .file
             .take()
             .expect("the file is open until it is finished");
+        #[cfg(feature = "planted-bugs")]
+        crate::planted_bugs::skip_sync(&mut file);
         // A failed sync is not fatal here: nothing references the file yet, so it is removed and
         // rewritten.
         let synced = file.sync().map_err(|e| Error::io("sync", &self.path, e));

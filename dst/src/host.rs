@@ -1,0 +1,309 @@
+//! The process on a simulated host: a node, a client that writes, a client that reads, and a monitor.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use arrow::array::AsArray;
+use arrow::datatypes::{Float64Type, TimestampNanosecondType};
+use cluster::rpc::{Connection, Network, PeerServer, listener};
+use cluster::{ApplyOutcome, Cluster, ClusterOptions, RetryWindow, ShardWrite};
+use futures::future::BoxFuture;
+use model::point::routing_hash_of_tag;
+use model::schema::NewColumn;
+use model::{
+    ColumnType, FieldColumn, PointBatch, SeriesKey, ShardId, TableSchema, Timestamp, Values,
+};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use storage::{ReadView, ScanRequest};
+use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
+
+use crate::ledger::Rows;
+use crate::world::{Report, Shared};
+
+/// The peer port of every host.
+pub(crate) const PORT: u16 = 2559;
+const DATABASE: &str = "fleet";
+const TABLE: &str = "phone";
+const DEVICES_PER_WRITER: u32 = 4;
+/// Delay before a client retries.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Returns the simulated wall-clock time.
+pub(crate) fn now() -> Timestamp {
+    Timestamp(
+        1_780_000_000_000_000_000 + turmoil::sim_elapsed().unwrap_or_default().as_nanos() as i64,
+    )
+}
+
+/// The simulated network. It maps some names to the wrong host.
+#[derive(Debug, Default)]
+pub(crate) struct SimulatedNetwork {
+    pub(crate) stale_names: Mutex<BTreeMap<String, String>>,
+}
+
+impl SimulatedNetwork {
+    fn lookup(&self, address: &str) -> SocketAddr {
+        let name = address.split(':').next().unwrap_or(address);
+        let stale_names = self.stale_names.lock().unwrap();
+        (
+            turmoil::lookup(stale_names.get(name).map_or(name, String::as_str)),
+            PORT,
+        )
+            .into()
+    }
+}
+
+impl Network for SimulatedNetwork {
+    fn resolve(&self, address: String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+        Box::pin(std::future::ready(Ok(vec![self.lookup(&address)])))
+    }
+
+    fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
+        let address = self.lookup(&address);
+        Box::pin(async move { Ok(Box::new(turmoil::net::TcpStream::connect(address).await?) as _) })
+    }
+}
+
+/// Runs the process on host `index` until it exits, and returns the reason.
+pub(crate) async fn run_process(
+    shared: Shared,
+    index: usize,
+    options: ClusterOptions,
+) -> Result<String, cluster::Error> {
+    let (seed, server) = (
+        options.seed,
+        options
+            .peers
+            .as_ref()
+            .expect("hosts have peers")
+            .server
+            .clone(),
+    );
+    spawn_local(accept_peers(server));
+    let node = Cluster::start_simulated(options).await?;
+    shared.borrow_mut().hosts[index].node = Some(node.clone());
+    spawn_local(monitor(shared.clone(), index, node.clone()));
+    let client = node.clone();
+    spawn_local(async move {
+        let table = open_table(&client).await;
+        let (writes, reads) = (
+            write_points(&shared, &client, &table, seed),
+            read_points(&shared, &client, &table),
+        );
+        if let Err(error) = tokio::try_join!(writes, reads) {
+            shared
+                .borrow_mut()
+                .fail(error.context(format!("on {}", client.this_node().name)));
+        }
+    });
+    Ok(node.wait_for_fatal_error().await)
+}
+
+async fn accept_peers(server: Arc<PeerServer>) -> io::Result<()> {
+    let socket = turmoil::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
+    loop {
+        let (stream, _) = socket.accept().await?;
+        tokio::spawn(listener::serve_stream(Box::new(stream), server.clone()));
+    }
+}
+
+/// Publishes the node's status, as a monitoring system would scrape it.
+async fn monitor(shared: Shared, index: usize, node: Arc<Cluster>) {
+    loop {
+        let report = Report {
+            shards: node.status_service().shard_status(),
+            health: node.status_service().local_health(),
+            is_ready: node.unready_reason().is_none(),
+            has_running_operations: node
+                .metadata()
+                .operations()
+                .iter()
+                .any(|operation| operation.state == cluster::OperationState::Running),
+        };
+        shared.borrow_mut().record_report(index, report);
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Returns the table, creating it if necessary.
+pub(crate) async fn open_table(node: &Cluster) -> Arc<TableSchema> {
+    loop {
+        if let Some(table) = node
+            .catalog()
+            .database(DATABASE)
+            .and_then(|database| database.tables.get(TABLE))
+        {
+            return table.clone();
+        }
+        let columns =
+            [("device_id", None), ("celsius", Some(ColumnType::F64))].map(|(name, field)| {
+                NewColumn {
+                    name: name.into(),
+                    field,
+                }
+            });
+        let catalog = node.catalog_service();
+        if catalog.create_database(DATABASE, None, None).await.is_err()
+            || catalog
+                .add_columns(DATABASE, vec![(TABLE.into(), columns.into())])
+                .await
+                .is_err()
+        {
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+fn routing_hash(node: &Cluster, device: &str) -> u64 {
+    let database = node
+        .catalog()
+        .database(DATABASE)
+        .expect("the table exists")
+        .id;
+    routing_hash_of_tag(database, device)
+}
+
+/// Writes points for this process's devices. Each write adds rows and overwrites the device's row at
+/// time zero. Some writes are sent again much later, which must not undo newer ones.
+async fn write_points(
+    shared: &Shared,
+    node: &Cluster,
+    table: &TableSchema,
+    seed: u64,
+) -> Result<()> {
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let mut history: Vec<Rows> = Vec::new();
+    loop {
+        sleep(Duration::from_millis(rng.random_range(20..500))).await;
+        if !shared.borrow().is_writing {
+            continue;
+        }
+        if !history.is_empty() && rng.random_bool(0.2) {
+            let sequence = rng.random_range(0..history.len());
+            write_until_acknowledged(node, table, seed, sequence, &history[sequence]).await?;
+            continue;
+        }
+        let (sequence, device) = (
+            history.len(),
+            format!("{seed:x}-{}", rng.random_range(0..DEVICES_PER_WRITER)),
+        );
+        let times = [0, sequence as i64 + 1];
+        let rows: Rows = times
+            .map(|time| ((device.clone(), time), sequence as f64))
+            .into();
+        shared.borrow_mut().ledger.record_sent(&rows);
+        write_until_acknowledged(node, table, seed, sequence, &rows).await?;
+        shared.borrow_mut().record_acknowledged(&rows, now());
+        history.push(rows);
+    }
+}
+
+/// Sends the `rows` of one device with the same idempotency key until they are stored.
+async fn write_until_acknowledged(
+    node: &Cluster,
+    table: &TableSchema,
+    producer: u64,
+    sequence: usize,
+    rows: &Rows,
+) -> Result<()> {
+    let (device, _) = rows.keys().next().expect("a write has rows");
+    let mut batch = PointBatch::new(table.id, table.version);
+    let series = batch.push_series(SeriesKey::new([Some(device.as_str())]).as_bytes());
+    batch.row_series = vec![series; rows.len()].into();
+    batch.times = rows.keys().map(|(_, time)| *time).collect();
+    batch.columns = vec![FieldColumn {
+        id: table.column("celsius").expect("the table has the field").id,
+        values: Values::F64(rows.values().copied().collect()),
+        valid: None,
+    }];
+    loop {
+        let range = node
+            .shard_map()
+            .range_of(routing_hash(node, device))
+            .clone();
+        let write = ShardWrite {
+            producer_id: producer.into(),
+            sequence: sequence as u64,
+            arrived_at: now(),
+            range_version: range.version,
+            retry_window: RetryWindow::Day,
+            batches: vec![batch.clone()],
+        };
+        match node
+            .router()
+            .write(range.shard, write)
+            .await
+            .as_ref()
+            .map(|result| result.outcome())
+        {
+            Ok(ApplyOutcome::Stored { .. }) => return Ok(()),
+            Ok(ApplyOutcome::WrongRange { .. }) | Err(_) => sleep(RETRY_DELAY).await,
+            Ok(outcome) => anyhow::bail!("unexpected outcome of a write: {outcome:?}"),
+        }
+    }
+}
+
+/// Checks linearizable reads of the shards that this node believes it leads.
+async fn read_points(shared: &Shared, node: &Cluster, table: &Arc<TableSchema>) -> Result<()> {
+    loop {
+        sleep(Duration::from_millis(1_500)).await;
+        for shard in node.metadata().shards() {
+            if node.router().leader(shard) == Some(node.node_id()) {
+                check_read(shared, node, table, shard)
+                    .await
+                    .with_context(|| format!("in a read of shard {shard}"))?;
+            }
+        }
+    }
+}
+
+async fn check_read(
+    shared: &Shared,
+    node: &Cluster,
+    table: &Arc<TableSchema>,
+    shard: ShardId,
+) -> Result<()> {
+    let mut expected = shared.borrow().ledger.acknowledged.clone();
+    let Ok(Ok(view)) = timeout(Duration::from_secs(1), node.router().read(shard)).await else {
+        return Ok(());
+    };
+    let map = node.shard_map();
+    if map
+        .range_of_shard(shard)
+        .is_none_or(|range| range.version != view.range_version())
+    {
+        return Ok(());
+    }
+    expected.retain(|(device, _), _| map.range_of(routing_hash(node, device)).shard == shard);
+    shared
+        .borrow()
+        .ledger
+        .check(&expected, &scan(&view, table)?)
+}
+
+/// Returns all rows of a view. Fails if it has a row twice.
+pub(crate) fn scan(view: &ReadView, table: &Arc<TableSchema>) -> Result<Rows> {
+    let mut rows = Rows::new();
+    for batch in view.scan(&ScanRequest::full_table(table, 1_000))? {
+        let batch = batch?;
+        let times = batch.column(0).as_primitive::<TimestampNanosecondType>();
+        let (devices, values) = (
+            batch.column(1).as_string_view(),
+            batch.column(2).as_primitive::<Float64Type>(),
+        );
+        for row in 0..batch.num_rows() {
+            let key = (devices.value(row).to_owned(), times.value(row));
+            ensure!(
+                rows.insert(key.clone(), values.value(row)).is_none(),
+                "point {key:?} is returned twice"
+            );
+        }
+    }
+    Ok(rows)
+}

@@ -1,0 +1,20 @@
+//! Deterministic simulation testing of the `cluster` and `storage` crates.
+//!
+//! Real nodes run in one thread under [`turmoil`], with simulated time, network and disks. A seed
+//! determines the faults and every random choice, so a failure can be replayed.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`schedule`] | generates a sequence of faults from a seed |
+//! | [`runner`] | injects them, and checks health and progress |
+//! | [`world`] | the hosts, their disks and the network |
+//! | `host` | the process on a host: a node and its clients |
+//! | `ledger` | the record of acknowledged writes, against which every read is checked |
+//! | `entropy` | replaces the operating system's randomness |
+
+mod entropy;
+mod host;
+mod ledger;
+pub mod runner;
+pub mod schedule;
+pub mod world;

@@ -1,0 +1,403 @@
+//! Ordinary operations that once lost data or availability, each as a fixed scenario.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use cluster::{ClusterVersion, NodeState};
+use dst::runner::inject;
+use dst::schedule::{Fault, Loss};
+use dst::world::{DATA_DIR, Topology, World, simulate};
+use model::Timestamp;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Runs `scenario` on a started cluster of three storage nodes, and verifies the cluster afterwards.
+fn with_cluster(scenario: impl FnOnce(&mut World) -> Result<()> + Send) -> Result<()> {
+    with_topology(Topology::default(), scenario)
+}
+
+fn with_topology(
+    topology: Topology,
+    scenario: impl FnOnce(&mut World) -> Result<()> + Send,
+) -> Result<()> {
+    simulate(1, topology, |world| {
+        world.start_all()?;
+        world.wait_for_writes(20)?;
+        scenario(world)?;
+        world.verify()
+    })
+}
+
+fn flush(world: &mut World) -> Result<()> {
+    Ok(world.call(world.ingest(), async |node| {
+        node.maintenance_service().flush(None).await
+    })??)
+}
+
+/// Returns the files on a host whose path contains `part`, with their contents.
+fn files(world: &World, host: usize, part: &str) -> BTreeSet<(PathBuf, Vec<u8>)> {
+    let disk = &world.hosts[host].disk;
+    let paths = disk
+        .files()
+        .into_iter()
+        .map(|(path, _)| path)
+        .filter(|path| path.to_string_lossy().contains(part));
+    paths
+        .map(|path| (path.clone(), disk.bytes(&path)))
+        .collect()
+}
+
+#[test]
+fn disks_replaced_in_turn_as_soon_as_each_node_is_ready_lose_nothing() -> Result<()> {
+    with_topology(
+        Topology {
+            shards: 4,
+            ..Topology::default()
+        },
+        |world| {
+            for host in 0..3 {
+                world.kill(host);
+                world.hosts[host].disk = world.new_disk();
+                world.start(host);
+                world.wait_until("the node is ready", |world| world.is_ready(host))?;
+            }
+            Ok(())
+        },
+    )
+}
+
+#[test]
+fn empty_mount_does_not_replace_the_only_copy() -> Result<()> {
+    with_topology(
+        Topology {
+            shards: 3,
+            replicas: 1,
+            ..Topology::default()
+        },
+        |world| {
+            world.kill(1);
+            let empty = world.new_disk();
+            let intact = std::mem::replace(&mut world.hosts[1].disk, empty);
+            world.start(1);
+            world.run_for(5 * SECOND)?;
+            ensure!(world.report(1).is_none(), "the empty node has joined");
+            world.kill(1);
+            world.hosts[1].disk = intact;
+            world.start(1);
+            Ok(())
+        },
+    )
+}
+
+#[test]
+fn replaced_disk_can_be_brought_back() -> Result<()> {
+    with_cluster(|world| {
+        let id = world.node(1).expect("it runs").node_id();
+        world.kill(1);
+        let empty = world.new_disk();
+        let old = std::mem::replace(&mut world.hosts[1].disk, empty);
+        world.start(1);
+        world.wait_until_healthy()?;
+        world.kill(1);
+        world.hosts[1].disk = old;
+        world.start(1);
+        world.wait_until_healthy()?;
+        ensure!(
+            world.node(1).expect("it runs").node_id() == id,
+            "the node has lost its identity"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn rolled_back_node_that_a_peer_detects_does_not_vote_and_is_rebuilt() -> Result<()> {
+    with_cluster(|world| {
+        let id = world.node(1).expect("it runs").node_id();
+        inject(
+            world,
+            &Fault::DataLoss {
+                host: 1,
+                loss: Loss::OldDisk,
+                stale_peer: Some(2),
+            },
+        )?;
+        ensure!(
+            world.node(1).expect("it runs").node_id() != id,
+            "the node has kept its identity"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn intact_node_keeps_its_data_after_a_rollback_that_no_running_peer_could_see() -> Result<()> {
+    simulate(1, Topology::default(), |world| {
+        world.start_all()?;
+        world.kill(2);
+        let old_disk = world.copy_disk(1);
+        world.wait_for_writes(20)?;
+        [0, 1, 3].into_iter().for_each(|host| world.kill(host));
+        let intact = files(world, 0, "/shards/");
+        world.accept_loss();
+        world.hosts[1].disk = old_disk;
+        [1, 2].into_iter().for_each(|host| world.start(host));
+        world.wait_for_writes(20)?;
+
+        world.start(0);
+        world.wait_until("the status names the diverged node", |world| {
+            world.report(2).is_some_and(|report| {
+                report
+                    .health
+                    .diverged
+                    .get("s1")
+                    .is_some_and(|node| node == "s2")
+            })
+        })?;
+        world.run_for(5 * SECOND)?;
+        ensure!(
+            world.report(0).is_none(),
+            "the diverged node serves requests"
+        );
+        ensure!(
+            files(world, 0, "/shards/") == intact,
+            "the data of the diverged node has changed"
+        );
+        world.wait_for_writes(5)
+    })
+}
+
+#[test]
+fn cluster_restored_from_snapshots_starts_once_the_rollback_is_accepted() -> Result<()> {
+    with_cluster(|world| {
+        let mut snapshots = Vec::new();
+        for host in 0..3 {
+            snapshots.push(world.copy_disk(host));
+            world.run_for(2 * SECOND)?;
+        }
+        (0..4).for_each(|host| world.kill(host));
+        world.accept_loss();
+        for (host, snapshot) in snapshots.into_iter().enumerate() {
+            cluster::accept_rollback(&snapshot, Path::new(DATA_DIR), Timestamp(1))?;
+            world.hosts[host].disk = snapshot;
+        }
+        world.start_all()
+    })
+}
+
+#[test]
+fn absent_node_stays_a_voter_without_a_replacement() -> Result<()> {
+    with_topology(
+        Topology {
+            dead_node_timeout: 5 * SECOND,
+            ..Topology::default()
+        },
+        |world| {
+            world.kill(2);
+            world.run_for(12 * SECOND)?;
+            let nodes = world.node(0).expect("it runs").metadata().nodes();
+            ensure!(
+                nodes
+                    .iter()
+                    .any(|node| node.name == "s3" && node.state == NodeState::Gone)
+            );
+            world.kill(1);
+            world.start(2);
+            world.wait_for_writes(20)?;
+            world.start(1);
+            Ok(())
+        },
+    )
+}
+
+#[test]
+fn returning_node_reuses_the_files_of_shards_that_move_back() -> Result<()> {
+    with_topology(
+        Topology {
+            storage_nodes: 4,
+            shards: 4,
+            dead_node_timeout: 5 * SECOND,
+            ..Topology::default()
+        },
+        |world| {
+            world.set_writing(false);
+            world.run_for(SECOND)?;
+            world.call(world.ingest(), async |node| {
+                node.maintenance_service().compact(None).await
+            })??;
+            world.kill(2);
+            world.wait_until("its replicas are rebuilt", |world| {
+                world
+                    .leader_reports()
+                    .values()
+                    .all(|shard| !shard.replicas.contains(&"s3".to_owned()))
+                    && world.is_healthy()
+            })?;
+            let (disk, before) = (world.hosts[2].disk.clone(), files(world, 2, ".parquet"));
+            ensure!(!before.is_empty());
+            // A file that is fetched again is created here first.
+            let shard_dir: PathBuf = before
+                .first()
+                .expect("there are files")
+                .0
+                .iter()
+                .take(4)
+                .collect();
+            disk.fail_file_creation(
+                &shard_dir.join("data/incoming"),
+                std::io::ErrorKind::PermissionDenied,
+            );
+            world.start(2);
+            world.wait_until("shards have moved back", |world| {
+                world
+                    .leader_reports()
+                    .values()
+                    .filter(|shard| shard.replicas.contains(&"s3".to_owned()))
+                    .count()
+                    == 3
+            })?;
+            ensure!(
+                files(world, 2, ".parquet") == before,
+                "files were deleted or fetched"
+            );
+            disk.clear_faults();
+            Ok(())
+        },
+    )
+}
+
+#[test]
+fn peers_reconnect_after_an_address_was_reused() -> Result<()> {
+    with_cluster(|world| inject(world, &Fault::ReusedAddress { host: 1 }))
+}
+
+#[test]
+fn follower_that_receives_nothing_is_reported() -> Result<()> {
+    with_cluster(|world| {
+        world.partition(&[2]);
+        world.run_for(10 * SECOND)?;
+        let reports = world.leader_reports();
+        ensure!(reports.len() == 2);
+        for group in reports.into_values().filter_map(|shard| shard.replication) {
+            let voter = group
+                .voters
+                .iter()
+                .find(|voter| voter.node == "s3")
+                .expect("it is a voter");
+            ensure!(
+                group.is_under_replicated()
+                    && voter.lag_entries > 0
+                    && voter.last_contact_ms > 5_000,
+                "{group:?}"
+            );
+        }
+        world.heal();
+        Ok(())
+    })
+}
+
+#[test]
+fn corrupt_replica_is_rebuilt_only_from_an_intact_quorum() -> Result<()> {
+    with_cluster(|world| {
+        flush(world)?;
+        world.run_for(SECOND)?;
+        let corrupt_manifests = |world: &mut World, host: usize| {
+            world.kill(host);
+            let manifests = files(world, host, "MANIFEST");
+            for (path, bytes) in &manifests {
+                world.hosts[host]
+                    .disk
+                    .flip_bit(path, bytes.len() as u64 / 2, 0);
+            }
+            manifests
+        };
+        let intact = corrupt_manifests(world, 1);
+        corrupt_manifests(world, 2);
+        let before = files(world, 2, "/shards/");
+        [1, 2].into_iter().for_each(|host| world.start(host));
+        world.run_for(8 * SECOND)?;
+        ensure!(
+            files(world, 2, "/shards/") == before,
+            "a replica was changed without a quorum"
+        );
+
+        world.kill(1);
+        for (path, bytes) in intact {
+            world.hosts[1].disk.set_bytes(&path, bytes);
+        }
+        world.start(1);
+        world.wait_until_healthy()?;
+        ensure!(
+            !files(world, 2, "set-aside/manifest").is_empty(),
+            "the corrupt manifests were not kept"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn node_that_lost_its_metadata_log_rejoins() -> Result<()> {
+    with_cluster(|world| {
+        inject(
+            world,
+            &Fault::DataLoss {
+                host: 0,
+                loss: Loss::MetadataLog,
+                stale_peer: None,
+            },
+        )
+    })
+}
+
+#[test]
+fn rolling_upgrade_raises_the_version_after_the_last_node_and_enables_zones() -> Result<()> {
+    simulate(1, Topology::default(), |world| {
+        for host in &mut world.hosts {
+            host.max_cluster_version = ClusterVersion::OLDEST;
+        }
+        world.start_all()?;
+        let metadata = |world: &World| {
+            let node = world.node(0).expect("it runs");
+            (
+                node.metadata().version(),
+                node.metadata()
+                    .nodes()
+                    .iter()
+                    .filter(|node| node.zone.is_some())
+                    .count(),
+            )
+        };
+        for host in 0..4 {
+            ensure!(
+                metadata(world) == (ClusterVersion::OLDEST, 0),
+                "the upgrade has taken effect early"
+            );
+            world.kill(host);
+            (
+                world.hosts[host].max_cluster_version,
+                world.hosts[host].zone,
+            ) = (ClusterVersion::LATEST, Some(format!("zone-{host}")));
+            world.start(host);
+            world.wait_until("the node is ready", |world| world.is_ready(host))?;
+            world.wait_for_writes(20)?;
+        }
+        world.wait_until("the version is raised", |world| {
+            metadata(world) == (ClusterVersion::LATEST, 4)
+        })?;
+
+        world.kill(2);
+        world.hosts[2].max_cluster_version = ClusterVersion::OLDEST;
+        world.start(2);
+        world.wait_until("the old node is rejected", |world| {
+            world.hosts[2]
+                .start_error
+                .borrow()
+                .as_ref()
+                .is_some_and(|error| error.contains("upgrade"))
+        })?;
+        world.hosts[2].max_cluster_version = ClusterVersion::LATEST;
+        world.verify()
+    })
+}
