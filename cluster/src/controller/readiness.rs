@@ -41,6 +41,7 @@ impl ReadinessController {
         replicas: Arc<ReplicaManager>,
         node_health: Arc<NodeHealth>,
     ) -> ReadinessController {
+        node_health.set_unready_reason(Some("starting".to_owned()));
         let snapshot = metadata.snapshot();
         let (state, local_node) = (&snapshot.state, &context.local_node);
         let predecessors: Vec<NodeId> = state
@@ -66,16 +67,15 @@ impl ReadinessController {
         }
     }
 
-    /// Runs until the node is ready.
-    pub(crate) async fn run(mut self) {
+    /// Waits until the node is ready. May be cancelled and called again.
+    pub(crate) async fn wait(&mut self) {
         while !self.update().await {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        tracing::info!("all replicas on this node have caught up");
     }
 
     /// Publishes the current readiness, and returns whether the node is ready.
-    pub(crate) async fn update(&mut self) -> bool {
+    async fn update(&mut self) -> bool {
         self.pending = self
             .pending
             .iter()

@@ -97,7 +97,7 @@ impl DiskSpaceMonitor {
     }
 
     /// Returns the free bytes, cached for up to `POLL_INTERVAL`.
-    fn free_bytes(&self) -> u64 {
+    pub(crate) fn free_bytes(&self) -> u64 {
         let now = self.started.elapsed().as_millis() as u64;
         let last_poll = self.last_poll_ms.load(Ordering::Relaxed);
         if last_poll == u64::MAX

@@ -461,6 +461,11 @@ impl StatusService {
         })
     }
 
+    /// Returns the free space in bytes on the disk of this node's data directory.
+    pub fn disk_free_bytes(&self) -> u64 {
+        self.context.disk_space.free_bytes()
+    }
+
     /// Returns the files of the local replicas, for `system.files`.
     pub fn files(&self) -> Vec<(ShardId, FileMeta)> {
         let slots = self.replicas.all();

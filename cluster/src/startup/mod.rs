@@ -55,6 +55,8 @@ const RESERVE_BYTES: u64 = 32 << 20;
 /// A node with peers starts serving after this time even if its replicas have no leader or make no
 /// progress.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Additional time for which it waits to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the number of Raft runtime threads: half the cores. Messages between the tasks of a
 /// group then mostly stay on one thread, which avoids wakeups.
@@ -309,8 +311,15 @@ async fn wait_until_serving(services: &Services, controllers: &mut JoinSet<()>) 
             .replicas
             .wait_for_leaders(LEADER_WAIT_TIMEOUT)
             .await;
-        if !readiness.update().await {
-            controllers.spawn(readiness.run());
+        // After an ordinary restart, the node is then ready as soon as it serves.
+        if tokio::time::timeout(READY_TIMEOUT, readiness.wait())
+            .await
+            .is_err()
+        {
+            controllers.spawn(async move {
+                readiness.wait().await;
+                tracing::info!("all replicas on this node have caught up");
+            });
         }
         return Ok(());
     }

@@ -148,6 +148,11 @@ impl Collector for ShardMetrics {
                 unlabeled(Some(health.diverged.len() as u64)),
             ),
             (
+                "alluvium_disk_free_bytes",
+                "Free space on the disk of the data directory",
+                unlabeled(Some(self.cluster.status_service().disk_free_bytes())),
+            ),
+            (
                 "alluvium_cluster_version",
                 "Version that all nodes of the cluster use",
                 unlabeled(Some(self.cluster.metadata().version().get().into())),
