@@ -1,7 +1,7 @@
 """Tests of the manifests in k8s/. No Kubernetes cluster is needed.
 
 The manifests are rendered, validated against the Kubernetes schemas, and checked for mistakes that
-the schemas cannot detect.
+the schemas cannot detect. test_k8s_control_plane.py applies them to a real API server.
 """
 
 import pathlib
@@ -160,6 +160,31 @@ def test_pods_are_locked_down(objects):
             resources["limits"]["memory"] == resources["requests"]["memory"]
             and "cpu" not in resources["limits"]
         )
+
+
+def test_unready_pods_are_not_restarted(objects):
+    for workload in of_kind(objects, *WORKLOADS):
+        main = container(workload)
+        assert main["readinessProbe"]["httpGet"]["path"] == "/ready"
+        assert main["startupProbe"]["httpGet"]["path"] == "/health"
+        assert main["livenessProbe"]["httpGet"]["path"] == "/health"
+    # A storage node fails /health while it catches up on its existing replicas.
+    for storage in select_workloads({"app.kubernetes.io/component": "storage"}, objects):
+        probe = container(storage)["startupProbe"]
+        assert probe["periodSeconds"] * probe["failureThreshold"] >= 24 * 3600
+
+
+@pytest.mark.parametrize("zone", ["eu-1a", ""])
+def test_storage_nodes_take_their_zone_from_the_pod_label(zone):
+    """The downward API yields an empty value if the pod does not have the label."""
+    [storage] = of_kind(kustomize.render(K8S / "overlays" / "cluster"), "StatefulSet")
+    label = {"fieldRef": {"fieldPath": "metadata.labels['topology.kubernetes.io/zone']"}}
+    [name] = [v["name"] for v in container(storage)["env"] if v.get("valueFrom") == label]
+    result = subprocess.run(
+        [BINARY, "config", "show"], env={name: zone}, capture_output=True, text=True
+    )
+    assert result.returncode == 0, result.stderr
+    assert tomllib.loads(result.stdout).get("zone", "") == zone
 
 
 def effective_settings(workload, objects, tmp_path):

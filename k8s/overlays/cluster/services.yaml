@@ -35,7 +35,7 @@ spec:
       appProtocol: http
 ---
 # DNS names for the storage nodes. They are published before the pods are ready, because the nodes
-# use them to discover each other.
+# use them to discover each other and to catch up.
 apiVersion: v1
 kind: Service
 metadata:

@@ -51,6 +51,7 @@ spec:
                 matchLabels:
                   app.kubernetes.io/name: alluvium
                   app.kubernetes.io/component: storage
+      # A preference, so that machines without a zone label can be used (see README.md, "Zones").
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
@@ -84,6 +85,12 @@ spec:
               value: "3"
             - name: ALLUVIUM_ROLES
               value: storage
+            # Kubernetes 1.35 and newer copy this label from the machine to the pod. Without the
+            # label, the value is empty and the node has no zone.
+            - name: ALLUVIUM_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
             # Used by commands that run in this container: the preStop hook and kubectl exec.
             - name: ALLUVIUM_TOKEN
               valueFrom:
@@ -107,14 +114,15 @@ spec:
                   - transfer-leadership
                   - --timeout
                   - 60s
-          # WAL replay can take a long time on a large node. The other probes start after this one
-          # succeeds.
+          # /health fails while the node replays its WALs and catches up on its existing replicas,
+          # which can take hours, so this probe allows a day. The other probes start after it
+          # succeeds. Only the readiness probe may use /ready, which also waits for new replicas.
           startupProbe:
             httpGet:
               path: /health
               port: http
             periodSeconds: 5
-            failureThreshold: 720
+            failureThreshold: 17280
           readinessProbe:
             httpGet:
               path: /ready
