@@ -1,10 +1,8 @@
 //! The status of the local replicas: availability, leadership and catch-up progress.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use model::ShardId;
-use tokio::time::Instant;
 
 use crate::data_dir::blocking::run_blocking;
 use crate::raft::group::{self, GroupId};
@@ -13,9 +11,6 @@ use crate::replica::Replica;
 use crate::replica::staleness::StalenessTracker;
 use crate::replica_manager::ReplicaManager;
 use crate::{Error, Result};
-
-/// Interval for polling the catch-up progress of replicas at startup.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl ReplicaManager {
     /// Returns all shards, except on a standalone node those whose replica has stopped.
@@ -119,42 +114,5 @@ impl ReplicaManager {
             || self
                 .staleness_tracker(replica.shard())
                 .is_some_and(|tracker| tracker.has_caught_up(applied))
-    }
-
-    /// Waits until every local replica is the leader or has applied the commit index of the first
-    /// heartbeat that it received since opening. A persisted vote is not enough, since it may name
-    /// a dead leader.
-    ///
-    /// Also returns when no replica has made progress for `timeout`.
-    pub(crate) async fn wait_for_leaders(&self, timeout: Duration) {
-        let (mut last_progress, mut since) = (Vec::new(), Instant::now());
-        loop {
-            let mut behind = self.running();
-            behind.retain(|replica| !self.has_caught_up(replica));
-            if behind.is_empty() {
-                return;
-            }
-            let progress: Vec<_> = behind
-                .iter()
-                .map(|replica| {
-                    (
-                        replica.shard(),
-                        replica.store().stats().applied,
-                        replica.catch_up_progress().received_bytes,
-                    )
-                })
-                .collect();
-            if progress != last_progress {
-                (last_progress, since) = (progress, Instant::now());
-            } else if since.elapsed() >= timeout {
-                let groups: Vec<&str> = behind.iter().map(|replica| replica.name()).collect();
-                tracing::warn!(
-                    groups = groups.join(", "),
-                    "groups have no leader yet, or the local replicas are not catching up"
-                );
-                return;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
     }
 }

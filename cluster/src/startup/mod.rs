@@ -2,10 +2,8 @@
 //! concurrently.
 //!
 //! A standalone node finishes startup once every log is replayed and it leads every group. A node
-//! with peers finishes once it belongs to its cluster, has the committed metadata, and its replicas
-//! have caught up to the point at which their leaders first contacted them. It does not wait
-//! for groups without a leader or for replicas that are yet to be built, and is then not ready
-//! (`controller::readiness`).
+//! with peers finishes once it belongs to its cluster and has the committed metadata, and either is
+//! ready (`controller::readiness`) or has waited a few seconds for that.
 //!
 //! A corrupt shard does not prevent startup (`replica_manager/mod.rs`). Corrupt metadata does, because
 //! no data can be read without the catalog. A node with peers then rejoins as a new node if it can
@@ -52,11 +50,8 @@ use crate::service::Services;
 
 /// Writes are rejected when free disk space falls below this size.
 const RESERVE_BYTES: u64 = 32 << 20;
-/// A node with peers starts serving after this time even if its replicas have no leader or make no
-/// progress.
-const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Additional time for which it waits to become ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(1);
+/// A node with peers starts serving after this time even if it is not ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the number of Raft runtime threads: half the cores. Messages between the tasks of a
 /// group then mostly stay on one thread, which avoids wakeups.
@@ -298,7 +293,7 @@ async fn open_replicas(
     services
 }
 
-/// Waits while the replicas are catching up or, on a standalone node, until expired rows are hidden.
+/// Waits a while for the node to become ready or, on a standalone node, until expired rows are hidden.
 async fn wait_until_serving(services: &Services, controllers: &mut JoinSet<()>) -> Result<()> {
     if services.context.peers.is_some() {
         let mut readiness = ReadinessController::new(
@@ -307,11 +302,6 @@ async fn wait_until_serving(services: &Services, controllers: &mut JoinSet<()>) 
             services.replicas.clone(),
             services.node_health.clone(),
         );
-        services
-            .replicas
-            .wait_for_leaders(LEADER_WAIT_TIMEOUT)
-            .await;
-        // After an ordinary restart, the node is then ready as soon as it serves.
         if tokio::time::timeout(READY_TIMEOUT, readiness.wait())
             .await
             .is_err()
