@@ -264,7 +264,7 @@ def test_storage_node_catches_up_after_the_log_was_purged(tmp_path):
         cluster.terminate()
 
 
-def test_stopped_replica_is_reported_until_it_is_rebuilt(cluster):
+def test_corrupt_replica_is_set_aside_and_rebuilt(cluster):
     write(cluster, "ingest-1", range(1, 101))
     node = next(
         name
@@ -284,26 +284,11 @@ def test_stopped_replica_is_reported_until_it_is_rebuilt(cluster):
     content[-1] ^= 1
     (directory / "replica").write_bytes(content)
     cluster.restart(node)
-    cluster.wait(
-        "the stopped replica is reported",
-        lambda: f"replica stopped: {node}: " in status().stderr,
-    )
-    report = status()
-    assert report.returncode == 1, report
-    assert "1 of 4 shards have a stopped replica" in report.stderr, report
-    ready = cluster.request(node, "/ready")
-    assert ready[0] == 503 and "the replica of shard 0 on this node has stopped" in ready[1], ready
-    assert 'alluvium_shard_stopped{shard="0"} 1' in cluster.request(node, "/metrics")[1]
-    assert all(
-        cluster.request(other, "/ready")[0] == 200 for other in cluster.nodes if other != node
-    )
-    assert cluster.count() == 100
-
-    cluster.stop_node(node)
-    shutil.rmtree(directory)
-    cluster.restart(node)
-    assert cluster.request(node, "/ready")[0] == 200
+    cluster.request_until(lambda response: response[0] == 200, node, "/ready")
     cluster.wait("the cluster is healthy", lambda: status().returncode == 0)
+    assert (directory / "set-aside" / "replica").read_bytes() == content
+    assert 'alluvium_shard_stopped{shard="0"} 0' in cluster.request(node, "/metrics")[1]
+    assert cluster.count() == 100
 
 
 def test_writes_blocked_on_a_dead_shard_do_not_starve_other_shards(tmp_path):
