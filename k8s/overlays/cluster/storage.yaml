@@ -114,15 +114,14 @@ spec:
                   - transfer-leadership
                   - --timeout
                   - 60s
-          # /health fails while the node replays its WALs and catches up on its existing replicas,
-          # which can take hours, so this probe allows a day. The other probes start after it
-          # succeeds. Only the readiness probe may use /ready, which also waits for new replicas.
+          # WAL replay can take a long time on a large node. The other probes start after this one
+          # succeeds. Only the readiness probe may use /ready, which also waits for all replicas.
           startupProbe:
             httpGet:
               path: /health
               port: http
             periodSeconds: 5
-            failureThreshold: 17280
+            failureThreshold: 720
           readinessProbe:
             httpGet:
               path: /ready
