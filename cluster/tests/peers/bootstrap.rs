@@ -135,7 +135,7 @@ async fn cluster_recovers_all_rows_after_a_full_outage() {
 
 /// The node has no shard that would reveal its history, and its vote is decisive.
 #[tokio::test(flavor = "multi_thread")]
-async fn node_that_lost_its_metadata_log_does_not_start() {
+async fn node_that_lost_its_metadata_log_does_not_start_without_a_quorum_of_others() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.replicas = Some(1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -148,6 +148,8 @@ async fn node_that_lost_its_metadata_log_does_not_start() {
             .is_err(),
         "the node must have no shard"
     );
+    let other = (follower + 1) % 3;
+    cluster.kill(other);
     cluster.kill(follower);
     let intact = cluster.hosts[follower].disk.clone();
     cluster.hosts[follower].disk = intact.kill();
@@ -165,11 +167,11 @@ async fn node_that_lost_its_metadata_log_does_not_start() {
         "{error}"
     );
     cluster.hosts[follower].disk = intact;
-    cluster.start(&[follower], None).await;
+    cluster.start(&[follower, other], None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_names_are_unique_and_a_removed_node_cannot_return() {
+async fn node_names_are_unique_and_a_replaced_node_can_return() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "storage"], 2);
     cluster.start(&[0, 1, 2], Some(3)).await;
     let start_error = |cluster: &TestCluster| {
@@ -195,22 +197,22 @@ async fn node_names_are_unique_and_a_removed_node_cannot_return() {
     cluster.hosts[3].name = "n3".to_owned();
     cluster.hosts[3].disk = old;
     let error = start_error(&cluster).await;
-    assert!(
-        error.contains("belongs to a node that was removed from the cluster"),
-        "{error}"
-    );
+    assert!(error.contains("node n3 is already running"), "{error}");
     cluster.kill(2);
-    let error = start_error(&cluster).await;
-    assert!(
-        error.contains("belongs to a node that was removed from the cluster"),
-        "{error}"
+    cluster.hosts[3].disk = cluster.hosts[3].disk.kill();
+    cluster.start(&[3], None).await;
+    let state = |node| {
+        cluster
+            .node(3)
+            .metadata()
+            .node(node)
+            .expect("node is registered")
+            .state
+    };
+    assert_eq!(
+        (state(cluster.node(3).node_id()), state(new)),
+        (cluster::NodeState::Active, cluster::NodeState::Gone)
     );
-    let info = cluster
-        .node(0)
-        .metadata()
-        .node(new)
-        .expect("node is registered");
-    assert_eq!((info.name.as_str(), info.is_removed), ("n3", false));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -186,7 +186,7 @@ async fn file_corrupt_on_all_replicas_fails_its_reads_but_not_writes() {
 
 /// The shard remains available but has no redundancy left.
 #[tokio::test(flavor = "multi_thread")]
-async fn all_nodes_report_a_follower_with_a_corrupt_wal() {
+async fn follower_with_a_corrupt_wal_is_reported_until_it_is_rebuilt() {
     let (mut cluster, table, _, mut rows) = three_replicas_with_one_file().await;
     write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
     let follower = (cluster.wait_for_leader(SHARD).await + 1) % 3;
@@ -195,6 +195,7 @@ async fn all_nodes_report_a_follower_with_a_corrupt_wal() {
     let disk = &cluster.hosts[follower].disk;
     let (path, offset) = find_in_wal(disk, SHARD, b"phone-7").expect("the row is in the WAL");
     disk.flip_bit(&path, offset, 3);
+    cluster.prevent_rebuild(follower, SHARD);
     cluster.start(&[follower], None).await;
     for host in &cluster.hosts {
         let node = &host.running.as_ref().expect("node is running").node;
@@ -215,6 +216,16 @@ async fn all_nodes_report_a_follower_with_a_corrupt_wal() {
         );
     }
     assert_eq!(cluster.read_rows(&table).await, rows);
+
+    cluster.kill(follower);
+    cluster.start(&[follower], None).await;
+    wait_for_rows(cluster.node(follower), &table, &rows).await;
+    let files = cluster.hosts[follower].disk.files();
+    assert!(
+        files
+            .iter()
+            .any(|(path, _)| path.starts_with("/data/shards/0/set-aside/wal"))
+    );
 }
 
 /// The shard is moved off that node and then back.
@@ -240,6 +251,7 @@ async fn replica_that_fails_to_open_can_be_replaced() {
     cluster.hosts[corrupt]
         .disk
         .flip_bit(&PathBuf::from("/data/shards/0/replica"), 30, 3);
+    cluster.prevent_rebuild(corrupt, SHARD);
     cluster.start(&[corrupt], None).await;
     assert!(
         cluster.node(corrupt).status_service().shard_status()[0]

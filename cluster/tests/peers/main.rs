@@ -418,6 +418,15 @@ impl TestCluster {
         .await
     }
 
+    /// Keeps a corrupt replica on host `i` stopped until the host is killed, by making the attempt to set
+    /// it aside fail.
+    fn prevent_rebuild(&self, i: usize, shard: ShardId) {
+        let marker = PathBuf::from(format!("/data/shards/{shard}/rebuild"));
+        self.hosts[i]
+            .disk
+            .fail_file_creation(&marker, std::io::ErrorKind::PermissionDenied);
+    }
+
     /// Flips a bit in the WAL of the shard's leader and makes the leader detect it, by restarting a
     /// member that needs the entry. Returns the host whose replica has stopped. `phone-0` must have
     /// been written in round 0.
@@ -439,6 +448,7 @@ impl TestCluster {
                 .await
                 .expect("a quorum is available");
         }
+        self.prevent_rebuild(leader, shard);
         let disk = &self.hosts[leader].disk;
         let (path, offset) =
             find_in_wal(disk, shard, b"rotten-0").expect("the first write is in the WAL");

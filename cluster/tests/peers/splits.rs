@@ -519,6 +519,7 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
             cluster.hosts[corrupt]
                 .disk
                 .flip_bit(&PathBuf::from("/data/shards/0/replica"), 30, 3);
+            cluster.prevent_rebuild(corrupt, shard);
             cluster.start(&[corrupt], None).await;
         }
         let child = cluster

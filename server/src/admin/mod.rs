@@ -379,6 +379,7 @@ mod tests {
             is_responsive: true,
             incarnation: 1,
             version: address,
+            zone: None,
         }
     }
 
@@ -396,6 +397,7 @@ mod tests {
             wal_bytes: 0,
             stopped: None,
             stalled: BTreeMap::new(),
+            replication: None,
         };
         let nodes = ["a", "b", "c", "d"]
             .map(|n| node(n, "storage", "active"))
