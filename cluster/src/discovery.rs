@@ -846,8 +846,17 @@ mod tests {
                 assert_eq!(name, "storage:2559");
                 Box::pin(std::future::ready(Ok(all.clone())))
             });
+            let histories = crate::disk_history::DiskHistories::open(
+                discovery.local_node.clone(),
+                false,
+                discovery.disk.clone(),
+                &discovery.dir,
+                peers.clone(),
+                id,
+            )
+            .unwrap();
             let (handlers, server) = (
-                PeerHandlers::new(discovery, peers, disk_space),
+                PeerHandlers::new(discovery, histories, peers, disk_space),
                 PeerServer::new(PeerSecurity::default()),
             );
             server.set_handler(handlers.clone());

@@ -221,14 +221,16 @@ impl fmt::Display for Endpoint {
     }
 }
 
+/// A connection and the time at which it was opened.
+type OpenConnection = (SendRequest<PeerBody>, Instant);
+
 #[derive(Default)]
 struct ConnectionSlot {
     /// Number of connections opened so far.
     opened: AtomicU64,
     /// Number of failed connection attempts so far.
     failed: AtomicU64,
-    /// The open connection and the time at which it was opened.
-    sender: Arc<tokio::sync::Mutex<Option<(SendRequest<PeerBody>, Instant)>>>,
+    sender: Arc<tokio::sync::Mutex<Option<OpenConnection>>>,
 }
 
 impl ConnectionSlot {

@@ -408,6 +408,7 @@ mod tests {
             shards: vec![shard],
             metadata_voters: Some(vec!["a".to_owned()]),
             metadata_error: None,
+            ..ClusterStatus::default()
         }
     }
 

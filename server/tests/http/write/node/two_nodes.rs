@@ -164,7 +164,7 @@ async fn start(
         retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
         zone: None,
         max_cluster_version: cluster::ClusterVersion::LATEST,
-        network: Arc::new(cluster::rpc::TcpNetwork),
+        network: std::sync::Arc::new(cluster::rpc::TcpNetwork),
         server: peer_server,
     };
     TestNode::start_with_peers(seed, Some(peers), |_| {}).await
