@@ -488,6 +488,17 @@ mod tests {
     }
 
     #[test]
+    fn key_window_shrinks_once_the_count_limit_evicts_keys() {
+        let mut table = IdempotencyTable::default();
+        table.day.max_count = 10;
+        for second in 0..20 {
+            let expected = if second < 10 { 86_400 } else { 9 };
+            assert_eq!(table.key_window(), Duration::from_secs(expected));
+            table.insert(&write(1, second as u64, second, RetryWindow::Day), 1);
+        }
+    }
+
+    #[test]
     fn snapshot_is_immutable_and_shares_blocks() {
         let mut table = IdempotencyTable::default();
         let store = |table: &mut IdempotencyTable, sequences: std::ops::Range<u64>| {
