@@ -602,7 +602,7 @@ impl MembershipController {
             None => !state
                 .nodes
                 .values()
-                .any(|node| node.name == local_node.name && !node.is_removed),
+                .any(|node| node.name == local_node.name && node.state != NodeState::Gone),
         };
         if !is_needed {
             return;
