@@ -4,7 +4,6 @@
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 
-use model::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// Number of runs retained. Copies that are further apart are compared by length alone.
@@ -28,8 +27,6 @@ pub(super) struct History {
     /// The number of the first run in `runs`, counted from zero.
     first_run: u64,
     runs: VecDeque<Run>,
-    /// The time at which an operator last accepted a rollback. It supersedes all earlier copies.
-    accepted_at: Option<Timestamp>,
 }
 
 impl History {
@@ -45,10 +42,6 @@ impl History {
         if let Some(run) = self.runs.back_mut() {
             run.generation += 1;
         }
-    }
-
-    pub(super) fn accept_rollback(&mut self, now: Timestamp) {
-        self.accepted_at = Some(now);
     }
 
     pub(super) fn current_run(&self) -> Option<RunId> {
@@ -75,9 +68,6 @@ impl History {
     /// Returns which of two copies is further ahead, or `None` if neither continues the other. The
     /// directory was then rolled back and started again.
     pub(super) fn compare(&self, other: &History) -> Option<Ordering> {
-        if self.accepted_at != other.accepted_at {
-            return Some(self.accepted_at.cmp(&other.accepted_at));
-        }
         for number in self.first_run.max(other.first_run)..self.end().min(other.end()) {
             let (ours, theirs) = (self.run(number)?, other.run(number)?);
             // A run that has a successor has reached its final generation.
@@ -127,13 +117,11 @@ mod tests {
             &[(1, 5), (9, 50)],
             &[(1, 5), (2, 2), (9, 0), (10, 50)],
         ] {
-            let mut restored = history(restored);
+            let restored = history(restored);
             assert_eq!(
                 (restored.compare(&seen), seen.compare(&restored)),
                 (None, None)
             );
-            restored.accept_rollback(Timestamp(1));
-            assert_eq!(restored.compare(&seen), Some(Ordering::Greater));
         }
     }
 

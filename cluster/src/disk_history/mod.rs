@@ -55,7 +55,7 @@ struct HistoryFile {
     node: Option<NodeId>,
     /// The latest known history of each storage node, including this one.
     histories: BTreeMap<NodeId, History>,
-    /// This node's latest run that another storage node has accepted.
+    /// This node's latest run that another storage node or an operator has accepted.
     accepted_run: Option<RunId>,
     /// Whether this node has learned that it was rolled back.
     is_rolled_back: bool,
@@ -237,18 +237,17 @@ impl DiskHistories {
 
     /// Fails unless a request from `peer` may be served. A peer without a known history has verified
     /// this node before sending, or has no storage.
+    ///
+    /// The error is that of a node that is not serving, so the sender retries. A node that has just
+    /// restarted verifies its peers within a second.
     pub(crate) fn admit(&self, peer: NodeId) -> Result<()> {
-        self.ensure_not_fenced()?;
         let state = self.state.lock();
-        match !self.has_storage
-            || state.verified.contains(&peer)
-            || !(state.file.histories.contains_key(&peer) || state.conflicts.contains_key(&peer))
-        {
+        let is_known =
+            state.file.histories.contains_key(&peer) || state.conflicts.contains_key(&peer);
+        let is_trusted = !self.has_storage || !is_known || state.verified.contains(&peer);
+        match is_trusted && !self.is_fenced() {
             true => Ok(()),
-            false => Err(Error::unreachable(
-                &self.local_node.name,
-                format!("it has not verified the disk history of node {peer}"),
-            )),
+            false => Err(Error::ShuttingDown),
         }
     }
 
@@ -487,8 +486,10 @@ impl PeerGate for DiskHistories {
 }
 
 /// Declares the data directory of a stopped node valid although it may have gone backwards, so that
-/// the node keeps its identity and its peers accept it. Writes that it acknowledged after the copy
-/// was taken may be lost.
+/// the node keeps its identity. Writes that it acknowledged after the copy was taken may be lost.
+///
+/// A storage node that has seen it further ahead then counts as diverged. Its logs may hold other
+/// entries under the same ids, so it cannot share a group with this node.
 ///
 /// # Errors
 ///
@@ -502,7 +503,9 @@ pub fn accept_rollback(fs: &dyn FileSystem, data_dir: &Path, now: Timestamp) -> 
             data_dir.display()
         )));
     };
-    own.accept_rollback(now);
+    // No peer knows this run, so no peer's copy fences the node.
+    own.start_run(now.0 as u64);
+    file.accepted_run = own.current_run();
     file.is_rolled_back = false;
     file.save(fs, &path)
 }

@@ -726,6 +726,8 @@ async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
             .ok()
     })
     .await;
+    let history = std::path::Path::new("/data/history");
+    old_disk.set_bytes(history, cluster.hosts[removed].disk.bytes(history));
     cluster.hosts[removed].disk = old_disk;
     cluster.start(&[removed], None).await;
     write_points(&node, &table, 3, 0..40, &mut rows).await;
