@@ -35,6 +35,8 @@ pub struct ClusterOptions {
     pub last_cache_bytes: usize,
     /// Maximum bytes of pending writes per shard.
     pub max_queued_bytes: usize,
+    /// The latest cluster version that this node accepts, normally [`ClusterVersion::LATEST`].
+    pub max_cluster_version: ClusterVersion,
     /// Peer discovery and RPC options; `None` for a standalone node.
     pub peers: Option<PeerOptions>,
 }
@@ -54,6 +56,7 @@ impl ClusterOptions {
             memtable_bytes: u64::MAX,
             last_cache_bytes: 1 << 20,
             max_queued_bytes: 64 << 20,
+            max_cluster_version: ClusterVersion::LATEST,
             peers: None,
         }
     }
@@ -66,8 +69,7 @@ pub struct PeerOptions {
     pub roles: Roles,
     /// The node's failure domain. The replicas of a shard are spread over zones.
     pub zone: Option<String>,
-    /// The latest cluster version that this node accepts, normally [`ClusterVersion::LATEST`].
-    pub max_cluster_version: ClusterVersion,
+
     /// The advertised HTTP address, as `HOST:PORT`.
     pub http: String,
     /// The advertised peer RPC address, as `HOST:PORT`.

@@ -343,6 +343,7 @@ mod tests {
             memtable_bytes: u64::MAX,
             last_cache_bytes: 1 << 20,
             max_queued_bytes: 16 << 20,
+            max_cluster_version: crate::ClusterVersion::LATEST,
             peers: None,
         };
         let node = Cluster::start(options).await.unwrap();

@@ -345,7 +345,7 @@ impl World {
                 .parse()
                 .expect("the role exists"),
             zone: host.zone.clone(),
-            max_cluster_version: host.max_cluster_version,
+
             http: String::new(),
             rpc: format!("{}:{PORT}", host.name),
             join,
@@ -361,6 +361,7 @@ impl World {
             fs: Arc::new(host.disk.clone()),
             shards: self.topology.shards,
             flush_bytes: 4 << 10,
+            max_cluster_version: host.max_cluster_version,
             peers: Some(peers),
             ..ClusterOptions::standalone(
                 &host.name,

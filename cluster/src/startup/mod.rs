@@ -217,10 +217,15 @@ impl LocalNode {
             peers.clone(),
             self.id_generator.next_id() as u64,
         )?;
+        let stored_addresses = peers
+            .known_nodes()
+            .into_iter()
+            .filter_map(|node| peers.address(node));
+        let addresses: Vec<String> = stored_addresses.chain(options.join.clone()).collect();
         let handlers = PeerHandlers::new(discovery, histories, peers, self.disk_space.clone());
         options.server.set_handler(handlers.clone());
         let discovery = &handlers.discovery;
-        discovery.ensure_not_duplicate(&options.join).await?;
+        discovery.ensure_not_duplicate(&addresses).await?;
         let outcome = discovery
             .discover(&options.join, options.bootstrap_expect, new_cluster_id)
             .await?;
@@ -335,8 +340,7 @@ fn local_node_info(options: &ClusterOptions, identity: &Identity) -> NodeInfo {
     let peers = options.peers.as_ref();
     NodeInfo {
         zone: peers.and_then(|peers| peers.zone.clone()),
-        max_cluster_version: peers
-            .map_or(ClusterVersion::LATEST, |peers| peers.max_cluster_version),
+        max_cluster_version: options.max_cluster_version,
         is_removed: false,
         id: identity.node,
         name: options.node.clone(),

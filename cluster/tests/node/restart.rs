@@ -27,6 +27,19 @@ async fn acknowledged_writes_survive_a_kill() {
 }
 
 #[tokio::test]
+async fn standalone_node_stays_at_its_maximum_cluster_version() {
+    let disk = FaultInjectionFileSystem::new(1);
+    let max_cluster_version = cluster::ClusterVersion::OLDEST;
+    let pinned = ClusterOptions {
+        max_cluster_version,
+        ..options(&disk)
+    };
+    let node = Cluster::start(pinned).await.unwrap();
+    create_table(&node).await;
+    assert_eq!(node.metadata().version(), max_cluster_version);
+}
+
+#[tokio::test]
 async fn acknowledged_writes_survive_a_power_loss() {
     for seed in 0..8 {
         let disk = FaultInjectionFileSystem::new(seed);

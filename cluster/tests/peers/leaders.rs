@@ -590,6 +590,29 @@ async fn leader_with_a_full_disk_steps_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn follower_whose_raft_task_has_panicked_is_reported() {
+    let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
+    cluster.start(&[0, 1, 2], Some(3)).await;
+    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let leader = cluster.wait_for_leader(ShardId(0)).await;
+    let follower = &cluster.hosts[(leader + 1) % 3];
+    follower.should_panic.store(true, Relaxed);
+    write_points(cluster.node(leader), &table, 0, 0..10, &mut rows).await;
+
+    let status = wait_for("the replica to be reported as stopped", || async {
+        let (mut shards, _) = cluster.node(leader).status_service().cluster_health().await;
+        shards.pop().filter(|shard| shard.stopped.is_some())
+    })
+    .await;
+    let reason = status.stopped.unwrap();
+    assert!(
+        reason.starts_with(&follower.name) && reason.contains("panicked"),
+        "{reason}"
+    );
+    assert!(status.replication.unwrap().is_under_replicated());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn leader_that_is_out_of_inodes_steps_down() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -757,8 +780,11 @@ async fn only_the_quorum_side_of_a_partition_acknowledges_writes() {
 }
 
 /// Peer requests are handled on this test's single thread, as heartbeats are.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn leader_probe_does_no_disk_io_on_the_rpc_thread() {
+    let rpc_thread = tokio::spawn(async { std::thread::current().id() })
+        .await
+        .unwrap();
     let mut cluster = TestCluster::new(&["storage", "ingest"], 1);
     cluster.start(&[0], Some(1)).await;
     cluster.start(&[1], None).await;
@@ -777,7 +803,7 @@ async fn leader_probe_does_no_disk_io_on_the_rpc_thread() {
         .get(Path::new("/data/shards/7"))
         .copied();
     assert!(
-        listing_thread.is_some_and(|listing_thread| listing_thread != std::thread::current().id()),
+        listing_thread.is_some_and(|listing_thread| listing_thread != rpc_thread),
         "{listing_thread:?}"
     );
 }

@@ -59,6 +59,8 @@ struct Host {
     disk: FaultInjectionFileSystem,
     /// Blocks syncs of Parquet files; see [`SlowDisk`].
     sync_gate: Arc<Gate>,
+    /// Makes the next append of a row panic; see [`SlowDisk`].
+    should_panic: Arc<AtomicBool>,
     listener: std::net::TcpListener,
     address: String,
     starts: u64,
@@ -143,6 +145,7 @@ impl TestCluster {
                 roles: roles.parse().unwrap(),
                 disk: FaultInjectionFileSystem::new(i as u64 + 1),
                 sync_gate: Arc::default(),
+                should_panic: Arc::default(),
                 address: listener.local_addr().unwrap().to_string(),
                 listener,
                 starts: 0,
@@ -176,6 +179,7 @@ impl TestCluster {
             disk: host.disk.clone(),
             open_gate,
             sync_gate: host.sync_gate.clone(),
+            should_panic: host.should_panic.clone(),
             listing_threads,
         };
         ClusterOptions {
@@ -194,6 +198,7 @@ impl TestCluster {
             memtable_bytes: u64::MAX,
             last_cache_bytes: 1 << 20,
             max_queued_bytes: 16 << 20,
+            max_cluster_version: cluster::ClusterVersion::LATEST,
             peers: Some(PeerOptions {
                 roles: host.roles,
                 http: format!("{}:1", host.name),
@@ -204,7 +209,7 @@ impl TestCluster {
                 dead_node_timeout: self.dead_node_timeout,
                 retained_log_bytes: self.retained_log_bytes,
                 zone: None,
-                max_cluster_version: cluster::ClusterVersion::LATEST,
+
                 network: Arc::new(cluster::rpc::TcpNetwork),
                 server: PeerServer::new(PeerSecurity {
                     secret: self.secret.clone(),

@@ -1,9 +1,10 @@
-//! A file system wrapper that lets a test block the opening of replicas and the syncing of files,
-//! and that records which threads access it.
+//! A file system wrapper that lets a test block the opening of replicas and the syncing of files, or
+//! cause a panic in a WAL append. It also records which threads access it.
 
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::ThreadId;
 
@@ -19,6 +20,8 @@ pub(super) struct SlowDisk {
     /// Blocks syncs of Parquet files.
     pub(super) sync_gate: Arc<Gate>,
     pub(super) listing_threads: ListingThreads,
+    /// Makes the next append of a row to a WAL panic.
+    pub(super) should_panic: Arc<AtomicBool>,
 }
 
 /// Blocks threads for as long as a test keeps it closed.
@@ -74,6 +77,36 @@ impl WriteFile for SlowFile {
     fn sync(&mut self) -> io::Result<()> {
         self.sync_gate.wait_until_open();
         self.file.sync()
+    }
+}
+
+#[derive(Debug)]
+struct PanickingSegment {
+    segment: Arc<dyn Segment>,
+    should_panic: Arc<AtomicBool>,
+}
+
+impl Segment for PanickingSegment {
+    fn len(&self) -> u64 {
+        self.segment.len()
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        if self.should_panic.load(Ordering::Relaxed)
+            && bytes.windows(6).any(|text| text == b"phone-")
+        {
+            self.should_panic.store(false, Ordering::Relaxed);
+            panic!("injected panic");
+        }
+        self.segment.write_at(offset, bytes)
+    }
+
+    fn sync(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.segment.sync(offset, len)
+    }
+
+    fn read(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.segment.read(offset, buf)
     }
 }
 
@@ -149,7 +182,10 @@ impl FileSystem for SlowDisk {
     }
 
     fn open_segment(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Segment>> {
-        self.disk.open_segment(path, len)
+        Ok(Arc::new(PanickingSegment {
+            segment: self.disk.open_segment(path, len)?,
+            should_panic: self.should_panic.clone(),
+        }))
     }
 
     fn nonce(&self) -> io::Result<u64> {

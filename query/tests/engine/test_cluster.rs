@@ -116,7 +116,7 @@ impl TestCluster {
                 dead_node_timeout: cluster::DEFAULT_DEAD_NODE_TIMEOUT,
                 retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
                 zone: None,
-                max_cluster_version: cluster::ClusterVersion::LATEST,
+
                 network: Arc::new(cluster::rpc::TcpNetwork),
                 server: peer_server,
             };

@@ -342,6 +342,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         memtable_bytes: settings.memtable_bytes.0,
         last_cache_bytes: settings.last_cache_bytes.0 as usize,
         max_queued_bytes: settings.max_queued_bytes.0 as usize,
+        max_cluster_version: settings.max_cluster_version,
         peers: None,
     }
 }

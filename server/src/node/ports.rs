@@ -219,7 +219,7 @@ pub(super) fn peer_options(
     PeerOptions {
         roles: settings.roles,
         zone: settings.zone.0.clone(),
-        max_cluster_version: settings.max_cluster_version,
+
         http: advertised(&settings.advertise.0, http),
         rpc: advertised(&settings.rpc_advertise.0, rpc),
         join: settings.join.0.clone(),

@@ -163,7 +163,7 @@ async fn start(
         dead_node_timeout: cluster::DEFAULT_DEAD_NODE_TIMEOUT,
         retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
         zone: None,
-        max_cluster_version: cluster::ClusterVersion::LATEST,
+
         network: std::sync::Arc::new(cluster::rpc::TcpNetwork),
         server: peer_server,
     };
