@@ -10,6 +10,7 @@ use dst::runner::inject;
 use dst::schedule::{Fault, Loss};
 use dst::world::{DATA_DIR, Topology, World, simulate};
 use model::Timestamp;
+use storage::fs::FaultInjectionFileSystem;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -134,6 +135,25 @@ fn rolled_back_node_that_a_peer_detects_does_not_vote_and_is_rebuilt() -> Result
 
 #[test]
 fn intact_node_keeps_its_data_after_a_rollback_that_no_running_peer_could_see() -> Result<()> {
+    expect_divergence(|_| Ok(()))
+}
+
+#[test]
+fn intact_node_keeps_its_data_after_a_rollback_that_an_operator_has_accepted() -> Result<()> {
+    expect_divergence(accept_rollback)
+}
+
+fn accept_rollback(disk: &FaultInjectionFileSystem) -> Result<()> {
+    Ok(cluster::accept_rollback(
+        disk,
+        Path::new(DATA_DIR),
+        Timestamp(1),
+    )?)
+}
+
+/// Rolls `s2` back while only the uninformed `s3` runs, and checks the return of `s1`. `prepare`
+/// receives the old disk before it is used.
+fn expect_divergence(prepare: fn(&FaultInjectionFileSystem) -> Result<()>) -> Result<()> {
     simulate(1, Topology::default(), |world| {
         world.start_all()?;
         world.kill(2);
@@ -142,6 +162,7 @@ fn intact_node_keeps_its_data_after_a_rollback_that_no_running_peer_could_see() 
         [0, 1, 3].into_iter().for_each(|host| world.kill(host));
         let intact = files(world, 0, "/shards/");
         world.accept_loss();
+        prepare(&old_disk)?;
         world.hosts[1].disk = old_disk;
         [1, 2].into_iter().for_each(|host| world.start(host));
         world.wait_for_writes(20)?;
@@ -170,18 +191,16 @@ fn intact_node_keeps_its_data_after_a_rollback_that_no_running_peer_could_see() 
 }
 
 #[test]
-fn cluster_restored_from_snapshots_starts_once_the_rollback_is_accepted() -> Result<()> {
+fn restored_backup_starts_beside_a_running_ingest_node_once_it_is_accepted() -> Result<()> {
     with_cluster(|world| {
-        let mut snapshots = Vec::new();
-        for host in 0..3 {
-            snapshots.push(world.copy_disk(host));
-            world.run_for(2 * SECOND)?;
-        }
-        (0..4).for_each(|host| world.kill(host));
+        (0..3).for_each(|host| world.kill(host));
+        let backups = [0, 1, 2].map(|host| world.copy_disk(host));
+        world.start_all()?;
+        (0..3).for_each(|host| world.kill(host));
         world.accept_loss();
-        for (host, snapshot) in snapshots.into_iter().enumerate() {
-            cluster::accept_rollback(&snapshot, Path::new(DATA_DIR), Timestamp(1))?;
-            world.hosts[host].disk = snapshot;
+        for (host, backup) in backups.into_iter().enumerate() {
+            accept_rollback(&backup)?;
+            world.hosts[host].disk = backup;
         }
         world.start_all()
     })
@@ -210,6 +229,23 @@ fn absent_node_stays_a_voter_without_a_replacement() -> Result<()> {
             Ok(())
         },
     )
+}
+
+#[test]
+fn dead_node_loses_its_votes_once_it_is_removed() -> Result<()> {
+    with_cluster(|world| {
+        let id = world.node(2).expect("it runs").node_id();
+        world.kill(2);
+        world.call(0, async move |node| {
+            node.placement_service().remove_node(id).await
+        })??;
+        world.wait_until("only the others vote", |world| {
+            let metadata = [0, 1]
+                .into_iter()
+                .find_map(|host| world.report(host)?.health.metadata);
+            world.is_healthy() && metadata.is_some_and(|group| group.voters.len() == 2)
+        })
+    })
 }
 
 #[test]

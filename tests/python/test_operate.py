@@ -154,8 +154,11 @@ def test_rolling_upgrade_across_a_cluster_version_causes_no_error(machines):
     writer.verify()
 
 
-def test_status_fails_while_a_storage_node_is_down(machines):
-    bootstrap(machines, {})
+def test_status_fails_while_a_storage_node_is_down_until_it_is_drained(machines):
+    bootstrap(machines, {"ALLUVIUM_DEAD_NODE_TIMEOUT": "10s"})
     machines.stop("s3")
     status = machines.status()
     assert status.returncode == 1 and "4 of 4 shards are under-replicated" in status.stderr, status
+    machines.wait_until(lambda: json.loads(machines.status().stdout)["nodes"][2]["state"] == "gone")
+    assert machines.status().returncode == 1
+    machines.follow(["alluvium cluster drain s3 --wait --url http://10.0.0.1:2558"])

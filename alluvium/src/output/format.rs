@@ -95,7 +95,8 @@ pub(crate) struct OutputSchema {
     pub(crate) table_columns: &'static [Column],
     /// Names of the columns to hide first if the terminal is too narrow.
     pub(crate) hide_first: &'static [&'static str],
-    /// Columns included only in machine-readable formats.
+    /// Columns that come last in the machine-readable formats. Listing a new table column here too
+    /// leaves the positions of the others unchanged for scripts.
     pub(crate) extra_columns: &'static [Column],
     /// Headers that the table format shows instead of column names, as (name, header). The names in
     /// the machine-readable formats cannot change, because scripts rely on them.
@@ -134,7 +135,16 @@ impl OutputSchema {
     }
 
     fn all(&self) -> impl Iterator<Item = Column> {
-        self.table_columns.iter().chain(self.extra_columns).copied()
+        let is_extra = |column: &&Column| {
+            self.extra_columns
+                .iter()
+                .any(|extra| extra.name() == column.name())
+        };
+        let leading = self
+            .table_columns
+            .iter()
+            .filter(move |column| !is_extra(column));
+        leading.chain(self.extra_columns).copied()
     }
 
     fn matches_row(&self, row: &Value) -> bool {

@@ -527,7 +527,7 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
     let lines: Vec<&str> = csv.lines().collect();
     assert_eq!(
         lines[0],
-        "node,roles,state,leads,holds,http,rpc,version,id,incarnation"
+        "node,roles,state,leads,holds,http,rpc,version,id,incarnation,zone"
     );
     assert!(
         lines[1].contains("\"ingest,storage,query\",ready,2,2") && lines[1].contains(address),

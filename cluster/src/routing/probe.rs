@@ -128,9 +128,9 @@ impl PeerProbe {
             return Ok(shards);
         }
         Err(Error::Unavailable(format!(
-            "cannot replace the data directory of {}: shards {} have no quorum without it; start the \
-             other storage nodes or put that directory back, or give up its data with 'alluvium \
-             cluster recover'",
+            "cannot give up the data of {}: shards {} have no quorum without it; start the other \
+             storage nodes, start that node on its old directory, or accept the loss with \
+             'alluvium cluster recover'",
             state.display_name(node),
             dependent.join(", ")
         )))

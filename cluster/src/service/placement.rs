@@ -9,6 +9,7 @@ use model::{NodeId, ShardId};
 use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
 use crate::node_info::NodeState;
+use crate::routing::probe::PeerProbe;
 use crate::state::command::{Command, CommandResult};
 use crate::{Error, Result};
 
@@ -16,6 +17,7 @@ use crate::{Error, Result};
 pub struct PlacementService {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) probe: Arc<PeerProbe>,
 }
 
 impl PlacementService {
@@ -60,6 +62,20 @@ impl PlacementService {
             }),
             other => other.into_result("", None),
         }
+    }
+
+    /// Permanently removes a node that cannot be drained because it is dead. It loses its votes even
+    /// if no other node can take them over, and is rejected if it returns.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Unavailable`] if a shard has no quorum without the node.
+    pub async fn remove_node(&self, node: NodeId) -> Result<()> {
+        self.probe.ensure_replaceable(node).await?;
+        self.metadata
+            .propose(Command::RemoveNode { node })
+            .await?
+            .into_result("", None)
     }
 
     /// Sets a shard's placement to `replicas`. Returns once the change is committed; the replicas

@@ -104,6 +104,9 @@ impl Replication {
         let problems = self.voters.iter().filter_map(|voter| {
             let node = &voter.node;
             Some(match voter.problem? {
+                VoterProblem::Unresponsive if voter.last_contact_ms < 1_000 => {
+                    format!("; no response from {node}")
+                }
                 VoterProblem::Unresponsive => format!(
                     "; no response from {node} for {} s",
                     voter.last_contact_ms / 1_000

@@ -89,6 +89,7 @@ pub(super) fn build(
         placement: PlacementService {
             context: context.clone(),
             metadata: metadata.clone(),
+            probe: probe.clone(),
         },
         status: StatusService {
             context: context.clone(),

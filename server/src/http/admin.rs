@@ -233,11 +233,17 @@ async fn drain(
 ) -> Response {
     let operation = async {
         let params: DrainRequest = read_json(request).await?;
+        let node = find_node_id(&cluster, &params.node)?;
+        let placement = cluster.placement_service();
         if params.stop {
-            return Ok(cluster
-                .placement_service()
-                .set_node_state(find_node_id(&cluster, &params.node)?, NodeState::Active)
-                .await?);
+            return Ok(placement.set_node_state(node, NodeState::Active).await?);
+        }
+        if cluster
+            .metadata()
+            .node(node)
+            .is_some_and(|node| node.state == NodeState::Gone)
+        {
+            return Ok(placement.remove_node(node).await?);
         }
         loop {
             let already_draining = cluster.metadata().draining_nodes();
@@ -245,13 +251,7 @@ async fn drain(
                 .await
                 .check_can_drain(&params.node)
                 .map_err(AdminError::bad_request)?;
-            let result = cluster
-                .placement_service()
-                .drain_node(
-                    find_node_id(&cluster, &params.node)?,
-                    already_draining.clone(),
-                )
-                .await;
+            let result = placement.drain_node(node, already_draining.clone()).await;
             // If a concurrent drain was committed first, repeat the capacity check without that
             // node.
             let is_outdated = matches!(result, Err(cluster::Error::PreconditionFailed { .. }));

@@ -96,7 +96,7 @@ pub(super) struct SplitArgs {
          alluvium cluster drain storage-3 --wait\n  \
          alluvium cluster drain storage-3 --cancel    cancel the drain")]
 pub(super) struct DrainArgs {
-    /// Node to drain
+    /// Node to drain; a dead node is removed permanently
     node: String,
 
     /// Wait until the node has no replicas left
@@ -135,8 +135,8 @@ pub(super) struct TransferLeadershipArgs {
          dead), recover it first, then the shards. Use --data-dir if the surviving node cannot \
          start without the dead ones.\n\n\
          A node that is started from an older copy of its data directory is rebuilt from the others. \
-         If all nodes are restored from copies, run 'recover --accept-loss rollback --data-dir DIR' \
-         on each before starting it.\n\n\
+         To use the copy as it is, first run 'recover --accept-loss rollback --data-dir DIR'. Storage \
+         nodes that have seen it further ahead then count as diverged.\n\n\
          The surviving replica with the longest log becomes the only voter and is then \
          re-replicated. If no replica survives, the shard restarts empty. The dead nodes are \
          removed permanently and are rejected if they return. Never restart them with their old \
@@ -291,7 +291,8 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
         .metadata
         .as_ref()
         .and_then(Replication::describe_shortfall)
-        .map(|shortfall| format!("the metadata group is under-replicated: {shortfall}"));
+        .map(|shortfall| format!("the metadata group is under-replicated: {shortfall}. Start or replace the node, or \
+                 remove a dead one with 'alluvium cluster drain NODE'"));
     let diverged = status.health.diverged.iter().map(|(node, rolled_back)| format!(
     "{node} has diverged and is excluded: {rolled_back} was started from an older copy of its \
              data, so {node} may hold acknowledged writes that the others have lost. Its data is \
@@ -329,7 +330,7 @@ const NODE_COLUMNS: OutputSchema = OutputSchema {
         Text("zone"),
     ],
     hide_first: &["rpc", "version", "http", "zone"],
-    extra_columns: &[Text("id"), Number("incarnation")],
+    extra_columns: &[Text("id"), Number("incarnation"), Text("zone")],
     table_headers: &[("leads", "leaders"), ("holds", "replicas")],
     table_states: &[("gone", "dead"), (UNRESPONSIVE_STATE, "unresponsive")],
 };
@@ -346,7 +347,12 @@ const SHARD_COLUMNS: OutputSchema = OutputSchema {
         Text("last_contact"),
     ],
     hide_first: &["rows_in_memory", "term", "applied", "last_contact", "lag"],
-    extra_columns: &[Text("placed"), Number("wal_bytes")],
+    extra_columns: &[
+        Text("placed"),
+        Number("wal_bytes"),
+        Text("lag"),
+        Text("last_contact"),
+    ],
     table_states: &[(HEALTHY_STATE, "healthy")],
     ..OutputSchema::EMPTY
 };
@@ -748,12 +754,12 @@ mod tests {
         let nodes = wide(&NODE_COLUMNS);
         assert_eq!(
             nodes.render_grid(&mut Vec::new(), Some(80)).unwrap(),
-            ["http", "rpc", "version"]
+            ["http", "rpc", "version", "zone"]
         );
         let shards = wide(&SHARD_COLUMNS);
         assert_eq!(
             shards.render_grid(&mut Vec::new(), Some(80)).unwrap(),
-            ["term", "rows_in_memory"]
+            ["term", "applied", "rows_in_memory", "last_contact"]
         );
     }
 
