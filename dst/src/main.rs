@@ -47,13 +47,7 @@ fn parse_bug(name: &str) -> Result<Bug, String> {
 
 fn main() -> ExitCode {
     let result = match Arguments::parse() {
-        Arguments::Run { seed, bug } => run_seed(seed, bug).map(|outcome| {
-            println!("seed {seed}: {}", Schedule::generate(seed));
-            println!(
-                "passed: {} writes in {:.1?} of simulated time, trace {:016x}",
-                outcome.writes, outcome.elapsed, outcome.trace
-            );
-        }),
+        Arguments::Run { seed, bug } => run(seed, bug),
         Arguments::Search { from, duration } => search(from, duration),
         Arguments::Bugs { seeds } => find_bugs(seeds),
     };
@@ -64,6 +58,16 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn run(seed: u64, bug: Option<Bug>) -> Result<()> {
+    println!("seed {seed}: {}", Schedule::generate(seed));
+    let outcome = run_seed(seed, bug)?;
+    println!(
+        "passed: {} writes in {:.1?} of simulated time, trace {:016x}",
+        outcome.writes, outcome.elapsed, outcome.trace
+    );
+    Ok(())
 }
 
 /// Runs a seed in a new process, as a replay will, and returns its error output if it fails.
