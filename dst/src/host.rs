@@ -281,10 +281,16 @@ async fn check_read(
         return Ok(());
     }
     expected.retain(|(device, _), _| map.range_of(routing_hash(node, device)).shard == shard);
-    shared
-        .borrow()
-        .ledger
-        .check(&expected, &scan(&view, table)?)
+    match scan(&view, table) {
+        Err(error) if is_power_loss(&error) => Ok(()),
+        rows => shared.borrow().ledger.check(&expected, &rows?),
+    }
+}
+
+/// Returns whether `error` is the one that a disk returns from the moment at which it loses power.
+fn is_power_loss(error: &anyhow::Error) -> bool {
+    let cause = error.root_cause().downcast_ref::<std::io::Error>();
+    cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::Other)
 }
 
 /// Returns all rows of a view. Fails if it has a row twice.

@@ -82,7 +82,7 @@ fn empty_mount_does_not_replace_the_only_copy() -> Result<()> {
             let empty = world.new_disk();
             let intact = std::mem::replace(&mut world.hosts[1].disk, empty);
             world.start(1);
-            world.run_for(5 * SECOND)?;
+            world.run_for(10 * SECOND)?;
             ensure!(world.report(1).is_none(), "the empty node has joined");
             world.kill(1);
             world.hosts[1].disk = intact;
