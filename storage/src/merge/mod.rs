@@ -7,7 +7,7 @@
 //! source is located by its boundaries and copied in bulk. This module knows nothing of filters or
 //! files. Scans and compaction both use it, so they resolve duplicates identically.
 //!
-//! Every source has the columns of a [`layout`]: `time`, all tags of the table in key order, then
+//! Every source has the columns of a `layout`: `time`, all tags of the table in key order, then
 //! fields. The output has the projected subset.
 
 mod batch_builder;
