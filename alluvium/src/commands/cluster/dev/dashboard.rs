@@ -309,7 +309,7 @@ async fn fetch_cluster_status(running: &[&Member]) -> Option<ClusterStatus> {
     None
 }
 
-fn client_for(member: &Member) -> Option<Client> {
+pub(super) fn client_for(member: &Member) -> Option<Client> {
     Client::new(&member.http, admin_token(), None).ok()
 }
 

@@ -266,7 +266,7 @@ impl DevCluster {
         let deadline = Instant::now() + READY_TIMEOUT;
         while ready.contains(&false) {
             for (node, ready) in self.nodes.iter_mut().zip(&mut ready) {
-                *ready = *ready || node.is_ready()?;
+                *ready = *ready || (node.has_started()? && node.is_ready().await);
             }
             progress.set_position(ready.iter().filter(|ready| **ready).count() as u64);
             if Instant::now() > deadline {
@@ -469,16 +469,18 @@ impl DevCluster {
     /// Sends the result of a restart to the client. Returns the request if it is still pending.
     async fn respond_if_ready(&mut self, pending: PendingRestart) -> Option<PendingRestart> {
         let is_quorum_missing = self.is_quorum_missing();
+        let is_any_down = self.nodes.iter().any(|node| node.child.is_none());
         let node = &mut self.nodes[pending.index];
-        let outcome = match node.is_ready() {
-            Ok(true) => Ok((STATUS_READY, node.member.pid)),
+        let outcome = match node.has_started() {
+            // While another node is down, some shard of this one may be unable to catch up.
+            Ok(true) if is_any_down || node.is_ready().await => Ok((STATUS_READY, node.member.pid)),
             // Respond early, or a client that restarts nodes one by one would block on nodes that
             // it has not restarted yet.
             Ok(false) if is_quorum_missing && node.is_listening().await => {
                 Ok((STATUS_WAITING, node.member.pid))
             }
-            Ok(false) if Instant::now() < pending.deadline => return Some(pending),
-            Ok(false) => {
+            Ok(_) if Instant::now() < pending.deadline => return Some(pending),
+            Ok(_) => {
                 let (id, log) = (&node.member.id, node.member.log.display());
                 Err(anyhow::anyhow!(
                     "{id} is running but not ready after {READY_TIMEOUT:?}; other nodes may have \

@@ -10,13 +10,15 @@ use serde::Deserialize;
 use tokio::net::TcpStream;
 use tokio::process::Child;
 
-use super::dashboard::ProcessState;
+use super::dashboard::{ProcessState, client_for};
 use super::topology::Member;
 use crate::exit::ExitError;
 
 /// Time allowed for a graceful shutdown (leadership transfer, drain and close) before the node is
 /// killed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
+/// Timeout of one request to `/ready`.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of trailing log lines shown when a node fails to start.
 const LOG_TAIL_LINES: usize = 12;
 
@@ -50,7 +52,7 @@ impl NodeProcess {
 
     /// Returns whether the current process has written its `node.json`. Fails if the process has
     /// exited.
-    pub(crate) fn is_ready(&mut self) -> anyhow::Result<bool> {
+    pub(crate) fn has_started(&mut self) -> anyhow::Result<bool> {
         #[derive(Deserialize)]
         struct NodeFile {
             pid: u32,
@@ -71,6 +73,17 @@ impl NodeProcess {
         Ok(file
             .and_then(|file| serde_json::from_reader::<_, NodeFile>(file).ok())
             .is_some_and(|node| node.pid == self.member.pid))
+    }
+
+    /// Returns whether `/ready` succeeds. A node that has started may still be catching up.
+    pub(crate) async fn is_ready(&self) -> bool {
+        let Some(client) = client_for(&self.member) else {
+            return false;
+        };
+        matches!(
+            tokio::time::timeout(PROBE_TIMEOUT, client.get("/ready")).await,
+            Ok(Ok(_))
+        )
     }
 
     /// Returns whether the node accepts connections, which it does while it is still starting.
