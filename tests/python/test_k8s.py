@@ -168,10 +168,10 @@ def test_unready_pods_are_not_restarted(objects):
         assert main["readinessProbe"]["httpGet"]["path"] == "/ready"
         assert main["startupProbe"]["httpGet"]["path"] == "/health"
         assert main["livenessProbe"]["httpGet"]["path"] == "/health"
-    # A storage node fails /health while it catches up on its existing replicas.
+    # A storage node fails /health while it replays its logs, but not while it catches up.
     for storage in select_workloads({"app.kubernetes.io/component": "storage"}, objects):
         probe = container(storage)["startupProbe"]
-        assert probe["periodSeconds"] * probe["failureThreshold"] >= 24 * 3600
+        assert probe["periodSeconds"] * probe["failureThreshold"] >= 3600
 
 
 @pytest.mark.parametrize("zone", ["eu-1a", ""])
