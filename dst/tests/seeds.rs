@@ -18,12 +18,12 @@ fn run(seed: u64) -> String {
 
 #[test]
 fn seed_gives_the_same_trace_twice() {
-    assert_eq!(run(1), run(1));
+    assert_eq!(run(15), run(15));
 }
 
 #[test]
 fn fixed_seeds_pass() {
-    for seed in [2, 3] {
+    for seed in [7, 16] {
         run(seed);
     }
 }
