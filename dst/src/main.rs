@@ -26,7 +26,7 @@ enum Arguments {
         /// The first seed
         #[arg(long, default_value_t = 0)]
         from: u64,
-        /// How long to search
+        /// The duration of the search
         #[arg(long, default_value = "30m", value_parser = humantime::parse_duration)]
         duration: Duration,
     },

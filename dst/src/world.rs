@@ -66,7 +66,7 @@ impl Default for Topology {
     }
 }
 
-/// What a node last reported about itself.
+/// The latest status report of a node.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// Its view of every shard.
