@@ -216,6 +216,14 @@ fn count_columns(plan: &Arc<dyn ExecutionPlan>) -> usize {
             .sum::<usize>()
 }
 
+/// Displays a plan for comparison. DataFusion numbers common subexpressions with a counter that
+/// continues across statements, so those numbers are left out.
 fn display_plan(plan: &Arc<dyn ExecutionPlan>) -> String {
-    displayable(plan.as_ref()).indent(true).to_string()
+    const PREFIX: &str = "__common_expr_";
+    let text = displayable(plan.as_ref()).indent(true).to_string();
+    let parts: Vec<&str> = text
+        .split(PREFIX)
+        .map(|part| part.trim_start_matches(|c: char| c.is_ascii_digit()))
+        .collect();
+    parts.join(PREFIX)
 }
