@@ -13,7 +13,7 @@
 //!
 //! | Module | Problem |
 //! |---|---|
-//! | `unsupported_syntax` | Clauses and `VARCHAR` lengths are silently ignored |
+//! | `unsupported_syntax`, `varchar_length` | Clauses and type lengths are silently ignored |
 //! | `table_functions` | Analyzer rules never see the arguments of table functions |
 //! | `reset_properties` | Properties that do not hold above an outer join, union or `ROLLUP` |
 //! | `functional_deps` | Keys that are no longer unique after `unnest` or a join |
@@ -25,6 +25,7 @@ pub(crate) mod functional_deps;
 pub(crate) mod reset_properties;
 pub(crate) mod table_functions;
 pub(crate) mod unsupported_syntax;
+pub(crate) mod varchar_length;
 
 pub(crate) mod aggregate;
 mod disabled_rules;
@@ -78,6 +79,7 @@ pub(crate) fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     ];
     rules.extend(Analyzer::new().rules);
     rules.push(Arc::new(functional_deps::RemoveInvalidKeys));
+    rules.push(Arc::new(aggregate::null_sum::CastNullSums));
     rules.push(Arc::new(temporal::zones::AssumeUtcAfterCoercion));
     rules.push(Arc::new(temporal::float_times::RoundFloatTimestamps));
     rules.push(Arc::new(

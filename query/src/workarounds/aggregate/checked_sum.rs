@@ -115,7 +115,11 @@ impl AggregateUDFImpl for CheckedSumUdaf {
     }
 
     fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
-        self.inner.return_type(arg_types)
+        match arg_types {
+            // See `null_sum`.
+            [DataType::Null] => Ok(DataType::Float64),
+            _ => self.inner.return_type(arg_types),
+        }
     }
 
     fn aliases(&self) -> &[String] {

@@ -8,6 +8,7 @@
 //! | Module | Problem |
 //! |---|---|
 //! | `checked_sum`, `duration_sum`, `distinct_sums` | Sums of integers and durations wrap on overflow |
+//! | `null_sum` | `sum` over a `UNION` that starts with NULL |
 //! | `min_max`, `struct_min_max` | `min` and `max` of NaN, and of structs with NULL fields |
 //! | `variance`, `exact_percentiles` | Precision of variance, correlation, regression, percentiles |
 //! | `distinct_accumulators` | `bit_xor`, `array_agg` and `string_agg` with `DISTINCT` |
@@ -21,6 +22,7 @@ mod distinct_sums;
 mod duration_sum;
 pub(crate) mod exact_percentiles;
 pub(crate) mod min_max;
+pub(crate) mod null_sum;
 mod ordered_array_agg;
 pub(crate) mod string_accumulators;
 mod struct_min_max;
