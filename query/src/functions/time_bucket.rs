@@ -1,23 +1,31 @@
-//! `time_bucket(interval, time[, origin])`: `date_bin` with the name and interval syntax of other
-//! time-series databases. The interval may be `'5m'`, `'1h30m'`, `'60.000s'`, `'5 minutes'` or an
-//! `INTERVAL`.
+//! `time_bucket(interval, time[, origin or zone])`: `date_bin` with time zones, and with the name
+//! and interval syntax of other time-series databases. The interval may be `'5m'`, `'1h30m'`,
+//! `'60.000s'`, `'1mo'`, `'5 minutes'` or an `INTERVAL`.
 
 use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, TimestampNanosecondArray};
+use datafusion::arrow::compute::cast;
 use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
 use datafusion::arrow::datatypes::{
     DataType, IntervalMonthDayNano, IntervalUnit, TimeUnit, TimestampNanosecondType,
 };
+use datafusion::common::config::ConfigOptions;
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{Result, ScalarValue, exec_err, plan_err};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::functions::datetime::date_bin;
 use datafusion::logical_expr::sort_properties::{ExprProperties, SortProperties};
 use datafusion::logical_expr::{
-    ColumnarValue, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility,
+    ColumnarValue, Expr, LogicalPlan, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
+    Volatility, lit,
 };
+use datafusion::optimizer::AnalyzerRule;
 use model::Timestamp;
+
+use super::buckets::{Alignment, Buckets};
+use crate::expr_util::rewrite_all_exprs;
 
 /// The `time_bucket` scalar function.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -44,6 +52,57 @@ pub(crate) fn register(session: &mut SessionState) {
 }
 
 const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
+const TIMESTAMP: DataType = DataType::Timestamp(TimeUnit::Nanosecond, None);
+
+/// Analyzer rule for the literal arguments of the bucket functions. Runs before type coercion.
+///
+/// - An `INTERVAL` of zero becomes one nanosecond, so that every timestamp is its own bucket.
+///   Grafana sends `interval '0 second'` for any width below a second.
+/// - A string that is an origin, and not a zone, is cast like any other timestamp literal.
+#[derive(Debug)]
+pub(crate) struct NormalizeBucketArguments;
+
+impl AnalyzerRule for NormalizeBucketArguments {
+    fn name(&self) -> &str {
+        "normalize_bucket_arguments"
+    }
+
+    fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
+        rewrite_all_exprs(plan, |mut expr| {
+            let is_changed = match &mut expr {
+                Expr::ScalarFunction(call)
+                    if matches!(
+                        call.name(),
+                        "date_bin" | "time_bucket" | "time_bucket_gapfill"
+                    ) =>
+                {
+                    normalize_arguments(&mut call.args)
+                }
+                _ => false,
+            };
+            Transformed::new_transformed(expr, is_changed)
+        })
+    }
+}
+
+/// Returns whether an argument has changed.
+fn normalize_arguments(arguments: &mut [Expr]) -> bool {
+    let mut is_changed = false;
+    if let Some(width) = arguments.first_mut()
+        && width.as_literal() == Some(&ScalarValue::new_interval_mdn(0, 0, 0))
+    {
+        *width = lit(ScalarValue::new_interval_mdn(0, 0, 1));
+        is_changed = true;
+    }
+    if let Some(origin) = arguments.get_mut(2)
+        && let Some(text) = origin.as_literal().and_then(|text| text.try_as_str()?)
+        && Alignment::is_origin(text)
+    {
+        *origin = datafusion::logical_expr::cast(std::mem::take(origin), TIMESTAMP);
+        is_changed = true;
+    }
+    is_changed
+}
 
 impl ScalarUDFImpl for TimeBucket {
     fn name(&self) -> &str {
@@ -57,8 +116,8 @@ impl ScalarUDFImpl for TimeBucket {
     fn coerce_types(&self, arg_types: &[DataType]) -> Result<Vec<DataType>> {
         if !(2..=3).contains(&arg_types.len()) {
             return plan_err!(
-                "time_bucket requires an interval, a timestamp and an optional origin, as in \
-                 time_bucket('5m', time)"
+                "time_bucket requires an interval, a timestamp and an optional origin or time zone, \
+                 as in time_bucket('5m', time)"
             );
         }
         let interval = match &arg_types[0] {
@@ -81,16 +140,19 @@ impl ScalarUDFImpl for TimeBucket {
             | DataType::Utf8
             | DataType::Utf8View
             | DataType::LargeUtf8
-            | DataType::Null => DataType::Timestamp(TimeUnit::Nanosecond, None),
+            | DataType::Null => TIMESTAMP,
             other => {
                 return plan_err!(
                     "the second argument of time_bucket must be a timestamp, got {other}"
                 );
             }
         };
-        // The origin is an absolute point in time, regardless of the zone of the time argument.
-        let origin = DataType::Timestamp(TimeUnit::Nanosecond, None);
-        Ok([interval, time, origin]
+        let alignment = match arg_types.get(2) {
+            Some(text) if text.is_string() => DataType::Utf8,
+            // The origin is an absolute point in time, regardless of the zone of the time argument.
+            _ => TIMESTAMP,
+        };
+        Ok([interval, time, alignment]
             .into_iter()
             .take(arg_types.len())
             .collect())
@@ -102,33 +164,34 @@ impl ScalarUDFImpl for TimeBucket {
 
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let interval = match &args.args[0] {
-            ColumnarValue::Scalar(ScalarValue::Utf8(Some(text))) => {
-                ScalarValue::IntervalMonthDayNano(Some(parse_interval(text)?))
-            }
-            ColumnarValue::Scalar(ScalarValue::IntervalMonthDayNano(Some(interval)))
-                if !is_positive(*interval) =>
-            {
-                return exec_err!("the interval of time_bucket must be positive");
-            }
-            ColumnarValue::Scalar(interval @ ScalarValue::IntervalMonthDayNano(Some(_))) => {
-                interval.clone()
-            }
-            ColumnarValue::Scalar(_) => {
+            ColumnarValue::Scalar(interval) if interval.is_null() => {
                 return Ok(ColumnarValue::Scalar(ScalarValue::try_from(
                     args.return_field.data_type(),
                 )?));
             }
+            ColumnarValue::Scalar(interval) => positive_interval(interval, "time_bucket")?,
             ColumnarValue::Array(_) => {
                 return plan_err!("the interval of time_bucket must be a constant");
             }
         };
-        if let (ScalarValue::IntervalMonthDayNano(Some(interval)), [_, ColumnarValue::Array(times)]) =
-            (&interval, &args.args[..])
-            && let Some(buckets) = compute_buckets(*interval, times)
-        {
-            return Ok(ColumnarValue::Array(buckets));
+        match &mut args.args[..] {
+            [_, ColumnarValue::Array(times)] => {
+                if let Some(buckets) = compute_buckets(interval, times) {
+                    return Ok(ColumnarValue::Array(buckets));
+                }
+            }
+            [_, times, ColumnarValue::Scalar(alignment)] => match Alignment::parse(alignment)? {
+                Alignment::Origin(origin) => {
+                    *alignment = ScalarValue::TimestampNanosecond(Some(origin), None);
+                }
+                zone => return local_buckets(&Buckets::new(interval, zone)?, times),
+            },
+            [_, _, ColumnarValue::Array(_)] => {
+                return plan_err!("the origin or time zone of time_bucket must be a constant");
+            }
+            _ => {}
         }
-        args.args[0] = ColumnarValue::Scalar(interval);
+        args.args[0] = ColumnarValue::Scalar(ScalarValue::IntervalMonthDayNano(Some(interval)));
         // `date_bin` returns NULL if the distance from the origin overflows 64 bits.
         let input_nulls = args.args.get(2).map(|_| null_count(&args.args[1]));
         let buckets = self.date_bin.inner().invoke_with_args(args)?;
@@ -151,6 +214,22 @@ impl ScalarUDFImpl for TimeBucket {
             false => Ok(SortProperties::Unordered),
         }
     }
+}
+
+/// Returns the start of each time's bucket, in the type of `times`.
+fn local_buckets(buckets: &Buckets, times: &ColumnarValue) -> Result<ColumnarValue> {
+    let data_type = times.data_type();
+    let zone = match &data_type {
+        DataType::Timestamp(_, zone) => zone.clone(),
+        _ => None,
+    };
+    let nanoseconds = cast(&times.to_array(1)?, &TIMESTAMP)?;
+    let starts = buckets.starts_of(nanoseconds.as_primitive::<TimestampNanosecondType>());
+    let starts = cast(&starts.with_timezone_opt(zone), &data_type)?;
+    Ok(match times {
+        ColumnarValue::Array(_) => ColumnarValue::Array(starts),
+        ColumnarValue::Scalar(_) => ColumnarValue::Scalar(ScalarValue::try_from_array(&starts, 0)?),
+    })
 }
 
 /// Fast path for `date_bin`, which divides once per row. Rows are mostly in time order, so this
@@ -184,21 +263,54 @@ fn null_count(values: &ColumnarValue) -> usize {
     }
 }
 
+fn nanoseconds_without_months(interval: IntervalMonthDayNano) -> i128 {
+    i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds)
+}
+
 fn is_positive(interval: IntervalMonthDayNano) -> bool {
-    let nanoseconds =
-        i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds);
+    let nanoseconds = nanoseconds_without_months(interval);
     interval.months >= 0 && nanoseconds >= 0 && (interval.months, nanoseconds) != (0, 0)
 }
 
-/// Parses `5m`, `1h30m`, `60.000s`, Grafana's `1M` (one month), or PostgreSQL interval syntax.
+/// Returns the value of an interval argument of `function`, which is a string or an `INTERVAL`.
+///
+/// # Errors
+///
+/// Fails unless the value is a positive interval.
+pub(crate) fn positive_interval(
+    value: &ScalarValue,
+    function: &str,
+) -> Result<IntervalMonthDayNano> {
+    match (value, value.try_as_str().flatten()) {
+        (_, Some(text)) => parse_interval(text),
+        (ScalarValue::IntervalMonthDayNano(Some(interval)), _) if is_positive(*interval) => {
+            Ok(*interval)
+        }
+        _ => exec_err!(
+            "the interval of {function} must be positive, such as '5m' or INTERVAL '5 minutes'"
+        ),
+    }
+}
+
+/// Like [`positive_interval`], but returns nanoseconds. A day has 24 hours, and months are an
+/// error.
+pub(super) fn fixed_duration_nanos(value: &ScalarValue, function: &str) -> Result<u64> {
+    let interval = positive_interval(value, function)?;
+    match u64::try_from(nanoseconds_without_months(interval)) {
+        Ok(nanoseconds) if interval.months == 0 => Ok(nanoseconds),
+        _ => exec_err!("the interval of {function} must have a fixed length; use days, not months"),
+    }
+}
+
+/// Parses `5m`, `1h30m`, `60.000s`, `1mo` or Grafana's `1M` (one month), or PostgreSQL interval
+/// syntax.
 fn parse_interval(text: &str) -> Result<IntervalMonthDayNano> {
     // Reject a number without a unit, which PostgreSQL reads as seconds and Arrow as months. Also
     // reject fractional months, which have no fixed length and which Arrow would read as minutes.
     let is_bare_number = text.trim().trim_end_matches('M').parse::<f64>().is_ok();
-    let months = text
-        .trim()
-        .strip_suffix('M')
-        .and_then(|number| number.parse().ok());
+    let months = ["M", "mo"]
+        .into_iter()
+        .find_map(|unit| text.trim().strip_suffix(unit)?.parse::<i32>().ok());
     let months = months.map(|months| IntervalMonthDayNano::new(months, 0, 0));
     let parsed = months.or_else(|| parse_compact_interval(text)).or_else(|| {
         parse_interval_month_day_nano(text)
@@ -264,7 +376,6 @@ fn parse_compact_interval(text: &str) -> Option<IntervalMonthDayNano> {
 #[cfg(test)]
 mod tests {
     use datafusion::arrow::datatypes::Field;
-    use datafusion::common::config::ConfigOptions;
     use proptest::prelude::*;
 
     use super::*;
@@ -359,10 +470,12 @@ mod tests {
                 "{text}"
             );
         }
-        assert_eq!(
-            parse_interval("1 month").unwrap(),
-            IntervalMonthDayNano::new(1, 0, 0)
-        );
+        for text in ["1 month", "1mo", "1M"] {
+            assert_eq!(
+                parse_interval(text).unwrap(),
+                IntervalMonthDayNano::new(1, 0, 0)
+            );
+        }
     }
 
     #[test]
