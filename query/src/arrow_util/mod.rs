@@ -2,3 +2,4 @@
 
 pub(crate) mod compact;
 pub(crate) mod row_size;
+pub(crate) mod sort_keys;

@@ -12,13 +12,15 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `time_bucket` | The `time_bucket` function |
+//! | `time_bucket`, `buckets` | The `time_bucket` function, intervals and bucket boundaries |
+//! | `time_series` | Aggregate and window functions for time series |
 //! | `operators` | Limits for `\|\|`, `~` and `[a, b]` |
 //! | `regex`, `percentiles`, `casts` | Limits on regular expressions, centroids and cast types |
 //! | `call_budget` | Cancellation and memory checks between large expressions |
 //! | `cancellable_window` | Cancellation checks in window functions |
 //! | `identity` | Functions that hide or inspect a value without changing it |
 
+pub(crate) mod buckets;
 pub(crate) mod call_budget;
 pub(crate) mod cancellable_window;
 pub(crate) mod casts;
@@ -27,6 +29,7 @@ pub(crate) mod operators;
 mod percentiles;
 mod regex;
 pub(crate) mod time_bucket;
+mod time_series;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -84,6 +87,7 @@ const REMOVED_FUNCTIONS: [&str; 5] = [
 /// Registers alluvium's functions.
 pub(crate) fn register(session: &mut SessionState) {
     time_bucket::register(session);
+    time_series::register(session);
     casts::register(session);
     operators::register(session);
     percentiles::register(session);

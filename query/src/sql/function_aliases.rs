@@ -1,4 +1,4 @@
-//! Former names of renamed SQL functions.
+//! Former names of renamed SQL functions, and names from other systems.
 //!
 //! They are resolved in the syntax tree, because DataFusion's own aliases would be listed by
 //! `SHOW FUNCTIONS` and `information_schema`.
@@ -8,7 +8,9 @@ use std::ops::ControlFlow;
 use datafusion::sql::sqlparser::ast::{Expr, ObjectNamePart, Statement, visit_expressions_mut};
 
 /// Pairs of (alias, function).
-const ALIASES: [(&str, &str); 2] = [
+const ALIASES: [(&str, &str); 3] = [
+    // PostgreSQL's name, which Grafana's query builder offers.
+    ("variance", "var_samp"),
     ("span_times", "interval_mul"),
     ("span_divided", "interval_div"),
 ];

@@ -1,0 +1,74 @@
+//! Aggregate and window functions for time series (docs/reference/time-series.md).
+//!
+//! Rows of one group can arrive in any order and from several nodes, so no aggregate relies on the
+//! order of its input. Rows with equal times are ordered by value, which makes every result
+//! independent of the plan.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `aggregate` | Signatures and arguments of the aggregates |
+//! | `accumulator` | The accumulators that the aggregates share |
+//! | `selector` | `first` and `last` |
+//! | `series` | `delta`, `increase`, `rate`, `integral` and `time_weighted_avg` |
+//! | `forecast` | `forecast` |
+//! | `window` | `session_number`, `state_number` and `anomaly_score` |
+
+mod accumulator;
+mod aggregate;
+mod forecast;
+mod selector;
+mod series;
+mod window;
+
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::common::{Result, ScalarValue, plan_err};
+use datafusion::execution::session_state::SessionState;
+use datafusion::physical_expr::PhysicalExpr;
+use datafusion::physical_expr::expressions::Literal;
+
+/// Registers the functions.
+pub(super) fn register(session: &mut SessionState) {
+    aggregate::register(session);
+    window::register(session);
+}
+
+/// Returns the type to which a time argument is cast, or `None` if it is not a time.
+fn coerce_time(data_type: &DataType) -> Option<DataType> {
+    match data_type {
+        DataType::Timestamp(_, zone) => {
+            Some(DataType::Timestamp(TimeUnit::Nanosecond, zone.clone()))
+        }
+        DataType::Date32 | DataType::Date64 | DataType::Null => {
+            Some(DataType::Timestamp(TimeUnit::Nanosecond, None))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the type to which a numeric argument is cast, or `None` if it is not a number.
+fn coerce_number(data_type: &DataType) -> Option<DataType> {
+    match data_type {
+        _ if data_type.is_integer() => Some(data_type.clone()),
+        _ if data_type.is_numeric() || data_type.is_null() => Some(DataType::Float64),
+        _ => None,
+    }
+}
+
+/// Returns the error for a call with the wrong arguments. `usage` describes the right ones.
+fn invalid_arguments<T>(function: &str, actual: &[DataType], usage: &str) -> Result<T> {
+    let actual: Vec<String> = actual.iter().map(ToString::to_string).collect();
+    plan_err!(
+        "no function matches {function}({}): use {function}({usage})",
+        actual.join(", ")
+    )
+}
+
+/// Returns the value of the last argument of `function`, which must be a constant.
+fn constant<'a>(function: &str, argument: &'a Arc<dyn PhysicalExpr>) -> Result<&'a ScalarValue> {
+    match argument.downcast_ref::<Literal>() {
+        Some(literal) => Ok(literal.value()),
+        None => plan_err!("the last argument of {function} must be a constant"),
+    }
+}
