@@ -7,6 +7,8 @@
 //! lets their scans return only those rows if the shard has them cached, as for `latest(TABLE)`.
 //! Otherwise the scans return all rows; the plan is correct in both cases.
 //!
+//! `last(v, time)` skips NULLs, so a shard uses its cache only if each latest row has a `v`.
+//!
 //! Operators between the scan and the aggregate must pass the latest row of a series if they pass
 //! any of its rows. Filters on tags and lower bounds on time do. Anything unrecognized causes a
 //! full scan.
@@ -44,13 +46,13 @@ impl PhysicalOptimizerRule for LastValuePushdown {
         _config: &ConfigOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         let plan = plan.transform_up(|operator| {
-            let is_eligible = operator
+            let kind = operator
                 .downcast_ref::<AggregateExec>()
-                .is_some_and(needs_only_latest_rows);
-            if is_eligible {
-                operator.transform_up(use_last_value_cache)
-            } else {
-                Ok(Transformed::no(operator))
+                .filter(|aggregate| needs_only_latest_rows(aggregate))
+                .map(scan_kind);
+            match kind {
+                Some(kind) => operator.transform_up(|input| use_last_value_cache(input, kind)),
+                None => Ok(Transformed::no(operator)),
             }
         })?;
         Ok(plan.data)
@@ -65,13 +67,23 @@ impl PhysicalOptimizerRule for LastValuePushdown {
     }
 }
 
+/// Returns the kind of scan for an aggregate that needs only the latest rows.
+fn scan_kind(aggregate: &AggregateExec) -> ScanKind {
+    let mut calls = aggregate.aggr_expr().iter();
+    match calls.any(|call| call.fun().name() == "last") {
+        true => ScanKind::LatestIfComplete,
+        false => ScanKind::LatestIfCached,
+    }
+}
+
 fn use_last_value_cache(
     operator: Arc<dyn ExecutionPlan>,
+    kind: ScanKind,
 ) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
     let Some(scan) = operator.downcast_ref::<ShardScanExec>() else {
         return Ok(Transformed::no(operator));
     };
-    Ok(Transformed::yes(Arc::new(scan.with_latest_if_cached())))
+    Ok(Transformed::yes(Arc::new(scan.with_latest_kind(kind))))
 }
 
 /// Describes how an expression varies within a series.
@@ -81,6 +93,8 @@ enum ExprKind {
     SeriesConstant,
     /// The time column.
     Time,
+    /// A field column.
+    Field,
     Other,
 }
 
@@ -114,7 +128,7 @@ fn classify_columns(operator: &Arc<dyn ExecutionPlan>) -> Option<Vec<ExprKind>> 
             ScanColumn::Column(id) => {
                 match request.table.column_by_id(*id).map(|column| column.kind) {
                     Some(ColumnKind::Tag { .. }) => ExprKind::SeriesConstant,
-                    _ => ExprKind::Other,
+                    _ => ExprKind::Field,
                 }
             }
         };
@@ -187,6 +201,12 @@ fn uses_only_latest_row(call: &AggregateFunctionExpr, columns: &[ExprKind]) -> b
                 .expressions()
                 .iter()
                 .all(|value| classify_expr(value, columns) == ExprKind::Time);
+        }
+        // A computed value could be NULL in a row that has all its fields.
+        "last" => {
+            return matches!(&call.expressions()[..], [value, time]
+                if classify_expr(value, columns) != ExprKind::Other
+                    && classify_expr(time, columns) == ExprKind::Time);
         }
         "first_value" => true,
         "last_value" => false,

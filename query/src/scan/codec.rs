@@ -46,6 +46,9 @@ pub(crate) struct ScanSpec {
     tag_columns: usize,
     latest: bool,
     at_least_latest: bool,
+    /// An older node ignores this and returns all rows, which is correct too.
+    #[serde(default)]
+    latest_if_complete: bool,
     /// Projected columns; `None` is the time column.
     columns: Vec<Option<ColumnId>>,
     times: (i64, i64),
@@ -71,6 +74,7 @@ impl ScanSpec {
             tag_columns: request.table.tags().len(),
             latest: scan_config.kind == ScanKind::Latest,
             at_least_latest: scan_config.kind == ScanKind::LatestIfCached,
+            latest_if_complete: scan_config.kind == ScanKind::LatestIfComplete,
             columns: request
                 .projection
                 .iter()
@@ -189,6 +193,7 @@ impl ScanSpec {
             kind: match (self.latest, self.at_least_latest) {
                 (true, _) => ScanKind::Latest,
                 (false, true) => ScanKind::LatestIfCached,
+                (false, false) if self.latest_if_complete => ScanKind::LatestIfComplete,
                 (false, false) => ScanKind::All,
             },
             request: ScanRequest {

@@ -239,10 +239,10 @@ impl ShardScanExec {
     }
 
     /// Returns the scan for a consumer whose result depends only on the latest row of each series.
-    pub(crate) fn with_latest_if_cached(&self) -> ShardScanExec {
+    pub(crate) fn with_latest_kind(&self, kind: ScanKind) -> ShardScanExec {
         ShardScanExec::new(
             ScanConfig {
-                kind: ScanKind::LatestIfCached,
+                kind,
                 ..self.config.clone()
             },
             self.cluster.clone(),
@@ -577,6 +577,7 @@ impl DisplayAs for ShardScanExec {
             ScanKind::All => "rows",
             ScanKind::Latest => "latest row of each series",
             ScanKind::LatestIfCached => "latest row of each series if cached",
+            ScanKind::LatestIfComplete => "latest row of each series if cached and complete",
         };
         let shards: Vec<String> = self.config.shards.iter().map(ToString::to_string).collect();
         let names: Vec<String> = self

@@ -99,6 +99,24 @@ pub(crate) fn cached_rows(
         .map(|batches| Box::new(batches.into_iter().map(Ok)) as BatchIter))
 }
 
+/// Like [`cached_rows`], but returns `None` if a row lacks one of the requested fields, whose
+/// latest value is then in an older row.
+pub(crate) fn complete_cached_rows(
+    view: &ReadView,
+    request: &ScanRequest,
+) -> storage::Result<Option<BatchIter>> {
+    let tags = request.table.tags();
+    let is_tag = |column: &ScanColumn| tags.iter().any(|tag| ScanColumn::Column(tag.id) == *column);
+    let is_complete = |batch: &RecordBatch| {
+        let mut columns = request.projection.iter().zip(batch.columns());
+        columns.all(|(column, values)| values.null_count() == 0 || is_tag(column))
+    };
+    Ok(view
+        .latest(request)?
+        .filter(|batches| batches.iter().all(is_complete))
+        .map(|batches| Box::new(batches.into_iter().map(Ok)) as BatchIter))
+}
+
 /// Keeps the last row of each run of equal keys. The final row of a batch is held back until its
 /// run is known to have ended.
 struct LastRowPerSeries {

@@ -150,6 +150,9 @@ impl LocalScan {
     fn estimate_memory(&self, view: &ReadView) -> usize {
         match (self.kind, &self.time_order) {
             (ScanKind::All, None) => view.estimate_scan_bytes(&self.request),
+            (ScanKind::LatestIfComplete, None) => view
+                .estimate_latest_bytes(&self.request)
+                .max(view.estimate_scan_bytes(&self.request)),
             (ScanKind::Latest | ScanKind::LatestIfCached, None) => {
                 view.estimate_latest_bytes(&self.request)
             }
@@ -187,6 +190,9 @@ fn open_scan(
         ScanKind::All => scan_all(),
         ScanKind::Latest => latest::latest_rows(view, optimizations, request),
         ScanKind::LatestIfCached => latest::cached_rows(view, request)?.map_or_else(scan_all, Ok),
+        ScanKind::LatestIfComplete => {
+            latest::complete_cached_rows(view, request)?.map_or_else(scan_all, Ok)
+        }
     }
 }
 

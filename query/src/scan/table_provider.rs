@@ -31,6 +31,9 @@ pub(crate) enum ScanKind {
     /// The latest row of each series if it is cached, otherwise all rows. For results that older
     /// rows cannot change (see `optimizer::last_value`).
     LatestIfCached,
+    /// Like `LatestIfCached`, but all rows if one of the latest rows lacks a projected field. For
+    /// results that depend on the latest non-NULL values.
+    LatestIfComplete,
 }
 
 /// The provider for one table of one database.
@@ -145,7 +148,9 @@ impl TableProvider for ShardedTable {
             table: self.table.clone(),
             projection: projection.iter().map(|&i| columns[i]).collect(),
             times: match self.kind {
-                ScanKind::All | ScanKind::LatestIfCached => bounds.times(),
+                ScanKind::All | ScanKind::LatestIfCached | ScanKind::LatestIfComplete => {
+                    bounds.times()
+                }
                 // The latest row is chosen over all time. A time filter applies to it afterwards.
                 ScanKind::Latest => i64::MIN..=i64::MAX,
             },
