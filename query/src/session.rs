@@ -17,17 +17,21 @@ use datafusion::execution::runtime_env::RuntimeEnv;
 use datafusion::execution::session_state::SessionState;
 use datafusion::execution::{SessionStateBuilder, TaskContext};
 use datafusion::logical_expr::LogicalPlan;
+use datafusion::optimizer::{AnalyzerRule, OptimizerRule};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_planner::{DefaultPhysicalPlanner, PhysicalPlanner};
 use parking_lot::Mutex;
 
+use crate::asof_join::{AsOfJoinPlanner, PlanAsOfJoin, PushFilterBelowAsOfJoin};
 use crate::cancellation::{make_cancellable, planner_rules, with_cancellable_window_aggregates};
 use crate::catalog::CatalogList;
 use crate::catalog::system::SystemTables;
 use crate::context::QueryContext;
 use crate::functions::call_budget::insert_budget_checks;
 use crate::functions::operators::{LimitOperators, limit_regex_operators};
+use crate::functions::time_bucket::NormalizeBucketArguments;
+use crate::gap_fill::{GapFillPlanner, PlanGapFill};
 use crate::names::CATALOG;
 use crate::optimizer::last_value::LastValuePushdown;
 use crate::optimizer::run_aggregate::RunAggregation;
@@ -41,7 +45,7 @@ use crate::workarounds::predicate::short_circuit::short_circuit_predicates;
 use crate::workarounds::table_functions::TableFunctionPlanner;
 use crate::workarounds::temporal::dates::DateArithmeticPlanner;
 use crate::workarounds::temporal::interval_arithmetic::IntervalArithmeticPlanner;
-use crate::{functions, workarounds};
+use crate::{asof_join, functions, gap_fill, workarounds};
 
 /// Maximum number of cached sessions. A node with more databases rebuilds them.
 const MAX_CACHED_SESSIONS: usize = 64;
@@ -58,6 +62,7 @@ pub(crate) struct SessionCache {
     env: Arc<RuntimeEnv>,
     partitions: usize,
     memory_bytes: usize,
+    max_gap_fill_buckets: usize,
     base_config: SessionConfig,
     /// A session that serves only as a function registry.
     functions: OnceLock<SessionState>,
@@ -74,6 +79,7 @@ impl SessionCache {
             env,
             partitions,
             memory_bytes,
+            max_gap_fill_buckets: options.max_gap_fill_buckets,
             base_config,
             functions: OnceLock::new(),
             cache: Mutex::default(),
@@ -198,21 +204,43 @@ impl SessionCache {
                 Arc::new(TableFunctionPlanner),
             ])
             .with_default_features()
-            .with_query_planner(Arc::new(AlluviumQueryPlanner))
-            .with_analyzer_rules(planner_rules::analyzer_rules(workarounds::analyzer_rules()))
-            .with_optimizer_rules(planner_rules::optimizer_rules(
-                workarounds::optimizer_rules(),
-            ))
+            .with_query_planner(Arc::new(AlluviumQueryPlanner {
+                max_gap_fill_buckets: self.max_gap_fill_buckets,
+            }))
+            .with_analyzer_rules(planner_rules::analyzer_rules(analyzer_rules()))
+            .with_optimizer_rules(planner_rules::optimizer_rules(optimizer_rules()))
             .with_physical_optimizer_rules(planner_rules::physical_rules(physical_optimizer_rules(
                 optimizations,
             )))
             .build();
         functions::register(&mut state);
+        gap_fill::register(&mut state);
+        asof_join::register(&mut state);
         workarounds::register(&mut state);
         functions::apply_limits(&mut state);
         state.register_udtf("latest", Arc::new(LatestFunction));
         state
     }
+}
+
+/// Returns DataFusion's analyzer rules with alluvium's own inserted.
+fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
+    let mut rules = workarounds::analyzer_rules();
+    rules.insert(0, Arc::new(NormalizeBucketArguments));
+    rules.insert(1, Arc::new(PlanGapFill));
+    rules.push(Arc::new(PlanAsOfJoin));
+    rules
+}
+
+/// Returns DataFusion's logical optimizer rules with alluvium's own inserted.
+fn optimizer_rules() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
+    let mut rules = workarounds::optimizer_rules();
+    let position = rules
+        .iter()
+        .position(|r| r.name() == "push_down_filter")
+        .expect("DataFusion has this rule");
+    rules.insert(position, Arc::new(PushFilterBelowAsOfJoin));
+    rules
 }
 
 /// Returns DataFusion's physical optimizer rules with alluvium's own inserted.
@@ -236,7 +264,9 @@ fn physical_optimizer_rules(
 
 /// DataFusion's default planner, with alluvium's rewrites before and after it.
 #[derive(Debug)]
-struct AlluviumQueryPlanner;
+struct AlluviumQueryPlanner {
+    max_gap_fill_buckets: usize,
+}
 
 #[async_trait]
 impl QueryPlanner for AlluviumQueryPlanner {
@@ -252,9 +282,12 @@ impl QueryPlanner for AlluviumQueryPlanner {
             )?)?)?,
             cancellation,
         )?;
-        let plan = DefaultPhysicalPlanner::default()
-            .create_physical_plan(&logical, session)
-            .await?;
+        let max_buckets = self.max_gap_fill_buckets;
+        let planner = DefaultPhysicalPlanner::with_extension_planners(vec![
+            Arc::new(GapFillPlanner { max_buckets }),
+            Arc::new(AsOfJoinPlanner),
+        ]);
+        let plan = planner.create_physical_plan(&logical, session).await?;
         make_cancellable(plan, cancellation)
     }
 }

@@ -1,4 +1,4 @@
-//! Limits for operators that repeat a row many times: joins and `UNNEST`.
+//! Limits for operators that repeat a row many times: joins, gap filling and `UNNEST`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,9 @@ use super::inspect_exec::{
     BatchInspector, PartitionExecution, inspect_inputs, inspect_output, slice_batch,
 };
 use crate::arrow_util::row_size::{CopySize, has_copied_columns};
+use crate::asof_join::AsOfJoinExec;
 use crate::error::Error;
+use crate::gap_fill::GapFillExec;
 use crate::options::MAX_UNSPLITTABLE_BYTES;
 
 /// Applies the limits if the operator is a join or `UNNEST`.
@@ -36,7 +38,9 @@ pub(crate) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn
         || operator.is::<NestedLoopJoinExec>()
         || operator.is::<CrossJoinExec>()
         || operator.is::<SortMergeJoinExec>()
-        || operator.is::<PiecewiseMergeJoinExec>();
+        || operator.is::<PiecewiseMergeJoinExec>()
+        || operator.is::<AsOfJoinExec>()
+        || operator.is::<GapFillExec>();
     let operator = if operator.is::<NestedLoopJoinExec>() {
         forbid_left_reexecution(operator)?
     } else {

@@ -36,7 +36,7 @@ use datafusion_distributed::{
     WorkerQueryContext, display_plan_ascii, rewrite_distributed_plan_with_metrics,
 };
 use datafusion_proto::bytes::physical_plan_to_bytes_with_proto_converter;
-use datafusion_proto::physical_plan::DeduplicatingProtoConverter;
+use datafusion_proto::physical_plan::{DeduplicatingProtoConverter, PhysicalExtensionCodec};
 use http::HeaderMap;
 use model::{NodeId, ShardId};
 
@@ -47,6 +47,7 @@ use crate::distributed::remote_contexts::RemoteContexts;
 use crate::distributed::{DistributedRuntime, gather_exec, stage};
 use crate::error::Error;
 use crate::error::wire::WireError;
+use crate::gap_fill::GapFillExec;
 use crate::options::{Consistency, Optimizations};
 use crate::rpc::client::node_label;
 use crate::rpc::headers::QueryHeaders;
@@ -283,12 +284,21 @@ fn ensure_serializable(plan: &Arc<dyn ExecutionPlan>, session: &SessionState) ->
         ));
     }
     let codec = DistributedCodec::new_combined_with_user(session.config());
-    physical_plan_to_bytes_with_proto_converter(
-        stage::task_plan(stages, 0)?,
-        &codec,
-        &DeduplicatingProtoConverter::default(),
-    )
-    .map(|_| ())
+    ensure_encodable(&stage::task_plan(stages, 0)?, &codec)
+}
+
+/// Serializes `plan`, except for gap filling on the coordinator and the operators above it. Those
+/// are never sent.
+fn ensure_encodable(
+    plan: &Arc<dyn ExecutionPlan>,
+    codec: &dyn PhysicalExtensionCodec,
+) -> Result<()> {
+    if !plan.is_network_boundary() && plan.exists(|operator| Ok(operator.is::<GapFillExec>()))? {
+        let mut inputs = plan.children().into_iter();
+        return inputs.try_for_each(|input| ensure_encodable(input, codec));
+    }
+    let converter = DeduplicatingProtoConverter::default();
+    physical_plan_to_bytes_with_proto_converter(plan.clone(), codec, &converter).map(|_| ())
 }
 
 /// Rejects a plan in which a network shuffle claims an output ordering.

@@ -11,17 +11,6 @@ use model::ErrorKind;
 use super::wire::WireError;
 use super::{Error, SqlErrorCause, SqlPosition, hints, suggestions};
 
-/// Planned functions that are not implemented yet. DataFusion knows none of them.
-const PLANNED_FUNCTIONS: [&str; 7] = [
-    "time_bucket_gapfill",
-    "locf",
-    "interpolate",
-    "first",
-    "last",
-    "rate",
-    "delta",
-];
-
 /// Messages that DataFusion reports as internal errors although the statement is at fault.
 const USER_ERROR_MESSAGES: [&str; 9] = [
     "Failed to coerce types",
@@ -60,18 +49,6 @@ const MAX_NESTING_DEPTH: usize = 50;
 /// call of an unknown function.
 fn is_too_deep(message: &str) -> bool {
     message.contains("RecursionLimitExceeded") || message.contains("Invalid function 'not'")
-}
-
-/// Returns [`Error::NotImplemented`] if `message` is about one of the [`PLANNED_FUNCTIONS`].
-fn unimplemented_function(message: &str) -> Option<Error> {
-    let (_, rest) = message.split_once("Invalid function '")?;
-    let (name, _) = rest.split_once('\'')?;
-    let planned = PLANNED_FUNCTIONS
-        .into_iter()
-        .find(|planned| name.eq_ignore_ascii_case(planned))?;
-    Some(Error::NotImplemented {
-        feature: format!("the function {planned}"),
-    })
 }
 
 impl From<DataFusionError> for Error {
@@ -156,11 +133,6 @@ impl From<DataFusionError> for Error {
                 Error::Internal {
                     message: source.to_string(),
                 }
-            }
-            DataFusionError::Plan(message)
-                if let Some(planned) = unimplemented_function(message) =>
-            {
-                planned
             }
             DataFusionError::Plan(_) | DataFusionError::SQL(..) if is_too_deep(&e.to_string()) => {
                 Error::TooLarge {

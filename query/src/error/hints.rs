@@ -54,7 +54,7 @@ const COMPUTED_KEY_HINT: &str =
     "cannot sort by this expression: compute it in a subquery and refer to it by its alias";
 
 /// Window functions, which DataFusion reports as unknown when `OVER` is missing.
-const WINDOW_FUNCTIONS: [&str; 8] = [
+const WINDOW_FUNCTIONS: [&str; 11] = [
     "row_number",
     "rank",
     "dense_rank",
@@ -63,6 +63,9 @@ const WINDOW_FUNCTIONS: [&str; 8] = [
     "ntile",
     "lag",
     "lead",
+    "session_number",
+    "state_number",
+    "anomaly_score",
 ];
 
 /// Returns the replacement for a DataFusion `message`, if it describes one of these mistakes.

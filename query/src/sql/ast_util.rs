@@ -31,8 +31,8 @@ pub(crate) fn table_alias(table: &TableFactor) -> Option<&TableAlias> {
     }
 }
 
-/// Builds the AST of a function call with two arguments.
-pub(crate) fn function_call(name: &str, values: [ast::Expr; 2]) -> ast::Expr {
+/// Builds the AST of a function call.
+pub(crate) fn function_call<const N: usize>(name: &str, values: [ast::Expr; N]) -> ast::Expr {
     let args = values
         .map(|value| FunctionArg::Unnamed(FunctionArgExpr::Expr(value)))
         .into();

@@ -181,7 +181,8 @@ fn push_down_filter(
         .transform_data(|plan| push_down_unless_aggregate(rule, plan, config))
 }
 
-/// Keeps constant predicates above an ungrouped aggregate, and all predicates above grouping sets.
+/// Keeps constant predicates above an ungrouped aggregate, and all predicates above grouping sets
+/// and extension nodes.
 fn push_down_unless_aggregate(
     rule: &LogicalRule,
     plan: LogicalPlan,
@@ -195,6 +196,10 @@ fn push_down_unless_aggregate(
     while let LogicalPlan::Filter(lower) = below {
         below = lower.input.as_ref();
         predicates.push(&lower.predicate);
+    }
+    // The rule would copy a predicate without columns, even `random() < 0.5`, into every input.
+    if matches!(below, LogicalPlan::Extension(_)) {
+        return Ok(Transformed::no(LogicalPlan::Filter(filter)));
     }
     let LogicalPlan::Aggregate(Aggregate { group_expr, .. }) = below else {
         return rule.rewrite(LogicalPlan::Filter(filter), config);
