@@ -320,27 +320,9 @@ async fn read_only_mode_rejects_commands() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn planned_functions_are_distinguished_from_unknown_ones() {
+async fn time_series_function_names_are_not_reserved() {
     let node = TestNode::start().await;
     node.write("phone,device_id=p1 v=1 1000").await;
-    for call in [
-        "time_bucket_gapfill('1m', time)",
-        "locf(v)",
-        "interpolate(v)",
-        "first(v, time)",
-        "LAST(v, time)",
-        "rate(v, time)",
-        "Delta(v, time)",
-    ] {
-        let e = expect_error(&node, &format!("SELECT {call} FROM phone")).await;
-        let name = call.split('(').next().unwrap().to_ascii_lowercase();
-        assert!(matches!(e, Error::NotImplemented { .. }), "{call}: {e}");
-        assert_eq!(
-            e.to_string(),
-            format!("the function {name} is not implemented yet")
-        );
-    }
-    // These function names are not reserved words.
     assert_eq!(
         node.query("WITH rate AS (SELECT v AS first FROM phone) SELECT first AS last FROM rate")
             .await,

@@ -219,6 +219,21 @@ async fn aggregates_honor_order_by_where_it_matters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn time_series_functions_order_by_time_and_skip_nulls() {
+    check_script("time_series.slt", &ALL_STATES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gap_filling_returns_every_bucket_of_the_range() {
+    check_script("gap_fill.slt", &MEMORY_AND_COMPACTED).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn asof_join_finds_the_nearest_row() {
+    check_script("asof_join.slt", &MEMORY_AND_COMPACTED).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sql_errors_include_a_hint() {
     check_script("errors.slt", &[StorageState::Memory]).await;
 }

@@ -76,8 +76,9 @@ const KEYWORDS: [&str; 58] = [
     "WHERE",
 ];
 
-const FUNCTIONS: [&str; 36] = [
+const FUNCTIONS: [&str; 50] = [
     "abs",
+    "anomaly_score",
     "approx_distinct",
     "approx_percentile_cont",
     "array_agg",
@@ -88,15 +89,23 @@ const FUNCTIONS: [&str; 36] = [
     "date_bin",
     "date_part",
     "date_trunc",
+    "delta",
+    "first",
     "first_value",
     "floor",
+    "forecast",
     "greatest",
+    "increase",
+    "integral",
+    "interpolate",
     "lag",
+    "last",
     "last_value",
     "latest",
     "lead",
     "least",
     "length",
+    "locf",
     "lower",
     "max",
     "median",
@@ -105,12 +114,17 @@ const FUNCTIONS: [&str; 36] = [
     "nullif",
     "power",
     "rank",
+    "rate",
     "round",
     "row_number",
+    "session_number",
     "sqrt",
+    "state_number",
     "stddev",
     "sum",
     "time_bucket",
+    "time_bucket_gapfill",
+    "time_weighted_avg",
     "to_timestamp",
     "upper",
 ];
@@ -298,7 +312,7 @@ mod tests {
     fn completes_tables_columns_functions_and_keywords() {
         assert_eq!(suggestions_for("SELECT bat"), ["battery_pct"]);
         assert_eq!(suggestions_for("select * from pho"), ["phone"]);
-        assert_eq!(suggestions_for("select time_b"), ["time_bucket("]);
+        assert_eq!(suggestions_for("select time_w"), ["time_weighted_avg("]);
         assert_eq!(
             suggestions_for("select * from tab"),
             ["\"Table X\"", "table"]

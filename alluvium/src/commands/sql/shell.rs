@@ -72,6 +72,8 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: OutputFormat) -> an
             .headers()
             .get("x-influxdb-version")
             .and_then(|v| v.to_str().ok())
+            // The header starts with the compatible InfluxDB version.
+            .and_then(|v| v.rsplit("-alluvium-").next())
             .unwrap_or_default()
             .to_owned();
         refresh_names(&client, &names).await;

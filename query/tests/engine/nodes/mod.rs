@@ -6,6 +6,7 @@
 
 mod failures;
 mod gather;
+mod time_series;
 
 use std::cell::RefCell;
 use std::sync::Arc;

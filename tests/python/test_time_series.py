@@ -1,0 +1,352 @@
+"""Compares every time-series function with DuckDB or plain Python, on one node and on a cluster.
+
+The data comes from a fixed seed. Its rows are irregular, have missing fields, and are written in
+random order, half of them before a flush. Times are whole seconds since the Unix epoch.
+"""
+
+import datetime
+import itertools
+import json
+import math
+import random
+import statistics
+import zoneinfo
+
+import duckdb
+import pytest
+
+from conftest import Server
+from dev_cluster import TIMEOUT_S, DevCluster
+
+SEED = 45
+HOUR = 3600
+# 2026-10-24T00:00:00Z. Stockholm sets its clocks back a day later.
+START = 1792800000
+# The numeric fields of `meter`, and their suffixes in line protocol.
+FIELDS = {"watts": "", "balance": "i", "wh": "u"}
+MAX_BUCKETS = 5000
+
+
+def meter_rows():
+    rng = random.Random(SEED)
+    counters = {f"m{n}": 0 for n in range(6)}
+    rows = []
+    for time in sorted(rng.sample(range(START, START + 72 * HOUR), 600)):
+        device = rng.choice(list(counters))
+        counters[device] = rng.randrange(50) + (0 if rng.random() < 0.05 else counters[device])
+        row = {
+            "watts": round(rng.uniform(-50, 500), 2),
+            "balance": rng.randrange(-20, 20),
+            "wh": counters[device],
+        }
+        row = {field: value if rng.random() < 0.8 else None for field, value in row.items()}
+        mode = rng.choice(["eco", "eco", "eco", "boost"])
+        site = f"s{int(device[1]) % 2}"
+        rows.append({"time": time, "device_id": device, "site": site, "mode": mode, **row})
+    return rows
+
+
+def daily_cycle(hour):
+    return 20 + 0.02 * hour + 5 * math.sin(2 * math.pi * hour / 24)
+
+
+def asof_rows(seed):
+    """Returns 20,000 rows of (device, time, id). Two such tables share many of their times."""
+    cells = random.Random(seed).sample(range(50 * 2000), 20_000)
+    return [(f"d{cell % 50}", START + cell // 50, n) for n, cell in enumerate(cells)]
+
+
+METER = meter_rows()
+ASOF_TABLES = {"trade": asof_rows(SEED), "quote": asof_rows(SEED + 1)}
+
+
+def all_lines():
+    rng = random.Random(SEED)
+    lines = []
+    for row in METER:
+        fields = [f"{f}={row[f]}{suffix}" for f, suffix in FIELDS.items() if row[f] is not None]
+        fields = ",".join([f'mode="{row["mode"]}"', *fields])
+        tags = f"device_id={row['device_id']},site={row['site']}"
+        lines.append(f"meter,{tags} {fields} {row['time']}")
+    for hour in range(14 * 24):
+        celsius = daily_cycle(hour) + rng.gauss(0, 0.5)
+        # Some points are missing.
+        if hour % 50 != 7:
+            lines.append(f"weather,device_id=w1 celsius={celsius} {START + hour * HOUR}")
+    for table, rows in ASOF_TABLES.items():
+        lines += [f"{table},device_id={device} id={n}i {time}" for device, time, n in rows]
+    rng.shuffle(lines)
+    return lines
+
+
+class Database:
+    """The test data on a node or a cluster. `request` maps a path and a body to (status, body)."""
+
+    def __init__(self, request):
+        self.request = request
+
+    def load(self, write):
+        lines = all_lines()
+        write("\n".join(lines[::2]))
+        self.rows("FLUSH")
+        write("\n".join(lines[1::2]))
+        return self
+
+    def rows(self, sql):
+        status, body = self.request("/sql?format=json", sql)
+        assert status == 200, f"{sql}\n{body}"
+        return [tuple(row.values()) for row in json.loads(body)]
+
+
+@pytest.fixture(scope="module", params=["node", pytest.param("cluster", marks=pytest.mark.slow)])
+def db(request, tmp_path_factory):
+    directory = tmp_path_factory.mktemp("time_series")
+    write_path = "/write?db=default&precision=s"
+    if request.param == "node":
+        server = Server(directory, "--shards", 3, "--query-max-gap-fill-buckets", MAX_BUCKETS)
+
+        def write(lines):
+            assert server.request(write_path, lines)[0] == 204
+
+        try:
+            yield Database(lambda path, body: server.request(path, body)[::2]).load(write)
+        finally:
+            server.kill()
+    else:
+        cluster = DevCluster(directory / "cluster", "--shards", 6)
+
+        def write(lines):
+            cluster.request_until(lambda r: r[0] == 204, "ingest-1", write_path, lines, TIMEOUT_S)
+
+        def query(path, body):
+            return cluster.request_until(lambda r: r[0] != 503, "query-1", path, body, TIMEOUT_S)
+
+        try:
+            yield Database(query).load(write)
+        finally:
+            cluster.terminate()
+
+
+def iso(time):
+    return f"{datetime.datetime.fromtimestamp(time, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def grouped(rows, key):
+    """Returns the sorted pairs of a key and its rows, which keep their order."""
+    return [(k, list(group)) for k, group in itertools.groupby(sorted(rows, key=key), key)]
+
+
+def assert_rows(actual, expected):
+    assert len(actual) == len(expected) > 0
+    for actual_row, expected_row in zip(actual, expected):
+        assert actual_row == tuple(
+            pytest.approx(value, rel=1e-9, abs=1e-9) if isinstance(value, float) else value
+            for value in expected_row
+        )
+
+
+def oracle():
+    return duckdb.connect(config={"threads": 1})
+
+
+@pytest.mark.parametrize(
+    "width, interval, origin",
+    [
+        ("'90m'", "90 minutes", "1970-01-01"),
+        ("INTERVAL '1 day'", "1 day", "2026-01-01 06:30:00"),
+        ("'1w'", "7 days", "2024-01-01"),
+        ("'1mo'", "1 month", "1970-01-01"),
+    ],
+)
+def test_time_bucket_with_an_origin_matches_duckdb(db, width, interval, origin):
+    expected = oracle().execute(
+        f"SELECT epoch(time_bucket(INTERVAL '{interval}', make_timestamp(t * 1000000), "
+        f"TIMESTAMP '{origin}')), count(*) FROM range({START}, {START} + 7000000, 3500) r(t) "
+        "GROUP BY 1 ORDER BY 1"
+    )
+    actual = db.rows(
+        f"SELECT time_bucket({width}, to_timestamp(value), '{origin}') AS t, count(*) AS n "
+        f"FROM range({START}, {START} + 7000000, 3500) GROUP BY t ORDER BY t"
+    )
+    assert_rows(actual, [(iso(time), count) for time, count in expected.fetchall()])
+
+
+@pytest.mark.parametrize("zone", ["Europe/Stockholm", "America/Havana", "Australia/Lord_Howe"])
+@pytest.mark.parametrize("width, label", [("1 day", "%F"), ("1mo", "%Y-%m")])
+def test_time_bucket_in_a_zone_follows_the_local_calendar(db, zone, width, label):
+    def local(time):
+        return datetime.datetime.fromtimestamp(time, zoneinfo.ZoneInfo(zone)).strftime(label)
+
+    first = int(datetime.datetime(2026, 1, 1, tzinfo=zoneinfo.ZoneInfo(zone)).timestamp())
+    times = range(first, first + 365 * 24 * HOUR, HOUR // 2)
+    actual = db.rows(
+        f"SELECT time_bucket('{width}', to_timestamp(value), '{zone}') AS t, count(*) AS n "
+        f"FROM range({times.start}, {times.stop}, {times.step}) GROUP BY t ORDER BY t"
+    )
+    assert_rows(actual, [(iso(group[0]), len(group)) for _, group in grouped(times, local)])
+
+
+def series_aggregates(points):
+    """Returns the results of AGGREGATES for (time, value) pairs in time order."""
+    if not points:
+        return (None,) * 9
+    (start, first), (end, last) = points[0], points[-1]
+    steps = [(a, b, u - t) for (t, a), (u, b) in itertools.pairwise(points)]
+    increase = sum(b - a if b >= a else b for a, b, _ in steps)
+    area = sum((a + b) / 2 * seconds for a, b, seconds in steps)
+    held = sum(a * seconds for a, _, seconds in steps)
+    per_second = [total / (end - start) if steps else None for total in (increase, area, held)]
+    return (first, last, last - first, increase, area, area / HOUR, *per_second)
+
+
+AGGREGATES = (
+    "first({x}, time), last({x}, time), delta({x}, time), increase({x}, time), "
+    "integral({x}, time), integral({x}, time, '1h'), rate({x}, time), "
+    "time_weighted_avg({x}, time), time_weighted_avg({x}, time, 'locf')"
+)
+# The devices of a site are in different shards, so its partitions interleave in time.
+GROUP_KEYS = {
+    "device_id": lambda row: row["device_id"],
+    "site": lambda row: row["site"],
+    "time_bucket('30m', time)": lambda row: iso(row["time"] // 1800 * 1800),
+}
+
+
+@pytest.mark.parametrize("field", FIELDS)
+@pytest.mark.parametrize("key", GROUP_KEYS)
+def test_aggregates_match_python(db, key, field):
+    actual = db.rows(f"SELECT {key}, {AGGREGATES.format(x=field)} FROM meter GROUP BY 1 ORDER BY 1")
+    expected = [
+        (group, *series_aggregates([(r["time"], r[field]) for r in rows if r[field] is not None]))
+        for group, rows in grouped(METER, GROUP_KEYS[key])
+    ]
+    assert_rows(actual, expected)
+
+
+@pytest.mark.parametrize("field", ["mode", *FIELDS])
+def test_last_per_device_is_the_latest_non_null_value(db, field):
+    actual = db.rows(f"SELECT device_id, last({field}, time) FROM meter GROUP BY 1 ORDER BY 1")
+    expected = [
+        (device, [row[field] for row in rows if row[field] is not None][-1])
+        for device, rows in grouped(METER, GROUP_KEYS["device_id"])
+    ]
+    assert_rows(actual, expected)
+
+
+@pytest.mark.parametrize("field", FIELDS)
+def test_gap_filling_matches_python(db, field):
+    start, end, width = START + 10 * HOUR + 700, START + 40 * HOUR, 1800
+    actual = db.rows(
+        f"SELECT device_id, time_bucket_gapfill('30m', time), max({field}), locf(max({field})), "
+        f"locf(max({field}), true), interpolate(max({field})) FROM meter "
+        f"WHERE time >= '{iso(start)}' AND time < '{iso(end)}' GROUP BY 1, 2 ORDER BY 1, 2"
+    )
+
+    def maxima(rows):
+        rows = [row for row in rows if row[field] is not None]
+        buckets = grouped(rows, lambda row: row["time"] // width * width)
+        return {bucket: max(row[field] for row in group) for bucket, group in buckets}
+
+    expected = []
+    for device, rows in grouped(METER, GROUP_KEYS["device_id"]):
+        earlier = maxima(row for row in rows if row["time"] < start)
+        values = maxima(row for row in rows if start <= row["time"] < end)
+        for bucket in range(start // width * width, end, width):
+            before = max((t for t in values if t <= bucket), default=None)
+            after = min((t for t in values if t >= bucket), default=None)
+            held = values.get(before)
+            linear = values.get(bucket)
+            if linear is None and before and after:
+                linear = held + (values[after] - held) * (bucket - before) / (after - before)
+            looked_back = earlier[max(earlier)] if held is None else held
+            expected.append((device, iso(bucket), values.get(bucket), held, looked_back, linear))
+    assert_rows(actual, expected)
+
+
+def test_gap_filling_in_a_zone_returns_a_day_of_25_hours(db):
+    actual = db.rows(
+        "SELECT date_bin_gapfill('1d', time, 'Europe/Stockholm'), count(*) FROM meter "
+        "WHERE time >= '2026-10-23' AND time < '2026-10-28' GROUP BY 1 ORDER BY 1"
+    )
+    zone = zoneinfo.ZoneInfo("Europe/Stockholm")
+    days = [datetime.datetime(2026, 10, day, tzinfo=zone).timestamp() for day in range(23, 30)]
+    expected = [
+        (iso(day), sum(day <= row["time"] < next_day for row in METER) or None)
+        for day, next_day in itertools.pairwise(days)
+    ]
+    assert_rows(actual, expected)
+
+
+@pytest.mark.parametrize("db", ["node"], indirect=True)
+def test_bucket_limit_is_configurable(db):
+    def count_buckets(seconds):
+        return db.request(
+            "/sql?format=json",
+            "SELECT count(*) AS n FROM (SELECT time_bucket_gapfill('1s', time) FROM meter "
+            f"WHERE time >= '{iso(START)}' AND time < '{iso(START + seconds)}' GROUP BY 1)",
+        )
+
+    status, body = count_buckets(MAX_BUCKETS)
+    assert (status, json.loads(body)) == (200, [{"n": MAX_BUCKETS}])
+    status, body = count_buckets(MAX_BUCKETS + 1)
+    assert status == 400 and b"query_max_gap_fill_buckets" in body, body
+
+
+def robust_z_score(frame):
+    values = [value for value in frame if value is not None]
+    if frame[-1] is None or len(values) < 8:
+        return None
+    median = statistics.median(values)
+    return abs(frame[-1] - median) / (1.4826 * statistics.median(abs(v - median) for v in values))
+
+
+@pytest.mark.parametrize("field", FIELDS)
+def test_window_functions_match_python(db, field):
+    actual = db.rows(
+        "SELECT session_number(time, '45m') OVER w AS a, state_number(mode) OVER w AS b, "
+        f"state_number({field}) OVER w AS c, "
+        f"anomaly_score({field}) OVER (w ROWS 12 PRECEDING) AS d "
+        "FROM meter WINDOW w AS (PARTITION BY device_id ORDER BY time) ORDER BY device_id, time"
+    )
+    expected = []
+    for _, rows in grouped(METER, GROUP_KEYS["device_id"]):
+        session = mode = state = 1
+        for n, (previous, row) in enumerate(zip([rows[0], *rows], rows)):
+            session += row["time"] - previous["time"] > 45 * 60
+            mode += row["mode"] != previous["mode"]
+            state += row[field] != previous[field]
+            frame = [other[field] for other in rows[max(0, n - 12) : n + 1]]
+            expected.append((session, mode, state, robust_z_score(frame)))
+    assert_rows(actual, expected)
+
+
+def test_forecast_continues_a_daily_cycle(db):
+    [(predictions,)] = db.rows("SELECT forecast(celsius, time, 48) FROM weather")
+    hours = range(14 * 24, 16 * 24)
+    assert [p["time"] for p in predictions] == [iso(START + hour * HOUR) for hour in hours]
+    truth = [daily_cycle(hour) for hour in hours]
+    # The noise is 0.5. A forecast without the season would be off by 5.
+    assert max(abs(p["value"] - true) for p, true in zip(predictions, truth)) < 1.5
+    assert all(p["lower"] < p["value"] < p["upper"] < p["lower"] + 5 for p in predictions)
+    assert sum(p["lower"] < true < p["upper"] for p, true in zip(predictions, truth)) >= 44
+
+
+@pytest.mark.parametrize("operator", [">=", ">", "<=", "<"])
+def test_asof_join_matches_duckdb(db, operator):
+    duck = oracle()
+    for table, rows in ASOF_TABLES.items():
+        duck.execute(
+            f"CREATE TABLE {table} AS SELECT r->>0 AS device_id, (r->>1)::BIGINT AS time, "
+            "(r->>2)::BIGINT AS id FROM unnest(?::JSON::JSON[]) u(r)",
+            [json.dumps(rows)],
+        )
+    expected = duck.execute(
+        "SELECT t.id, q.id FROM trade t ASOF LEFT JOIN quote q "
+        f"ON t.device_id = q.device_id AND t.time {operator} q.time ORDER BY 1"
+    ).fetchall()
+    actual = db.rows(
+        "SELECT t.id AS trade, q.id AS quote FROM trade t ASOF JOIN quote q "
+        f"MATCH_CONDITION (t.time {operator} q.time) ON t.device_id = q.device_id ORDER BY 1"
+    )
+    assert len(actual) == 20_000
+    assert actual == expected
