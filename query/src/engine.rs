@@ -12,7 +12,7 @@ use cluster::Cluster;
 use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use futures::future::BoxFuture;
-use model::Timestamp;
+use model::{Catalog, Timestamp};
 use tokio::runtime::{Handle, Runtime};
 
 use crate::Result;
@@ -126,12 +126,22 @@ impl Engine {
         &self.executor.metrics
     }
 
+    /// Returns the state that the queries of this node share.
+    pub(crate) fn executor(&self) -> &Executor {
+        &self.executor
+    }
+
     /// Returns the handle of the query runtime.
     pub(crate) fn handle(&self) -> &Handle {
         self.runtime
             .as_ref()
             .expect("the runtime lives as long as the engine")
             .handle()
+    }
+
+    /// Returns this node's current catalog.
+    pub(crate) fn catalog(&self) -> Arc<Catalog> {
+        self.executor.cluster.catalog()
     }
 
     /// Returns the maximum statement length in bytes, so that protocol handlers can limit what they

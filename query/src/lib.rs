@@ -8,7 +8,8 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `influxql` | the `SHOW` and `CREATE DATABASE` statements of InfluxQL |
+//! | `influxql` | InfluxQL, executed as SQL queries |
+//! | `client` | sessions and prepared statements for the PostgreSQL and Flight protocols |
 //! | `encoded_result` | a result as bytes in an output format, complete or streamed |
 //! | `formats` | JSON, CSV, Arrow, Parquet and table encoders |
 //! | `engine` | entry point: owns the query runtime and wires the parts together |
@@ -18,7 +19,9 @@
 //! | `plan_cache` | cached plans for single-device queries |
 //! | `statement` | `FLUSH`, `CREATE DATABASE` and other administrative statements |
 //! | `catalog` | catalog providers and system tables |
+//! | `compat` | rewrites of statements that were written for PostgreSQL or InfluxDB 3 |
 //! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
+//! | `asof_join`, `gap_fill` | `ASOF JOIN`; `time_bucket_gapfill`, `locf` and `interpolate` |
 //! | `optimizer` | time-ordered limits, last-value aggregates and run aggregates |
 //! | `scan` | table provider, pruning, the shard scan operator and `latest()` |
 //! | `cancellation` | cancellation checks in operators and rules that do not yield |
@@ -35,6 +38,7 @@
 //! | `system_sources` | data that other crates provide for the system tables |
 //! | `expr_util`, `arrow_util` | helpers for expressions and Arrow arrays |
 
+pub mod client;
 pub mod encoded_result;
 pub mod engine;
 pub mod error;
@@ -43,15 +47,18 @@ pub mod result_stream;
 pub mod system_sources;
 
 mod arrow_util;
+mod asof_join;
 mod batch_limits;
 mod cancellation;
 mod catalog;
+mod compat;
 mod context;
 mod distributed;
 mod execution;
 mod expr_util;
 mod formats;
 mod functions;
+mod gap_fill;
 mod limits;
 mod names;
 mod optimizer;
@@ -72,7 +79,7 @@ pub use error::Error;
 pub use formats::Format;
 pub use functions::time_bucket::parse_duration_nanos;
 pub use options::{
-    AccessMode, Consistency, DEFAULT_MAX_LAG, Optimizations, Parameter, PartialResults,
+    AccessMode, Consistency, DEFAULT_MAX_LAG, Dialect, Optimizations, Parameter, PartialResults,
     QueryOptions, RunOptions,
 };
 pub use result_stream::ResultStream;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{Access, Clock};
@@ -37,6 +38,8 @@ pub struct QueryOptions {
     pub max_concurrent_per_token: usize,
     /// Maximum length of a statement, in bytes.
     pub max_sql_bytes: usize,
+    /// Maximum number of buckets in the range of `time_bucket_gapfill`.
+    pub max_gap_fill_buckets: usize,
     /// Number of compute threads.
     pub threads: usize,
     /// The wall clock.
@@ -56,6 +59,7 @@ impl QueryOptions {
             max_concurrent: 256,
             max_concurrent_per_token: 128,
             max_sql_bytes: 1 << 20,
+            max_gap_fill_buckets: 1_000_000,
             threads: std::thread::available_parallelism().map_or(2, usize::from),
             clock,
         }
@@ -110,6 +114,18 @@ pub enum Parameter {
     Text(String),
 }
 
+/// The system that a statement was written for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Dialect {
+    /// alluvium.
+    #[default]
+    Native,
+    /// PostgreSQL: adds `pg_catalog`, session functions and the schema `public`.
+    Postgres,
+    /// InfluxDB 3: adds the schema `iox` and `database()`.
+    InfluxDb,
+}
+
 /// Per-query options.
 #[derive(Clone, Debug, Default)]
 pub struct RunOptions {
@@ -129,6 +145,14 @@ pub struct RunOptions {
     pub consistency: Consistency,
     /// Maximum staleness of a stale read, instead of [`DEFAULT_MAX_LAG`].
     pub max_lag: Option<Duration>,
+    /// The dialect of the statement. Only native statements are cached or forwarded as text; this
+    /// node plans all others, so no other node needs to know their dialect.
+    pub dialect: Dialect,
+    /// The session's settings by lower-case name, which statements in [`Dialect::Postgres`] can
+    /// read.
+    pub settings: Arc<BTreeMap<String, String>>,
+    /// Whether to return only the schema of the result, without running the statement.
+    pub describe_only: bool,
 }
 
 /// Consistency level of a query.

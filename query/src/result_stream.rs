@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
 use model::ShardId;
 use tokio::sync::{mpsc, watch};
 
@@ -122,6 +124,15 @@ impl ResultStream {
             batches.push(batch?);
         }
         Ok(batches)
+    }
+
+    /// Returns the remaining batches as a stream.
+    pub fn into_batches(self) -> BoxStream<'static, Result<RecordBatch>> {
+        stream::unfold(self, |mut results| async move {
+            let batch = results.next().await?;
+            Some((batch, results))
+        })
+        .boxed()
     }
 
     /// Returns the statistics collected so far.

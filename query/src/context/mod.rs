@@ -29,7 +29,7 @@ use crate::context::placement::Placement;
 use crate::error::Error;
 use crate::error::wire::WireError;
 use crate::options::{
-    BATCH_ROWS, Consistency, DEFAULT_MAX_LAG, Optimizations, PartialResults, RunOptions,
+    BATCH_ROWS, Consistency, DEFAULT_MAX_LAG, Dialect, Optimizations, PartialResults, RunOptions,
 };
 use crate::runtime::cancel::QueryCancellation;
 use crate::runtime::registry::QueryStats;
@@ -74,6 +74,9 @@ pub(crate) struct QueryContext {
     pub access: Access,
     /// The database of unqualified table names.
     pub database: Arc<str>,
+    pub dialect: Dialect,
+    /// The settings of the client's session.
+    pub settings: Arc<BTreeMap<String, String>>,
     pub optimizations: Optimizations,
     pub partial: PartialResults,
     pub consistency: Consistency,
@@ -163,6 +166,8 @@ impl QueryContext {
             only_database,
             access: options.access.clone(),
             database: params.database,
+            dialect: options.dialect,
+            settings: options.settings.clone(),
             optimizations: options.optimizations,
             partial: options.partial,
             consistency: options.consistency,

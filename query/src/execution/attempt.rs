@@ -11,7 +11,7 @@ use std::time::Duration;
 use cluster::rpc::ConnectionClass;
 use cluster::{Permission, trace};
 use datafusion::arrow::array::{RecordBatch, StringArray};
-use datafusion::arrow::datatypes::{DataType, Field, Schema};
+use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use datafusion::common::DataFusionError;
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
@@ -19,14 +19,16 @@ use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use futures::stream;
 use model::{NodeId, ShardId};
 
+use super::describe::without_rows;
 use super::output::PlanOutput;
 use super::planner::{CacheKey, PlannedQuery};
 use super::{ExecutionScope, QueryExecution};
 use crate::catalog::{is_catalog_query, is_readable};
+use crate::compat::postgres::reads_catalog;
 use crate::context::placement::{Exclusions, ExecutionMode, Placement};
 use crate::context::{ContextParams, QueryContext};
 use crate::error::Error;
-use crate::options::{AccessMode, Consistency, DEFAULT_MAX_LAG, PartialResults};
+use crate::options::{AccessMode, Consistency, DEFAULT_MAX_LAG, Dialect, PartialResults};
 use crate::runtime::registry::QueryPermit;
 use crate::scan::plan_util::{reads_only_shards, scanned_shards};
 use crate::statement::execute::execute_command;
@@ -135,6 +137,9 @@ impl QueryExecution {
         let (permission, database) =
             command.required_permission(&self.database, only_database.map(|name| &**name));
         access.check(permission, database)?;
+        if self.options.describe_only {
+            return Ok(without_rows(command_schema()));
+        }
         has_side_effects.store(true, Ordering::Relaxed);
         let (cluster, registry) = (&self.executor.cluster, &self.executor.registry);
         let message =
@@ -150,6 +155,9 @@ impl QueryExecution {
         tokens: &[TokenWithSpan],
     ) -> Result<PlanOutput> {
         self.check_catalog(query_ctx, tokens).await?;
+        if self.options.describe_only {
+            return Box::pin(self.describe(query_ctx, sql)).await;
+        }
         let cache_key = self.cache_key(query_ctx, sql, tokens);
         let plan = self.plan_query(query_ctx, sql, cache_key.as_ref()).await?;
         let shards = scanned_shards(&plan.physical);
@@ -183,7 +191,9 @@ impl QueryExecution {
         query_ctx: &QueryContext,
         tokens: &[TokenWithSpan],
     ) -> Result<()> {
-        if is_catalog_query(tokens, &self.database) {
+        if is_catalog_query(tokens, &self.database)
+            || (query_ctx.dialect == Dialect::Postgres && reads_catalog(tokens))
+        {
             Box::pin(self.ensure_fresh_catalog(query_ctx)).await?;
         }
         match is_readable(&query_ctx.catalog, &self.database) {
@@ -253,21 +263,24 @@ fn forward_target(
     let ExecutionMode::Forward(node) = mode else {
         return None;
     };
-    // That node would not know that shards may be skipped, or that the token is restricted.
+    // That node would not know that shards may be skipped, that the token is restricted, or the
+    // statement's dialect.
     let is_equivalent = query_ctx.partial == PartialResults::Reject
         && query_ctx.only_database.is_none()
+        && query_ctx.dialect == Dialect::Native
         && !plan.has_inlined_subqueries
         && reads_only_shards(&plan.physical);
     is_equivalent.then_some(node)
 }
 
+fn command_schema() -> SchemaRef {
+    let result = Field::new("result", DataType::Utf8, false);
+    Arc::new(Schema::new(vec![result]))
+}
+
 /// Returns the result of a command: one row with its status message.
 fn command_result(message: String) -> Result<SendableRecordBatchStream> {
-    let schema = Arc::new(Schema::new(vec![Field::new(
-        "result",
-        DataType::Utf8,
-        false,
-    )]));
+    let schema = command_schema();
     let row = RecordBatch::try_new(
         schema.clone(),
         vec![Arc::new(StringArray::from(vec![message]))],

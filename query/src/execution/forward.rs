@@ -17,7 +17,7 @@ use super::{ExecutionScope, FailedAttempt, QueryExecution};
 use crate::context::QueryContext;
 use crate::context::placement::{Exclusions, ExecutionMode};
 use crate::error::Error;
-use crate::options::{BATCH_ROWS, Optimizations, PartialResults};
+use crate::options::{BATCH_ROWS, Dialect, Optimizations, PartialResults};
 use crate::plan_cache::{Fingerprint, LiteralValues, MAX_CACHED_SQL_BYTES};
 use crate::rpc::client;
 use crate::runtime::registry::QueryPermit;
@@ -39,6 +39,8 @@ impl QueryExecution {
         let options = &self.options;
         let has_default_options = options.optimizations == Optimizations::On
             && options.partial == PartialResults::Reject
+            && options.dialect == Dialect::Native
+            && !options.describe_only
             && options.parameters.is_empty();
         if self.execution_scope != ExecutionScope::Cluster
             || self.sql.len() > MAX_CACHED_SQL_BYTES

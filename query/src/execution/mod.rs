@@ -10,6 +10,7 @@
 //! | `retry` | runs attempts until one produces its first rows |
 //! | `attempt` | one attempt: runs a command, or plans and starts a query |
 //! | `planner` | takes the plan from the cache, or parses, binds and plans the statement |
+//! | `describe` | returns only the types of a statement, if that is requested |
 //! | `scalar_subqueries` | uncorrelated scalar subqueries, which the planner evaluates first |
 //! | `dispatch` | starts the plan on this node or across the cluster |
 //! | `output` | streams the result from the first rows on |
@@ -18,6 +19,7 @@
 //! several times.
 
 mod attempt;
+mod describe;
 mod dispatch;
 mod forward;
 mod output;
@@ -36,6 +38,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument;
 
+pub(crate) use self::describe::PARAMETER_KEY;
 use self::output::{ResultSenders, StartedQuery, log_failure};
 use crate::Result;
 use crate::catalog::system::SystemTables;

@@ -13,7 +13,7 @@ use datafusion::datasource::source_as_provider;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
 use datafusion::physical_plan::ExecutionPlan;
-use datafusion::sql::parser::{DFParserBuilder, Statement};
+use datafusion::sql::parser::{DFParserBuilder, ParserInput, Statement};
 use datafusion::sql::sqlparser::ast;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use futures::TryStreamExt;
@@ -25,7 +25,7 @@ use crate::context::placement::ExecutionMode;
 use crate::context::{OrderingUse, QueryContext};
 use crate::distributed::{collect_remote_stats, explain_distributed};
 use crate::error::Error;
-use crate::options::{BATCH_ROWS, Optimizations};
+use crate::options::{BATCH_ROWS, Dialect, Optimizations};
 use crate::plan_cache::{Fingerprint, LiteralValues};
 use crate::rpc::client;
 use crate::scan::plan_util::scanned_shards;
@@ -36,9 +36,9 @@ use crate::workarounds::name_resolution::natural::NaturalJoinNames;
 use crate::workarounds::name_resolution::{aliases, using};
 use crate::workarounds::numeric::floats;
 use crate::workarounds::subquery::{correlated_limit, not_in};
-use crate::workarounds::unsupported_syntax;
 use crate::workarounds::window::named_windows;
-use crate::{Result, limits};
+use crate::workarounds::{unsupported_syntax, varchar_length};
+use crate::{Result, asof_join, compat, limits};
 
 /// The key of a statement in the plan cache and the route cache.
 pub(super) type CacheKey = (Fingerprint, LiteralValues);
@@ -64,6 +64,7 @@ impl QueryExecution {
     ) -> Option<CacheKey> {
         let has_default_options = query_ctx.optimizations == Optimizations::On
             && query_ctx.batch_rows == BATCH_ROWS
+            && query_ctx.dialect == Dialect::Native
             && self.options.parameters.is_empty();
         if !has_default_options {
             return None;
@@ -149,7 +150,11 @@ impl QueryExecution {
     }
 
     /// Returns the unoptimized logical plan of `sql`.
-    async fn logical_plan(&self, session: &SessionState, sql: &str) -> Result<LogicalPlan> {
+    pub(super) async fn logical_plan(
+        &self,
+        session: &SessionState,
+        sql: &str,
+    ) -> Result<LogicalPlan> {
         let mut statement = self.parse_and_bind(session, sql)?;
         let names = sql_statement(&mut statement)
             .map(|ast| NaturalJoinNames::collect(ast))
@@ -174,6 +179,9 @@ impl QueryExecution {
 
     /// Parses `sql` and binds its parameters.
     fn parse_and_bind(&self, session: &SessionState, sql: &str) -> Result<Statement> {
+        if self.options.dialect != Dialect::Native {
+            return self.parse_in_dialect(session, sql);
+        }
         let mut statement = parse(session, sql)?;
         if let Some(ast) =
             sql_statement(&mut statement).filter(|_| !self.options.parameters.is_empty())
@@ -187,6 +195,21 @@ impl QueryExecution {
             limits::name_expansion::check(ast)?;
         }
         Ok(statement)
+    }
+
+    /// Parses a statement of another dialect. Its parameters are bound first, because the rewrites
+    /// need their values.
+    fn parse_in_dialect(&self, session: &SessionState, sql: &str) -> Result<Statement> {
+        let query_ctx = QueryContext::from_config(session.config())?;
+        let max_bytes = self.executor.options.max_sql_bytes;
+        let tokens = limits::tokenize(sql, max_bytes)?;
+        let input = ParserInput::Tokens(compat::rewrite_tokens(query_ctx.dialect, &tokens));
+        parse_with(session, sql, input, |ast| {
+            if !self.options.parameters.is_empty() {
+                parameters::bind_parameters(ast, &self.options.parameters, max_bytes)?;
+            }
+            compat::rewrite_statement(ast, &tokens, &query_ctx)
+        })
     }
 
     /// Evaluates the uncorrelated scalar subqueries, innermost first, and replaces them with their
@@ -347,7 +370,17 @@ fn ensure_no_stray_work_table(plan: &LogicalPlan) -> Result<()> {
 /// Parses `sql`, which must be exactly one statement, and applies the AST-level limits and
 /// rewrites.
 fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
-    let mut statements = DFParserBuilder::new(sql)
+    parse_with(session, sql, ParserInput::Sql(sql), |_| Ok(()))
+}
+
+/// Like [`parse`], but parses `input` in place of `sql` and applies `rewrite` first.
+fn parse_with(
+    session: &SessionState,
+    sql: &str,
+    input: ParserInput<'_>,
+    rewrite: impl FnOnce(&mut ast::Statement) -> Result<()>,
+) -> Result<Statement> {
+    let mut statements = DFParserBuilder::new(input)
         .with_dialect(&AlluviumDialect::default())
         .with_recursion_limit(session.config_options().sql_parser.recursion_limit.get())
         .build()?
@@ -357,9 +390,12 @@ fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
         (Some(mut statement), true) => {
             if let Some(ast) = sql_statement(&mut statement) {
                 limits::check_lists(ast)?;
+                rewrite(ast)?;
                 function_aliases::resolve(ast);
                 floats::widen_float_casts(ast);
+                varchar_length::truncate_varchar_casts(ast);
                 unsupported_syntax::ensure_supported(ast, session)?;
+                asof_join::rewrite_asof_joins(ast)?;
                 named_windows::inline_named_windows(ast)?;
                 limits::expr_expansion::check(ast)?;
                 limits::name_expansion::check(ast)?;

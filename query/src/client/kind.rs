@@ -1,0 +1,168 @@
+//! Classifies statements, and parses those that control a session rather than the database.
+
+use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
+
+/// Maximum number of tokens that are examined. Control statements are short.
+const MAX_TOKENS: usize = 64;
+
+/// What a statement does.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum StatementKind {
+    /// Nothing: the text has only whitespace, comments and semicolons.
+    #[default]
+    Empty,
+    /// Returns rows.
+    Query,
+    /// Acts on the database or the node, and commits at once.
+    Command {
+        /// The leading keywords, such as `DROP TABLE`.
+        tag: String,
+        /// Whether it changes data or schemas, which no `ROLLBACK` undoes.
+        is_change: bool,
+        /// Whether it may remove data.
+        is_destructive: bool,
+    },
+    /// Acts on the session. The protocol executes it; the engine rejects it.
+    Control(Control),
+}
+
+/// A statement of PostgreSQL that acts on the session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Control {
+    /// `SET`, or `RESET` of one setting.
+    Set {
+        /// The name of the setting.
+        name: String,
+        /// The new value; `None` for the default.
+        value: Option<String>,
+        /// Whether the value lasts only until the end of the transaction block.
+        is_local: bool,
+    },
+    /// `RESET ALL`.
+    ResetAll,
+    /// `DISCARD ALL`.
+    DiscardAll,
+    /// `DEALLOCATE` of the named prepared statement, or of all.
+    Deallocate(Option<String>),
+    /// `BEGIN` or `START TRANSACTION`.
+    Begin,
+    /// `COMMIT` or `END`.
+    Commit,
+    /// `ROLLBACK` or `ABORT`.
+    Rollback,
+    /// `ROLLBACK TO SAVEPOINT`.
+    RollbackToSavepoint,
+    /// A statement that has nothing to act on, such as `UNLISTEN`, with its command tag.
+    NoOp(&'static str),
+}
+
+/// Returns the text of the leading tokens. Unquoted words are in lower case, and quotes are
+/// removed.
+fn leading_words(tokens: &[TokenWithSpan]) -> Vec<String> {
+    let words = tokens
+        .iter()
+        .take(MAX_TOKENS)
+        .map(|token| match &token.token {
+            Token::Word(word) if word.quote_style.is_none() => word.value.to_ascii_lowercase(),
+            Token::Word(word) => word.value.clone(),
+            Token::SingleQuotedString(text) | Token::EscapedStringLiteral(text) => text.clone(),
+            other => other.to_string(),
+        });
+    words.collect()
+}
+
+pub(super) fn classify(tokens: &[TokenWithSpan]) -> StatementKind {
+    let words = leading_words(tokens);
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    if let Some(control) = parse_control(&words) {
+        return StatementKind::Control(control);
+    }
+    let (tag_words, is_change, is_destructive) = match words[..] {
+        ["flush" | "compact", ..] => (1, false, false),
+        ["kill", _, ..] => (2, false, false),
+        ["insert", ..] => (1, true, false),
+        ["create", _, ..] => (2, true, false),
+        ["delete" | "erase", ..] => (1, true, true),
+        ["drop" | "alter", _, ..] => (2, true, true),
+        _ => return StatementKind::Query,
+    };
+    StatementKind::Command {
+        tag: words[..tag_words].join(" ").to_ascii_uppercase(),
+        is_change,
+        is_destructive,
+    }
+}
+
+fn parse_control(words: &[&str]) -> Option<Control> {
+    Some(match words {
+        ["begin", ..] | ["start", "transaction", ..] => Control::Begin,
+        ["commit" | "end", ..] => Control::Commit,
+        ["rollback", rest @ ..] if rest.contains(&"to") => Control::RollbackToSavepoint,
+        ["rollback" | "abort", ..] => Control::Rollback,
+        ["savepoint", _] => Control::NoOp("SAVEPOINT"),
+        ["release", ..] => Control::NoOp("RELEASE"),
+        ["discard", "all"] => Control::DiscardAll,
+        ["discard", _] => Control::NoOp("DISCARD"),
+        ["deallocate", .., "all"] => Control::Deallocate(None),
+        ["deallocate", .., name] => Control::Deallocate(Some((*name).to_owned())),
+        ["close", "all"] => Control::NoOp("CLOSE CURSOR ALL"),
+        ["unlisten", _] => Control::NoOp("UNLISTEN"),
+        ["reset", "all"] => Control::ResetAll,
+        ["reset", name @ ..] if !name.is_empty() => Control::Set {
+            name: setting_name(name),
+            value: None,
+            is_local: false,
+        },
+        ["set", "local", rest @ ..] => parse_set(rest, true)?,
+        ["set", "session", rest @ ..] | ["set", rest @ ..] => parse_set(rest, false)?,
+        _ => return None,
+    })
+}
+
+fn parse_set(words: &[&str], is_local: bool) -> Option<Control> {
+    let (name, value) = match words {
+        ["transaction" | "characteristics", ..] => return Some(Control::NoOp("SET")),
+        ["time", "zone", value @ ..] => ("timezone".to_owned(), value),
+        ["names", value @ ..] => ("client_encoding".to_owned(), value),
+        ["schema", value @ ..] => ("search_path".to_owned(), value),
+        _ => {
+            let separator = words.iter().position(|word| matches!(*word, "=" | "to"))?;
+            (setting_name(&words[..separator]), &words[separator + 1..])
+        }
+    };
+    let value = (!matches!(value, ["default"])).then(|| value.concat());
+    Some(Control::Set {
+        name,
+        value,
+        is_local,
+    })
+}
+
+fn setting_name(words: &[&str]) -> String {
+    match words {
+        ["transaction", "isolation", "level"] => "transaction_isolation".to_owned(),
+        // This also turns `TIME ZONE` into `timezone`.
+        _ => words.concat().to_ascii_lowercase(),
+    }
+}
+
+/// Returns the query for PostgreSQL's `SHOW name`, or `None` for any other statement.
+pub(super) fn show_setting_query(tokens: &[TokenWithSpan]) -> Option<String> {
+    if leading_words(tokens.get(..1)?) != ["show"] {
+        return None;
+    }
+    let words = leading_words(&tokens[1..]);
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    match words[..] {
+        []
+        | [
+            "databases" | "tables" | "columns" | "queries" | "functions" | "create",
+            ..,
+        ] => None,
+        ["all"] => Some("SELECT name, setting FROM pg_settings ORDER BY name".to_owned()),
+        _ => {
+            let name = setting_name(&words).replace(['\'', '"'], "");
+            Some(format!("SELECT current_setting('{name}') AS \"{name}\""))
+        }
+    }
+}

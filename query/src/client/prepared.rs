@@ -1,0 +1,360 @@
+//! Splits SQL text into statements and finds the placeholders of their parameters.
+
+use std::collections::HashMap;
+use std::ops::Range;
+
+use datafusion::arrow::datatypes::{DataType, IntervalUnit, TimeUnit};
+use datafusion::sql::sqlparser::keywords::Keyword;
+use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan, Tokenizer};
+use model::schema::TIME_COLUMN;
+
+use super::kind::{self, StatementKind};
+use crate::error::{Error, SqlPosition};
+use crate::options::Dialect;
+use crate::sql::dialect::AlluviumDialect;
+use crate::{Result, compat};
+
+/// Maximum number of placeholders in a statement: the limit of PostgreSQL's protocol.
+const MAX_PLACEHOLDERS: usize = u16::MAX as usize;
+
+/// One statement, ready to be described or bound.
+#[derive(Clone, Debug, Default)]
+pub struct Prepared {
+    pub(super) sql: String,
+    pub(super) placeholders: Vec<Placeholder>,
+    /// The dialect to run it in: the session's, or `Native` if that makes no difference.
+    pub(super) dialect: Dialect,
+    kind: StatementKind,
+    parameter_names: Vec<String>,
+    /// Number of characters before the statement in the client's text; `None` if it was rewritten.
+    start: Option<usize>,
+}
+
+/// An occurrence of a parameter.
+#[derive(Clone, Debug)]
+pub(super) struct Placeholder {
+    /// Its bytes in the statement.
+    pub range: Range<usize>,
+    /// The position of its parameter, from 0.
+    pub index: usize,
+    /// Whether it is in a condition or a limit, where a literal cannot change the name of a column
+    /// or be taken for a column ordinal.
+    pub is_in_condition: bool,
+    /// Whether it is the operand of a cast.
+    pub is_cast: bool,
+    /// Whether it is the whole right side of a comparison with `time`.
+    pub is_time_bound: bool,
+    /// Whether it is the value of `LIMIT` or `OFFSET`.
+    pub is_limit: bool,
+    /// The type that the adjacent tokens require.
+    hint: Option<DataType>,
+}
+
+impl Prepared {
+    /// Returns what the statement does.
+    pub fn kind(&self) -> &StatementKind {
+        &self.kind
+    }
+
+    /// Returns the names of the parameters by position, without `$`. Positional parameters are
+    /// named `1`, `2` and so on.
+    pub fn parameter_names(&self) -> &[String] {
+        &self.parameter_names
+    }
+
+    /// Returns the approximate memory use in bytes.
+    pub fn size_bytes(&self) -> usize {
+        self.sql.len()
+            + (self.placeholders.len() + self.parameter_names.len()) * size_of::<Placeholder>()
+    }
+
+    /// Converts the position of an error into a character number in the client's text, from 1.
+    /// Returns `None` if the engine ran a different text.
+    pub fn character_number(&self, position: SqlPosition) -> Option<usize> {
+        let start = self.start.filter(|_| self.placeholders.is_empty())?;
+        let earlier_lines = self
+            .sql
+            .split('\n')
+            .take(position.line.saturating_sub(1) as usize);
+        let before: usize = earlier_lines.map(|line| line.chars().count() + 1).sum();
+        Some(start + before + position.column as usize)
+    }
+
+    /// Returns the type of each parameter that is `declared` or evident from the text.
+    pub(super) fn known_types(&self, declared: &[Option<DataType>]) -> Vec<Option<DataType>> {
+        let mut types = declared.to_vec();
+        types.resize(self.parameter_names.len(), None);
+        for placeholder in &self.placeholders {
+            let known = &mut types[placeholder.index];
+            if known.is_none() {
+                known.clone_from(&placeholder.hint);
+            }
+        }
+        types
+    }
+}
+
+/// Returns the type of a timestamp with a time zone.
+pub(super) fn instant_type() -> DataType {
+    DataType::Timestamp(TimeUnit::Nanosecond, Some("+00:00".into()))
+}
+
+/// Converts the tokenizer's locations, in ascending order, into offsets.
+struct OffsetCursor<'a> {
+    rest: std::str::Chars<'a>,
+    location: (u64, u64),
+    bytes: usize,
+    characters: usize,
+}
+
+impl OffsetCursor<'_> {
+    /// Advances to `target` and returns its byte offset.
+    fn advance(&mut self, target: Location) -> usize {
+        while self.location < (target.line, target.column)
+            && let Some(character) = self.rest.next()
+        {
+            self.location = match character {
+                '\n' => (self.location.0 + 1, 1),
+                _ => (self.location.0, self.location.1 + 1),
+            };
+            self.bytes += character.len_utf8();
+            self.characters += 1;
+        }
+        self.bytes
+    }
+}
+
+pub(super) fn split(sql: &str, dialect: Dialect, max_bytes: usize) -> Result<Vec<Prepared>> {
+    if sql.len() > max_bytes {
+        return Err(too_many_bytes(max_bytes));
+    }
+    let tokens = Tokenizer::new(&AlluviumDialect::default(), sql).tokenize_with_location();
+    let mut tokens = tokens.map_err(|e| Error::sql_at(e.message, e.location))?;
+    tokens.retain(|token| !matches!(token.token, Token::Whitespace(_)));
+    let mut cursor = OffsetCursor {
+        rest: sql.chars(),
+        location: (1, 1),
+        bytes: 0,
+        characters: 0,
+    };
+    tokens
+        .split(|token| token.token == Token::SemiColon)
+        .filter(|tokens| !tokens.is_empty())
+        .map(|tokens| prepare(sql, tokens, dialect, &mut cursor))
+        .collect()
+}
+
+pub(super) fn too_many_bytes(limit: usize) -> Error {
+    Error::TooLarge {
+        description: "the statement has too many bytes".to_owned(),
+        limit,
+        setting: " (setting query_max_sql_bytes)",
+    }
+}
+
+/// Prepares the statement in `sql` that consists of `tokens`, of which there is at least one.
+fn prepare(
+    sql: &str,
+    tokens: &[TokenWithSpan],
+    dialect: Dialect,
+    cursor: &mut OffsetCursor<'_>,
+) -> Result<Prepared> {
+    if dialect == Dialect::Postgres
+        && let Some(sql) = kind::show_setting_query(tokens)
+    {
+        return Ok(Prepared {
+            sql,
+            dialect,
+            kind: StatementKind::Query,
+            ..Prepared::default()
+        });
+    }
+    let first_byte = cursor.advance(tokens[0].span.start);
+    let start = Some(cursor.characters);
+    let (parameter_names, indexes) = number_parameters(tokens)?;
+    let mut indexes = indexes.into_iter();
+    let mut placeholders = Vec::new();
+    let (mut is_in_condition, mut enclosing) = (false, Vec::new());
+    for (position, token) in tokens.iter().enumerate() {
+        match &token.token {
+            Token::LParen => enclosing.push(is_in_condition),
+            Token::RParen => is_in_condition = enclosing.pop().unwrap_or_default(),
+            Token::Word(word) => match word.keyword {
+                Keyword::SELECT | Keyword::BY => is_in_condition = false,
+                Keyword::WHERE | Keyword::HAVING | Keyword::LIMIT | Keyword::OFFSET => {
+                    is_in_condition = true
+                }
+                _ => {}
+            },
+            Token::Placeholder(text) => {
+                let bytes = cursor.advance(token.span.start)..cursor.advance(token.span.end);
+                // Tokens inside an optimizer hint comment have no reliable location.
+                if sql[bytes.clone()] != **text {
+                    return Err(Error::sql(format!("parameter {text} is inside a comment")));
+                }
+                let (before, after) = (&tokens[..position], &tokens[position + 1..]);
+                let cast_type = cast_type(before, after);
+                placeholders.push(Placeholder {
+                    range: bytes.start - first_byte..bytes.end - first_byte,
+                    index: indexes.next().unwrap_or_default(),
+                    is_in_condition,
+                    is_cast: cast_type.is_some(),
+                    is_time_bound: is_time_bound(before, after),
+                    is_limit: is_limit(before),
+                    hint: cast_type.map_or_else(|| position_hint(before), type_hint),
+                });
+            }
+            _ => {}
+        }
+    }
+    let end_byte = cursor.advance(tokens[tokens.len() - 1].span.end);
+    Ok(Prepared {
+        sql: sql[first_byte..end_byte].to_owned(),
+        placeholders,
+        dialect: match compat::needs_rewrite(dialect, tokens) {
+            true => dialect,
+            false => Dialect::Native,
+        },
+        kind: kind::classify(tokens),
+        parameter_names,
+        start,
+    })
+}
+
+/// Returns the names of the parameters, and the position of the parameter of each placeholder.
+fn number_parameters(tokens: &[TokenWithSpan]) -> Result<(Vec<String>, Vec<usize>)> {
+    let mut written: Vec<String> = Vec::new();
+    for token in tokens {
+        if let Token::Placeholder(text) = &token.token {
+            written.push(match text.get(1..).unwrap_or_default() {
+                "" => (written.len() + 1).to_string(),
+                name => name.to_owned(),
+            });
+        }
+    }
+    let as_index = |name: &String| name.parse::<usize>().ok()?.checked_sub(1);
+    let numbered: Option<Vec<usize>> = written.iter().map(as_index).collect();
+    let count = numbered.iter().flatten().max().map_or(0, |last| last + 1);
+    if count.max(written.len()) > MAX_PLACEHOLDERS {
+        return Err(Error::TooLarge {
+            description: "the statement has too many parameters".to_owned(),
+            limit: MAX_PLACEHOLDERS,
+            setting: "",
+        });
+    }
+    if let Some(indexes) = numbered {
+        return Ok((
+            (1..=count).map(|number| number.to_string()).collect(),
+            indexes,
+        ));
+    }
+    let (mut names, mut indexes, mut positions) = (Vec::new(), Vec::new(), HashMap::new());
+    for name in &written {
+        indexes.push(*positions.entry(name).or_insert_with(|| {
+            names.push(name.clone());
+            names.len() - 1
+        }));
+    }
+    Ok((names, indexes))
+}
+
+fn is_word(token: &TokenWithSpan, name: &str) -> bool {
+    matches!(&token.token, Token::Word(word) if word.value.eq_ignore_ascii_case(name))
+}
+
+/// Returns the tokens from the target type on, if the placeholder between `before` and `after` is
+/// cast.
+fn cast_type<'a>(
+    before: &[TokenWithSpan],
+    after: &'a [TokenWithSpan],
+) -> Option<&'a [TokenWithSpan]> {
+    let (next, rest) = after.split_first()?;
+    let is_in_cast = matches!(before, [.., cast, _] if is_word(cast, "cast"));
+    (next.token == Token::DoubleColon || (is_in_cast && is_word(next, "as"))).then_some(rest)
+}
+
+/// Returns the type whose name `tokens` start with.
+fn type_hint(tokens: &[TokenWithSpan]) -> Option<DataType> {
+    let (name, rest) = tokens.split_first()?;
+    let element = match name.token.to_string().to_ascii_lowercase().as_str() {
+        "smallint" | "int2" | "int" | "integer" | "int4" | "bigint" | "int8" | "oid" => {
+            DataType::Int64
+        }
+        "real" | "float" | "float4" | "float8" | "double" | "numeric" | "decimal" => {
+            DataType::Float64
+        }
+        "bool" | "boolean" => DataType::Boolean,
+        "date" => DataType::Date32,
+        "timestamptz" => instant_type(),
+        "timestamp" if rest.first().is_some_and(|next| is_word(next, "with")) => instant_type(),
+        "timestamp" => DataType::Timestamp(TimeUnit::Nanosecond, None),
+        "interval" => DataType::Interval(IntervalUnit::MonthDayNano),
+        _ => DataType::Utf8,
+    };
+    Some(match rest.first().map(|next| &next.token) {
+        Some(Token::LBracket) => DataType::new_list(element, true),
+        _ => element,
+    })
+}
+
+/// Returns the type of a placeholder in a position for which DataFusion infers none.
+fn position_hint(before: &[TokenWithSpan]) -> Option<DataType> {
+    match before {
+        _ if is_limit(before) => Some(DataType::Int64),
+        [.., word, open]
+            if open.token == Token::LParen && (is_word(word, "any") || is_word(word, "all")) =>
+        {
+            Some(DataType::new_list(DataType::Utf8, true))
+        }
+        _ => None,
+    }
+}
+
+fn is_limit(before: &[TokenWithSpan]) -> bool {
+    matches!(before, [.., last] if is_word(last, "limit") || is_word(last, "offset"))
+}
+
+fn is_time_bound(before: &[TokenWithSpan], after: &[TokenWithSpan]) -> bool {
+    let next = after.first().map(|next| &next.token);
+    matches!(next, None | Some(Token::RParen | Token::Word(_)))
+        && matches!(before, [.., column, operator]
+            if is_word(column, TIME_COLUMN)
+                && matches!(operator.token, Token::Lt | Token::LtEq | Token::Gt | Token::GtEq))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_split_at_semicolons_outside_strings_and_comments() {
+        let sql = "-- a;\nSELECT 'ä;' ;; /* ; */ SELECT\n  \"b;\" -- end";
+        let statements = split(sql, Dialect::Postgres, 1_000).unwrap();
+        let texts: Vec<&str> = statements.iter().map(|statement| &*statement.sql).collect();
+        assert_eq!(texts, ["SELECT 'ä;'", "SELECT\n  \"b;\""]);
+        let number = statements[1]
+            .character_number(SqlPosition { line: 2, column: 3 })
+            .unwrap();
+        assert_eq!(sql.chars().nth(number - 1), Some('"'));
+        assert!(
+            split("-- ping", Dialect::Postgres, 1_000)
+                .unwrap()
+                .is_empty()
+        );
+    }
+
+    #[test]
+    fn parameters_are_numbered_in_every_notation() {
+        for (sql, names) in [
+            ("SELECT $2, '$3', $2", vec!["1", "2"]),
+            ("SELECT ?, ?", vec!["1", "2"]),
+            ("SELECT $b, $a, $b", vec!["b", "a"]),
+        ] {
+            assert_eq!(
+                split(sql, Dialect::Native, 1_000).unwrap()[0].parameter_names(),
+                names
+            );
+        }
+        assert!(split("SELECT $4000000000", Dialect::Native, 1_000).is_err());
+    }
+}

@@ -1,0 +1,151 @@
+//! The settings of a session, under PostgreSQL's names.
+//!
+//! `statement_timeout` and `consistency` change how statements run. Settings that describe fixed
+//! behavior keep their value. Any other setting is only stored, because drivers set many that have
+//! no equivalent here.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Session;
+use crate::Result;
+use crate::error::Error;
+use crate::options::{Consistency, Dialect};
+
+/// Maximum number of settings in a session.
+const MAX_SETTINGS: usize = 256;
+/// Maximum size of the name and the value of a setting together, in bytes.
+const MAX_SETTING_BYTES: usize = 1_024;
+
+/// The settings that cannot be changed. Clients choose their catalog queries by the version.
+const FIXED: [(&str, &str); 15] = [
+    ("client_encoding", "UTF8"),
+    ("datestyle", "ISO, MDY"),
+    ("default_table_access_method", "heap"),
+    ("default_transaction_isolation", "read committed"),
+    ("integer_datetimes", "on"),
+    ("intervalstyle", "postgres"),
+    ("max_identifier_length", "63"),
+    ("max_index_keys", "32"),
+    ("search_path", "public"),
+    ("server_encoding", "UTF8"),
+    (
+        "server_version",
+        concat!("15.0 (alluvium ", env!("CARGO_PKG_VERSION"), ")"),
+    ),
+    ("server_version_num", "150000"),
+    ("standard_conforming_strings", "on"),
+    ("timezone", "UTC"),
+    ("transaction_isolation", "read committed"),
+];
+/// The other settings that exist from the start.
+const DEFAULTS: [(&str, &str); 6] = [
+    ("application_name", ""),
+    ("consistency", "linearizable"),
+    ("default_transaction_read_only", "off"),
+    ("extra_float_digits", "1"),
+    ("statement_timeout", "0"),
+    ("transaction_read_only", "off"),
+];
+
+/// Returns the initial settings. Only PostgreSQL clients can read them.
+pub(super) fn defaults(dialect: Dialect) -> Arc<BTreeMap<String, String>> {
+    let settings = FIXED
+        .iter()
+        .chain(&DEFAULTS)
+        .filter(|_| dialect == Dialect::Postgres);
+    Arc::new(
+        settings
+            .map(|&(name, value)| (name.to_owned(), value.to_owned()))
+            .collect(),
+    )
+}
+
+impl Session {
+    /// Returns the value of a setting. Names are case-insensitive.
+    pub fn setting(&self, name: &str) -> Option<&str> {
+        self.options
+            .settings
+            .get(&name.to_ascii_lowercase())
+            .map(String::as_str)
+    }
+
+    /// Changes a setting, or restores its default if `value` is `None`. Returns `false` if the
+    /// setting is fixed to another value, which it keeps.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the value is invalid or too long, or if there are too many settings.
+    pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<bool> {
+        let name = name.to_ascii_lowercase();
+        if let Some((_, fixed)) = FIXED.iter().find(|(fixed_name, _)| *fixed_name == name) {
+            // `ISO` is a valid way to write `ISO, MDY`, and `UTF-8` to write `UTF8`.
+            let simplify = |text: &str| text.to_ascii_lowercase().replace([' ', '-'], "");
+            return Ok(value.is_none_or(|value| simplify(fixed).starts_with(&simplify(value))));
+        }
+        let default = self.default_settings.get(&name).cloned();
+        let Some(value) = value.map(str::to_owned).or(default) else {
+            Arc::make_mut(&mut self.options.settings).remove(&name);
+            return Ok(true);
+        };
+        let settings = &self.options.settings;
+        let is_full = settings.len() >= MAX_SETTINGS && !settings.contains_key(&name);
+        if is_full || name.len() + value.len() > MAX_SETTING_BYTES {
+            return Err(Error::sql(format!(
+                "a session can have {MAX_SETTINGS} settings of {MAX_SETTING_BYTES} bytes each: use \
+                 a shorter value, or RESET ALL"
+            )));
+        }
+        let invalid = |expected: &str| {
+            Error::sql(format!(
+                "invalid value '{value}' for {name}: expected {expected}"
+            ))
+        };
+        match (name.as_str(), value.as_str()) {
+            ("statement_timeout", text) => {
+                let timeout = parse_timeout(text)
+                    .ok_or_else(|| invalid("milliseconds, or a duration such as '30s'"))?;
+                self.options.timeout = (!timeout.is_zero()).then_some(timeout);
+            }
+            ("consistency", "linearizable") => self.options.consistency = Consistency::Linearizable,
+            ("consistency", "stale") => self.options.consistency = Consistency::Stale,
+            ("consistency", _) => return Err(invalid("linearizable or stale")),
+            _ => {}
+        }
+        Arc::make_mut(&mut self.options.settings).insert(name, value);
+        Ok(true)
+    }
+
+    /// Makes the current settings the ones that `RESET` restores.
+    pub fn keep_settings_as_defaults(&mut self) {
+        self.default_settings = self.options.settings.clone();
+    }
+
+    /// Restores the default of every setting.
+    pub fn reset_settings(&mut self) {
+        for name in self.options.settings.clone().keys() {
+            // The defaults were valid when they were set.
+            let _ = self.set(name, None);
+        }
+    }
+}
+
+/// Parses a duration in PostgreSQL's notation. A number without a unit means milliseconds.
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let digits = text
+        .find(|c: char| !c.is_ascii_digit())
+        .unwrap_or(text.len());
+    let (number, unit) = text.split_at(digits);
+    let unit_ms = match unit.trim() {
+        "" | "ms" => 1,
+        "s" => 1_000,
+        "min" => 60_000,
+        "h" => 3_600_000,
+        "d" => 86_400_000,
+        _ => return None,
+    };
+    Some(Duration::from_millis(
+        number.parse::<u64>().ok()?.checked_mul(unit_ms)?,
+    ))
+}
