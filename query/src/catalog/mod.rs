@@ -1,8 +1,10 @@
 //! DataFusion catalog providers.
 //!
 //! There is one catalog, and each database is a schema in it. The `system` and `information_schema`
-//! schemas are reachable from every database. Names are case-sensitive.
+//! schemas are reachable from every database. Names are case-sensitive. Clients of other systems
+//! also see their database under the name that they expect (see `crate::compat`).
 
+mod pg_catalog;
 pub(crate) mod system;
 
 use std::sync::Arc;
@@ -16,9 +18,13 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use model::schema::DEFAULT_DATABASE;
 use model::{Catalog, DatabaseSchema};
 
+use self::pg_catalog::PgCatalog;
 use self::system::SystemTables;
+use crate::compat::database_alias;
+use crate::compat::postgres::PG_CATALOG;
 use crate::context::QueryContext;
 use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES, resolve_system_table};
+use crate::options::Dialect;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// Returns whether queries may name `database`. The default database is always readable, even on a
@@ -78,7 +84,10 @@ impl CatalogProviderList for CatalogList {
     }
 
     fn catalog(&self, name: &str) -> Option<Arc<dyn CatalogProvider>> {
-        (name == CATALOG).then(|| {
+        // In PostgreSQL, the catalog is the database.
+        let is_alias =
+            self.query_ctx.dialect == Dialect::Postgres && *name == *self.query_ctx.database;
+        (name == CATALOG || is_alias).then(|| {
             Arc::new(DatabaseCatalog {
                 query_ctx: self.query_ctx.clone(),
                 system_tables: self.system_tables.clone(),
@@ -100,16 +109,29 @@ impl std::fmt::Debug for DatabaseCatalog {
 
 impl CatalogProvider for DatabaseCatalog {
     fn schema_names(&self) -> Vec<String> {
+        let alias = database_alias(self.query_ctx.dialect);
         self.query_ctx
             .catalog
             .databases
             .keys()
-            .map(|n| n.to_string())
+            .filter_map(|name| match alias {
+                Some(alias) if *name == self.query_ctx.database => Some(alias.to_owned()),
+                Some(alias) if **name == *alias => None,
+                _ => Some(name.to_string()),
+            })
             .chain([SYSTEM.to_owned()])
             .collect()
     }
 
     fn schema(&self, name: &str) -> Option<Arc<dyn SchemaProvider>> {
+        let dialect = self.query_ctx.dialect;
+        if dialect == Dialect::Postgres && name == PG_CATALOG {
+            return Some(Arc::new(PgCatalog(self.query_ctx.clone())));
+        }
+        let name = match database_alias(dialect) == Some(name) {
+            true => &*self.query_ctx.database,
+            false => name,
+        };
         if name == SYSTEM {
             return Some(Arc::new(SystemSchemaProvider {
                 query_ctx: self.query_ctx.clone(),

@@ -1,0 +1,80 @@
+//! The PostgreSQL data types that the catalog lists, with the identifiers of `pg_type.dat`.
+
+use datafusion::arrow::datatypes::DataType;
+use model::TableSchema;
+
+/// A row of `pg_type`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PgType {
+    pub oid: i64,
+    /// The internal name, such as `int8`.
+    pub name: &'static str,
+    /// The name in SQL, such as `bigint`.
+    pub sql_name: &'static str,
+    /// Size in bytes, or -1 if it varies.
+    pub length: i64,
+    /// The type of arrays of this type.
+    pub array_oid: i64,
+}
+
+const fn pg_type(
+    oid: i64,
+    name: &'static str,
+    sql_name: &'static str,
+    length: i64,
+    array_oid: i64,
+) -> PgType {
+    PgType {
+        oid,
+        name,
+        sql_name,
+        length,
+        array_oid,
+    }
+}
+
+const BOOL: PgType = pg_type(16, "bool", "boolean", 1, 1000);
+const INT8: PgType = pg_type(20, "int8", "bigint", 8, 1016);
+const TEXT: PgType = pg_type(25, "text", "text", -1, 1009);
+const FLOAT8: PgType = pg_type(701, "float8", "double precision", 8, 1022);
+const TIMESTAMP: PgType = pg_type(1114, "timestamp", "timestamp without time zone", 8, 1115);
+const NUMERIC: PgType = pg_type(1700, "numeric", "numeric", -1, 1231);
+
+/// The types that columns and results can have.
+pub(crate) const TYPES: [PgType; 15] = [
+    BOOL,
+    pg_type(17, "bytea", "bytea", -1, 1001),
+    INT8,
+    pg_type(21, "int2", "smallint", 2, 1005),
+    pg_type(23, "int4", "integer", 4, 1007),
+    TEXT,
+    pg_type(700, "float4", "real", 4, 1021),
+    FLOAT8,
+    pg_type(1043, "varchar", "character varying", -1, 1015),
+    pg_type(1082, "date", "date", 4, 1182),
+    pg_type(1083, "time", "time without time zone", 8, 1183),
+    TIMESTAMP,
+    pg_type(1184, "timestamptz", "timestamp with time zone", 8, 1185),
+    pg_type(1186, "interval", "interval", 16, 1187),
+    NUMERIC,
+];
+
+/// Returns the type of a table column.
+pub(crate) fn column_type(data_type: &DataType) -> PgType {
+    match data_type {
+        DataType::Boolean => BOOL,
+        DataType::Int64 => INT8,
+        DataType::UInt64 => NUMERIC,
+        DataType::Float64 => FLOAT8,
+        DataType::Timestamp(..) => TIMESTAMP,
+        _ => TEXT,
+    }
+}
+
+/// The lowest object identifier of a user-defined object (`FirstNormalObjectId`).
+pub(crate) const FIRST_USER_OID: i64 = 16_384;
+
+/// Returns the object identifier of a table.
+pub(crate) fn table_oid(table: &TableSchema) -> i64 {
+    FIRST_USER_OID + i64::from(table.id.0)
+}
