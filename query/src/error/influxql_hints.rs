@@ -1,7 +1,7 @@
 //! Hints for InfluxQL and Flux syntax in a failed statement.
 //!
-//! Users of line protocol are likely to write these. Nothing is translated: a statement that is not
-//! SQL is rejected, and the hint shows the SQL equivalent.
+//! Users of line protocol are likely to write these. InfluxQL has its own endpoints, so a SQL
+//! endpoint rejects it, and the hint shows the SQL equivalent.
 
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 

@@ -1,157 +1,217 @@
-//! Authorizes and executes the statements of one InfluxQL request.
+//! Parses and authorizes a request, and starts its statements.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::AsArray;
-use arrow::compute::cast;
-use arrow::datatypes::DataType;
-use cluster::{Access, AuthorizationError, Cluster, Permission};
+use cluster::{Cluster, Permission};
 use model::Catalog;
 use model::schema::{is_default_policy, validate_database_name};
-use serde_json::{Value, json};
 
-use super::parser::{ShowKind, Statement};
-use super::show::{RowSource, ShowExecutor};
+use super::context::Context;
+use super::plan::{Plan, Planner, Scope};
+use super::select::Cursor;
+use super::series::{Series, Shape};
+use super::show::{Listing, ShowExecutor};
+use super::syntax::{self, Measurement, Select, Sources, Statement, Value};
+use crate::Result;
 use crate::engine::Engine;
-use crate::options::RunOptions;
+use crate::error::Error;
+use crate::options::{Parameter, PartialResults, RunOptions};
 
 /// Maximum time to wait for a catalog refresh before listing databases.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The parsed statements of one InfluxQL request.
-#[derive(Debug)]
-pub struct InfluxQuery {
-    statements: Vec<Statement>,
-    /// The database of statements that name none.
-    database: String,
+/// Parses the statements of a request and checks that the client may run all of them.
+pub(super) fn prepare(
+    engine: &Arc<Engine>,
+    scope: Scope,
+    text: &str,
+    mut options: RunOptions,
+) -> Result<(Context, Vec<Statement>)> {
+    let limit = engine.max_sql_bytes();
+    if text.len() > limit {
+        return Err(Error::TooLarge {
+            description: format!("the query has {} bytes", text.len()),
+            limit,
+            setting: " (setting query_max_sql_bytes)",
+        });
+    }
+    if options.partial == PartialResults::Allow {
+        return Err(Error::sql(
+            "partial=allow is not supported in InfluxQL, whose results cannot report missing \
+             shards: use SQL",
+        ));
+    }
+    // The generated SQL has no parameters, so that its plan can be cached.
+    let parameters = std::mem::take(&mut options.parameters).into_iter();
+    let parameters: BTreeMap<String, Value> = parameters
+        .map(|(name, value)| (name, to_value(value)))
+        .collect();
+    let statements = syntax::parse(text, &parameters)
+        .map_err(|reason| Error::sql(format!("error parsing query: {reason}")))?;
+    let context = Context {
+        engine: engine.clone(),
+        options,
+        scope,
+    };
+    for statement in &statements {
+        authorize(&context, statement)?;
+    }
+    Ok((context, statements))
 }
 
-impl InfluxQuery {
-    /// Parses semicolon-separated statements. `database` applies to those that name none.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message for the client if a statement is invalid or not supported.
-    pub fn parse(text: &str, database: &str) -> Result<InfluxQuery, String> {
-        Ok(InfluxQuery {
-            statements: Statement::parse_all(text)?,
-            database: database.to_owned(),
-        })
-    }
-
-    /// Returns whether any statement is `CREATE DATABASE`.
-    pub fn creates_database(&self) -> bool {
-        self.statements
-            .iter()
-            .any(|statement| matches!(statement, Statement::CreateDatabase { .. }))
-    }
-
-    /// Checks that `access` permits every statement.
-    pub fn authorize(&self, access: &Access) -> Result<(), AuthorizationError> {
-        for statement in &self.statements {
-            if let Some((permission, database)) = statement.required_permission(&self.database) {
-                access.check(permission, Some(database))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Executes the statements in order and returns the entries of InfluxDB 1's `results` array.
-    /// Call [`authorize`](InfluxQuery::authorize) first.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the cluster metadata cannot be read or changed. An invalid statement is reported in
-    /// its entry instead.
-    pub async fn execute(
-        self,
-        engine: &Engine,
-        cluster: &Cluster,
-        access: &Access,
-    ) -> Result<Vec<Value>, cluster::Error> {
-        let mut executor = ShowExecutor::new(engine, access.clone());
-        let mut results = Vec::with_capacity(self.statements.len());
-        for (statement_id, statement) in self.statements.into_iter().enumerate() {
-            let mut result = json!({"statement_id": statement_id});
-            match execute_statement(cluster, statement, &self.database, access, &mut executor).await
-            {
-                Ok(series) if series.is_empty() => {}
-                Ok(series) => result["series"] = Value::Array(series),
-                Err(StatementError::Invalid(reason)) => result["error"] = Value::String(reason),
-                Err(StatementError::Fatal(error)) => return Err(error),
-            }
-            results.push(result);
-        }
-        Ok(results)
+fn to_value(parameter: Parameter) -> Value {
+    match parameter {
+        Parameter::Null => Value::Null,
+        Parameter::Bool(value) => Value::Boolean(value),
+        Parameter::Int(value) => Value::Integer(value),
+        Parameter::UInt(value) => Value::Unsigned(value),
+        Parameter::Float(value) => Value::Float(value),
+        Parameter::Text(text) => Value::string(&text),
     }
 }
 
-/// The failure of one statement.
-enum StatementError {
-    /// The statement is invalid. The remaining statements are still executed.
-    Invalid(String),
-    /// The whole request fails, either permanently or with a retryable error.
-    Fatal(cluster::Error),
-}
-
-async fn execute_statement(
-    cluster: &Cluster,
-    statement: Statement,
-    database: &str,
-    access: &Access,
-    executor: &mut ShowExecutor<'_, Engine>,
-) -> Result<Vec<Value>, StatementError> {
+fn authorize(context: &Context, statement: &Statement) -> Result<()> {
+    let access = &context.options.access;
     match statement {
+        Statement::CreateDatabase { name, .. } => access.check(Permission::Write, Some(name))?,
+        // Write-only clients send this too. The result is filtered by the client's access.
+        Statement::ShowDatabases => {}
+        Statement::ShowRetentionPolicies { database } => {
+            let database = database.as_ref().unwrap_or(&context.scope.database);
+            access.check(Permission::Read, Some(database))?;
+        }
+        Statement::Show(show) => authorize_reads(context, &show.sources)?,
+        Statement::Select(select) => authorize_select(context, select)?,
+    }
+    Ok(())
+}
+
+fn authorize_select(context: &Context, select: &Select) -> Result<()> {
+    match &select.sources {
+        Sources::Measurements(measurements) => authorize_reads(context, measurements),
+        Sources::Subqueries(selects) => selects
+            .iter()
+            .try_for_each(|s| authorize_select(context, s)),
+    }
+}
+
+fn authorize_reads(context: &Context, measurements: &[Measurement]) -> Result<()> {
+    for measurement in measurements {
+        let database = context.scope.database_of(measurement);
+        context
+            .options
+            .access
+            .check(Permission::Read, Some(&database))?;
+    }
+    Ok(())
+}
+
+/// The result of a statement that has been started.
+pub(super) struct StatementResult {
+    pub shape: Arc<Shape>,
+    /// The series of a `SHOW`.
+    listed: std::vec::IntoIter<Series>,
+    /// The series of a `SELECT`.
+    cursor: Option<Cursor>,
+}
+
+impl StatementResult {
+    /// Returns the next piece of the result, or `None` at the end.
+    pub(super) async fn next(&mut self, context: &Context) -> Result<Option<Series>> {
+        match &mut self.cursor {
+            Some(cursor) => cursor.next(context).await,
+            None => Ok(self.listed.next()),
+        }
+    }
+}
+
+/// Starts a statement that [`prepare`] returned.
+pub(super) async fn start(
+    context: &Context,
+    statement: &Statement,
+    shows: &mut ShowExecutor<'_>,
+) -> Result<StatementResult> {
+    let cluster = context.cluster();
+    let listing = match statement {
+        Statement::Select(select) => {
+            let plan = Arc::new(plan_select(context, select).await?);
+            return Ok(StatementResult {
+                shape: plan.shape.clone(),
+                listed: Vec::new().into_iter(),
+                cursor: Some(Cursor::new(plan)),
+            });
+        }
+        Statement::Show(show) => {
+            context.refresh_catalog().await?;
+            shows.show(&cluster.catalog(), show).await?
+        }
+        Statement::ShowDatabases => {
+            let catalog = latest_or_cached_catalog(cluster).await;
+            shows.databases(&catalog)?
+        }
+        Statement::ShowRetentionPolicies { database } => {
+            let catalog = latest_or_cached_catalog(cluster).await;
+            shows.policies(
+                &catalog,
+                database.as_ref().unwrap_or(&context.scope.database),
+            )?
+        }
         Statement::CreateDatabase {
             name,
             retention_ns,
             policy,
         } => {
-            ensure_database(cluster, &name, retention_ns).await?;
+            ensure_database(cluster, name, *retention_ns).await?;
             // Writes that use this policy go to a separate database.
-            if let Some(policy) = policy.filter(|policy| !is_default_policy(policy)) {
+            if let Some(policy) = policy
+                && !is_default_policy(policy)
+            {
                 let name = format!("{name}/{policy}");
                 // A client that cannot write to that database does not need it.
-                if access.check(Permission::Write, Some(&name)).is_ok() {
-                    ensure_database(cluster, &name, retention_ns).await?;
+                if context
+                    .options
+                    .access
+                    .check(Permission::Write, Some(&name))
+                    .is_ok()
+                {
+                    ensure_database(cluster, &name, *retention_ns).await?;
                 }
             }
-            Ok(Vec::new())
+            Listing::default()
         }
-        Statement::ShowDatabases => executor
-            .databases(&*latest_or_cached_catalog(cluster).await)
-            .map_err(StatementError::Invalid),
-        Statement::Show { database: on, show } => {
-            let database = on.as_deref().unwrap_or(database);
-            let catalog = match show.kind {
-                ShowKind::RetentionPolicies => latest_or_cached_catalog(cluster).await,
-                _ => {
-                    // A write acknowledged by another node may have created a table that is not in
-                    // the local catalog yet.
-                    cluster
-                        .metadata()
-                        .refresh()
-                        .await
-                        .map_err(StatementError::Fatal)?;
-                    cluster.catalog()
-                }
-            };
-            executor
-                .show(&catalog, database, &show)
-                .await
-                .map_err(StatementError::Invalid)
-        }
+    };
+    Ok(StatementResult {
+        shape: Arc::new(listing.shape),
+        listed: listing.series.into_iter(),
+        cursor: None,
+    })
+}
+
+/// Plans a `SELECT` against this node's catalog.
+///
+/// A write that another node has acknowledged may have added a name that this catalog lacks. The
+/// catalog is refreshed only if that could change the plan.
+async fn plan_select(context: &Context, select: &Select) -> Result<Plan> {
+    let (cluster, now) = (context.cluster(), context.now());
+    let catalog = cluster.catalog();
+    let mut planner = Planner::new(&catalog, &context.scope, now);
+    let plan = planner.plan(select);
+    if cluster.peers().is_none() || (plan.is_ok() && !planner.depends_on_new_names) {
+        return plan;
+    }
+    context.refresh_catalog().await?;
+    let latest = cluster.catalog();
+    match latest.version == catalog.version {
+        true => plan,
+        false => Planner::new(&latest, &context.scope, now).plan(select),
     }
 }
 
 /// Creates a database, or checks that an existing one has the requested retention.
-async fn ensure_database(
-    cluster: &Cluster,
-    name: &str,
-    retention_ns: Option<i64>,
-) -> Result<(), StatementError> {
-    validate_database_name(name).map_err(|error| StatementError::Invalid(error.to_string()))?;
+async fn ensure_database(cluster: &Cluster, name: &str, retention_ns: Option<i64>) -> Result<()> {
+    validate_database_name(name).map_err(|error| Error::sql(error.to_string()))?;
     let existing_retention = cluster
         .catalog()
         .database(name)
@@ -161,17 +221,12 @@ async fn ensure_database(
             cluster
                 .catalog_service()
                 .create_database(name, None, retention_ns)
-                .await
-                .map_err(StatementError::Fatal)?;
+                .await?;
             Ok(())
         }
-        Some(existing_retention)
-            if retention_ns.is_some() && retention_ns != existing_retention =>
-        {
-            Err(StatementError::Invalid(
-                "retention policy conflicts with an existing policy".to_owned(),
-            ))
-        }
+        Some(existing) if retention_ns.is_some() && retention_ns != existing => Err(Error::sql(
+            "retention policy conflicts with an existing policy",
+        )),
         Some(_) => Ok(()),
     }
 }
@@ -188,35 +243,4 @@ pub async fn latest_or_cached_catalog(cluster: &Cluster) -> Arc<Catalog> {
         tracing::info!("metadata group unavailable; listing databases from the cached catalog");
     }
     cluster.catalog()
-}
-
-impl RowSource for Engine {
-    async fn first_column(
-        &self,
-        access: Access,
-        database: &str,
-        sql: &str,
-    ) -> Result<Vec<String>, String> {
-        let options = RunOptions {
-            access,
-            ..RunOptions::default()
-        };
-        let result = self
-            .run(database, sql, options)
-            .await
-            .map_err(|e| e.to_string())?;
-        let batches = result.collect().await.map_err(|e| e.to_string())?;
-        let mut values = Vec::new();
-        for batch in batches {
-            let column = cast(batch.column(0), &DataType::Utf8).map_err(|e| e.to_string())?;
-            values.extend(
-                column
-                    .as_string::<i32>()
-                    .iter()
-                    .flatten()
-                    .map(str::to_owned),
-            );
-        }
-        Ok(values)
-    }
 }

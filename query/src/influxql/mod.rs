@@ -1,23 +1,38 @@
-//! The subset of InfluxQL that InfluxDB 1 clients use for setup and schema exploration.
+//! InfluxQL: `SELECT`, `SHOW` and `CREATE DATABASE`, with the semantics of InfluxDB 1.
 //!
-//! Only `CREATE DATABASE` and `SHOW …` are supported. Points are queried in SQL. Results come from
-//! the catalog, except that tag values and statements with a `WHERE` clause are translated to SQL
-//! and run on the [`Engine`](crate::Engine).
+//! A `SELECT` becomes one SQL query per table on the [`Engine`](crate::Engine), so tokens,
+//! admission, pruning and distribution apply as for any query. Filling, transforms and the levels
+//! above a subquery are computed on the sorted result (docs/design/decisions/0023-influxql.md).
+//!
+//! Each module imports only modules that are listed below it.
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `lexer` | splits a query into tokens |
-//! | `parser` | parses statements |
-//! | `matcher` | matches names and tag values |
-//! | `execute` | authorizes and executes the statements of a request |
-//! | `show` | executes `SHOW` and formats results like InfluxDB |
+//! | `response`, `tabular` | entry points: InfluxDB 1's series; InfluxDB 3's table |
+//! | `encoder` | JSON and MessagePack |
+//! | `execute` | authorizes and starts statements |
+//! | `show`, `select` | execute `SHOW` and `SELECT` |
+//! | `context` | the task of a request, with its deadline and memory account |
+//! | `condition` | `WHERE` as SQL |
+//! | `plan` | resolves a `SELECT` against the catalog |
+//! | `series` | result types |
+//! | `syntax` | lexer, parser and syntax tree |
 
+mod condition;
+mod context;
+mod encoder;
 mod execute;
-mod lexer;
-mod matcher;
-mod parser;
+mod plan;
+mod response;
+mod select;
+mod series;
 mod show;
+mod syntax;
+mod tabular;
 #[cfg(test)]
 mod tests;
 
-pub use self::execute::{InfluxQuery, latest_or_cached_catalog};
+pub use self::encoder::Encoding;
+pub use self::execute::latest_or_cached_catalog;
+pub use self::response::{InfluxQuery, ResponseFormat};
+pub use self::tabular::{encode_tabular, execute_tabular};

@@ -1,300 +1,246 @@
-//! Executes `SHOW` statements and formats their results like InfluxDB 1.
+//! Executes `SHOW` statements.
+//!
+//! Results come from the catalog, except that tag values and statements with a `WHERE` clause run
+//! SQL. They are buffered, within a row budget for the whole request.
 
-use cluster::Access;
-use model::schema::is_default_policy;
-use model::{Catalog, TableSchema};
-use serde_json::{Value, json};
+use std::sync::Arc;
 
-use super::matcher::{NameMatcher, WhereClause, quote_identifier};
-use super::parser::{ShowKind, ShowStatement};
+use model::Catalog;
+use model::schema::{DEFAULT_DATABASE, is_default_policy};
 
-/// Maximum number of result rows across all statements of a request, including the values that
-/// `SHOW TAG VALUES` reads. All of them are buffered before the response is sent.
-pub(super) const MAX_RESULT_ROWS: usize = 100_000;
+use super::condition::{conjuncts, from_where, quote_identifier};
+use super::context::Context;
+use super::plan::{Table, TimeEvaluator};
+use super::select::decode;
+use super::series::{Column, Row, Series, SeriesKey, Shape};
+use super::syntax::{Kind, Page, Show, ShowKind, Value};
+use crate::Result;
+use crate::error::Error;
+use crate::runtime::cancel::check_current;
 
-/// The stored rows, for results that the catalog cannot provide. Tests replace the engine with a
-/// stub.
-pub(super) trait RowSource {
-    /// Runs `sql` on behalf of a client and returns the first column as strings, or an error
-    /// message.
-    fn first_column(
-        &self,
-        access: Access,
-        database: &str,
-        sql: &str,
-    ) -> impl Future<Output = Result<Vec<String>, String>> + Send;
+/// Maximum number of rows that all `SHOW` statements of a request list, before `OFFSET`.
+const MAX_RESULT_ROWS: usize = 100_000;
+
+/// The complete result of a `SHOW` statement.
+#[derive(Default)]
+pub(super) struct Listing {
+    pub shape: Shape,
+    pub series: Vec<Series>,
+}
+
+impl Listing {
+    /// Creates an empty result with string columns.
+    fn new(columns: &[&str]) -> Listing {
+        let column = |name: &&str| Column {
+            name: Arc::from(*name),
+            kind: Some(Kind::String),
+        };
+        let mut listing = Listing::default();
+        listing.shape.columns = columns.iter().map(column).collect();
+        listing
+    }
+
+    /// Adds a series with one page of `rows`. It is omitted if that is empty.
+    fn push(&mut self, name: &str, rows: Vec<Vec<Value>>, page: Page) {
+        let rows = rows.into_iter().skip(page.offset).take(page.limit);
+        let series = series(name, rows.collect());
+        if !series.rows.is_empty() {
+            self.series.push(series);
+        }
+    }
+}
+
+fn series(name: &str, rows: Vec<Vec<Value>>) -> Series {
+    Series {
+        key: SeriesKey {
+            measurement: name.into(),
+            tags: Vec::new(),
+        },
+        rows: rows
+            .into_iter()
+            .map(|values| Row { time: 0, values })
+            .collect(),
+    }
 }
 
 /// Executes the `SHOW` statements of one request.
-pub(super) struct ShowExecutor<'a, R> {
-    rows: &'a R,
-    /// The client's permissions.
-    access: Access,
+pub(super) struct ShowExecutor<'a> {
+    context: &'a Context,
     /// Remaining row budget of the request.
     remaining_rows: usize,
 }
 
-impl<'a, R: RowSource> ShowExecutor<'a, R> {
-    /// Creates an executor that uses `rows` for results that depend on stored rows.
-    pub(super) fn new(rows: &'a R, access: Access) -> ShowExecutor<'a, R> {
+impl<'a> ShowExecutor<'a> {
+    pub(super) fn new(context: &'a Context) -> ShowExecutor<'a> {
         ShowExecutor {
-            rows,
-            access,
+            context,
             remaining_rows: MAX_RESULT_ROWS,
         }
     }
 
-    /// Executes a database-scoped `SHOW`. Returns the series, or the error message, for one entry
-    /// of `results`.
-    pub(super) async fn show(
-        &mut self,
-        catalog: &Catalog,
-        database: &str,
-        statement: &ShowStatement,
-    ) -> Result<Vec<Value>, String> {
-        if statement.kind == ShowKind::RetentionPolicies {
-            let policies = self.policies(catalog, database);
-            if !policies.is_empty() {
-                return self.series(
-                    "",
-                    &[
-                        "name",
-                        "duration",
-                        "shardGroupDuration",
-                        "replicaN",
-                        "default",
-                    ],
-                    policies,
-                );
-            }
-        }
-        let Some(schema) = catalog.database(database) else {
-            // To clients, the default database exists even before the first write.
-            return if database == model::schema::DEFAULT_DATABASE {
-                Ok(Vec::new())
-            } else {
-                Err(format!("database not found: {database}"))
-            };
-        };
-        let ShowStatement {
-            kind,
-            tables,
-            conditions,
-            limit,
-            offset,
-        } = statement;
-        let matching_tables = || schema.tables.values().filter(|t| tables.matches(&t.name));
-        let page_end = offset.saturating_add(*limit);
-        let page = |values: Vec<Value>| {
-            values
-                .into_iter()
-                .skip(*offset)
-                .take(*limit)
-                .collect::<Vec<_>>()
-        };
-        let mut results = Vec::new();
-        match kind {
-            ShowKind::Measurements => {
-                let mut names = Vec::new();
-                for table in matching_tables() {
-                    if names.len() == page_end {
-                        break;
-                    }
-                    if conditions.is_empty()
-                        || self.has_rows(database, table, None, conditions).await?
-                    {
-                        names.push(json!([table.name]));
-                    }
-                }
-                results.extend(self.series("measurements", &["name"], page(names))?);
-            }
-            ShowKind::RetentionPolicies => {
-                unreachable!("an existing database has a retention policy")
-            }
-            ShowKind::TagKeys => {
-                for table in matching_tables() {
-                    let mut keys = Vec::new();
-                    for tag in table.tags() {
-                        if conditions.is_empty()
-                            || self
-                                .has_rows(database, table, Some(&tag.name), conditions)
-                                .await?
-                        {
-                            keys.push(json!([tag.name]));
-                        }
-                    }
-                    results.extend(self.series(&table.name, &["tagKey"], page(keys))?);
-                }
-            }
-            ShowKind::FieldKeys => {
-                for table in matching_tables() {
-                    let keys = table
-                        .fields()
-                        .map(|c| json!([c.name, c.kind.name()]))
-                        .collect();
-                    results.extend(self.series(
-                        &table.name,
-                        &["fieldKey", "fieldType"],
-                        page(keys),
-                    )?);
-                }
-            }
-            ShowKind::TagValues(tags) => {
-                for table in matching_tables() {
-                    let values = self
-                        .tag_values(database, table, tags, conditions, page_end)
-                        .await?;
-                    results.extend(series(&table.name, &["key", "value"], page(values)));
-                }
-            }
-        }
-        Ok(results)
+    fn is_visible(&self, database: &str) -> bool {
+        let only = self.context.options.access.only_database();
+        only.is_none_or(|only| **only == *database)
+    }
+
+    /// Lists the databases that the client has access to.
+    pub(super) fn databases(&mut self, catalog: &Catalog) -> Result<Listing> {
+        let visible = catalog
+            .databases
+            .keys()
+            .filter(|name| self.is_visible(name));
+        let rows: Vec<Vec<Value>> = visible.map(|name| vec![Value::string(name)]).collect();
+        self.charge_rows(rows.len())?;
+        // Unlike other series, this one is present even when it is empty.
+        let mut listing = Listing::new(&["name"]);
+        listing.series.push(series("databases", rows));
+        Ok(listing)
     }
 
     /// Lists the retention policies of `database`: its default policy, if the database exists, and
     /// one for each `database/policy` database, as created by `/write?rp=`.
-    fn policies(&self, catalog: &Catalog, database: &str) -> Vec<Value> {
+    pub(super) fn policies(&mut self, catalog: &Catalog, database: &str) -> Result<Listing> {
         let row = |name: &str, retention_ns: Option<i64>, is_default: bool| {
-            json!([
-                name,
-                format_duration(retention_ns),
-                "168h0m0s",
-                1,
-                is_default
-            ])
+            vec![
+                Value::string(name),
+                Value::string(&format_duration(retention_ns)),
+                Value::string("168h0m0s"),
+                Value::Integer(1),
+                Value::Boolean(is_default),
+            ]
         };
-        let mut policies: Vec<Value> = catalog
-            .database(database)
-            .map(|own| row("autogen", own.retention_ns, true))
-            .into_iter()
-            .collect();
+        let mut rows = Vec::new();
+        if let Some(own) = catalog.database(database) {
+            rows.push(row("autogen", own.retention_ns, true));
+        }
         let prefix = format!("{database}/");
         for (name, other) in &catalog.databases {
-            if let Some(policy) = name
-                .strip_prefix(&*prefix)
-                .filter(|policy| !is_default_policy(policy))
-                && self.access.only_database().is_none_or(|only| only == name)
+            if let Some(policy) = name.strip_prefix(prefix.as_str())
+                && !is_default_policy(policy)
+                && self.is_visible(name)
             {
-                policies.push(row(policy, other.retention_ns, false));
+                rows.push(row(policy, other.retention_ns, false));
             }
         }
-        policies
+        if rows.is_empty() && database != DEFAULT_DATABASE {
+            let name = database.to_owned();
+            return Err(Error::DatabaseNotFound { name });
+        }
+        self.charge_rows(rows.len())?;
+        let columns = [
+            "name",
+            "duration",
+            "shardGroupDuration",
+            "replicaN",
+            "default",
+        ];
+        let mut listing = Listing::new(&columns);
+        listing.shape.columns[3].kind = Some(Kind::Integer);
+        listing.shape.columns[4].kind = Some(Kind::Boolean);
+        listing.push("", rows, Page::ALL);
+        Ok(listing)
     }
 
-    /// Executes `SHOW DATABASES`, listing only the databases that the client has access to.
-    pub(super) fn databases(&mut self, catalog: &Catalog) -> Result<Vec<Value>, String> {
-        let visible = catalog
-            .databases
-            .keys()
-            .filter(|name| self.access.only_database().is_none_or(|only| only == *name));
-        let names: Vec<Value> = visible.map(|name| json!([name])).collect();
-        self.charge_rows(names.len())?;
-        // Unlike other series, this one is present even when it is empty.
-        Ok(vec![
-            json!({"name": "databases", "columns": ["name"], "values": names}),
-        ])
-    }
-
-    /// Returns the first `max_values` distinct values of the matching tags in `table`.
-    async fn tag_values(
-        &mut self,
-        database: &str,
-        table: &TableSchema,
-        tags: &NameMatcher,
-        conditions: &WhereClause,
-        max_values: usize,
-    ) -> Result<Vec<Value>, String> {
-        let mut values = Vec::new();
-        let Some(predicate) = conditions.to_sql(table) else {
-            return Ok(values);
+    /// Executes a `SHOW` statement about measurements.
+    pub(super) async fn show(&mut self, catalog: &Catalog, show: &Show) -> Result<Listing> {
+        let times = TimeEvaluator {
+            now: self.context.now(),
+            zone: None,
         };
-        for tag in table
-            .tags()
-            .into_iter()
-            .map(|column| &column.name)
-            .filter(|name| tags.matches(name))
-        {
-            let needed = max_values.saturating_sub(values.len());
-            if needed == 0 {
+        let (condition, range) = times.split(show.condition.as_ref())?;
+        let mut listing = match show.kind {
+            ShowKind::Measurements => Listing::new(&["name"]),
+            ShowKind::TagKeys => Listing::new(&["tagKey"]),
+            ShowKind::TagValues(_) => Listing::new(&["key", "value"]),
+            ShowKind::FieldKeys => Listing::new(&["fieldKey", "fieldType"]),
+        };
+        let mut measurements = Vec::new();
+        for table in self.context.scope.tables(catalog, &show.sources)? {
+            check_current()?;
+            let Some(filters) = conjuncts(&table.schema, condition.as_ref(), range)? else {
+                continue;
+            };
+            if show.kind != ShowKind::Measurements {
+                let rows = self.describe(show, &table, &filters).await?;
+                self.charge_rows(rows.len())?;
+                listing.push(&table.schema.name, rows, show.page);
+            } else if measurements.len() < show.page.end()
+                && (filters.is_empty() || self.has_rows(&table, &filters).await?)
+            {
+                self.charge_rows(1)?;
+                measurements.push(vec![Value::string(&table.schema.name)]);
+            }
+        }
+        listing.push("measurements", measurements, show.page);
+        Ok(listing)
+    }
+
+    /// Lists the field keys, tag keys or tag values of one table, sorted by name.
+    async fn describe(
+        &self,
+        show: &Show,
+        table: &Table,
+        filters: &[String],
+    ) -> Result<Vec<Vec<Value>>> {
+        let mut columns: Vec<&model::Column> = match show.kind {
+            ShowKind::FieldKeys => table.schema.fields().collect(),
+            _ => table.schema.tags(),
+        };
+        columns.sort_by(|left, right| left.name.cmp(&right.name));
+        // Fetch one row more than the budget allows, to detect overflow.
+        let max_rows = show.page.end().min(self.remaining_rows + 1);
+        let mut rows = Vec::new();
+        for column in columns {
+            if rows.len() >= max_rows {
                 break;
             }
-            let select = format!(
-                "SELECT DISTINCT {} FROM {}",
-                quote_identifier(tag),
-                quote_identifier(&table.name)
-            );
-            // Fetch one row more than the budget allows to detect overflow.
-            let sql = format!(
-                "{select} WHERE {0} IS NOT NULL AND {predicate} ORDER BY {0} LIMIT {1}",
-                quote_identifier(tag),
-                needed.min(self.remaining_rows + 1)
-            );
-            let distinct_values = self
-                .rows
-                .first_column(self.access.clone(), database, &sql)
-                .await?;
-            self.charge_rows(distinct_values.len())
-                .map_err(|reason| format!("{reason}: {select}"))?;
-            values.extend(distinct_values.into_iter().map(|value| json!([tag, value])));
+            let (key, quoted) = (Value::string(&column.name), quote_identifier(&column.name));
+            let with_tag = [filters, &[format!("{quoted} IS NOT NULL")]].concat();
+            match &show.kind {
+                ShowKind::FieldKeys => rows.push(vec![key, Value::string(column.kind.name())]),
+                ShowKind::TagValues(tags) if tags.matches(&column.name) => {
+                    let sql = format!(
+                        "SELECT DISTINCT {quoted}{} ORDER BY {quoted} LIMIT {}",
+                        from_where(&table.schema, &with_tag),
+                        max_rows - rows.len()
+                    );
+                    for value in self.first_column(table, &sql).await? {
+                        rows.push(vec![key.clone(), value]);
+                    }
+                }
+                ShowKind::TagKeys => {
+                    let is_used = filters.is_empty() || self.has_rows(table, &with_tag).await?;
+                    rows.extend(is_used.then_some(vec![key]));
+                }
+                ShowKind::TagValues(_) | ShowKind::Measurements => {}
+            }
+        }
+        Ok(rows)
+    }
+
+    async fn has_rows(&self, table: &Table, filters: &[String]) -> Result<bool> {
+        let sql = format!("SELECT ''{} LIMIT 1", from_where(&table.schema, filters));
+        Ok(!self.first_column(table, &sql).await?.is_empty())
+    }
+
+    async fn first_column(&self, table: &Table, sql: &str) -> Result<Vec<Value>> {
+        let mut results = self.context.run_sql(&table.database, sql).await?;
+        let mut values = Vec::new();
+        while let Some(batch) = results.next().await {
+            values.extend(decode(batch?.column(0))?);
         }
         Ok(values)
     }
 
-    /// Returns whether `table` has a row that satisfies `conditions` and has `tag`, if given.
-    async fn has_rows(
-        &self,
-        database: &str,
-        table: &TableSchema,
-        tag: Option<&str>,
-        conditions: &WhereClause,
-    ) -> Result<bool, String> {
-        let Some(predicate) = conditions.to_sql(table) else {
-            return Ok(false);
-        };
-        let with_tag = tag
-            .map(|tag| format!(" AND {} IS NOT NULL", quote_identifier(tag)))
-            .unwrap_or_default();
-        let sql = format!(
-            "SELECT '' FROM {} WHERE {predicate}{with_tag} LIMIT 1",
-            quote_identifier(&table.name)
-        );
-        Ok(!self
-            .rows
-            .first_column(self.access.clone(), database, &sql)
-            .await?
-            .is_empty())
-    }
-
-    fn series(
-        &mut self,
-        name: &str,
-        columns: &[&str],
-        values: Vec<Value>,
-    ) -> Result<Vec<Value>, String> {
-        self.charge_rows(values.len())?;
-        Ok(series(name, columns, values))
-    }
-
-    fn charge_rows(&mut self, rows: usize) -> Result<(), String> {
+    fn charge_rows(&mut self, rows: usize) -> Result<()> {
         self.remaining_rows = self.remaining_rows.checked_sub(rows).ok_or_else(|| {
-            format!(
+            Error::sql(format!(
                 "the result would have more than {MAX_RESULT_ROWS} rows (limit max_result_rows, \
                  fixed): add FROM or LIMIT, send fewer statements at a time, or use SQL"
-            )
+            ))
         })?;
         Ok(())
     }
-}
-
-fn series(name: &str, columns: &[&str], values: Vec<Value>) -> Vec<Value> {
-    if values.is_empty() {
-        return Vec::new();
-    }
-    let mut entry = json!({"columns": columns, "values": values});
-    if !name.is_empty() {
-        entry["name"] = json!(name);
-    }
-    vec![entry]
 }
 
 /// Formats a duration like InfluxDB.

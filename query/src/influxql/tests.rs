@@ -1,537 +1,261 @@
-//! Tests for InfluxQL parsing and `SHOW` execution.
+//! Tests for parsing and for the generated SQL. Results are compared with InfluxDB in
+//! `tests/python/test_influxql.py`.
 
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
-use cluster::Access;
 use model::schema::NewColumn;
 use model::{Catalog, ColumnType, DatabaseId, DatabaseSchema, TableId, TableSchema};
-use serde_json::{Value, json};
 
-use super::matcher::{NameMatcher, Pattern, TagCondition, WhereClause};
-use super::parser::{
-    MAX_PATTERNS, MAX_STATEMENTS, ShowKind, ShowStatement, Statement, UNSUPPORTED_STATEMENT,
-};
-use super::show::{MAX_RESULT_ROWS, RowSource, ShowExecutor};
+use super::plan::{Plan, Planner, Scope, Source};
+use super::select::sql::table_query;
+use super::syntax::{self, Statement, Value};
+use crate::Result;
 
-fn parse(q: &str) -> Statement {
-    let mut statements = Statement::parse_all(q).unwrap_or_else(|e| panic!("{q}: {e}"));
-    assert_eq!(statements.len(), 1, "{q}");
-    statements.remove(0)
+#[path = "../../../fuzz/checks/influxql.rs"]
+mod fuzz_checks;
+
+fn parse(text: &str) -> Result<Vec<Statement>, String> {
+    let parameters = BTreeMap::from([
+        ("s".to_owned(), Value::string("it's")),
+        ("n".to_owned(), Value::Integer(i64::MIN)),
+    ]);
+    syntax::parse(text, &parameters)
 }
 
-fn create(name: &str, retention_ns: Option<i64>) -> Statement {
-    Statement::CreateDatabase {
-        name: name.into(),
-        retention_ns,
-        policy: None,
-    }
-}
-
-fn names(names: &[&str]) -> NameMatcher {
-    NameMatcher::listed(names.iter().map(|name| (*name).to_owned()))
-}
-
-fn matching(pattern: &str) -> NameMatcher {
-    NameMatcher::matching(Pattern::new(pattern).unwrap())
-}
-
-fn show_all(kind: ShowKind) -> ShowStatement {
-    ShowStatement {
-        kind,
-        tables: NameMatcher::all(),
-        conditions: WhereClause::default(),
-        limit: usize::MAX,
-        offset: 0,
-    }
-}
-
-fn show_statement(kind: ShowKind, database: Option<&str>, tables: &[&str]) -> Statement {
-    let tables = if tables.is_empty() {
-        NameMatcher::all()
-    } else {
-        names(tables)
-    };
-    Statement::Show {
-        database: database.map(str::to_owned),
-        show: ShowStatement {
-            tables,
-            ..show_all(kind)
-        },
-    }
-}
-
-fn parse_show(q: &str) -> ShowStatement {
-    let Statement::Show {
-        show: statement, ..
-    } = parse(q)
-    else {
-        panic!("{q} is not a SHOW statement")
-    };
-    statement
-}
-
-#[test]
-fn common_client_statements_are_parsed() {
-    assert_eq!(parse("CREATE DATABASE \"db1\""), create("db1", None));
-    assert_eq!(parse("create database telegraf;"), create("telegraf", None));
-    assert_eq!(
-        parse(r#"CREATE DATABASE "a \"b\"""#),
-        create("a \"b\"", None)
-    );
-    let (name, retention_ns, policy) = (
-        "d".to_owned(),
-        Some(90 * 86_400_000_000_000),
-        Some("x".to_owned()),
-    );
-    let created = Statement::CreateDatabase {
-        name,
-        retention_ns,
-        policy,
-    };
-    assert_eq!(
-        parse("CREATE DATABASE d WITH DURATION 90d REPLICATION 1 NAME x"),
-        created
-    );
-    assert_eq!(
-        parse("CREATE DATABASE d WITH DURATION 1h30m"),
-        create("d", Some(5_400_000_000_000))
-    );
-    assert_eq!(
-        parse("CREATE DATABASE d WITH DURATION INF SHARD DURATION 1d"),
-        create("d", None)
-    );
-    assert_eq!(parse("SHOW DATABASES"), Statement::ShowDatabases);
-    assert_eq!(
-        parse("SHOW measurements"),
-        show_statement(ShowKind::Measurements, None, &[])
-    );
-    assert_eq!(
-        parse("SHOW MEASUREMENTS ON x WITH MEASUREMENT = \"cpu\""),
-        show_statement(ShowKind::Measurements, Some("x"), &["cpu"])
-    );
-    assert_eq!(
-        parse("SHOW TAG KEYS FROM \"cpu\", mem"),
-        show_statement(ShowKind::TagKeys, None, &["cpu", "mem"])
-    );
-    assert_eq!(
-        parse("SHOW FIELD KEYS ON \"d\" FROM \"d\".\"autogen\".\"cpu\""),
-        show_statement(ShowKind::FieldKeys, Some("d"), &["cpu"])
-    );
-    assert_eq!(
-        parse("SHOW FIELD KEYS ON \"d\" FROM \"d\"..\"cpu\""),
-        show_statement(ShowKind::FieldKeys, Some("d"), &["cpu"])
-    );
-    assert_eq!(
-        parse("SHOW RETENTION POLICIES ON \"d\""),
-        show_statement(ShowKind::RetentionPolicies, Some("d"), &[])
-    );
-    let values = |tags: &[&str]| ShowKind::TagValues(names(tags));
-    assert_eq!(
-        parse("SHOW TAG VALUES FROM cpu WITH KEY = \"host\""),
-        show_statement(values(&["host"]), None, &["cpu"])
-    );
-    assert_eq!(
-        parse("SHOW TAG VALUES WITH KEY IN (\"a\", b)"),
-        show_statement(values(&["a", "b"]), None, &[])
-    );
-    assert_eq!(
-        parse_show("SHOW MEASUREMENTS LIMIT 100 OFFSET 5"),
-        ShowStatement {
-            limit: 100,
-            offset: 5,
-            ..show_all(ShowKind::Measurements)
-        }
-    );
-    assert_eq!(
-        Statement::parse_all("SHOW DATABASES; CREATE DATABASE x")
-            .unwrap()
-            .len(),
-        2
-    );
-}
-
-/// These are the forms that Grafana sends.
-#[test]
-fn comparisons_accept_literals_and_patterns() {
-    let like_m = ShowStatement {
-        tables: matching("(?i)m"),
-        limit: 100,
-        ..show_all(ShowKind::Measurements)
-    };
-    assert_eq!(
-        parse_show("SHOW MEASUREMENTS WITH MEASUREMENT =~ /(?i)m/ LIMIT 100"),
-        like_m
-    );
-    assert_eq!(
-        parse_show("SHOW TAG VALUES WITH KEY =~ /.*/"),
-        show_all(ShowKind::TagValues(matching(".*")))
-    );
-    let others = NameMatcher {
-        negated: true,
-        ..names(&["host"])
-    };
-    assert_eq!(
-        parse_show("SHOW TAG VALUES WITH KEY != host"),
-        show_all(ShowKind::TagValues(others.clone()))
-    );
-    assert_eq!(
-        parse_show("SHOW TAG VALUES WITH KEY <> host"),
-        show_all(ShowKind::TagValues(others))
-    );
-    let tables = NameMatcher {
-        listed: names(&["cpu"]).listed,
-        ..matching(r"^a/b\.c\\$")
-    };
-    let query = r#"SHOW FIELD KEYS FROM "autogen"./^a\/b\.c\\$/, cpu"#;
-    assert_eq!(
-        parse_show(query),
-        ShowStatement {
-            tables,
-            ..show_all(ShowKind::FieldKeys)
-        }
-    );
-
-    let condition = |tag: &str, values: NameMatcher| TagCondition {
-        tag: tag.to_owned(),
-        values,
-    };
-    let conditions = |q: &str| parse_show(q).conditions.0;
-    let q = r#"SHOW TAG VALUES FROM "m" WITH KEY = "a" WHERE "c" = 'd'"#;
-    assert_eq!(conditions(q), [[condition("c", names(&["d"]))]]);
-    let q = r#"SHOW TAG KEYS WHERE "c"::tag = 'd' AND e !~ /^f$/ OR g != 'h' LIMIT 5"#;
-    let not_f = NameMatcher {
-        negated: true,
-        ..matching("^f$")
-    };
-    let not_h = NameMatcher {
-        negated: true,
-        ..names(&["h"])
-    };
-    assert_eq!(
-        conditions(q),
-        [
-            vec![condition("c", names(&["d"])), condition("e", not_f)],
-            vec![condition("g", not_h)]
-        ]
-    );
-}
-
-#[test]
-fn invalid_or_too_many_patterns_are_rejected() {
-    let error = Statement::parse_all("SHOW TAG VALUES WITH KEY =~ /a[/").unwrap_err();
-    assert_eq!(
-        error,
-        "error parsing query: invalid regular expression: unclosed character class"
-    );
-    let many = |count| format!("SHOW TAG KEYS FROM {}", vec!["/a/"; count].join(","));
-    assert!(Statement::parse_all(&many(MAX_PATTERNS)).is_ok());
-    for too_many in [
-        many(MAX_PATTERNS + 1),
-        vec![many(1); MAX_PATTERNS + 1].join(";"),
-    ] {
-        let error = Statement::parse_all(&too_many).unwrap_err();
-        assert!(
-            error.contains("more than 20 regular expressions (limit max_regexes, fixed)"),
-            "{error}"
-        );
-    }
-}
-
-#[test]
-fn unsupported_statements_suggest_sql() {
-    for q in [
-        "SELECT * FROM cpu",
-        "DROP DATABASE x",
-        "SHOW",
-        "SHOW SERIES",
-        "SHOW TAG VALUES FROM cpu",
-        "SHOW DATABASES please",
-        "CREATE DATABASE",
-        "CREATE DATABASE x WITH",
-        "SHOW TAG VALUES WITH KEY =~ 'h.*'",
-        "SHOW TAG VALUES WITH KEY = host WHERE time > now() - 1h",
-        "SHOW TAG VALUES WITH KEY = host WHERE time = 'now'",
-        "SHOW TAG VALUES WITH KEY = host WHERE (a = 'b')",
-        "SHOW FIELD KEYS WHERE a = 'b'",
-        "SELECT a / b[1 FROM cpu",
-    ] {
-        assert_eq!(
-            Statement::parse_all(q),
-            Err(format!("error parsing query: {UNSUPPORTED_STATEMENT}")),
-            "{q}"
-        );
-    }
-    assert_eq!(
-        Statement::parse_all("CREATE DATABASE \"x"),
-        Err("error parsing query: missing closing \"".to_owned())
-    );
-    assert_eq!(Statement::parse_all(" ; "), Ok(Vec::new()));
-}
-
+/// Returns a catalog with the table `d.m`, which has the tag `h` and the fields `v` and `n`.
 fn catalog() -> Catalog {
-    let mut cpu = TableSchema::new(TableId(1), DatabaseId(1), "cpu".into());
+    let mut table = TableSchema::new(TableId(1), DatabaseId(1), "m".into());
     let columns = [
-        ("host", None),
-        ("usage", Some(ColumnType::F64)),
-        ("region", None),
+        ("h", None),
+        ("v", Some(ColumnType::F64)),
         ("n", Some(ColumnType::I64)),
     ];
     for (name, field) in columns {
-        cpu.add(
-            &NewColumn {
-                name: name.into(),
-                field,
-            },
-            "device_id",
-            10,
-        )
-        .unwrap();
+        let name = name.into();
+        table
+            .add(&NewColumn { name, field }, "device_id", 10)
+            .unwrap();
     }
-    let empty = TableSchema::new(TableId(2), DatabaseId(1), "bare".into());
-    let tables = [cpu, empty]
-        .into_iter()
-        .map(|t| (t.name.clone(), Arc::new(t)))
-        .collect();
     let schema = DatabaseSchema {
         id: DatabaseId(1),
         name: "d".into(),
         routing_tag: "device_id".into(),
-        retention_ns: Some(90_000_000_000_000),
-        tables,
+        retention_ns: None,
+        tables: [(table.name.clone(), Arc::new(table))].into(),
     };
     Catalog {
-        version: 1,
         databases: [(schema.name.clone(), Arc::new(schema))].into(),
-        next_table: 100,
         ..Catalog::default()
     }
 }
 
-/// Computes the result of a query from its database and text.
-struct StubRows(fn(&str, &str) -> Vec<String>);
-
-impl RowSource for StubRows {
-    async fn first_column(
-        &self,
-        _: Access,
-        database: &str,
-        sql: &str,
-    ) -> Result<Vec<String>, String> {
-        Ok((self.0)(database, sql))
-    }
-}
-
-static NO_ROWS: StubRows = StubRows(|_, sql| panic!("unexpected query: {sql}"));
-
-async fn execute(q: &str) -> Value {
-    let source = StubRows(|database, sql| {
-        // Only `cpu` has rows with region `eu`, and those rows have no `host` tag.
-        let is_found = !sql.contains("= 'eu'")
-            || (sql.contains("\"cpu\"") && !sql.contains("\"host\" IS NOT NULL"));
-        let tag = sql
-            .strip_prefix("SELECT DISTINCT ")
-            .and_then(|rest| rest.split(' ').next())
-            .unwrap_or_default();
-        if is_found {
-            vec![format!("{database}.{tag}"), "z".to_owned()]
-        } else {
-            Vec::new()
-        }
-    });
-    Value::Array(
-        ShowExecutor::new(&source, Access::Everything)
-            .show(&catalog(), "d", &parse_show(q))
-            .await
-            .unwrap(),
-    )
-}
-
-#[tokio::test]
-async fn results_match_influxdb_1_format() {
-    let measurements =
-        json!([{"name": "measurements", "columns": ["name"], "values": [["bare"], ["cpu"]]}]);
-    assert_eq!(execute("SHOW MEASUREMENTS").await, measurements);
-    let second = json!([{"name": "measurements", "columns": ["name"], "values": [["cpu"]]}]);
-    assert_eq!(execute("SHOW MEASUREMENTS LIMIT 1 OFFSET 1").await, second);
-    let keys = json!([{"name": "cpu", "columns": ["tagKey"], "values": [["host"], ["region"]]}]);
-    assert_eq!(execute("SHOW TAG KEYS").await, keys);
-    let fields = json!([{"name": "cpu", "columns": ["fieldKey", "fieldType"], "values": [["usage", "float"], ["n", "integer"]]}]);
-    assert_eq!(execute("SHOW FIELD KEYS FROM cpu").await, fields);
-    let values = json!([{"name": "cpu", "columns": ["key", "value"], "values": [["host", "d.\"host\""], ["host", "z"]]}]);
-    assert_eq!(
-        execute("SHOW TAG VALUES WITH KEY IN (host, usage, nothing)").await,
-        values
-    );
-    assert_eq!(
-        execute("SHOW TAG VALUES FROM /^c/ WITH KEY =~ /^h/").await,
-        values
-    );
-    let in_europe = json!([{"name": "cpu", "columns": ["key", "value"], "values": [["region", "d.\"region\""], ["region", "z"]]}]);
-    assert_eq!(
-        execute("SHOW TAG VALUES WITH KEY =~ /.*/ WHERE region = 'eu'").await,
-        in_europe
-    );
-    assert_eq!(
-        execute("SHOW TAG KEYS WHERE region = 'eu'").await,
-        json!([{"name": "cpu", "columns": ["tagKey"], "values": [["region"]]}])
-    );
-    assert_eq!(
-        execute("SHOW MEASUREMENTS WHERE region = 'eu'").await,
-        second
-    );
-    assert_eq!(
-        execute("SHOW MEASUREMENTS WITH MEASUREMENT =~ /(?i)C/ LIMIT 100").await,
-        second
-    );
-    let policies = json!([{
-        "columns": ["name", "duration", "shardGroupDuration", "replicaN", "default"],
-        "values": [["autogen", "25h0m0s", "168h0m0s", 1, true]],
-    }]);
-    assert_eq!(execute("SHOW RETENTION POLICIES").await, policies);
-    assert_eq!(execute("SHOW TAG KEYS FROM nothing").await, json!([]));
-    let databases = json!([{"name": "databases", "columns": ["name"], "values": [["d"]]}]);
-    assert_eq!(
-        ShowExecutor::new(&NO_ROWS, Access::Everything)
-            .databases(&catalog())
-            .map(Value::Array),
-        Ok(databases)
-    );
-}
-
-#[tokio::test]
-async fn retention_policies_map_to_databases() {
-    let mut catalog = catalog();
-    let d = catalog.databases["d"].clone();
-    for name in ["d/autogen", "d/weeks", "d2", "d2/weeks"] {
-        let other = DatabaseSchema {
-            name: name.into(),
-            retention_ns: None,
-            ..(*d).clone()
-        };
-        catalog.databases.insert(name.into(), Arc::new(other));
-    }
-    let (mut executor, statement) = (
-        ShowExecutor::new(&NO_ROWS, Access::Everything),
-        show_all(ShowKind::RetentionPolicies),
-    );
-    let policies = json!([
-        ["autogen", "25h0m0s", "168h0m0s", 1, true],
-        ["weeks", "0s", "168h0m0s", 1, false]
-    ]);
-    assert_eq!(
-        executor.show(&catalog, "d", &statement).await.unwrap()[0]["values"],
-        policies
-    );
-    // Simulate a database that was only ever written with an explicit policy.
-    catalog.databases.remove("d");
-    assert_eq!(
-        executor.show(&catalog, "d", &statement).await.unwrap()[0]["values"],
-        json!([["weeks", "0s", "168h0m0s", 1, false]])
-    );
-    assert_eq!(
-        executor.show(&catalog, "d3", &statement).await,
-        Err("database not found: d3".to_owned())
-    );
-}
-
-/// Returns the `LIMIT` of a generated query.
-fn limit_of(sql: &str) -> usize {
-    sql.rsplit(' ')
-        .next()
-        .and_then(|limit| limit.parse().ok())
-        .expect("the query ends with LIMIT")
-}
-
-#[tokio::test]
-async fn tag_value_queries_respect_limit_and_row_budget() {
-    // Returns as many values as the query requests.
-    let endless = StubRows(|_, sql| (0..limit_of(sql)).map(|n| n.to_string()).collect());
-    let values = async |tags: &[&str], limit, offset| {
-        let statement = ShowStatement {
-            limit,
-            offset,
-            ..show_all(ShowKind::TagValues(names(tags)))
-        };
-        let result = ShowExecutor::new(&endless, Access::Everything)
-            .show(&catalog(), "d", &statement)
-            .await?;
-        Ok::<_, String>(result[0]["values"].clone())
+/// Plans a `SELECT`. Also returns whether the plan depends on names that the catalog may lack.
+fn plan(statement: &Statement) -> Result<(Plan, bool)> {
+    let Statement::Select(select) = statement else {
+        panic!("{statement:?} is not a SELECT")
     };
-    assert_eq!(
-        values(&["host"], 2, 1).await,
-        Ok(json!([["host", "1"], ["host", "2"]]))
-    );
-    assert_eq!(
-        values(&["host", "region"], 2, 1).await,
-        Ok(json!([["host", "1"], ["host", "2"]]))
-    );
-    assert_eq!(
-        values(&["host"], MAX_RESULT_ROWS, 0)
-            .await
-            .unwrap()
-            .as_array()
-            .unwrap()
-            .len(),
-        MAX_RESULT_ROWS
-    );
-    for (limit, offset) in [
-        (usize::MAX, 0),
-        (usize::MAX, usize::MAX),
-        (1, MAX_RESULT_ROWS),
-    ] {
-        let error = values(&["host"], limit, offset).await.unwrap_err();
-        assert!(
-            error.contains("max_result_rows")
-                && error.contains("SELECT DISTINCT \"host\" FROM \"cpu\""),
-            "{error}"
-        );
-    }
+    let scope = Scope {
+        database: "d".to_owned(),
+        policy: String::new(),
+    };
+    let catalog = catalog();
+    let mut planner = Planner::new(&catalog, &scope, 3_600_000_000_000);
+    let plan = planner.plan(select)?;
+    Ok((plan, planner.depends_on_new_names))
 }
 
-#[tokio::test]
-async fn row_budget_is_shared_by_all_statements() {
-    let source = StubRows(|_, sql| vec!["x".to_owned(); limit_of(sql).min(MAX_RESULT_ROWS - 5)]);
-    let (catalog, mut executor) = (catalog(), ShowExecutor::new(&source, Access::Everything));
-    let mut show = async |kind| executor.show(&catalog, "d", &show_all(kind)).await;
-    // A tag that is listed twice is queried only once.
-    assert!(
-        show(parse_show("SHOW TAG VALUES WITH KEY IN (host, host, \"host\")").kind)
-            .await
-            .is_ok()
-    );
-    assert!(show(ShowKind::FieldKeys).await.is_ok() && show(ShowKind::TagKeys).await.is_ok());
-    let error = show(ShowKind::FieldKeys).await.unwrap_err();
-    assert!(
-        error.contains("more than 100000 rows (limit max_result_rows, fixed)"),
-        "{error}"
+fn queries(plan: &Plan) -> Result<Vec<String>> {
+    let mut all = Vec::new();
+    match &plan.source {
+        Source::Tables(tables, condition) => {
+            for table in tables {
+                let query = table_query(plan, &table.schema, condition.as_ref())?;
+                all.extend(query.map(|query| query.sql));
+            }
+        }
+        Source::Subqueries(plans, _) => {
+            for plan in plans {
+                all.extend(queries(plan)?);
+            }
+        }
+    }
+    Ok(all)
+}
+
+fn sql(text: &str) -> String {
+    let (plan, _) = plan(&parse(text).unwrap()[0]).unwrap();
+    queries(&plan).unwrap().join("; ")
+}
+
+#[test]
+fn dashboard_panel_becomes_one_cacheable_aggregate() {
+    assert_eq!(
+        sql("SELECT mean(v) FROM m WHERE h =~ /^a$/ AND time >= now()-1m GROUP BY time(20s), h"),
+        "SELECT \"h\" AS \"#0\", date_bin(INTERVAL '20000000000 nanoseconds', time) AS \"#1\", \
+         avg(\"v\") AS \"#2\" FROM \"m\" WHERE time >= '1970-01-01T00:59:00Z' AND \
+         time <= '1970-01-01T01:00:00Z' AND \"h\" = 'a' GROUP BY 1, 2 ORDER BY 1 NULLS FIRST, 2"
     );
 }
 
 #[test]
-fn request_is_limited_to_100_statements() {
+fn limit_of_a_raw_query_is_pushed_down() {
     assert_eq!(
-        Statement::parse_all(&"SHOW FIELD KEYS;".repeat(MAX_STATEMENTS))
-            .map(|statements| statements.len()),
-        Ok(MAX_STATEMENTS)
-    );
-    let error = Statement::parse_all(&"SHOW FIELD KEYS;".repeat(MAX_STATEMENTS + 1)).unwrap_err();
-    assert!(
-        error.contains("more than 100 statements (limit max_statements, fixed)"),
-        "{error}"
+        sql("SELECT v FROM m ORDER BY time DESC LIMIT 2 OFFSET 1"),
+        "SELECT time AS \"#0\", \"v\" AS \"#1\" FROM \"m\" WHERE (\"v\" IS NOT NULL) \
+         ORDER BY 1 DESC LIMIT 3"
     );
 }
 
-#[tokio::test]
-async fn unknown_database_is_reported() {
-    let (catalog, mut executor) = (catalog(), ShowExecutor::new(&NO_ROWS, Access::Everything));
-    let result = executor
-        .show(&catalog, "nope", &show_all(ShowKind::Measurements))
-        .await;
-    assert_eq!(result, Err("database not found: nope".to_owned()));
-    assert_eq!(
-        executor
-            .show(&catalog, "default", &show_all(ShowKind::Measurements))
-            .await,
-        Ok(Vec::new())
-    );
+#[test]
+fn conditions_treat_missing_tags_as_empty() {
+    for (condition, expected) in [
+        ("h = $s", r#" WHERE "h" = 'it''s'"#),
+        ("h != 'a'", r#" WHERE (NOT ("h" = 'a') OR "h" IS NULL)"#),
+        (r"h =~ /^(a|b\.c)$/", r#" WHERE "h" IN ('a', 'b.c')"#),
+        ("h =~ /a*/", r#" WHERE ("h" ~ 'a*' OR "h" IS NULL)"#),
+        (
+            "(h = 'a' OR n > 1) AND x = ''",
+            r#" WHERE ("h" = 'a' OR "n" > 1)"#,
+        ),
+        ("x = 'a' OR v > 1.5", r#" WHERE ("v" > 1.5e0)"#),
+        ("x != 'a' OR h = 'a'", ""),
+    ] {
+        let expected = format!(r##"SELECT sum("v") AS "#0" FROM "m"{expected}"##);
+        assert_eq!(
+            sql(&format!("SELECT sum(v) FROM m WHERE {condition}")),
+            expected
+        );
+    }
+    for condition in ["x = 'a' AND h = 'a'", "h = 1", "v = 'a'", "v::tag = 'a'"] {
+        assert_eq!(sql(&format!("SELECT sum(v) FROM m WHERE {condition}")), "");
+    }
+}
+
+#[test]
+fn only_wildcards_and_unknown_names_need_a_current_catalog() {
+    for (text, expected) in [
+        (
+            "SELECT mean(v) FROM m WHERE h =~ /a/ AND time > 0 GROUP BY time(1m), h",
+            false,
+        ),
+        ("SELECT sum(x) FROM (SELECT v AS x FROM m)", false),
+        ("SELECT v FROM other", true),
+        ("SELECT v FROM /m/", true),
+        ("SELECT mean(*) FROM m", true),
+        ("SELECT v FROM m GROUP BY *", true),
+        ("SELECT x FROM m", true),
+        ("SELECT v FROM m WHERE x = 'a'", true),
+        ("SELECT v FROM (SELECT v FROM m) GROUP BY x", true),
+    ] {
+        assert_eq!(
+            plan(&parse(text).unwrap()[0]).unwrap().1,
+            expected,
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn create_database_accepts_the_options_of_influxdb() {
+    for (options, retention_ns, policy) in [
+        ("", None, None),
+        (
+            "WITH DURATION 1h30m REPLICATION 1 NAME x;",
+            Some(5_400_000_000_000),
+            Some("x"),
+        ),
+        ("with duration inf shard duration 1d", None, None),
+    ] {
+        let expected = Statement::CreateDatabase {
+            name: "a \"b\"".to_owned(),
+            retention_ns,
+            policy: policy.map(str::to_owned),
+        };
+        let text = format!(r#"create database "a \"b\"" {options}"#);
+        assert_eq!(parse(&text), Ok(vec![expected]));
+    }
+}
+
+#[test]
+fn errors_name_the_statement_or_the_position() {
+    for (text, expected) in [
+        ("drop measurement cpu", "DROP MEASUREMENT is not supported"),
+        ("SHOW SERIES FROM m", "SHOW SERIES is not supported"),
+        (
+            "SHOW TAG VALUES CARDINALITY",
+            "SHOW TAG VALUES CARDINALITY is not supported",
+        ),
+        (
+            "SHOW TAG VALUES FROM m",
+            "found EOF, expected WITH KEY at line 1, char 23",
+        ),
+        (
+            "SELECT\n  FROM m",
+            "found FROM, expected identifier at line 2, char 3",
+        ),
+        (
+            "SELECT v FROM m WHERE h =~ 'a'",
+            "found 'a', expected regex",
+        ),
+        (
+            "SELECT v FROM m WHERE h =~ /a[/",
+            "invalid regular expression",
+        ),
+        (
+            "SELECT v FROM m GROUP BY time(1mo)",
+            "invalid number or duration 1mo",
+        ),
+        ("CREATE DATABASE \"x", "missing closing \""),
+    ] {
+        let error = parse(text).unwrap_err();
+        assert!(error.starts_with(expected), "{text}: {error}");
+    }
+}
+
+#[test]
+fn each_limit_admits_its_maximum_and_no_more() {
+    let check = |name: &str, limit: usize, text: fn(usize) -> String| {
+        assert!(parse(&text(limit)).is_ok(), "{name}");
+        let error = parse(&text(limit + 1)).unwrap_err();
+        assert!(error.contains(&format!("(limit {name}, fixed)")), "{error}");
+    };
+    check("max_depth", 50, |n| {
+        format!("SELECT {}v{} FROM m", "abs(".repeat(n), ")".repeat(n))
+    });
+    check("max_depth", 50, |n| {
+        format!(
+            "{}SELECT v FROM m{}",
+            "SELECT v FROM (".repeat(n),
+            ")".repeat(n)
+        )
+    });
+    check("max_operators", 1_000, |n| {
+        format!("SELECT v{} FROM m", "+v".repeat(n))
+    });
+    check("max_statements", 100, |n| "SHOW FIELD KEYS;".repeat(n));
+    check("max_regexes", 20, |n| "SHOW TAG KEYS FROM /a/;".repeat(n));
+    check("max_tokens", 50_000, |n| ";".repeat(n));
+}
+
+/// Replays `fuzz/corpus`. Every prefix of an input is parsed, and each whole input is planned.
+#[test]
+fn fuzz_corpus_passes() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/influxql");
+    let mut planned = 0;
+    for file in directory.read_dir().unwrap() {
+        let path = file.unwrap().path();
+        // Print the path so that the test output identifies a failing input.
+        println!("{}", path.display());
+        let data = std::fs::read(path).unwrap();
+        (0..=data.len()).for_each(|len| fuzz_checks::check(&data[..len]));
+        for statement in parse(&String::from_utf8_lossy(&data)).unwrap_or_default() {
+            if matches!(statement, Statement::Select(_)) {
+                let result = plan(&statement).and_then(|(plan, _)| queries(&plan));
+                planned += usize::from(result.is_ok());
+            }
+        }
+    }
+    assert!(planned >= 3, "only {planned} inputs could be planned");
 }

@@ -1,24 +1,35 @@
-//! Handler for InfluxDB 1's `/query` endpoint. It parses the statements, authorizes all of them and
-//! executes them in order through [`query::influxql`].
+//! Handlers for InfluxQL: InfluxDB 1's `/query` and InfluxDB 3's `/api/v3/query_influxql`.
+//!
+//! The response starts only after its first bytes are available, so most errors get a status code.
+//! A later error aborts the transfer.
 
+use std::num::{NonZeroU64, NonZeroUsize};
 use std::sync::Arc;
 
+use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::response::Response;
 use bytes::Bytes;
-use http::{Method, StatusCode, header};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use http::request::Parts;
+use http::{HeaderValue, Method, StatusCode, header};
 use ingest::Ingest;
 use model::schema::DEFAULT_DATABASE;
-use query::influxql::InfluxQuery;
-use serde_json::json;
+use query::influxql::{self, Encoding, InfluxQuery, ResponseFormat};
+use query::{Error, RunOptions};
 
 use super::api_error::{ApiError, api_error_response};
 use super::dialect::Dialect;
-use super::error_body::{self, json_response, json_value_response};
-use super::request::{access_of, check_encoding, header_str};
+use super::error_body::{self, json_response};
+use super::request::{check_encoding, header_str};
 use super::request_body::read_small;
 use super::request_id::RequestId;
 use super::services::ApiState;
+use super::sql::{HandlerError, RequestError, SqlParams, influx_v3_params};
+
+/// Number of rows per chunk if `chunk_size` is absent or invalid, as in InfluxDB.
+const DEFAULT_CHUNK_ROWS: usize = 10_000;
 
 /// Handles `GET`, `HEAD` and `POST /query`.
 pub(super) async fn handle_query(
@@ -26,66 +37,177 @@ pub(super) async fn handle_query(
     Extension(id): Extension<RequestId>,
     request: Request,
 ) -> Response {
-    let access = access_of(&request);
-    // The router dispatches HEAD requests to the GET handler.
-    let is_head = request.method() == Method::HEAD;
-    let reject = |error: &ApiError| api_error_response("query", Dialect::InfluxV1, error, id);
-    let (q, database) = match parameters(&api.ingest, request).await {
-        Ok(parameters) => parameters,
-        Err(error) => return reject(&error),
+    let (parts, body) = request.into_parts();
+    let encoding = match header_str(&parts.headers, &header::ACCEPT) {
+        accept if accept.starts_with(Encoding::MessagePack.media_type()) => Encoding::MessagePack,
+        _ => Encoding::Json,
     };
-    if q.is_empty() {
-        return invalid_query_response("missing required parameter \"q\"", id);
-    }
-    let query = match InfluxQuery::parse(&q, &database) {
-        Ok(query) => query,
-        Err(reason) => return invalid_query_response(&reason, id),
+    let reject = |error: ApiError| api_error_response("query", Dialect::InfluxV1, &error, id);
+    let form = match read_form(&api.ingest, &parts, body).await {
+        Ok(form) => form,
+        Err(error) => return reject(error),
     };
-    if is_head && query.creates_database() {
-        return invalid_query_response(
-            "CREATE DATABASE is not allowed in a HEAD request: use POST",
-            id,
-        );
+    let error = match run_query(&api, &parts, &form, encoding).await {
+        Ok(response) => return response,
+        Err(HandlerError::Query(Error::Forbidden(error))) => return reject(error.into()),
+        Err(HandlerError::Query(Error::Cluster(error))) => return reject(error.into()),
+        Err(error) => error,
+    };
+    let (message, mut response) = match error {
+        HandlerError::Request(RequestError(_, message))
+        | HandlerError::Query(Error::Sql { message, .. }) => {
+            let body = error_body::request_error_body(Dialect::InfluxV1, "invalid", &message, id);
+            (message, json_response(StatusCode::BAD_REQUEST, body))
+        }
+        HandlerError::Query(error) => (
+            error.to_string(),
+            HandlerError::Query(error).into_response(id.as_str()),
+        ),
+    };
+    error_body::set_error_header(response.headers_mut(), Dialect::InfluxV1, &message);
+    if encoding == Encoding::MessagePack {
+        *response.body_mut() = Body::from(encoding.error_body(&message));
+        set_content_type(&mut response, encoding.media_type());
     }
-    if let Err(forbidden) = query.authorize(&access) {
-        return reject(&forbidden.into());
-    }
-    match query.execute(&api.engine, &api.cluster, &access).await {
-        Ok(results) => json_value_response(StatusCode::OK, &json!({"results": results})),
-        Err(error) => reject(&error.into()),
-    }
+    response
 }
 
-/// Returns the query text and the default database. Values in a form body override those in the
-/// URL.
-async fn parameters(ingest: &Ingest, request: Request) -> Result<(String, String), ApiError> {
-    let (parts, mut body) = request.into_parts();
-    let mut form = Bytes::new();
-    if header_str(&parts.headers, &header::CONTENT_TYPE)
+/// Returns the body if it is a form, after checking the encoding of all parameters.
+async fn read_form(ingest: &Ingest, parts: &Parts, mut body: Body) -> Result<Bytes, ApiError> {
+    let is_form = header_str(&parts.headers, &header::CONTENT_TYPE)
         .to_ascii_lowercase()
-        .starts_with("application/x-www-form-urlencoded")
-    {
-        form = read_small(&mut body, ingest.admission()).await?;
+        .starts_with("application/x-www-form-urlencoded");
+    let form = match is_form {
+        true => read_small(&mut body, ingest.admission()).await?,
+        false => Bytes::new(),
+    };
+    check_encoding(parts.uri.query().unwrap_or_default().as_bytes())?;
+    check_encoding(&form)?;
+    Ok(form)
+}
+
+async fn run_query(
+    api: &ApiState,
+    parts: &Parts,
+    form: &[u8],
+    encoding: Encoding,
+) -> Result<Response, HandlerError> {
+    // Values in the form override those in the URL.
+    let sources = [parts.uri.query().unwrap_or_default().as_bytes(), form];
+    let mut params = SqlParams::default();
+    for source in sources {
+        params.parse_form(source)?;
     }
-    let (mut q, mut database) = (String::new(), DEFAULT_DATABASE.to_owned());
-    for source in [parts.uri.query().unwrap_or_default().as_bytes(), &form] {
-        check_encoding(source)?;
-        for (name, value) in form_urlencoded::parse(source).filter(|(_, value)| !value.is_empty()) {
-            match &*name {
-                "q" => q = value.into_owned(),
-                "db" => database = value.into_owned(),
-                _ => {}
-            }
+    let (policy, format) = influx_v1_params(sources, encoding);
+    let (database, text, options) = statement(&params, parts)?;
+    let query = InfluxQuery::parse(&api.engine, database, &policy, text, options)?;
+    // The router dispatches HEAD requests to the GET handler.
+    if parts.method == Method::HEAD && query.creates_database() {
+        let message = "CREATE DATABASE is not allowed in a HEAD request: use POST";
+        return Err(RequestError(StatusCode::BAD_REQUEST, message.to_owned()).into());
+    }
+    Ok(body_response(query.execute(format), encoding.media_type()).await?)
+}
+
+/// Parses the parameters that only `/query` has. Returns the retention policy and the format.
+fn influx_v1_params(sources: [&[u8]; 2], encoding: Encoding) -> (String, ResponseFormat) {
+    let (mut policy, mut epoch_ns) = (String::new(), None);
+    let (mut is_chunked, mut chunk_rows) = (false, None);
+    let pairs = sources.into_iter().flat_map(form_urlencoded::parse);
+    for (name, value) in pairs.filter(|(_, value)| !value.is_empty()) {
+        match &*name {
+            "rp" => policy = value.into_owned(),
+            "epoch" => epoch_ns = epoch_unit_ns(&value),
+            "chunked" => is_chunked = value == "true",
+            "chunk_size" => chunk_rows = value.parse::<NonZeroUsize>().ok(),
+            _ => {}
         }
     }
-    Ok((q, database))
+    let chunk_rows = chunk_rows.or(NonZeroUsize::new(DEFAULT_CHUNK_ROWS));
+    let format = ResponseFormat {
+        encoding,
+        epoch_ns,
+        chunk_rows: chunk_rows.filter(|_| is_chunked),
+    };
+    (policy, format)
 }
 
-fn invalid_query_response(reason: &str, id: RequestId) -> Response {
-    let mut response = json_response(
-        StatusCode::BAD_REQUEST,
-        error_body::request_error_body(Dialect::InfluxV1, "invalid", reason, id),
-    );
-    error_body::set_error_header(response.headers_mut(), Dialect::InfluxV1, reason);
-    response
+/// Returns the unit of `epoch`. As in InfluxDB, an unknown one means nanoseconds.
+fn epoch_unit_ns(name: &str) -> Option<NonZeroU64> {
+    NonZeroU64::new(match name {
+        "rfc3339" => return None,
+        "u" | "µ" | "us" => 1_000,
+        "ms" => 1_000_000,
+        "s" => 1_000_000_000,
+        "m" => 60_000_000_000,
+        "h" => 3_600_000_000_000,
+        _ => 1,
+    })
+}
+
+/// Handles `/api/v3/query_influxql`, which takes the parameters of `/api/v3/query_sql`.
+pub(super) async fn handle_query_influxql(
+    State(api): State<Arc<ApiState>>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
+    let (parts, body) = request.into_parts();
+    match run_tabular(&api, &parts, body).await {
+        Ok(response) => response,
+        Err(error) => error.into_response(id.as_str()),
+    }
+}
+
+async fn run_tabular(api: &ApiState, parts: &Parts, body: Body) -> Result<Response, HandlerError> {
+    let params = influx_v3_params(&api.engine, parts, body).await?;
+    let format = params.format(&parts.headers)?;
+    let (database, text, options) = statement(&params, parts)?;
+    let bytes = influxql::encode_tabular(&api.engine, database, text, options, format)?;
+    Ok(body_response(bytes, format.media_type()).await?)
+}
+
+/// Returns the database, the text and the options of a request.
+fn statement<'a>(
+    params: &'a SqlParams,
+    parts: &Parts,
+) -> Result<(&'a str, &'a str, RunOptions), RequestError> {
+    let text = params.sql.as_deref().ok_or_else(|| {
+        let message = "missing required parameter \"q\"";
+        RequestError(StatusCode::BAD_REQUEST, message.to_owned())
+    })?;
+    let options = RunOptions {
+        access: parts.extensions.get().cloned().unwrap_or_default(),
+        ..params.run_options(&parts.method)?
+    };
+    let database = params.database.as_deref().unwrap_or(DEFAULT_DATABASE);
+    Ok((database, text, options))
+}
+
+/// Returns a response whose body is `bytes`. If that has only one item, its length is declared.
+async fn body_response(
+    mut bytes: BoxStream<'static, Result<Vec<u8>, Error>>,
+    media_type: &'static str,
+) -> Result<Response, Error> {
+    let first = bytes.try_next().await?.unwrap_or_default();
+    let body = match bytes.try_next().await? {
+        None => Body::from(first),
+        Some(second) => {
+            let rest = bytes.or_else(flush_and_fail);
+            Body::from_stream(stream::iter([Ok(first), Ok(second)]).chain(rest))
+        }
+    };
+    let mut response = Response::new(body);
+    set_content_type(&mut response, media_type);
+    Ok(response)
+}
+
+/// Lets the connection send the headers before an error closes it.
+async fn flush_and_fail(error: Error) -> std::io::Result<Vec<u8>> {
+    tokio::task::yield_now().await;
+    Err(std::io::Error::other(error.to_string()))
+}
+
+fn set_content_type(response: &mut Response, media_type: &'static str) {
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
 }

@@ -1,0 +1,240 @@
+//! The syntax tree of InfluxQL statements.
+
+use super::matcher::{NameMatcher, Pattern};
+use super::value::{Kind, Value};
+
+/// A supported statement.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Statement {
+    /// `CREATE DATABASE name [WITH [DURATION d] … [NAME policy]]`
+    CreateDatabase {
+        name: String,
+        retention_ns: Option<i64>,
+        policy: Option<String>,
+    },
+    /// `SHOW DATABASES`
+    ShowDatabases,
+    /// `SHOW RETENTION POLICIES [ON database]`
+    ShowRetentionPolicies { database: Option<String> },
+    /// A `SHOW` statement about measurements.
+    Show(Box<Show>),
+    /// `SELECT`
+    Select(Box<Select>),
+}
+
+/// A `SHOW` statement about measurements.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Show {
+    pub kind: ShowKind,
+    /// The measurements of `ON`, `FROM` and `WITH MEASUREMENT`. There is at least one entry.
+    pub sources: Vec<Measurement>,
+    pub condition: Option<Expr>,
+    pub page: Page,
+}
+
+/// The kind of object that a `SHOW` statement lists.
+#[derive(Debug, PartialEq)]
+pub(crate) enum ShowKind {
+    Measurements,
+    TagKeys,
+    /// The values of the matching tags.
+    TagValues(NameMatcher),
+    FieldKeys,
+}
+
+/// A `SELECT` statement or a subquery.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Select {
+    pub fields: Vec<Field>,
+    pub sources: Sources,
+    pub condition: Option<Expr>,
+    /// The entries of `GROUP BY`.
+    pub dimensions: Vec<Expr>,
+    pub fill: Fill,
+    /// The direction of `ORDER BY`, if there is one.
+    pub is_descending: Option<bool>,
+    /// `LIMIT` and `OFFSET`, which count the rows of each series.
+    pub rows: Page,
+    /// `SLIMIT` and `SOFFSET`, which count the series of each measurement.
+    pub series: Page,
+    /// The argument of `tz()`.
+    pub zone: Option<String>,
+}
+
+/// An entry of the `SELECT` list.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Field {
+    pub expr: Expr,
+    pub alias: Option<String>,
+}
+
+/// The `FROM` clause of a `SELECT`.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Sources {
+    Measurements(Vec<Measurement>),
+    Subqueries(Vec<Select>),
+}
+
+/// `[[database.]policy.]name`, where the name may be a regular expression.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Measurement {
+    pub database: Option<String>,
+    pub policy: Option<String>,
+    pub name: NameMatcher,
+}
+
+/// A limit and an offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Page {
+    pub limit: usize,
+    pub offset: usize,
+}
+
+impl Page {
+    pub(crate) const ALL: Page = Page {
+        limit: usize::MAX,
+        offset: 0,
+    };
+
+    /// Returns the index after the last item of the page.
+    pub(crate) fn end(self) -> usize {
+        self.offset.saturating_add(self.limit)
+    }
+
+    pub(crate) fn contains(self, index: usize) -> bool {
+        (self.offset..self.end()).contains(&index)
+    }
+}
+
+/// The value of a time bucket without points.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Fill {
+    Null,
+    /// The bucket is omitted.
+    None,
+    Number(Value),
+    Previous,
+    Linear,
+}
+
+/// An expression. Parentheses are not represented.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Expr {
+    Literal(Value),
+    /// A duration in nanoseconds.
+    Duration(i64),
+    Column(String, Option<Qualifier>),
+    Wildcard(Option<Qualifier>),
+    Regex(Pattern),
+    /// A function call. The name is in lower case.
+    Call(String, Vec<Expr>),
+    Binary(Operator, Box<Expr>, Box<Expr>),
+}
+
+impl Expr {
+    pub(crate) fn binary(operator: Operator, left: Expr, right: Expr) -> Expr {
+        Expr::Binary(operator, Box::new(left), Box::new(right))
+    }
+
+    /// Returns whether this is the time column.
+    pub(crate) fn is_time(&self) -> bool {
+        matches!(self, Expr::Column(name, _) if name.eq_ignore_ascii_case("time"))
+    }
+
+    /// Returns whether this is `*` or a regular expression.
+    pub(crate) fn is_wildcard(&self) -> bool {
+        matches!(self, Expr::Wildcard(_) | Expr::Regex(_))
+    }
+
+    /// Returns whether `predicate` holds for this expression or for any part of it.
+    pub(crate) fn any(&self, predicate: &dyn Fn(&Expr) -> bool) -> bool {
+        predicate(self)
+            || match self {
+                Expr::Call(_, arguments) => arguments.iter().any(|expr| expr.any(predicate)),
+                Expr::Binary(_, left, right) => left.any(predicate) || right.any(predicate),
+                _ => false,
+            }
+    }
+}
+
+/// The suffix `::field`, or a suffix that names a type, such as `::tag` or `::float`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Qualifier {
+    Field,
+    Kind(Kind),
+}
+
+/// A binary operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operator {
+    Or,
+    And,
+    Equal,
+    NotEqual,
+    Less,
+    LessOrEqual,
+    Greater,
+    GreaterOrEqual,
+    Matches,
+    NotMatches,
+    Add,
+    Subtract,
+    Multiply,
+    Divide,
+    Modulo,
+}
+
+impl Operator {
+    pub(crate) const ALL: [Operator; 15] = [
+        Operator::Or,
+        Operator::And,
+        Operator::Equal,
+        Operator::NotEqual,
+        Operator::Less,
+        Operator::LessOrEqual,
+        Operator::Greater,
+        Operator::GreaterOrEqual,
+        Operator::Matches,
+        Operator::NotMatches,
+        Operator::Add,
+        Operator::Subtract,
+        Operator::Multiply,
+        Operator::Divide,
+        Operator::Modulo,
+    ];
+
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            Operator::Or => "OR",
+            Operator::And => "AND",
+            Operator::Equal => "=",
+            Operator::NotEqual => "!=",
+            Operator::Less => "<",
+            Operator::LessOrEqual => "<=",
+            Operator::Greater => ">",
+            Operator::GreaterOrEqual => ">=",
+            Operator::Matches => "=~",
+            Operator::NotMatches => "!~",
+            Operator::Add => "+",
+            Operator::Subtract => "-",
+            Operator::Multiply => "*",
+            Operator::Divide => "/",
+            Operator::Modulo => "%",
+        }
+    }
+
+    /// Returns the binding strength. Higher binds tighter.
+    pub(crate) fn precedence(self) -> u8 {
+        match self {
+            Operator::Or => 1,
+            Operator::And => 2,
+            Operator::Add | Operator::Subtract => 4,
+            Operator::Multiply | Operator::Divide | Operator::Modulo => 5,
+            _ => 3,
+        }
+    }
+
+    pub(crate) fn is_arithmetic(self) -> bool {
+        self.precedence() >= Operator::Add.precedence()
+    }
+}

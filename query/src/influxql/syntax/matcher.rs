@@ -1,0 +1,140 @@
+//! Matchers for names and tag values: regular expressions, lists and their negations.
+
+use std::collections::BTreeSet;
+
+use regex::{Regex, RegexBuilder};
+
+/// Maximum size in bytes of a compiled regular expression, and separately of its DFA cache.
+const MAX_PATTERN_BYTES: usize = 1 << 20;
+
+/// A compiled regular expression.
+#[derive(Clone, Debug)]
+pub(crate) struct Pattern(Regex);
+
+impl Pattern {
+    /// Compiles the text between the slashes of a regex literal.
+    pub(crate) fn new(text: &str) -> Result<Pattern, String> {
+        let compiled = RegexBuilder::new(text)
+            .size_limit(MAX_PATTERN_BYTES)
+            .dfa_size_limit(MAX_PATTERN_BYTES)
+            .build();
+        compiled.map(Pattern).map_err(|error| {
+            // Keep only the last line. The preceding ones point at the error position.
+            let error = error.to_string();
+            let reason = error.lines().last().unwrap_or_default();
+            format!(
+                "invalid regular expression: {}",
+                reason.strip_prefix("error: ").unwrap_or(reason)
+            )
+        })
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        self.0.as_str()
+    }
+
+    pub(crate) fn matches(&self, text: &str) -> bool {
+        self.0.is_match(text)
+    }
+
+    /// Returns the strings that match, if the pattern has the form `^a$` or `^(a|b\.c)$`. Grafana
+    /// writes the values of a variable that way, and only a list of values prunes shards.
+    pub(crate) fn literals(&self) -> Option<Vec<String>> {
+        let body = self.as_str().strip_prefix('^')?.strip_suffix('$')?;
+        let group = body.strip_prefix('(').and_then(|s| s.strip_suffix(')'));
+        let (mut literals, mut literal) = (Vec::new(), String::new());
+        let mut chars = group.unwrap_or(body).chars();
+        while let Some(c) = chars.next() {
+            match c {
+                '|' if group.is_some() => literals.push(std::mem::take(&mut literal)),
+                // `\<` and `\>` are word boundaries.
+                '\\' => literal.push(
+                    chars
+                        .next()
+                        .filter(|c| c.is_ascii_punctuation() && !"<>".contains(*c))?,
+                ),
+                c if "^$.|?*+()[]{}".contains(c) => return None,
+                c => literal.push(c),
+            }
+        }
+        literals.push(literal);
+        Some(literals)
+    }
+}
+
+impl PartialEq for Pattern {
+    fn eq(&self, other: &Pattern) -> bool {
+        self.as_str() == other.as_str()
+    }
+}
+
+/// Matches the names of measurements or tags.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct NameMatcher {
+    pub listed: BTreeSet<String>,
+    pub pattern: Option<Pattern>,
+    /// Whether the match is inverted.
+    pub negated: bool,
+}
+
+impl NameMatcher {
+    /// Matches every name.
+    pub(crate) fn all() -> NameMatcher {
+        NameMatcher {
+            negated: true,
+            ..NameMatcher::default()
+        }
+    }
+
+    /// Matches exactly `names`.
+    pub(crate) fn listed(names: impl IntoIterator<Item = String>) -> NameMatcher {
+        NameMatcher {
+            listed: names.into_iter().collect(),
+            ..NameMatcher::default()
+        }
+    }
+
+    /// Matches the names that match `pattern`.
+    pub(crate) fn matching(pattern: Pattern) -> NameMatcher {
+        NameMatcher {
+            pattern: Some(pattern),
+            ..NameMatcher::default()
+        }
+    }
+
+    /// Returns whether exactly the listed names match.
+    pub(crate) fn is_list(&self) -> bool {
+        self.pattern.is_none() && !self.negated
+    }
+
+    pub(crate) fn matches(&self, name: &str) -> bool {
+        let is_found =
+            self.listed.contains(name) || self.pattern.as_ref().is_some_and(|p| p.matches(name));
+        is_found != self.negated
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Pattern;
+
+    #[test]
+    fn only_anchored_alternatives_are_literals() {
+        let literals = |text: &str| Pattern::new(text).unwrap().literals().map(|l| l.join(","));
+        assert_eq!(literals(r"^(a|b\.c|)$").as_deref(), Some("a,b.c,"));
+        assert_eq!(literals(r"^eu\-1$").as_deref(), Some("eu-1"));
+        for text in ["a", "^a", "^a|b$", "^(a)|(b)$", r"^a\$", r"^\d$", "^a.$"] {
+            assert_eq!(literals(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn invalid_or_oversized_pattern_is_rejected() {
+        assert_eq!(
+            Pattern::new("a[").unwrap_err(),
+            "invalid regular expression: unclosed character class"
+        );
+        let error = Pattern::new(r"\w{500}{500}").unwrap_err();
+        assert!(error.contains("exceeds size limit"), "{error}");
+    }
+}

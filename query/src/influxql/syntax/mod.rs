@@ -1,0 +1,19 @@
+//! The syntax of InfluxQL, from text to statements.
+//!
+//! This folder depends only on `regex`, so that the fuzz target can include it without building
+//! DataFusion.
+
+mod ast;
+mod lexer;
+mod matcher;
+mod parser;
+mod select;
+mod value;
+
+pub(crate) use self::ast::{
+    Expr, Field, Fill, Measurement, Operator, Page, Qualifier, Select, Show, ShowKind, Sources,
+    Statement,
+};
+pub(crate) use self::matcher::Pattern;
+pub(crate) use self::parser::parse;
+pub(crate) use self::value::{Kind, Value};

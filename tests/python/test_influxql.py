@@ -1,0 +1,415 @@
+"""Tests InfluxQL against InfluxDB 1, with Grafana's requests and with InfluxDB's own clients.
+
+`influxd` and `influx` come from Debian's packages; ./check extracts them.
+"""
+
+import json
+import math
+import os
+import shutil
+import socket
+import subprocess
+import time
+import urllib.error
+import urllib.parse
+
+import influxdb
+import msgpack
+import pytest
+
+import random_influxql
+from conftest import TIMEOUT_S, Server
+from random_influxql import HOUR, START
+
+SEED = 45
+RANGE = f"time >= {(START + 2 * HOUR) * 1000}ms and time <= {(START + 8 * HOUR) * 1000}ms"
+# Points with equal times, unusual names and a field whose type depends on the measurement.
+EXTRA_LINES = f"""
+°C,entity_id=temp value=21.5 {START + 3 * HOUR}
+events,host=a title="deploy \\"v2\\"",description="it's done",value=7i {START + 3 * HOUR}
+events,host=b title="restart",value=9i {START + 4 * HOUR}
+ties,host=a v=1 {START + 3 * HOUR}
+ties,host=b v=3 {START + 3 * HOUR}
+ties,host=c v=2 {START + 3 * HOUR}
+"""
+
+
+def tool(name):
+    path = shutil.which(name)
+    if not path:
+        pytest.skip(f"{name} is missing: install the Debian packages influxdb and influxdb-client")
+    return path
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+class InfluxDb:
+    """An InfluxDB 1 process on loopback."""
+
+    request = Server.request
+
+    def __init__(self, directory):
+        address = f"127.0.0.1:{free_port()}"
+        settings = {
+            "BIND_ADDRESS": f"127.0.0.1:{free_port()}",
+            "HTTP_BIND_ADDRESS": address,
+            "META_DIR": directory / "meta",
+            "DATA_DIR": directory / "data",
+            "DATA_WAL_DIR": directory / "wal",
+            "MONITOR_STORE_ENABLED": "false",
+        }
+        # Debian's build and the upstream one have different names for this setting.
+        no_reports = "reporting-enabled = false\nreporting-disabled = true\n"
+        (directory / "influxdb.conf").write_text(no_reports)
+        self.url, self.log = f"http://{address}", directory / "log"
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen(
+                [tool("influxd"), "-config", directory / "influxdb.conf"],
+                env=os.environ | {f"INFLUXDB_{name}": str(v) for name, v in settings.items()},
+                stdout=log,
+                stderr=log,
+            )
+
+    def wait_until_ready(self):
+        deadline = time.monotonic() + TIMEOUT_S
+        while True:
+            try:
+                return self.request("/ping")
+            except urllib.error.URLError:
+                is_starting = self.process.poll() is None and time.monotonic() < deadline
+                assert is_starting, self.log.read_text()
+                time.sleep(0.05)
+
+
+def load(node):
+    """Creates the database `d`, with one more point in its retention policy `week`."""
+    for parameters, lines in [
+        ({}, random_influxql.lines(SEED) + EXTRA_LINES),
+        ({"rp": "week"}, f"power,device_id=d9 watts=5 {START + 3 * HOUR}"),
+    ]:
+        status, _, body = node.request("/write", lines, db="d", precision="s", **parameters)
+        assert status == 204, body
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    node = Server(tmp_path_factory.mktemp("alluvium") / "data")
+    try:
+        load(node)
+        yield node
+    finally:
+        node.kill()
+
+
+@pytest.fixture(scope="module")
+def oracle(tmp_path_factory):
+    oracle = InfluxDb(tmp_path_factory.mktemp("influxdb"))
+    try:
+        oracle.wait_until_ready()
+        # One shard holds all points, because InfluxDB applies SLIMIT in each shard.
+        statements = "CREATE DATABASE d WITH SHARD DURATION 520w NAME autogen;"
+        statements += "CREATE RETENTION POLICY week ON d DURATION INF REPLICATION 1"
+        assert "error" not in str(query(oracle, statements, post=True))
+        load(oracle)
+        yield oracle
+    finally:
+        oracle.process.kill()
+        oracle.process.wait(TIMEOUT_S)
+
+
+def query(node, text, post=False, status=200, **parameters):
+    """Sends a query as Grafana does, and returns the decoded response."""
+    parameters = {"db": "d", "epoch": "ms"} | parameters
+    if post:
+        response = node.request("/query", urllib.parse.urlencode({"q": text}), **parameters)
+    else:
+        response = node.request("/query", q=text, **parameters)
+    assert response[0] == status, f"{text}: {response[2]}"
+    return json.loads(response[2])
+
+
+def values(node, text, **parameters):
+    (series,) = query(node, text, **parameters)["results"][0]["series"]
+    return series["values"]
+
+
+def difference(actual, expected, path=""):
+    """Describes the first difference between two JSON values, or returns None.
+
+    Floats are compared with a tolerance, because the order of summation differs.
+    """
+    if isinstance(actual, dict) and isinstance(expected, dict) and set(actual) == set(expected):
+        pairs = [(key, actual[key], expected[key]) for key in actual]
+    elif isinstance(actual, list) and isinstance(expected, list) and len(actual) == len(expected):
+        pairs = zip(range(len(actual)), actual, expected)
+    else:
+        types = {type(actual), type(expected)}
+        if float in types and types <= {int, float}:
+            is_same = math.isclose(actual, expected, rel_tol=1e-9, abs_tol=1e-9)
+        else:
+            is_same = len(types) == 1 and actual == expected
+        return None if is_same else f"{path}: {actual!r:.300} instead of {expected!r:.300}"
+    return next(filter(None, (difference(a, e, f"{path}/{key}") for key, a, e in pairs)), None)
+
+
+def assert_same_results(node, oracle, texts, **parameters):
+    """Checks that InfluxDB returns data for each query, and that alluvium returns the same."""
+    failures = []
+    for text in texts:
+        expected = query(oracle, text, **parameters)
+        assert all("series" in result for result in expected["results"]), f"{text}: {expected}"
+        if mismatch := difference(query(node, text, **parameters), expected):
+            failures.append(f"{text}\n    {mismatch}")
+    assert not failures, f"{len(failures)} queries differ (seed {SEED}):\n" + "\n".join(failures)
+
+
+def test_generated_queries_match_influxdb(node, oracle):
+    assert_same_results(node, oracle, random_influxql.Generator(SEED).queries(200))
+
+
+@pytest.mark.slow
+def test_generated_queries_match_influxdb_on_files(tmp_path, oracle):
+    node = Server(tmp_path / "data", "--shards", 4)
+    try:
+        load(node)
+        node.sql("FLUSH", db="d")
+        assert_same_results(node, oracle, random_influxql.Generator(SEED).queries(200), epoch="")
+    finally:
+        node.kill()
+
+
+GRAFANA_REQUESTS = [
+    "SHOW measurements",
+    "SHOW MEASUREMENTS LIMIT 100",
+    "SHOW MEASUREMENTS WITH MEASUREMENT =~ /(?i)POW/ LIMIT 100",
+    "SHOW MEASUREMENTS WHERE \"site\"::tag = 'north' LIMIT 100",
+    'SHOW FIELD KEYS FROM "climate"',
+    'SHOW FIELD KEYS FROM "autogen"."climate"',
+    "SHOW FIELD KEYS",
+    'SHOW TAG KEYS FROM "autogen"."climate"',
+    "SHOW TAG KEYS",
+    'SHOW TAG VALUES FROM "climate" WITH KEY = "device_id"'
+    ' WHERE "site"::tag = \'north\' AND "device_id"::tag =~ /2/',
+    'SHOW TAG VALUES WITH KEY = "site"',
+    "SHOW TAG VALUES FROM climate WITH KEY=device_id",
+    r"SHOW TAG VALUES FROM climate WITH KEY IN (site, device_id) WHERE device_id =~ /^(d3|d\.4)$/",
+    f'SELECT mean("watts") FROM "power" WHERE {RANGE} GROUP BY time(20s) fill(null)'
+    " ORDER BY time ASC",
+    'SELECT derivative(mean("watts"), 1s) *8 AS "a", max("level") FROM "autogen"."power"'
+    f' WHERE ("site"::tag = \'north\' OR "watts"::field > 5) AND {RANGE}'
+    ' GROUP BY time(1m), "site"::tag fill(0) ORDER BY time DESC limit 9 slimit 9'
+    " tz('Europe/Berlin')",
+    f"SELECT title, description from events WHERE {RANGE} ORDER BY time ASC",
+    rf"SELECT value FROM events WHERE description = 'it\'s done' AND {RANGE}",
+    f'SELECT mean("watts") FROM "week"."power" WHERE {RANGE}',
+    # The forms that public dashboards use.
+    "SELECT non_negative_derivative(mean(pulses),1s) FROM power"
+    f" WHERE device_id =~ /d1$/ AND {RANGE} GROUP BY time(1h), * ORDER BY asc",
+    f"SELECT percentile(watts, 95) FROM /^power$/ WHERE {RANGE} and watts > 0"
+    " GROUP BY time(1h) fill(none)",
+    f"SELECT count(watts) FROM power WHERE site = 'north' OR site = 'south' AND {RANGE}"
+    ' GROUP BY ("site"::tag)',
+    'SELECT mean("value") FROM "°C" WHERE ("entity_id"::tag = \'temp\') AND time >= now() - 5000w'
+    " GROUP BY time(1h) fill(none)",
+    'SELECT last("watts")*100/last("pulses") FROM power GROUP BY "site","device_id";'
+    " SELECT last(state) FROM climate",
+    f"SELECT value FROM events, \"°C\" WHERE {RANGE}",
+    f"SELECT first(v), last(v) FROM ties WHERE {RANGE} GROUP BY time(1h)",
+    f"SELECT count(watts) FROM power WHERE time < {START + 4 * HOUR}s GROUP BY time(1h)",
+]
+
+
+@pytest.mark.parametrize("post", [False, True])
+def test_grafana_requests_match_influxdb(node, oracle, post):
+    assert_same_results(node, oracle, GRAFANA_REQUESTS, post=post)
+
+
+def test_grafana_selects_a_retention_policy(node):
+    policies = values(node, 'SHOW RETENTION POLICIES on "d"')
+    assert [(policy[0], policy[4]) for policy in policies] == [("autogen", True), ("week", False)]
+    for source in ['"week"."power"', "power"]:
+        assert values(node, f"SELECT sum(watts) FROM {source}", rp="week") == [[0, 5]]
+        text = f"SHOW TAG VALUES FROM {source} WITH KEY = device_id"
+        assert values(node, text, rp="week") == [["device_id", "d9"]]
+
+
+def test_grafana_restricts_tags_by_time(node):
+    recent = "time > now() - 12h"
+    status, _, _ = node.request("/write", f"m,old=1,k=a v=1 {START}000000000\nm,k=b v=1", db="tags")
+    assert status == 204
+    assert values(node, f'SHOW TAG KEYS FROM "m" WHERE {recent}', db="tags") == [["k"]]
+    for condition in [recent, f"\"k\"::tag != 'c' AND {recent}"]:
+        text = f'SHOW TAG VALUES WITH KEY = "k" WHERE {condition}'
+        assert values(node, text, db="tags") == [["k", "b"]]
+
+
+def test_a_year_has_365_days(node):
+    text = f"SELECT count(watts) FROM power WHERE {RANGE} GROUP BY time({{}})"
+    assert values(node, text.format("1y")) == values(node, text.format("365d"))
+
+
+def test_empty_results_and_errors_match_influxdb(node, oracle):
+    for text in [
+        "SELECT watts FROM missing",
+        f"SELECT mean(missing) FROM power WHERE {RANGE} GROUP BY time(1h) fill(0)",
+        "SELECT count(watts) FROM power WHERE time < 5",
+        "SELECT site FROM power",
+        "SELECT watts FROM power WHERE site > 'a' OR site = 5",
+        "SELECT watts FROM missing..power",
+        "SELECT watts FROM missing.power",
+        "SELECT mean(watts), level FROM power",
+        "SELECT max(watts), min(watts), level FROM power",
+        "SELECT watts FROM power GROUP BY time(1h)",
+        "SELECT derivative(mean(watts)) FROM power",
+    ]:
+        assert query(node, text) == query(oracle, text), text
+
+
+def test_integral_is_cut_at_buckets_without_points(node):
+    assert node.request("/write", "m v=2 0\nm v=2 30", db="area", precision="s")[0] == 204
+    text = "SELECT integral(v) FROM m WHERE time >= 0 AND time <= 30s GROUP BY time(10s)"
+    expected = [[0, 20], [10, 20], [20, 20]]
+    assert values(node, text, db="area", epoch="s") == expected
+    assert values(node, f"{text} ORDER BY time DESC", db="area", epoch="s") == expected[::-1]
+
+
+def test_unsigned_counter_does_not_wrap_around(node):
+    lines = "m n=100u 1\nm n=130u 2\nm n=5u 3"
+    assert node.request("/write", lines, db="unsigned")[0] == 204
+    text = "SELECT difference(n), non_negative_difference(n) FROM m"
+    assert values(node, text, db="unsigned", epoch="ns") == [[2, 30, 30], [3, -125, None]]
+
+
+@pytest.mark.parametrize(
+    "text, status, message",
+    [
+        ("SELECT holt_winters(mean(watts), 1, 0) FROM power", 200, "holt_winters() is not"),
+        ("SELECT holt_winters_with_fit(mean(watts), 1, 0) FROM power", 200, "_with_fit() is not"),
+        ("SELECT watts INTO copy FROM power", 400, "SELECT INTO is not supported"),
+        ("CREATE CONTINUOUS QUERY c ON d BEGIN END", 400, "CREATE CONTINUOUS QUERY is not"),
+        ('from(bucket: "d") |> range(start: -1h)', 400, "Flux is not supported"),
+        ("SELECT watts FORM power", 400, "error parsing query: found FORM, expected FROM"),
+        (f"SELECT {'(' * 5000}v FROM m", 400, "limit max_depth"),
+        ("SELECT watts FROM power WHERE site = $site", 400, "missing parameter: site"),
+        (f"SELECT sum(watts) FROM power WHERE {RANGE} GROUP BY time(1ms)", 200, "buckets"),
+        ("SELECT sum(watts) FROM power GROUP BY time(1s)", 200, "max-select-buckets"),
+    ],
+    ids=lambda value: str(value)[:40],
+)
+def test_rejections_name_the_cause(node, text, status, message):
+    response = query(node, text, post=True, status=status)
+    assert message in (response["results"][0] if status == 200 else response)["error"]
+
+
+def test_statement_after_an_invalid_one_still_runs(node):
+    first, second = query(node, "SELECT nope(v) FROM ties; SELECT sum(v) FROM ties")["results"]
+    assert "nope()" in first["error"] and second["series"][0]["values"] == [[0, 6]]
+
+
+def test_show_statements_share_a_row_budget(node):
+    lines = "\n".join(f"m,k={n} v=1 1" for n in range(10_001))
+    assert node.request("/write", lines, db="many")[0] == 204
+    results = query(node, "SHOW TAG VALUES WITH KEY = k;" * 10, db="many")["results"]
+    assert len(results[8]["series"][0]["values"]) == 10_001
+    assert "limit max_result_rows" in results[9]["error"]
+
+
+def test_series_continues_across_batches(node):
+    lines = "\n".join(f"m,k={n % 2} v={n}i {n}" for n in range(20_000))
+    assert node.request("/write", lines, db="long")[0] == 204
+    text = "SELECT difference(v) FROM m GROUP BY k; SELECT top(v, 2) FROM m"
+    differences, top = query(node, text, db="long", epoch="ns")["results"]
+    expected = [[[n, 2] for n in range(first, 20_000, 2)] for first in (2, 3)]
+    assert [series["values"] for series in differences["series"]] == expected
+    assert top["series"][0]["values"] == [[19_998, 19_998], [19_999, 19_999]]
+    _, _, body = node.request("/api/v3/query_influxql", db="long", q="SELECT v FROM m")
+    assert [row["v"] for row in json.loads(body)] == list(range(20_000))
+
+
+@pytest.mark.parametrize("epoch", ["", "ns", "u", "s", "m", "h"])
+def test_times_match_influxdb(node, oracle, epoch):
+    text = f"SELECT count(watts) FROM power WHERE {RANGE} GROUP BY time(2h, 1500ms)"
+    assert_same_results(node, oracle, [text, f"{text} tz('Asia/Kolkata')"], epoch=epoch)
+
+
+def test_bound_parameters_match_influxdb(node, oracle):
+    text = "SELECT watts * $scale FROM power WHERE site = $site AND time > $from LIMIT 5"
+    params = json.dumps({"scale": 1.5, "site": "south", "from": "2024-03-31T00:00:00Z"})
+    assert_same_results(node, oracle, [text], params=params)
+    params = json.dumps({"scale": 1, "site": "' OR '' = '", "from": 0})
+    assert query(node, text, params=params) == {"results": [{"statement_id": 0}]}
+
+
+@pytest.mark.parametrize("accept", ["application/json", "application/x-msgpack"])
+def test_chunks_match_influxdb(node, oracle, accept):
+    def documents(server):
+        text = f"SELECT * FROM climate WHERE {RANGE} GROUP BY site; SELECT * FROM events"
+        status, headers, body = server.request(
+            "/query", headers={"Accept": accept}, db="d", q=text, chunked="true", chunk_size=7
+        )
+        assert (status, headers["Content-Type"]) == (200, accept)
+        if accept == "application/json":
+            return [json.loads(line) for line in body.splitlines()]
+        unpacker = msgpack.Unpacker()
+        unpacker.feed(body)
+        return list(unpacker)
+
+    expected = documents(oracle)
+    assert len(expected) > 5 and documents(node) == expected
+
+
+def test_python_client_reads_message_pack(node):
+    client = influxdb.InfluxDBClient(port=node.port, host="127.0.0.1", database="d")
+    result = client.query("SELECT title FROM events WHERE host = $h", bind_params={"h": "b"})
+    (point,) = result.get_points()
+    assert point["title"] == "restart" and point["time"].startswith("2024-03-30T04:00:00")
+    with pytest.raises(influxdb.exceptions.InfluxDBClientError, match="error parsing query"):
+        client.query("SELECT")
+    # influxdb-java uses MessagePack only if the version is at least 1.4.
+    assert client.ping().startswith("1.8.")
+
+
+@pytest.mark.parametrize("output", ["column", "csv", "json"])
+def test_influx_shell_prints_the_same_for_both_servers(node, oracle, output):
+    def run(server):
+        text = f"SELECT max(watts), count(level) FROM power WHERE {RANGE} GROUP BY time(2h), site"
+        command = [tool("influx"), "-host", "127.0.0.1", "-port", server.url.rsplit(":")[-1]]
+        command += ["-database", "d", "-format", output, "-precision", "rfc3339"]
+        command += ["-execute", f"SHOW TAG KEYS FROM climate; {text}"]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
+
+    expected = run(oracle)
+    assert "2024-03-30T02:00:00Z" in expected and run(node) == expected
+
+
+def test_influxdb_3_endpoint_returns_a_table(node):
+    def request(text, **parameters):
+        body = json.dumps({"db": "d", "q": text} | parameters)
+        headers = {"Content-Type": "application/json"}
+        status, _, body = node.request("/api/v3/query_influxql", body, headers)
+        return status, body.decode()
+
+    text = "SELECT sum(value) FROM events WHERE value > $min GROUP BY host"
+    assert request(text, params={"min": 8}, format="csv") == (
+        200,
+        "iox::measurement,time,host,sum\nevents,1970-01-01T00:00:00Z,b,9\n",
+    )
+    status, body = request("SHOW TAG KEYS FROM ties")
+    assert (status, json.loads(body)) == (200, [{"iox::measurement": "ties", "tagKey": "host"}])
+    assert json.loads(request("SELECT v FROM missing")[1]) == []
+    assert request("SELECT v FROM ties; SELECT v FROM ties")[0] == 400
+    assert request("SELECT v FROM missing..ties")[0] == 404
+
+
+def test_select_runs_as_one_sql_query(node):
+    text = f"SELECT mean(v) FROM ties WHERE host =~ /^b$/ AND {RANGE} GROUP BY time(7h)"
+    values(node, text)
+    (listed,) = node.sql(
+        "SELECT sql FROM system.queries WHERE sql LIKE 'SELECT date_bin%252000%ties%'", db="d"
+    )
+    assert "avg(\"v\")" in listed["sql"] and "\"host\" = 'b'" in listed["sql"]
