@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use server::http::routes::{AuthRequirement, ROUTES};
+use server::http::routes::{AuthRequirement, FLIGHT_PATH_PREFIX, ROUTES};
 use tempfile::TempDir;
 
 use crate::common::{RunningNode, alluvium, run};
@@ -15,7 +15,7 @@ const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OP
 
 /// One request on the database `home` for each route and method that operates on it, as `(method,
 /// path, query, body, required permission)`.
-const REQUESTS: [(&str, &str, &str, &str, &str); 22] = [
+const REQUESTS: [(&str, &str, &str, &str, &str); 27] = [
     ("POST", "/write", "db=home", "m v=1", "write"),
     ("POST", "/api/v2/write", "bucket=home", "m v=1", "write"),
     ("POST", "/api/v3/write_lp", "db=home", "m v=1", "write"),
@@ -84,6 +84,35 @@ const REQUESTS: [(&str, &str, &str, &str, &str); 22] = [
     ),
     ("POST", "/sql", "db=home", "KILL QUERY 1", "all"),
     ("GET", "/query", "db=home&q=SHOW%20MEASUREMENTS", "", "read"),
+    ("GET", "/query", "db=home&q=SELECT+v+FROM+m", "", "read"),
+    (
+        "POST",
+        "/query",
+        "db=other&q=SELECT+v+FROM+(SELECT+v+FROM+home..m)",
+        "",
+        "read",
+    ),
+    (
+        "GET",
+        "/query",
+        "db=other&q=SHOW+TAG+KEYS+FROM+home..m",
+        "",
+        "read",
+    ),
+    (
+        "GET",
+        "/api/v3/query_influxql",
+        "db=home&q=SHOW+MEASUREMENTS",
+        "",
+        "read",
+    ),
+    (
+        "POST",
+        "/api/v3/query_influxql",
+        "",
+        r#"{"db":"other","q":"SELECT v FROM home..m"}"#,
+        "read",
+    ),
     ("POST", "/query", "q=CREATE%20DATABASE%20home", "", "write"),
     ("GET", "/cluster/v1/status", "", "", "all"),
 ];
@@ -257,9 +286,10 @@ fn every_route_requires_a_sufficient_token() {
             "{method} {path} {query} {body} as a global admin: {text}"
         );
     }
+    // tests/python/test_protocol_tokens.py checks the permissions of Flight calls.
     for (path, needs) in ROUTES
         .iter()
-        .filter(|(_, needs)| *needs == AuthRequirement::Token)
+        .filter(|(path, needs)| *needs == AuthRequirement::Token && *path != FLIGHT_PATH_PREFIX)
     {
         assert!(
             REQUESTS.iter().any(|(_, listed, ..)| listed == path),

@@ -11,8 +11,6 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use cluster::{Access, AuthorizationError, Cluster, Permission, TokenHash};
 use http::{HeaderMap, Request, Version, header};
 use thiserror::Error;
@@ -20,7 +18,7 @@ use thiserror::Error;
 use super::host_check::{ForeignOriginError, HostAllowlist};
 use super::routes::{AuthRequirement, ROUTES};
 use crate::auth::tokens::LocalToken;
-use crate::auth::verifier::{AuthError, Credential, TokenVerifier};
+use crate::auth::verifier::{AuthError, Credential, TokenVerifier, parse_authorization};
 
 /// Reason for rejecting a request before it reaches a handler.
 #[derive(Debug, Error)]
@@ -130,26 +128,7 @@ fn extract_token<'a>(headers: &'a HeaderMap, path: &str, query: &'a str) -> Opti
             return Some(password);
         }
     }
-    if let Some(value) = headers.get(header::AUTHORIZATION) {
-        let (scheme, rest) = value.to_str().ok()?.trim().split_once(' ')?;
-        let rest = rest.trim();
-        if scheme.eq_ignore_ascii_case("bearer") || scheme.eq_ignore_ascii_case("token") {
-            // InfluxDB 1.x clients send `Token user:password`.
-            return Some(
-                rest.rsplit_once(':')
-                    .map_or(rest, |(_, password)| password)
-                    .into(),
-            );
-        }
-        if scheme.eq_ignore_ascii_case("basic") {
-            // The username is ignored. Decode lossily, because many clients encode it as Latin-1.
-            let pair = String::from_utf8_lossy(&STANDARD.decode(rest).ok()?).into_owned();
-            return pair
-                .rsplit_once(':')
-                .map(|(_, password)| password.to_owned().into());
-        }
-    }
-    None
+    parse_authorization(headers.get(header::AUTHORIZATION)?.to_str().ok()?)
 }
 
 #[cfg(test)]
@@ -175,6 +154,8 @@ mod tests {
             "Basic YW55OlQx",
             "BASIC OlQx",
             "Basic YTpiOlQx",
+            "Basic YTpUMQ==",
+            "Basic YTpUMQ",
         ] {
             assert_eq!(token_from_header(value).as_deref(), Some("T1"), "{value}");
         }

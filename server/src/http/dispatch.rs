@@ -24,7 +24,7 @@ use super::error::{
 use super::request_body::discard;
 use super::request_id::RequestId;
 use super::services::HttpServices;
-use super::{routes, write};
+use super::{grpc, routes, write};
 use crate::auth::verifier::Credential;
 use crate::net::connection_state::RequestGuard;
 
@@ -110,7 +110,10 @@ impl HttpServices {
         };
         match auth_result {
             Err(rejection) => {
-                let response = rejection_response(request.uri(), &rejection, id);
+                let response = match grpc::is_grpc(request.headers()) {
+                    true => grpc::rejection_response(&rejection),
+                    false => rejection_response(request.uri(), &rejection, id),
+                };
                 let (parts, body) = request.into_parts();
                 if !body.is_end_stream() {
                     discard(

@@ -118,6 +118,14 @@ pub(super) fn status_for_kind(kind: ErrorKind) -> StatusCode {
     }
 }
 
+/// Expands to the value of `X-Influxdb-Version`. Clients choose features by its first number:
+/// influxdb-java requires 1.4 for MessagePack.
+macro_rules! influxdb_version {
+    () => {
+        concat!("1.8.0-alluvium-", env!("CARGO_PKG_VERSION"))
+    };
+}
+
 const INFLUXDB_VERSION: HeaderName = HeaderName::from_static("x-influxdb-version");
 const INFLUXDB_BUILD: HeaderName = HeaderName::from_static("x-influxdb-build");
 const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -134,7 +142,7 @@ pub(super) fn add_common_headers<B>(response: &mut Response<B>, id: RequestId) {
     let id = request_id_header(id);
     headers.insert(
         INFLUXDB_VERSION,
-        HeaderValue::from_static(env!("CARGO_PKG_VERSION")),
+        HeaderValue::from_static(influxdb_version!()),
     );
     headers.insert(INFLUXDB_BUILD, HeaderValue::from_static("alluvium"));
     headers.insert(X_REQUEST_ID, id.clone());
@@ -145,7 +153,7 @@ pub(super) fn add_common_headers<B>(response: &mut Response<B>, id: RequestId) {
 pub(super) fn write_common_headers(id: RequestId, raw_headers: &mut Vec<u8>) {
     const SERVER_HEADERS: &str = concat!(
         "x-influxdb-version: ",
-        env!("CARGO_PKG_VERSION"),
+        influxdb_version!(),
         "\r\nx-influxdb-build: alluvium\r\n"
     );
     let id = id.as_str();

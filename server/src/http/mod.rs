@@ -11,6 +11,7 @@
 //! | `auth`, `host_check` | token extraction; protection against DNS rebinding |
 //! | `write` | the three write endpoints |
 //! | [`sql`], `influxql` | query endpoints |
+//! | `grpc` | passes gRPC calls to the Flight service |
 //! | `databases`, `tokens`, `admin` | database, token and cluster administration |
 //! | `probes` | `/ping`, `/health`, `/ready` and `/settings` |
 //! | `request`, `request_body`, `body_limits` | parameters; reading bodies, and their limits |
@@ -26,6 +27,7 @@ mod dialect;
 mod dispatch;
 mod error;
 mod error_body;
+mod grpc;
 mod host_check;
 mod influxql;
 mod listener;

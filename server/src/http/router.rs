@@ -18,11 +18,10 @@ use query::Engine;
 
 use super::databases::{create_database, drop_database, list_databases};
 use super::error::{error_response, method_not_allowed_response};
-use super::influxql::handle_query;
+use super::influxql::{handle_query, handle_query_influxql};
 use super::request_id::RequestId;
-use super::routes::FLIGHT_PATH_PREFIX;
 use super::services::ApiState;
-use super::{admin, probes, sql, tokens, write};
+use super::{admin, grpc, probes, sql, tokens, write};
 use crate::auth::manager::TokenManager;
 use crate::auth::tokens::LocalToken;
 use crate::telemetry;
@@ -39,15 +38,12 @@ pub fn router(
 ) -> Router {
     let token_manager = TokenManager::new(cluster.clone(), clock, local_tokens);
     influx_router(ingest, engine.clone(), cluster.clone())
+        .merge(grpc::router(engine.clone()))
         .merge(sql::router(engine))
         .merge(telemetry::router(registry))
         .merge(tokens::router(token_manager))
         .merge(admin::router(cluster, advertised_http))
         .route("/", any(not_implemented))
-        .route(
-            &format!("{FLIGHT_PATH_PREFIX}{{call}}"),
-            any(not_implemented),
-        )
         .method_not_allowed_fallback(method_not_allowed)
         .fallback(not_found)
 }
@@ -67,6 +63,10 @@ pub fn influx_router(ingest: Arc<Ingest>, engine: Arc<Engine>, cluster: Arc<Clus
         .route("/ready", get(probes::ready))
         .route("/settings", get(probes::settings))
         .route("/query", get(handle_query).post(handle_query))
+        .route(
+            "/api/v3/query_influxql",
+            get(handle_query_influxql).post(handle_query_influxql),
+        )
         .route(
             "/api/v3/configure/database",
             get(list_databases)

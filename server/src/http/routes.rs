@@ -18,11 +18,12 @@ pub enum AuthRequirement {
 pub const FLIGHT_PATH_PREFIX: &str = "/arrow.flight.protocol.FlightService/";
 
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 21] = [
+pub static ROUTES: [(&str, AuthRequirement); 22] = [
     ("/write", AuthRequirement::Token),
     ("/api/v2/write", AuthRequirement::Token),
     ("/api/v3/write_lp", AuthRequirement::Token),
     ("/api/v3/query_sql", AuthRequirement::Token),
+    ("/api/v3/query_influxql", AuthRequirement::Token),
     ("/api/v3/configure/database", AuthRequirement::Token),
     ("/api/v3/configure/token", AuthRequirement::GlobalAdmin),
     ("/sql", AuthRequirement::Token),
@@ -43,7 +44,7 @@ pub static ROUTES: [(&str, AuthRequirement); 21] = [
     ),
     ("/cluster/v1/recover", AuthRequirement::GlobalAdmin),
     ("/", AuthRequirement::Public),
-    (FLIGHT_PATH_PREFIX, AuthRequirement::Public),
+    (FLIGHT_PATH_PREFIX, AuthRequirement::Token),
 ];
 
 /// Former paths of renamed routes, as (alias, route). An alias shares the authentication

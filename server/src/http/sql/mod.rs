@@ -8,6 +8,7 @@ mod response;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{RawQuery, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -18,7 +19,8 @@ use model::schema::DEFAULT_DATABASE;
 use query::{Engine, Error, RunOptions, encoded_result};
 use serde_json::json;
 
-use self::params::{RequestError, SqlParams, decode_utf8, read_body};
+pub(super) use self::params::{RequestError, SqlParams};
+use self::params::{decode_utf8, read_body};
 use self::response::result_response;
 use super::request_id::RequestId;
 
@@ -82,33 +84,35 @@ async fn handle_sql(
     respond(&engine, &request_parts, params.await).await
 }
 
-/// Handles InfluxDB 3's endpoint, which takes parameters in the query string, a JSON body or a
-/// form.
-async fn handle_query_sql(
-    State(engine): State<Arc<Engine>>,
-    RawQuery(query): RawQuery,
-    request: Request,
-) -> Response {
+/// Handles InfluxDB 3's endpoint.
+async fn handle_query_sql(State(engine): State<Arc<Engine>>, request: Request) -> Response {
     let (request_parts, body) = request.into_parts();
-    let params = async {
-        let mut params = SqlParams::default();
-        params.parse_form(query.unwrap_or_default().as_bytes())?;
-        let body = read_body(&engine, &request_parts.headers, body).await?;
-        let content_type = request_parts
-            .headers
-            .get(CONTENT_TYPE)
-            .and_then(|v| v.to_str().ok())
-            .unwrap_or("");
-        if content_type.starts_with("application/x-www-form-urlencoded")
-            && !body.trim_ascii_start().starts_with(b"{")
-        {
-            params.parse_form(&body)?;
-        } else if !body.is_empty() {
-            params.parse_json(&body)?;
-        }
-        Ok(params)
-    };
-    respond(&engine, &request_parts, params.await).await
+    let params = influx_v3_params(&engine, &request_parts, body).await;
+    respond(&engine, &request_parts, params).await
+}
+
+/// Reads the parameters of an InfluxDB 3 query from the query string, a JSON body or a form.
+pub(super) async fn influx_v3_params(
+    engine: &Engine,
+    request_parts: &http::request::Parts,
+    body: Body,
+) -> Result<SqlParams, RequestError> {
+    let mut params = SqlParams::default();
+    params.parse_form(request_parts.uri.query().unwrap_or_default().as_bytes())?;
+    let body = read_body(engine, &request_parts.headers, body).await?;
+    let content_type = request_parts
+        .headers
+        .get(CONTENT_TYPE)
+        .and_then(|v| v.to_str().ok())
+        .unwrap_or("");
+    if content_type.starts_with("application/x-www-form-urlencoded")
+        && !body.trim_ascii_start().starts_with(b"{")
+    {
+        params.parse_form(&body)?;
+    } else if !body.is_empty() {
+        params.parse_json(&body)?;
+    }
+    Ok(params)
 }
 
 /// Returns the request id that the listener assigned, or an empty string.
@@ -126,16 +130,25 @@ async fn respond(
     let error_id = request_id(&request_parts.extensions);
     match run_query(engine, request_parts, params).await {
         Ok(response) => response,
-        Err(HandlerError::Request(RequestError(status, message))) => {
-            error_response(status, &message, None, error_id)
-        }
-        Err(HandlerError::Query(e)) => query_error(&e, error_id),
+        Err(error) => error.into_response(error_id),
     }
 }
 
-enum HandlerError {
+/// A failure of a query request before its response has started.
+pub(super) enum HandlerError {
     Request(RequestError),
     Query(Error),
+}
+
+impl HandlerError {
+    pub(super) fn into_response(self, error_id: &str) -> Response {
+        match self {
+            HandlerError::Request(RequestError(status, message)) => {
+                error_response(status, &message, None, error_id)
+            }
+            HandlerError::Query(e) => query_error(&e, error_id),
+        }
+    }
 }
 
 impl From<RequestError> for HandlerError {

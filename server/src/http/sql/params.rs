@@ -16,7 +16,7 @@ use super::accept::negotiate_format;
 
 /// The raw parameters of a request, from any of these sources.
 #[derive(Default)]
-pub(super) struct SqlParams {
+pub(in crate::http) struct SqlParams {
     pub database: Option<String>,
     pub sql: Option<String>,
     format: Option<String>,
@@ -32,11 +32,11 @@ pub(super) struct SqlParams {
 type RawObject = BTreeMap<String, Box<RawValue>>;
 
 /// An invalid request: the status code and the error message.
-pub(super) struct RequestError(pub StatusCode, pub String);
+pub(in crate::http) struct RequestError(pub StatusCode, pub String);
 
 impl SqlParams {
     /// Parses `a=b&c=d`. Empty values count as absent, and unknown names are ignored.
-    pub(super) fn parse_form(&mut self, text: &[u8]) -> Result<(), RequestError> {
+    pub(in crate::http) fn parse_form(&mut self, text: &[u8]) -> Result<(), RequestError> {
         for (name, value) in form_urlencoded::parse(text) {
             if value.is_empty() {
                 continue;
@@ -121,7 +121,7 @@ impl SqlParams {
         Ok(())
     }
 
-    pub(super) fn format(&self, headers: &HeaderMap) -> Result<Format, RequestError> {
+    pub(in crate::http) fn format(&self, headers: &HeaderMap) -> Result<Format, RequestError> {
         if let Some(name) = &self.format {
             return Format::from_name(name).ok_or_else(|| {
                 RequestError(
@@ -138,7 +138,7 @@ impl SqlParams {
         Ok(negotiate_format(&accepted.join(",")))
     }
 
-    pub(super) fn run_options(&self, method: &Method) -> Result<RunOptions, RequestError> {
+    pub(in crate::http) fn run_options(&self, method: &Method) -> Result<RunOptions, RequestError> {
         let bad_request = |message: String| RequestError(StatusCode::BAD_REQUEST, message);
         let timeout = match &self.timeout {
             None => None,

@@ -577,7 +577,7 @@ async fn errors_use_the_common_body_and_the_request_id() {
             None,
         ),
         ("SELECT 1\nFROM phone x y", 400, 2, Some(14)),
-        ("SELECT delta(celsius, time) FROM phone", 501, 0, None),
+        ("SELECT * FROM system.ledger", 501, 0, None),
     ] {
         let id = RequestIdGenerator::new(4711).next();
         let request = Request::builder().method("POST").uri("/sql").extension(id);

@@ -168,14 +168,14 @@ async fn each_error_maps_to_its_http_status() {
         (
             "POST",
             "/sql".to_owned(),
-            "SELECT rate(v, time) FROM phone",
-            StatusCode::NOT_IMPLEMENTED,
+            "SELECT rate(v) FROM phone",
+            StatusCode::BAD_REQUEST,
         ),
         (
             "POST",
             "/sql".to_owned(),
             "SELECT time_bucket_gapfill('1m', time), locf(avg(v)) FROM phone GROUP BY 1",
-            StatusCode::NOT_IMPLEMENTED,
+            StatusCode::BAD_REQUEST,
         ),
         (
             "POST",

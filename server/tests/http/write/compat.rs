@@ -112,7 +112,7 @@ async fn influxql_creates_databases_and_shows_the_schema() {
         {"statement_id": 0, "series": [{"name": "measurements", "columns": ["name"], "values": [["cpu"], ["mem"]]}]},
         {"statement_id": 1, "series": [{"name": "cpu", "columns": ["tagKey"], "values": [["host"]]}]},
         {"statement_id": 2, "series": [
-            {"name": "cpu", "columns": ["fieldKey", "fieldType"], "values": [["usage", "float"], ["n", "integer"]]},
+            {"name": "cpu", "columns": ["fieldKey", "fieldType"], "values": [["n", "integer"], ["usage", "float"]]},
         ]},
     ]});
     assert_eq!(response.json(), expected);
@@ -182,7 +182,7 @@ async fn show_tag_values_reads_the_stored_rows() {
 async fn unsupported_influxql_suggests_sql() {
     let node = TestNode::start().await;
     let response = node
-        .send("GET /query?db=d&q=SELECT+*+FROM+cpu", &[], b"")
+        .send("GET /query?db=d&q=DROP+MEASUREMENT+cpu", &[], b"")
         .await;
     assert_eq!(response.status, 400);
     let error = response.error();

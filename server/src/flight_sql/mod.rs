@@ -1,0 +1,296 @@
+//! Arrow Flight and Flight SQL, served as gRPC on the HTTP port (decision 0025).
+//!
+//! The service is stateless. A ticket or a prepared statement handle contains the statement and its
+//! parameter values, so any node can serve it. It grants nothing: every call is authenticated by
+//! the HTTP listener and runs with its own token.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `statement` | tickets, and running the statements in them |
+//! | `metadata` | the catalog commands and `GetSqlInfo` |
+//! | `parameters` | values that are bound to a prepared statement |
+//! | `results` | result types, and gRPC status codes |
+
+mod metadata;
+mod parameters;
+mod results;
+mod statement;
+
+use std::sync::Arc;
+
+use arrow::datatypes::Schema;
+use arrow::ipc::writer::IpcWriteOptions;
+use arrow_flight::flight_service_server::{FlightService, FlightServiceServer};
+use arrow_flight::sql::{
+    ActionCreatePreparedStatementResult, Any, Command, DoPutPreparedStatementResult,
+    DoPutUpdateResult, ProstMessageExt,
+};
+use arrow_flight::{
+    Action, ActionType, Criteria, Empty, FlightData, FlightDescriptor, FlightEndpoint, FlightInfo,
+    HandshakeRequest, HandshakeResponse, IpcMessage, PollInfo, PutResult, SchemaAsIpc,
+    SchemaResult, Ticket,
+};
+use bytes::Bytes;
+use cluster::Access;
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use model::schema::DEFAULT_DATABASE;
+use prost::Message;
+use query::Engine;
+use tonic::{Request, Response, Status, Streaming};
+
+use self::results::{arrow_status, encode_batches};
+use self::statement::{Caller, Statement};
+use crate::auth::verifier::parse_authorization;
+
+/// The headers that name the database, as in InfluxDB 3.
+const DATABASE_HEADERS: [&str; 4] = ["database", "bucket", "bucket-name", "iox-namespace-name"];
+const CREATE_PREPARED_STATEMENT: &str = "CreatePreparedStatement";
+const CLOSE_PREPARED_STATEMENT: &str = "ClosePreparedStatement";
+
+type Result<T, E = Status> = std::result::Result<T, E>;
+type ResponseStream<T> = BoxStream<'static, Result<T>>;
+
+/// The Flight service.
+pub(crate) struct Flight {
+    engine: Arc<Engine>,
+}
+
+/// Returns the gRPC service. Requests must have the caller's [`Access`] in their extensions.
+pub(crate) fn service(engine: Arc<Engine>) -> FlightServiceServer<Flight> {
+    FlightServiceServer::new(Flight { engine })
+}
+
+impl Flight {
+    fn caller<T>(&self, request: &Request<T>) -> Result<Caller> {
+        let access = request.extensions().get::<Access>().cloned();
+        let access =
+            access.ok_or_else(|| Status::unauthenticated("the request is not authenticated"))?;
+        let header = DATABASE_HEADERS
+            .iter()
+            .find_map(|name| request.metadata().get(*name));
+        let database = match header {
+            Some(name) => String::from_utf8_lossy(name.as_encoded_bytes()).into_owned(),
+            None => access
+                .only_database()
+                .map_or(DEFAULT_DATABASE, |name| &**name)
+                .to_owned(),
+        };
+        Ok(Caller {
+            engine: self.engine.clone(),
+            access,
+            database,
+        })
+    }
+}
+
+fn decode_command(bytes: &[u8]) -> Result<Command> {
+    let command = Any::decode(bytes)
+        .ok()
+        .and_then(|any| Command::try_from(any).ok());
+    command.ok_or_else(|| {
+        Status::invalid_argument(
+            "malformed ticket or command: expected a Flight SQL command, or JSON with \
+             database and sql_query",
+        )
+    })
+}
+
+/// Returns the statement in a ticket or a descriptor, or else the command that it contains.
+fn decode_request(bytes: &[u8], caller: &Caller) -> Result<Result<Statement, Command>> {
+    if bytes.trim_ascii_start().starts_with(b"{") {
+        return Statement::decode(bytes).map(Ok);
+    }
+    Ok(Ok(match decode_command(bytes)? {
+        Command::CommandStatementQuery(command) => Statement::new(caller, command.query),
+        Command::CommandStatementUpdate(command) => Statement::new(caller, command.query),
+        Command::CommandPreparedStatementQuery(command) => {
+            Statement::decode(&command.prepared_statement_handle)?
+        }
+        Command::CommandPreparedStatementUpdate(command) => {
+            Statement::decode(&command.prepared_statement_handle)?
+        }
+        other => return Ok(Err(other)),
+    }))
+}
+
+fn unsupported(name: &str) -> Status {
+    Status::unimplemented(format!(
+        "{name} is not supported: send a SQL statement, and name the database in the \
+         'database' header"
+    ))
+}
+
+fn respond_with<T: Send + 'static>(items: Vec<T>) -> Response<ResponseStream<T>> {
+    Response::new(stream::iter(items).map(Ok).boxed())
+}
+
+fn encode_schema(schema: &Schema) -> Result<Bytes> {
+    let message = IpcMessage::try_from(SchemaAsIpc::new(schema, &IpcWriteOptions::default()));
+    message.map(|message| message.0).map_err(arrow_status)
+}
+
+#[tonic::async_trait]
+impl FlightService for Flight {
+    type HandshakeStream = ResponseStream<HandshakeResponse>;
+    type ListFlightsStream = ResponseStream<FlightInfo>;
+    type DoGetStream = ResponseStream<FlightData>;
+    type DoPutStream = ResponseStream<PutResult>;
+    type DoExchangeStream = ResponseStream<FlightData>;
+    type DoActionStream = ResponseStream<arrow_flight::Result>;
+    type ListActionsStream = ResponseStream<ActionType>;
+
+    /// The listener has verified the Basic credentials. The client gets its token back, to send
+    /// with every later call.
+    async fn handshake(
+        &self,
+        request: Request<Streaming<HandshakeRequest>>,
+    ) -> Result<Response<Self::HandshakeStream>> {
+        let header = request.metadata().get("authorization");
+        let token = header.and_then(|value| parse_authorization(value.to_str().ok()?));
+        let mut response = respond_with(vec![HandshakeResponse::default()]);
+        if let Some(bearer) = token.and_then(|token| {
+            format!("Bearer {token}")
+                .parse::<tonic::metadata::AsciiMetadataValue>()
+                .ok()
+        }) {
+            response.metadata_mut().insert("authorization", bearer);
+        }
+        Ok(response)
+    }
+
+    async fn get_flight_info(
+        &self,
+        request: Request<FlightDescriptor>,
+    ) -> Result<Response<FlightInfo>> {
+        let (caller, descriptor) = (self.caller(&request)?, request.into_inner());
+        let (schema, ticket) = match decode_request(&descriptor.cmd, &caller)? {
+            Ok(statement) => (statement.columns(&caller).await?, statement.encode()),
+            Err(command) => (
+                metadata::fetch(&caller, command).await?.schema(),
+                descriptor.cmd.clone(),
+            ),
+        };
+        let info = FlightInfo::new()
+            .try_with_schema(&schema)
+            .map_err(arrow_status)?
+            .with_endpoint(FlightEndpoint::new().with_ticket(Ticket::new(ticket)))
+            .with_descriptor(descriptor);
+        Ok(Response::new(info))
+    }
+
+    async fn get_schema(
+        &self,
+        request: Request<FlightDescriptor>,
+    ) -> Result<Response<SchemaResult>> {
+        let info = self.get_flight_info(request).await?.into_inner();
+        Ok(Response::new(SchemaResult {
+            schema: info.schema,
+        }))
+    }
+
+    async fn do_get(&self, request: Request<Ticket>) -> Result<Response<Self::DoGetStream>> {
+        let (caller, ticket) = (self.caller(&request)?, request.into_inner().ticket);
+        Ok(Response::new(match decode_request(&ticket, &caller)? {
+            Ok(statement) => statement.fetch(&caller).await?,
+            Err(command) => {
+                let batch = metadata::fetch(&caller, command).await?;
+                encode_batches(batch.schema(), stream::iter([Ok(batch)]).boxed())
+            }
+        }))
+    }
+
+    /// Binds values to a prepared statement, or runs a statement whose rows are not wanted.
+    async fn do_put(
+        &self,
+        request: Request<Streaming<FlightData>>,
+    ) -> Result<Response<Self::DoPutStream>> {
+        let caller = self.caller(&request)?;
+        let mut messages = request.into_inner();
+        let first = messages.message().await?.unwrap_or_default();
+        let command = first
+            .flight_descriptor
+            .as_ref()
+            .map(|descriptor| descriptor.cmd.clone())
+            .unwrap_or_default();
+        let Ok(mut statement) = decode_request(&command, &caller)? else {
+            return Err(Status::unimplemented(
+                "DoPut supports only Flight SQL statements: write points as line protocol to \
+                 /write",
+            ));
+        };
+        statement.values = parameters::receive(first, messages).await?;
+        let result = match decode_command(&command)? {
+            Command::CommandPreparedStatementQuery(_) => DoPutPreparedStatementResult {
+                prepared_statement_handle: Some(statement.encode()),
+            }
+            .encode_to_vec(),
+            // No statement writes rows yet. One that does must report their number here.
+            _ => {
+                statement.run(&caller).await?;
+                DoPutUpdateResult { record_count: 0 }.encode_to_vec()
+            }
+        };
+        Ok(respond_with(vec![PutResult {
+            app_metadata: result.into(),
+        }]))
+    }
+
+    async fn do_action(&self, request: Request<Action>) -> Result<Response<Self::DoActionStream>> {
+        let (caller, action) = (self.caller(&request)?, request.into_inner());
+        match action.r#type.as_str() {
+            CREATE_PREPARED_STATEMENT => {}
+            CLOSE_PREPARED_STATEMENT => return Ok(respond_with(Vec::new())),
+            other => return Err(unsupported(other)),
+        }
+        let Command::ActionCreatePreparedStatementRequest(create) = decode_command(&action.body)?
+        else {
+            return Err(Status::invalid_argument(
+                "malformed action: expected an ActionCreatePreparedStatementRequest",
+            ));
+        };
+        let statement = Statement::new(&caller, create.query);
+        let (parameters, columns) = statement.describe(&caller).await?;
+        let result = ActionCreatePreparedStatementResult {
+            prepared_statement_handle: statement.encode(),
+            dataset_schema: encode_schema(&columns)?,
+            parameter_schema: encode_schema(&parameters)?,
+        };
+        Ok(respond_with(vec![arrow_flight::Result::new(
+            result.as_any().encode_to_vec(),
+        )]))
+    }
+
+    async fn list_actions(
+        &self,
+        _request: Request<Empty>,
+    ) -> Result<Response<Self::ListActionsStream>> {
+        let actions =
+            [CREATE_PREPARED_STATEMENT, CLOSE_PREPARED_STATEMENT].map(|name| ActionType {
+                r#type: name.to_owned(),
+                description: "See the Flight SQL specification".to_owned(),
+            });
+        Ok(respond_with(Vec::from(actions)))
+    }
+
+    async fn list_flights(
+        &self,
+        _request: Request<Criteria>,
+    ) -> Result<Response<Self::ListFlightsStream>> {
+        Err(unsupported("ListFlights"))
+    }
+
+    async fn poll_flight_info(
+        &self,
+        _request: Request<FlightDescriptor>,
+    ) -> Result<Response<PollInfo>> {
+        Err(unsupported("PollFlightInfo"))
+    }
+
+    async fn do_exchange(
+        &self,
+        _request: Request<Streaming<FlightData>>,
+    ) -> Result<Response<Self::DoExchangeStream>> {
+        Err(unsupported("DoExchange"))
+    }
+}

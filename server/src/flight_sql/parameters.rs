@@ -1,0 +1,156 @@
+//! Receives the values that a client binds to a prepared statement with `DoPut`.
+
+use std::panic::AssertUnwindSafe;
+
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
+use arrow::datatypes::{
+    DataType, Int64Type, IntervalMonthDayNanoType, IntervalUnit, TimeUnit, UInt64Type,
+};
+use arrow::error::ArrowError;
+use arrow_flight::FlightData;
+use arrow_flight::decode::FlightRecordBatchStream;
+use futures::{FutureExt, TryStreamExt, stream};
+use query::Parameter;
+use query::client::Value;
+use tonic::{Status, Streaming};
+
+use super::Result;
+use super::results::arrow_status;
+use crate::result_cast::cast_column;
+
+/// Maximum number of messages in a call. A descriptor, a schema and one batch need three.
+const MAX_MESSAGES: usize = 4;
+/// Maximum number of elements in a list value.
+const MAX_LIST_LEN: usize = 65_535;
+
+/// Returns the values in the call that starts with `first`. It may have one row, or none.
+pub(super) async fn receive(
+    first: FlightData,
+    mut rest: Streaming<FlightData>,
+) -> Result<Vec<Value>> {
+    let invalid = || {
+        Status::invalid_argument(
+            "invalid parameters: send one row in a plain Arrow batch, without compression or \
+             dictionaries",
+        )
+    };
+    let mut messages = vec![first];
+    while let Some(message) = rest.message().await? {
+        messages.push(message);
+        if messages.len() > MAX_MESSAGES {
+            return Err(invalid());
+        }
+    }
+    messages.retain(|message| !message.data_header.is_empty());
+    if !messages.iter().all(is_plain) {
+        return Err(invalid());
+    }
+    let batches =
+        FlightRecordBatchStream::new_from_flight_data(stream::iter(messages.into_iter().map(Ok)));
+    // Arrow's reader panics if a buffer lies outside the message.
+    let batches = AssertUnwindSafe(batches.try_collect::<Vec<RecordBatch>>())
+        .catch_unwind()
+        .await;
+    let mut batches = batches
+        .ok()
+        .and_then(|batches| batches.ok())
+        .ok_or_else(invalid)?;
+    batches.retain(|batch| batch.num_rows() > 0);
+    let mut row = Vec::new();
+    match &batches[..] {
+        [] => {}
+        [batch] if batch.num_rows() == 1 => {
+            for column in batch.columns() {
+                row.extend(to_values(column).map_err(arrow_status)?);
+            }
+        }
+        _ => return Err(invalid()),
+    }
+    Ok(row)
+}
+
+/// Returns whether decoding `message` takes no more memory than the message itself.
+fn is_plain(message: &FlightData) -> bool {
+    arrow::ipc::root_as_message(&message.data_header).is_ok_and(|header| {
+        header.header_as_schema().is_some()
+            || header
+                .header_as_record_batch()
+                .is_some_and(|batch| batch.compression().is_none())
+    })
+}
+
+fn to_values(column: &ArrayRef) -> Result<Vec<Value>, ArrowError> {
+    let null = || Value::Plain(Parameter::Null);
+    let plain = |value: Option<Parameter>| value.map_or_else(null, Value::Plain);
+    let texts =
+        |column: &ArrayRef, to_value: fn(String) -> Value| -> Result<Vec<Value>, ArrowError> {
+            let texts = cast_column(column, &DataType::Utf8)?;
+            let values = texts
+                .as_string::<i32>()
+                .iter()
+                .map(|text| text.map_or_else(null, |text| to_value(text.to_owned())));
+            Ok(values.collect())
+        };
+    let mut values = Vec::new();
+    match column.data_type() {
+        _ if column.len() > MAX_LIST_LEN => {
+            return Err(ArrowError::InvalidArgumentError(format!(
+                "a list has more than {MAX_LIST_LEN} elements"
+            )));
+        }
+        DataType::Boolean => values.extend(
+            column
+                .as_boolean()
+                .iter()
+                .map(|flag| plain(flag.map(Parameter::Bool))),
+        ),
+        DataType::UInt64 => values.extend(
+            column
+                .as_primitive::<UInt64Type>()
+                .iter()
+                .map(|number| plain(number.map(Parameter::UInt))),
+        ),
+        data_type if data_type.is_integer() => {
+            let numbers = cast_column(column, &DataType::Int64)?;
+            values.extend(
+                numbers
+                    .as_primitive::<Int64Type>()
+                    .iter()
+                    .map(|number| plain(number.map(Parameter::Int))),
+            );
+        }
+        // As text, which survives the JSON of the handle exactly.
+        data_type if data_type.is_numeric() => values = texts(column, Value::Double)?,
+        DataType::Timestamp(..) | DataType::Date32 | DataType::Date64 => {
+            let times = cast_column(column, &DataType::Timestamp(TimeUnit::Nanosecond, None))?;
+            values = texts(&times, Value::Timestamp)?;
+        }
+        DataType::Duration(_) | DataType::Interval(_) => {
+            let intervals = cast_column(column, &DataType::Interval(IntervalUnit::MonthDayNano))?;
+            for interval in intervals.as_primitive::<IntervalMonthDayNanoType>() {
+                values.push(interval.map_or_else(null, |interval| {
+                    let (months, days, nanos) =
+                        (interval.months, interval.days, interval.nanoseconds);
+                    Value::Interval(format!("{months} months {days} days {nanos} nanoseconds"))
+                }));
+            }
+        }
+        DataType::List(item) if !item.data_type().is_nested() => {
+            for list in column.as_list::<i32>().iter() {
+                values.push(match list {
+                    Some(elements) => Value::List(to_values(&elements)?),
+                    None => null(),
+                });
+            }
+        }
+        DataType::Null | DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View => {
+            values = texts(column, |text| Value::Plain(Parameter::Text(text)))?;
+        }
+        other => {
+            return Err(ArrowError::InvalidArgumentError(format!(
+                "parameters of type {other} are not supported"
+            )));
+        }
+    }
+    Ok(values)
+}

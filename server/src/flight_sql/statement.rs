@@ -1,0 +1,225 @@
+//! Tickets, and running the statements in them.
+//!
+//! The format is InfluxDB 3's JSON ticket, extended by the values of a prepared statement.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use arrow::datatypes::{Field, Schema, SchemaRef};
+use arrow_flight::FlightData;
+use bytes::Bytes;
+use cluster::Access;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use query::client::{Bound, Session, Value};
+use query::{Dialect, Engine, Parameter, RunOptions};
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+
+use super::results::{encode_results, parameter_type, query_status, wire_schema};
+use super::{ResponseStream, Result};
+
+/// The sender of a call.
+pub(super) struct Caller {
+    pub(super) engine: Arc<Engine>,
+    pub(super) access: Access,
+    /// The database that the call's headers name, or the token's default.
+    pub(super) database: String,
+}
+
+impl Caller {
+    pub(super) fn session(&self, database: &str) -> Session {
+        Session::new(
+            self.engine.clone(),
+            database,
+            self.access.clone(),
+            Dialect::InfluxDb,
+        )
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Language {
+    #[default]
+    Sql,
+    InfluxQl,
+}
+
+/// A statement with its database and its parameter values.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Statement {
+    #[serde(alias = "namespace_name", alias = "bucket")]
+    database: Option<String>,
+    sql_query: String,
+    query_type: Option<Language>,
+    /// Values by name, from clients of InfluxDB 3.
+    params: Option<BTreeMap<String, serde_json::Value>>,
+    /// Values by position, from Flight SQL.
+    #[serde(default)]
+    pub(super) values: Vec<Value>,
+}
+
+impl Statement {
+    /// Creates the statement for the text of a Flight SQL command.
+    pub(super) fn new(caller: &Caller, sql: String) -> Statement {
+        // Grafana's ad hoc filters send InfluxQL's `SHOW TAG KEYS` and `SHOW TAG VALUES` as SQL.
+        let start: Vec<&str> = sql.split_whitespace().take(2).collect();
+        let is_influxql = start.join(" ").eq_ignore_ascii_case("show tag");
+        Statement {
+            database: Some(caller.database.clone()),
+            query_type: is_influxql.then_some(Language::InfluxQl),
+            sql_query: sql,
+            ..Statement::default()
+        }
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Statement> {
+        serde_json::from_slice(bytes).map_err(|error| {
+            Status::invalid_argument(format!(
+                "malformed ticket: {error}; expected JSON with database, sql_query, \
+                 query_type and params"
+            ))
+        })
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        serde_json::to_vec(self)
+            .expect("a statement is valid JSON")
+            .into()
+    }
+
+    fn database<'a>(&'a self, caller: &'a Caller) -> &'a str {
+        self.database
+            .as_deref()
+            .filter(|name| !name.is_empty())
+            .unwrap_or(&caller.database)
+    }
+
+    fn is_influxql(&self) -> bool {
+        self.query_type == Some(Language::InfluxQl)
+    }
+
+    /// Returns the parameters and the columns of a statement that has no values yet.
+    pub(super) async fn describe(&self, caller: &Caller) -> Result<(Schema, SchemaRef)> {
+        if self.is_influxql() {
+            return Ok((Schema::empty(), self.columns(caller).await?));
+        }
+        let session = caller.session(self.database(caller));
+        let prepared = session.prepare(&self.sql_query).map_err(query_status)?;
+        let description = session
+            .describe(&prepared, &[])
+            .await
+            .map_err(query_status)?;
+        let parameters: Vec<Field> = prepared
+            .parameter_names()
+            .iter()
+            .zip(&description.parameters)
+            .map(|(name, data_type)| {
+                Field::new(format!("${name}"), parameter_type(data_type), true)
+            })
+            .collect();
+        Ok((Schema::new(parameters), wire_schema(&description.columns)))
+    }
+
+    /// Returns the columns that [`Statement::fetch`] returns.
+    pub(super) async fn columns(&self, caller: &Caller) -> Result<SchemaRef> {
+        let schema = match self.is_influxql() {
+            true => self.start(caller).await?.0,
+            false => {
+                let session = caller.session(self.database(caller));
+                let bound = self.bind(&session)?;
+                session.describe_bound(&bound).await.map_err(query_status)?
+            }
+        };
+        Ok(wire_schema(&schema))
+    }
+
+    /// Runs the statement and returns its result. Dropping the stream cancels the query.
+    pub(super) async fn fetch(&self, caller: &Caller) -> Result<ResponseStream<FlightData>> {
+        let (schema, batches) = self.start(caller).await?;
+        let session = caller.session(self.database(caller));
+        let messages = session.offload(batches, |batches| encode_results(&schema, batches));
+        Ok(messages
+            .map(|message| message.unwrap_or_else(|error| Err(query_status(error))))
+            .boxed())
+    }
+
+    /// Runs the statement and discards its result.
+    pub(super) async fn run(&self, caller: &Caller) -> Result<()> {
+        let (_, mut batches) = self.start(caller).await?;
+        while batches.try_next().await.map_err(query_status)?.is_some() {}
+        Ok(())
+    }
+
+    async fn start(
+        &self,
+        caller: &Caller,
+    ) -> Result<(SchemaRef, BoxStream<'static, query::Result<RecordBatch>>)> {
+        let database = self.database(caller);
+        if self.is_influxql() {
+            let options = RunOptions {
+                access: caller.access.clone(),
+                parameters: self.named_values()?,
+                ..RunOptions::default()
+            };
+            let started = query::influxql::execute_tabular(
+                &caller.engine,
+                database,
+                &self.sql_query,
+                options,
+            );
+            return started.await.map_err(query_status);
+        }
+        let session = caller.session(database);
+        let bound = self.bind(&session)?;
+        let results = session.execute(&bound).await.map_err(query_status)?;
+        Ok((results.schema().clone(), results.into_batches()))
+    }
+
+    fn bind(&self, session: &Session) -> Result<Bound> {
+        let prepared = session.prepare(&self.sql_query).map_err(query_status)?;
+        let (names, mut named) = (prepared.parameter_names(), self.named_values()?);
+        if self.values.len() > names.len() {
+            let (given, expected) = (self.values.len(), names.len());
+            return Err(Status::invalid_argument(format!(
+                "{given} values are bound, but the statement has {expected} parameters"
+            )));
+        }
+        let values: Vec<Value> = match self.values.is_empty() {
+            true => names
+                .iter()
+                .map_while(|name| named.remove(name).map(Value::Plain))
+                .collect(),
+            false => self.values.clone(),
+        };
+        session.bind(&prepared, &values).map_err(query_status)
+    }
+
+    fn named_values(&self) -> Result<BTreeMap<String, Parameter>> {
+        use serde_json::Value as Json;
+        let mut values = BTreeMap::new();
+        for (name, value) in self.params.iter().flatten() {
+            let parameter = match value {
+                Json::Null => Some(Parameter::Null),
+                Json::Bool(flag) => Some(Parameter::Bool(*flag)),
+                Json::String(text) => Some(Parameter::Text(text.clone())),
+                Json::Number(number) => number
+                    .as_i64()
+                    .map(Parameter::Int)
+                    .or(number.as_u64().map(Parameter::UInt))
+                    .or(number.as_f64().map(Parameter::Float)),
+                Json::Array(_) | Json::Object(_) => None,
+            };
+            let invalid = || {
+                Status::invalid_argument(format!(
+                    "invalid value for parameter '{name}': expected a string, number, boolean \
+                     or null"
+                ))
+            };
+            values.insert(name.clone(), parameter.ok_or_else(invalid)?);
+        }
+        Ok(values)
+    }
+}

@@ -1,0 +1,62 @@
+//! Passes gRPC calls on the HTTP port to the Flight service.
+
+use std::sync::Arc;
+
+use arrow_flight::flight_service_server::FlightServiceServer;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::response::Response;
+use axum::routing::any;
+use axum::{Extension, Router};
+use http::{HeaderMap, StatusCode, header};
+use query::Engine;
+use tonic::{Code, Status};
+use tower::ServiceExt;
+
+use super::auth::RequestRejection;
+use super::error::error_response;
+use super::request_id::RequestId;
+use super::routes::FLIGHT_PATH_PREFIX;
+use crate::flight_sql::{self, Flight};
+
+/// Returns the router for the Flight methods.
+pub(super) fn router(engine: Arc<Engine>) -> Router {
+    Router::new()
+        .route(&format!("{FLIGHT_PATH_PREFIX}{{call}}"), any(handle_call))
+        .with_state(flight_sql::service(engine))
+}
+
+async fn handle_call(
+    State(service): State<FlightServiceServer<Flight>>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
+    if !is_grpc(request.headers()) {
+        let message = "Arrow Flight is only implemented for gRPC: use a Flight client, or /sql";
+        return error_response(StatusCode::NOT_IMPLEMENTED, message, id);
+    }
+    match service.oneshot(request).await {
+        Ok(response) => response.map(Body::new),
+        Err(never) => match never {},
+    }
+}
+
+pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
+    let content_type = headers.get(header::CONTENT_TYPE);
+    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Builds the response for a call that was rejected before reaching the service. gRPC clients do
+/// not show the body of an HTTP error.
+pub(super) fn rejection_response(rejection: &RequestRejection) -> Response {
+    let code = match rejection {
+        RequestRejection::Unauthenticated(_) => Code::Unauthenticated,
+        RequestRejection::ForeignOrigin(_) | RequestRejection::Forbidden(_) => {
+            Code::PermissionDenied
+        }
+        RequestRejection::InvalidHostCount { .. } => Code::InvalidArgument,
+        RequestRejection::NotFound { .. } => Code::Unimplemented,
+        RequestRejection::TooManyConnections { .. } => Code::Unavailable,
+    };
+    Status::new(code, rejection.to_string()).into_http()
+}
