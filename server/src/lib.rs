@@ -8,6 +8,9 @@
 //! |---|---|
 //! | [`node`] | components of a node; startup and shutdown order |
 //! | [`http`] | the client port: listener, routing and the handlers of all endpoints |
+//! | `postgres` | the PostgreSQL port |
+//! | `flight_sql` | Arrow Flight and Flight SQL, which `http` serves |
+//! | `result_cast` | casts of results to the types that a protocol sends |
 //! | `peer` | the peer port |
 //! | [`admin`] | cluster status and the planning of admin operations |
 //! | [`auth`] | access tokens, independent of the protocol |
@@ -25,9 +28,12 @@
 pub mod admin;
 pub mod auth;
 pub mod config;
+mod flight_sql;
 pub mod http;
 pub mod net;
 pub mod node;
 pub mod os;
 mod peer;
+mod postgres;
+mod result_cast;
 pub mod telemetry;

@@ -138,6 +138,12 @@ pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
             "  curl '{}/sql?db={}&format=table' -d 'SELECT * FROM latest(watch) LIMIT 3'",
             server.connection.url, server.db
         )?;
+        if let Some(address) = node
+            .as_ref()
+            .and_then(|(node, _)| node.startup_info().postgres)
+        {
+            writeln!(err, "  psql postgresql://{address}/{}", server.db)?;
+        }
         signals.next().await;
     }
     match node {
@@ -166,6 +172,7 @@ async fn start_temporary_node() -> anyhow::Result<(Node, tempfile::TempDir)> {
     let data_dir = temp_dir.path().join("data");
     let loaded = config::load_isolated(&[
         ("listen", "127.0.0.1:0"),
+        ("pg_listen", "127.0.0.1:0"),
         ("data_dir", &*data_dir.to_string_lossy()),
         ("log", "warn"),
     ])?;

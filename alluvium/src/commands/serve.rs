@@ -135,6 +135,7 @@ async fn serve(loaded: &config::LoadedConfig) -> anyhow::Result<()> {
 fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
     let StartupInfo {
         url,
+        postgres,
         needs_token,
         shards,
         is_new,
@@ -152,6 +153,7 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
             let line = serde_json::json!({
                 "timestamp": timestamp, "target": module_path!(), "level": "INFO", "message": "ready", "http": url,
                 "node_id": settings.node_id, "data_dir": settings.data_dir, "shards": shards, "pid": std::process::id(),
+                "pg": postgres.map(|address| address.to_string()),
             });
             writeln!(err, "{line}")
         }
@@ -165,12 +167,15 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
             let free = free_bytes
                 .map(|bytes| format!("; {:.1} GB free", bytes as f64 / 1e9))
                 .unwrap_or_default();
+            let postgres = postgres
+                .map(|address| format!("pg    {address}  PostgreSQL wire protocol\n  "))
+                .unwrap_or_default();
             writeln!(
                 err,
                 "alluvium {} · node {} · {shards} shards\n  \
                  data  {} ({dir_state}{free})\n  \
                  http  {url}  line protocol, SQL, /metrics\n  \
-                 auth  {auth}\n\
+                 {postgres}auth  {auth}\n\
                  ready on {url} in {:.0} ms · try: alluvium simulate --url {url} · press Ctrl-C \
                  to stop",
                 env!("CARGO_PKG_VERSION"),

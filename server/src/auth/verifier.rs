@@ -1,7 +1,10 @@
 //! Token verification against the cluster's tokens and this node's local tokens.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use cluster::{Access, Cluster, Token, TokenHash, auth};
 
 use super::tokens::LocalToken;
@@ -79,6 +82,26 @@ impl TokenVerifier {
                 .ok_or(AuthError::UnknownToken),
         }
     }
+}
+
+/// Returns the token in the value of an `Authorization` header.
+pub(crate) fn parse_authorization(value: &str) -> Option<Cow<'_, str>> {
+    let (scheme, rest) = value.trim().split_once(' ')?;
+    let rest = rest.trim();
+    if scheme.eq_ignore_ascii_case("bearer") || scheme.eq_ignore_ascii_case("token") {
+        // InfluxDB 1.x clients send `Token user:password`.
+        let password = rest.rsplit_once(':').map_or(rest, |(_, password)| password);
+        return Some(password.into());
+    }
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    // Arrow's Go client omits the padding.
+    let pair = STANDARD_NO_PAD.decode(rest.trim_end_matches('=')).ok()?;
+    // The username is ignored. Decode lossily, because many clients encode it as Latin-1.
+    let pair = String::from_utf8_lossy(&pair);
+    let (_, password) = pair.rsplit_once(':')?;
+    Some(password.to_owned().into())
 }
 
 /// Looks up a token among `local_tokens`, and then in the cluster metadata.

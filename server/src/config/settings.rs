@@ -38,6 +38,18 @@ pub struct Settings {
     #[arg(long, env = "ALLUVIUM_LISTEN", value_name = "HOST:PORT", default_value = "127.0.0.1:2558", value_parser = parse_address)]
     pub listen: String,
 
+    /// Listen address for PostgreSQL clients, conventionally on port 2560. It uses the same tokens
+    /// and TLS certificate as HTTP [default: off]
+    #[arg(
+        long,
+        env = "ALLUVIUM_PG_LISTEN",
+        value_name = "HOST:PORT",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = values::parse_optional_address
+    )]
+    pub pg_listen: OptionalValue<String>,
+
     /// TLS certificate for HTTPS, in PEM format; reloaded when the file changes
     #[arg(
         long,
@@ -387,6 +399,17 @@ pub struct Settings {
     )]
     pub query_max_sql_bytes: ByteCount,
 
+    /// Maximum number of buckets in the range of a gap-filling query; larger ranges return 400
+    #[arg(
+        long,
+        env = "ALLUVIUM_QUERY_MAX_GAP_FILL_BUCKETS",
+        value_name = "N",
+        default_value_t = 1_000_000,
+        help_heading = "Queries",
+        value_parser = values::parse_count
+    )]
+    pub query_max_gap_fill_buckets: u32,
+
     /// Maximum disk space for query spill files; queries that exceed it return 507
     #[arg(
         long,
@@ -415,6 +438,17 @@ pub struct Settings {
         value_parser = values::parse_count
     )]
     pub max_connections: u32,
+
+    /// Maximum number of PostgreSQL sessions, in addition to --max-connections
+    #[arg(
+        long,
+        env = "ALLUVIUM_PG_MAX_CONNECTIONS",
+        value_name = "N",
+        default_value_t = 500,
+        help_heading = "Connections",
+        value_parser = values::parse_count
+    )]
+    pub pg_max_connections: u32,
 }
 
 impl Settings {

@@ -4,8 +4,10 @@
 //! would otherwise be queued ahead of every request.
 
 use std::io;
+use std::sync::Arc;
 use std::task::Poll;
 
+use rustls::ServerConfig;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
@@ -30,13 +32,22 @@ impl HandshakeLimiter {
         tls: &ReloadableTls,
         stream: TcpStream,
     ) -> io::Result<TlsStream<TcpStream>> {
+        self.accept_with(tls.server(), stream).await
+    }
+
+    /// Like [`HandshakeLimiter::accept`], for a protocol that needs its own `config`.
+    pub(crate) async fn accept_with(
+        &self,
+        config: Arc<ServerConfig>,
+        stream: TcpStream,
+    ) -> io::Result<TlsStream<TcpStream>> {
         stream.readable().await?;
         let permit = self
             .0
             .acquire()
             .await
             .expect("the semaphore is never closed");
-        let mut accept = TlsAcceptor::from(tls.server()).accept(stream);
+        let mut accept = TlsAcceptor::from(config).accept(stream);
         if let Poll::Ready(result) = futures::poll!(&mut accept) {
             return result;
         }

@@ -29,6 +29,20 @@ pub(super) fn check_client_address(
     }
 }
 
+/// Rejects a non-loopback PostgreSQL address if no token exists.
+pub(super) fn check_postgres_address(
+    address: Option<SocketAddr>,
+    has_token: bool,
+) -> Result<(), Error> {
+    match address.filter(|address| is_exposed(*address, has_token)) {
+        Some(address) => Err(Error::UnauthenticatedPostgresListener {
+            listen: address.to_string(),
+            port: address.port(),
+        }),
+        None => Ok(()),
+    }
+}
+
 /// Rejects a non-loopback peer address if peers are not authenticated.
 pub(super) fn check_peer_address(
     settings: &Settings,
@@ -56,13 +70,16 @@ pub fn validate_config(config: &LoadedConfig) -> Result<(), Error> {
     let settings = &config.settings;
     // Secrets are often supplied through the environment instead of the configuration file.
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    let has_token = !settings.admin_token.trim().is_empty()
+        || settings.admin_token_file.0.is_some()
+        || is_set("ALLUVIUM_ADMIN_TOKEN")
+        || is_set("ALLUVIUM_ADMIN_TOKEN_FILE")
+        || may_have_tokens(settings);
     if let Ok(address) = settings.listen.parse::<SocketAddr>() {
-        let has_token =
-            !settings.admin_token.trim().is_empty() || settings.admin_token_file.0.is_some();
-        let has_token =
-            has_token || is_set("ALLUVIUM_ADMIN_TOKEN") || is_set("ALLUVIUM_ADMIN_TOKEN_FILE");
-        check_client_address(settings, address, has_token || may_have_tokens(settings))?;
+        check_client_address(settings, address, has_token)?;
     }
+    let pg_listen = settings.pg_listen.0.as_deref();
+    check_postgres_address(pg_listen.and_then(|listen| listen.parse().ok()), has_token)?;
     if let Ok(address) = settings.rpc_listen.parse::<SocketAddr>()
         && data_dir::has_peers(settings)
     {

@@ -1,8 +1,9 @@
 //! Creation of the data directory and of the files that describe the node to other processes.
 //!
-//! `DIR/node.json` contains `{"node_id", "pid", "http", "rpc"}`. `http` is `host:port`, and `rpc`
-//! is null for a standalone node. `DIR/peers` exists once the node has been part of a cluster; from
-//! then on the node opens its peer port regardless of its settings.
+//! `DIR/node.json` contains `{"node_id", "pid", "http", "rpc", "pg"}`. `http` is `host:port`,
+//! `rpc` is null for a standalone node, and `pg` is null without `--pg-listen`. `DIR/peers` exists
+//! once the node has been part of a cluster; from then on the node opens its peer port regardless
+//! of its settings.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write};
@@ -60,9 +61,10 @@ pub(super) fn write_node_file(
     node_id: &str,
     http: SocketAddr,
     rpc: Option<SocketAddr>,
+    pg: Option<SocketAddr>,
 ) -> Result<(), Error> {
-    let rpc = rpc.map(|rpc| rpc.to_string());
-    let content = serde_json::json!({"node_id": node_id, "pid": std::process::id(), "http": http.to_string(), "rpc": rpc});
+    let [rpc, pg] = [rpc, pg].map(|address| address.map(|address| address.to_string()));
+    let content = serde_json::json!({"node_id": node_id, "pid": std::process::id(), "http": http.to_string(), "rpc": rpc, "pg": pg});
     let temp_path = path.with_extension("json.new");
     let result = File::create(&temp_path)
         .and_then(|mut file| writeln!(file, "{content}"))

@@ -36,6 +36,19 @@ pub enum Error {
         /// Listen port.
         port: u16,
     },
+    /// The PostgreSQL address is reachable from other hosts, but no access token exists.
+    #[error(
+        "cannot listen for PostgreSQL clients on {listen} without an access token: anyone who can \
+         reach this address could read and drop all data\n  \
+         hint: set ALLUVIUM_ADMIN_TOKEN or --admin-token-file FILE; or use --pg-listen \
+         127.0.0.1:{port}"
+    )]
+    UnauthenticatedPostgresListener {
+        /// Listen address.
+        listen: String,
+        /// Listen port.
+        port: u16,
+    },
     /// The RPC address is reachable from other hosts, but peers are not authenticated.
     #[error(
         "cannot listen for peers on {listen} without authentication: anyone who can reach this \
@@ -116,6 +129,7 @@ impl Error {
             self,
             Error::InvalidListenAddress { .. }
                 | Error::UnauthenticatedListener { .. }
+                | Error::UnauthenticatedPostgresListener { .. }
                 | Error::UnauthenticatedPeerListener { .. }
                 | Error::UnreachableFromSeed { .. }
                 | Error::ClusterSecret { .. }

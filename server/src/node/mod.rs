@@ -64,6 +64,8 @@ pub struct StartupInfo {
     pub http: SocketAddr,
     /// The HTTP address as a URL.
     pub url: String,
+    /// Bound PostgreSQL address, if that port is enabled.
+    pub postgres: Option<SocketAddr>,
     /// Whether requests require an access token.
     pub needs_token: bool,
     /// Number of shards.
@@ -118,24 +120,39 @@ impl Node {
         } else {
             0
         };
+        let pg_listen = settings.pg_listen.0.as_deref();
+        let pg_requested = pg_listen.map_or(0, |_| settings.pg_max_connections);
         let connections = fd_limit::allocate_connection_budget(ConnectionBudget {
-            clients: settings.max_connections,
+            clients: settings.max_connections.saturating_add(pg_requested),
             unauthenticated_peers: max_unauthenticated,
         });
+        let (max_connections, pg_max_connections) =
+            connections.split_clients(settings.max_connections, pg_requested);
         let address = ports::resolve_listen_address("listen", &settings.listen).await?;
         let admin_token = tokens::load_admin_token(config, now())?;
-        bind_check::check_client_address(
-            settings,
-            address,
-            admin_token.is_some() || bind_check::may_have_tokens(settings),
-        )?;
+        let pg_address = match pg_listen {
+            Some(listen) => Some(ports::resolve_listen_address("pg-listen", listen).await?),
+            None => None,
+        };
+        let check_addresses = |has_token: bool| {
+            bind_check::check_client_address(settings, address, has_token)?;
+            bind_check::check_postgres_address(pg_address, has_token)
+        };
+        check_addresses(admin_token.is_some() || bind_check::may_have_tokens(settings))?;
         let tls = ports::load_client_tls(settings)?;
         let is_new = data_dir::create_data_dir(&settings.data_dir)?;
         let is_in_use = |error: &storage::Error| matches!(error, storage::Error::InUse { .. });
         let lock = retry_while_in_use(is_in_use, || DirLock::acquire(&settings.data_dir)).await?;
         let node_file = settings.data_dir.join("node.json");
         data_dir::remove_if_exists(&node_file)?;
-        let (listener, http) = ports::bind_client_port(settings, address).await?;
+        let (listener, http) = ports::bind_client_port("listen", &settings.listen, address).await?;
+        let (pg_listener, postgres) = match pg_listen.zip(pg_address) {
+            Some((listen, address)) => {
+                Some(ports::bind_client_port("pg-listen", listen, address).await?)
+            }
+            None => None,
+        }
+        .unzip();
         let (peers, peer_options) = match has_peers {
             false => (None, None),
             true => {
@@ -169,9 +186,7 @@ impl Node {
             data_dir::write_peers_marker(&settings.data_dir)?;
         }
         let reset = tokens::read_reset_token(&settings.data_dir)?;
-        if let Err(error) = bind_check::check_client_address(
-            settings,
-            address,
+        if let Err(error) = check_addresses(
             admin_token.is_some() || reset.is_some() || cluster.token_service().has_tokens(),
         ) {
             cluster.shutdown().await;
@@ -200,7 +215,9 @@ impl Node {
         let (shutdown_tx, shutdown_rx) = watch::channel(None);
         let endpoint = ClientEndpoint {
             listener,
-            max_connections: connections.clients,
+            max_connections,
+            pg_listener,
+            pg_max_connections,
             http,
             advertised_http,
             rpc,
@@ -221,11 +238,13 @@ impl Node {
             &settings.node_id,
             http,
             peers.as_ref().map(PeerListener::address),
+            postgres,
         )?;
         let free_bytes = disk.free_bytes(&settings.data_dir).ok();
         let startup_info = StartupInfo {
             http,
             url,
+            postgres,
             needs_token,
             shards,
             is_new,

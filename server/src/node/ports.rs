@@ -27,10 +27,10 @@ pub(super) async fn resolve_listen_address(
     flag: &'static str,
     listen: &str,
 ) -> Result<SocketAddr, Error> {
-    let example = if flag == "listen" {
-        "127.0.0.1:2558"
-    } else {
-        "127.0.0.1:2559"
+    let example = match flag {
+        "listen" => "127.0.0.1:2558",
+        "pg-listen" => "127.0.0.1:2560",
+        _ => "127.0.0.1:2559",
     };
     let invalid_address = |reason| Error::InvalidListenAddress {
         flag,
@@ -53,21 +53,23 @@ pub(super) async fn resolve_listen_address(
     })
 }
 
-/// Binds the client port and returns the listener with its bound address.
+/// Binds the client port that `flag` sets to `listen`, and returns the listener with its bound
+/// address.
 pub(super) async fn bind_client_port(
-    settings: &Settings,
+    flag: &'static str,
+    listen: &str,
     address: SocketAddr,
 ) -> Result<(TcpListener, SocketAddr), Error> {
     let bind_error = |reason| Error::Listen {
-        flag: "listen",
-        listen: settings.listen.clone(),
+        flag,
+        listen: listen.to_owned(),
         reason,
     };
     let listener = retry_while_in_use(is_addr_in_use, || bind_listener(address))
         .await
         .map_err(bind_error)?;
-    let http = listener.local_addr().map_err(bind_error)?;
-    Ok((listener, http))
+    let bound = listener.local_addr().map_err(bind_error)?;
+    Ok((listener, bound))
 }
 
 fn is_addr_in_use(error: &io::Error) -> bool {
@@ -82,6 +84,8 @@ fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
         TcpSocket::new_v6()?
     };
     socket.set_reuseaddr(true)?;
+    // Accepted sockets inherit this. It ends idle PostgreSQL sessions whose client has vanished.
+    socket.set_keepalive(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }

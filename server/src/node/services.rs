@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use cluster::{Clock, Cluster};
+use futures::future::OptionFuture;
 use ingest::admission::AdmissionController;
 use ingest::{Ingest, IngestOptions};
 use model::Timestamp;
@@ -14,6 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::{Error, seed};
 use crate::auth::tokens::LocalToken;
+use crate::auth::verifier::TokenVerifier;
 use crate::config::LoadedConfig;
 use crate::http::{
     Authenticator, HostAllowlist, HttpMetrics, HttpServices, RequestIdGenerator, router, serve,
@@ -21,6 +23,7 @@ use crate::http::{
 use crate::net::limits::ConnectionLimits;
 use crate::net::tls::ReloadableTls;
 use crate::peer::PeerListener;
+use crate::postgres::{self, PostgresMetrics, PostgresOptions};
 use crate::telemetry::{self, shard_metrics::ShardMetrics};
 
 /// Bound client socket with its connection, TLS and authentication settings.
@@ -28,6 +31,9 @@ pub(super) struct ClientEndpoint {
     pub(super) listener: TcpListener,
     /// Maximum number of open connections.
     pub(super) max_connections: u32,
+    /// The PostgreSQL port, if it is enabled.
+    pub(super) pg_listener: Option<TcpListener>,
+    pub(super) pg_max_connections: u32,
     pub(super) http: SocketAddr,
     /// Advertised HTTP address.
     pub(super) advertised_http: String,
@@ -36,7 +42,7 @@ pub(super) struct ClientEndpoint {
     pub(super) local_tokens: Vec<LocalToken>,
 }
 
-/// Creates the ingest and query services and spawns the accept loop.
+/// Creates the ingest and query services and spawns the accept loops.
 pub(super) fn start_services(
     config: &LoadedConfig,
     cluster: Arc<Cluster>,
@@ -65,6 +71,7 @@ pub(super) fn start_services(
         max_concurrent: settings.query_max_concurrent as usize,
         max_concurrent_per_token: settings.query_max_concurrent_per_token as usize,
         max_sql_bytes: settings.query_max_sql_bytes.0 as usize,
+        max_gap_fill_buckets: settings.query_max_gap_fill_buckets as usize,
         ..QueryOptions::new(settings.data_dir.join("spill"), clock.clone())
     };
     let sources = system_sources(
@@ -84,7 +91,30 @@ pub(super) fn start_services(
     ingest.metrics().register(&mut registry);
     engine.metrics().register(&mut registry);
     listen_metrics.register(&mut registry);
+    let pg_metrics = PostgresMetrics::default();
+    pg_metrics.register(&mut registry);
     registry.register_collector(Box::new(ShardMetrics::new(cluster.clone())));
+
+    let serve_postgres = endpoint.pg_listener.map(|listener| {
+        // Revoking the last token opens this port only if the whole node is on loopback.
+        let is_loopback = endpoint.http.ip().is_loopback()
+            && listener
+                .local_addr()
+                .is_ok_and(|bound| bound.ip().is_loopback());
+        let options = PostgresOptions {
+            engine: engine.clone(),
+            verifier: TokenVerifier::new(
+                cluster.clone(),
+                endpoint.local_tokens.clone(),
+                is_loopback,
+            ),
+            tls: endpoint.tls.clone(),
+            metrics: pg_metrics,
+            max_connections: endpoint.pg_max_connections,
+            seed: seed(),
+        };
+        postgres::serve(listener, options, shutdown.clone())
+    });
 
     let router = router(
         ingest.clone(),
@@ -121,10 +151,11 @@ pub(super) fn start_services(
         metrics: listen_metrics,
         request_ids: RequestIdGenerator::new(seed()),
     };
-    Ok((
-        ingest,
-        tokio::spawn(serve(endpoint.listener, services, limits, shutdown)),
-    ))
+    let serve_http = serve(endpoint.listener, services, limits, shutdown);
+    let accept_loops = tokio::spawn(async move {
+        tokio::join!(serve_http, OptionFuture::from(serve_postgres));
+    });
+    Ok((ingest, accept_loops))
 }
 
 /// Builds the data sources for the system tables that describe this process.

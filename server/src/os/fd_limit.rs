@@ -14,6 +14,16 @@ pub(crate) struct ConnectionBudget {
     pub(crate) unauthenticated_peers: u32,
 }
 
+impl ConnectionBudget {
+    /// Divides the client connections between two ports, in proportion to the numbers requested
+    /// for them. Each gets at least one.
+    pub(crate) fn split_clients(&self, first: u32, second: u32) -> (u32, u32) {
+        let total = (u64::from(first) + u64::from(second)).max(1);
+        let share = (u64::from(self.clients) * u64::from(second) / total) as u32;
+        ((self.clients - share).max(1), share.max(1))
+    }
+}
+
 /// Raises the soft `RLIMIT_NOFILE` to the hard limit. Returns `requested`, reduced as necessary to
 /// leave descriptors for files.
 pub(crate) fn allocate_connection_budget(requested: ConnectionBudget) -> ConnectionBudget {

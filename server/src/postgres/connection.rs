@@ -1,0 +1,191 @@
+//! The message loop of a session, and the simple query protocol.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use pgwire::messages::response::{
+    CommandComplete, EmptyQueryResponse, ReadyForQuery, TransactionStatus,
+};
+use pgwire::messages::startup::ParameterStatus;
+use query::client::{Session, StatementKind};
+
+use super::control::Transaction;
+use super::error::{ADMIN_SHUTDOWN, INVALID_AUTHORIZATION, PgError, QUERY_CANCELED, Result};
+use super::extended::{Portal, Statement};
+use super::rows::{Rows, wire_schema};
+use super::wire::{Formats, Reader, Request, Writer};
+use super::{Services, Shutdown, wait_for_shutdown};
+use crate::auth::verifier::Credential;
+
+/// The settings that are sent to the client after the login, in PostgreSQL's spelling.
+const REPORTED_SETTINGS: [&str; 9] = [
+    "application_name",
+    "client_encoding",
+    "DateStyle",
+    "integer_datetimes",
+    "IntervalStyle",
+    "server_encoding",
+    "server_version",
+    "standard_conforming_strings",
+    "TimeZone",
+];
+
+/// The state of a client that has logged in.
+pub(super) struct Connection {
+    services: Arc<Services>,
+    credential: Credential,
+    pub(super) session: Session,
+    pub(super) writer: Writer,
+    /// Prepared statements by name. The unnamed statement has the empty name.
+    pub(super) statements: HashMap<String, Arc<Statement>>,
+    /// Portals by name.
+    pub(super) portals: HashMap<String, Portal>,
+    /// The open transaction block.
+    pub(super) transaction: Option<Transaction>,
+}
+
+impl Connection {
+    pub(super) fn new(
+        services: Arc<Services>,
+        session: Session,
+        credential: Credential,
+        writer: Writer,
+    ) -> Connection {
+        Connection {
+            services,
+            credential,
+            session,
+            writer,
+            statements: HashMap::new(),
+            portals: HashMap::new(),
+            transaction: None,
+        }
+    }
+
+    /// Serves the client until it disconnects, a fatal error occurs or the node shuts down.
+    pub(super) async fn serve(mut self, mut reader: Reader, mut shutdown: Shutdown) {
+        let outcome = self.serve_requests(&mut reader, &mut shutdown).await;
+        self.portals.clear();
+        match outcome {
+            Ok(()) => self.writer.close().await,
+            Err(error) => {
+                self.services.options.metrics.errors.inc();
+                self.writer.close_with(error).await;
+            }
+        }
+    }
+
+    async fn serve_requests(&mut self, reader: &mut Reader, shutdown: &mut Shutdown) -> Result<()> {
+        for name in REPORTED_SETTINGS {
+            let value = self.session.setting(name).unwrap_or_default().to_owned();
+            self.writer
+                .send(ParameterStatus::new(name.to_owned(), value))?;
+        }
+        self.send_ready().await?;
+        let cancel_handle = self.session.cancel_handle();
+        // After an error in the extended protocol, messages are ignored up to the next Sync.
+        let (mut is_idle, mut is_skipping) = (true, false);
+        loop {
+            let request = tokio::select! {
+                biased;
+                _ = wait_for_shutdown(shutdown), if is_idle => {
+                    let message = "the node is shutting down: reconnect";
+                    return Err(PgError::new(ADMIN_SHUTDOWN, message));
+                }
+                request = reader.next() => request?,
+            };
+            match request {
+                Request::Terminate => return Ok(()),
+                Request::Sync => is_skipping = false,
+                _ if is_skipping => continue,
+                _ => {}
+            }
+            is_idle = matches!(request, Request::Query(_) | Request::Sync);
+            let outcome = tokio::select! {
+                biased;
+                outcome = cancel_handle.run(self.handle(request)) => outcome,
+                () = reader.closed() => return Ok(()),
+            };
+            let cancelled =
+                || PgError::new(QUERY_CANCELED, "canceling statement due to user request");
+            if let Err(error) = outcome.unwrap_or_else(|| Err(cancelled())) {
+                if error.is_fatal {
+                    return Err(error);
+                }
+                self.services.options.metrics.errors.inc();
+                self.writer.send(error.into_response())?;
+                is_skipping = !is_idle;
+            }
+            if is_idle {
+                self.send_ready().await?;
+            } else if is_skipping || self.writer.is_full() {
+                self.writer.flush().await?;
+            }
+        }
+    }
+
+    async fn handle(&mut self, request: Request) -> Result<()> {
+        // The token may have been revoked since the login.
+        let access = self.services.options.verifier.verify(&self.credential);
+        let access = access
+            .map_err(|error| PgError::new(INVALID_AUTHORIZATION, error.to_string()).fatal())?;
+        self.session.set_access(access);
+        match request {
+            Request::Query(sql) => self.simple_query(&sql).await,
+            Request::Parse {
+                name,
+                sql,
+                type_oids,
+            } => self.parse(name, &sql, &type_oids),
+            Request::Bind(bind) => self.bind(bind).await,
+            Request::Describe(target) => self.describe(target).await,
+            Request::Execute { portal, max_rows } => self.execute(portal, max_rows).await,
+            Request::Close(target) => self.close(target),
+            Request::Flush => self.writer.flush().await,
+            Request::Sync | Request::Terminate => Ok(()),
+            Request::Password(_) => Err(PgError::protocol("unexpected password message").fatal()),
+        }
+    }
+
+    /// Runs the statements of a Query message, up to the first that fails.
+    async fn simple_query(&mut self, sql: &str) -> Result<()> {
+        let statements = self.session.prepare_all(sql)?;
+        if statements.is_empty() {
+            return self.writer.send(EmptyQueryResponse::new());
+        }
+        for statement in &statements {
+            let bound = self.session.bind(statement, &[])?;
+            if *statement.kind() == StatementKind::Query {
+                let results = self.session.execute(&bound).await;
+                let results = results.map_err(|error| PgError::in_statement(error, statement))?;
+                let schema = wire_schema(results.schema());
+                let mut rows = Rows::new(results, schema, &Formats::default())?;
+                self.writer.send(rows.description())?;
+                rows.send(&mut self.writer, usize::MAX).await?;
+            } else {
+                self.execute_without_rows(statement, &bound).await?;
+            }
+            if self.writer.is_full() {
+                self.writer.flush().await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn send_complete(&mut self, tag: &str) -> Result<()> {
+        self.writer.send(CommandComplete::new(tag.to_owned()))
+    }
+
+    async fn send_ready(&mut self) -> Result<()> {
+        // A failed statement does not abort the block, because the earlier ones have committed.
+        let status = match self.transaction {
+            Some(_) => TransactionStatus::Transaction,
+            None => {
+                self.portals.clear();
+                TransactionStatus::Idle
+            }
+        };
+        self.writer.send(ReadyForQuery::new(status))?;
+        self.writer.flush().await
+    }
+}

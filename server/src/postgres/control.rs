@@ -1,0 +1,160 @@
+//! Statements without rows: commands, `SET` and transaction blocks.
+//!
+//! Every statement commits at once. A transaction block exists only because drivers open one by
+//! default, so it must never suggest that a change can be undone.
+
+use std::collections::BTreeMap;
+
+use pgwire::messages::response::{EmptyQueryResponse, NoticeResponse};
+use query::client::{Bound, Control, Prepared, StatementKind};
+
+use super::connection::Connection;
+use super::error::{FEATURE_NOT_SUPPORTED, PgError, Result, response_fields};
+
+/// An open transaction block.
+#[derive(Default)]
+pub(super) struct Transaction {
+    /// Whether a statement in the block has changed the database.
+    has_changes: bool,
+    /// The values that `SET LOCAL` replaced.
+    replaced_settings: BTreeMap<String, Option<String>>,
+}
+
+impl Connection {
+    /// Executes any statement but a query.
+    pub(super) async fn execute_without_rows(
+        &mut self,
+        statement: &Prepared,
+        bound: &Bound,
+    ) -> Result<()> {
+        match statement.kind() {
+            StatementKind::Empty | StatementKind::Query => {
+                self.writer.send(EmptyQueryResponse::new())
+            }
+            StatementKind::Control(control) => {
+                let tag = self.execute_control(control)?;
+                self.send_complete(tag)
+            }
+            StatementKind::Command {
+                tag,
+                is_change,
+                is_destructive,
+            } => {
+                if *is_destructive && self.transaction.is_some() {
+                    return Err(PgError::new(
+                        "25001",
+                        format!(
+                            "{tag} cannot run inside a transaction block, because it cannot \
+                             be rolled back: enable autocommit"
+                        ),
+                    ));
+                }
+                let results = self.session.execute(bound).await;
+                let results = results.map_err(|error| PgError::in_statement(error, statement))?;
+                if let Some(transaction) = &mut self.transaction {
+                    transaction.has_changes |= *is_change;
+                }
+                // A command that writes rows must add their number to the tag, as in `INSERT 0 5`.
+                results.collect().await?;
+                self.send_complete(tag)
+            }
+        }
+    }
+
+    /// Returns the command tag.
+    fn execute_control(&mut self, control: &Control) -> Result<&'static str> {
+        Ok(match control {
+            Control::Set {
+                name,
+                value,
+                is_local,
+            } => {
+                self.set(name, value.as_deref(), *is_local)?;
+                "SET"
+            }
+            Control::ResetAll => {
+                self.session.reset_settings();
+                "RESET"
+            }
+            Control::DiscardAll => {
+                self.session.reset_settings();
+                self.statements.clear();
+                self.portals.clear();
+                "DISCARD ALL"
+            }
+            Control::Deallocate(None) => {
+                self.statements.retain(|name, _| name.is_empty());
+                "DEALLOCATE ALL"
+            }
+            Control::Deallocate(Some(name)) => {
+                self.statements.remove(name);
+                "DEALLOCATE"
+            }
+            Control::Begin => {
+                self.transaction.get_or_insert_default();
+                "BEGIN"
+            }
+            Control::Commit => {
+                self.end_transaction()?;
+                "COMMIT"
+            }
+            Control::Rollback | Control::RollbackToSavepoint => {
+                let has_changes = self
+                    .transaction
+                    .as_ref()
+                    .is_some_and(|block| block.has_changes);
+                if *control == Control::Rollback {
+                    self.end_transaction()?;
+                }
+                if has_changes {
+                    return Err(PgError::new(
+                        FEATURE_NOT_SUPPORTED,
+                        "ROLLBACK is not supported after a change: every statement commits at \
+                         once, so nothing was undone",
+                    ));
+                }
+                "ROLLBACK"
+            }
+            Control::NoOp(tag) => *tag,
+        })
+    }
+
+    fn set(&mut self, name: &str, value: Option<&str>, is_local: bool) -> Result<()> {
+        // As in PostgreSQL, `SET LOCAL` has no effect outside a transaction block.
+        if is_local && self.transaction.is_none() {
+            return Ok(());
+        }
+        let previous = self.session.setting(name).map(str::to_owned);
+        if !self.session.set(name, value)? {
+            let message = format!(
+                "{name} cannot be changed and remains '{}'",
+                previous.unwrap_or_default()
+            );
+            return self.writer.send(NoticeResponse::new(response_fields(
+                "WARNING", "01000", &message,
+            )));
+        }
+        if let Some(transaction) = &mut self.transaction {
+            let replaced = &mut transaction.replaced_settings;
+            if !is_local {
+                replaced.remove(name);
+            } else if value.is_some() || previous.is_some() {
+                replaced.entry(name.to_owned()).or_insert(previous);
+            }
+        }
+        Ok(())
+    }
+
+    fn end_transaction(&mut self) -> Result<()> {
+        self.portals.clear();
+        for (name, value) in self
+            .transaction
+            .take()
+            .unwrap_or_default()
+            .replaced_settings
+        {
+            self.session.set(&name, value.as_deref())?;
+        }
+        Ok(())
+    }
+}

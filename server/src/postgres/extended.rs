@@ -1,0 +1,311 @@
+//! The extended query protocol: prepared statements and portals.
+//!
+//! Parsing a statement does not plan it. It is planned for a description only if the client
+//! requests one or leaves a parameter's type open. Describing a portal starts its query, so the
+//! usual sequence Bind, Describe, Execute plans once or uses the plan cache.
+
+use std::sync::{Arc, OnceLock};
+
+use arrow::datatypes::{DataType, Schema, SchemaRef};
+use parking_lot::Mutex;
+use pgwire::api::Type;
+use pgwire::messages::data::{NoData, ParameterDescription};
+use pgwire::messages::extendedquery::{BindComplete, CloseComplete, ParseComplete};
+use query::client::{Bound, Description, Prepared, Session, StatementKind};
+
+use super::connection::Connection;
+use super::error::{PROGRAM_LIMIT_EXCEEDED, PgError, Result};
+use super::parameters;
+use super::rows::{Rows, row_description, wire_schema};
+use super::wire::{Bind, Formats, Target};
+
+/// Maximum number of prepared statements in a session. Drivers cache up to about 500.
+const MAX_STATEMENTS: usize = 2_048;
+/// Maximum size of the prepared statements of a session, in bytes.
+const MAX_STATEMENTS_BYTES: usize = 8 << 20;
+/// Maximum number of open portals in a session.
+const MAX_PORTALS: usize = 64;
+
+/// A prepared statement.
+pub(super) struct Statement {
+    prepared: Prepared,
+    /// The type of each parameter, if the client specified it.
+    declared_types: Vec<Option<Type>>,
+    /// The types of all parameters. They never change once the client may know them.
+    parameter_types: OnceLock<Vec<Type>>,
+    /// The columns as they were last described to the client, which decodes rows accordingly.
+    described_columns: Mutex<Option<SchemaRef>>,
+    size_bytes: usize,
+}
+
+/// A statement with its parameter values, and its progress.
+pub(super) struct Portal {
+    statement: Arc<Statement>,
+    bound: Bound,
+    result_formats: Formats,
+    /// The result, once the query has started.
+    rows: Option<Rows>,
+    /// Whether a statement without rows has run.
+    has_run: bool,
+}
+
+impl Statement {
+    fn is_query(&self) -> bool {
+        *self.prepared.kind() == StatementKind::Query
+    }
+
+    async fn describe(&self, session: &Session) -> query::Result<Description> {
+        let declared: Vec<Option<DataType>> = self
+            .declared_types
+            .iter()
+            .map(|declared| declared.as_ref().map(parameters::arrow_type))
+            .collect();
+        session.describe(&self.prepared, &declared).await
+    }
+
+    /// Returns the types of the parameters. The first call completes them from `inferred`.
+    fn resolve_types(&self, inferred: &[DataType]) -> &[Type] {
+        self.parameter_types.get_or_init(|| {
+            let types = self
+                .declared_types
+                .iter()
+                .enumerate()
+                .map(|(position, declared)| {
+                    let inferred = || {
+                        inferred
+                            .get(position)
+                            .map_or(Type::TEXT, parameters::pg_type)
+                    };
+                    declared.clone().unwrap_or_else(inferred)
+                });
+            types.collect()
+        })
+    }
+}
+
+impl Connection {
+    pub(super) fn parse(&mut self, name: String, sql: &str, type_oids: &[u32]) -> Result<()> {
+        if name.is_empty() {
+            self.statements.remove("");
+        } else if self.statements.contains_key(&name) {
+            return Err(PgError::new(
+                "42P05",
+                format!("prepared statement \"{name}\" already exists"),
+            ));
+        }
+        let prepared = self.session.prepare(sql)?;
+        let mut declared_types: Vec<Option<Type>> = type_oids
+            .iter()
+            .map(|&oid| Type::from_oid(oid).filter(|declared| *declared != Type::UNKNOWN))
+            .collect();
+        declared_types.resize(type_oids.len().max(prepared.parameter_names().len()), None);
+        let size_bytes = name.len() + prepared.size_bytes() + size_of_val(&declared_types[..]);
+        let used_bytes: usize = self.statements.values().map(|other| other.size_bytes).sum();
+        let is_full = self.statements.len() >= MAX_STATEMENTS
+            || used_bytes + size_bytes > MAX_STATEMENTS_BYTES;
+        if is_full && !name.is_empty() {
+            return Err(PgError::new(
+                PROGRAM_LIMIT_EXCEEDED,
+                format!(
+                    "too many prepared statements, the limit is {MAX_STATEMENTS} or \
+                     {MAX_STATEMENTS_BYTES} bytes: close or DEALLOCATE some"
+                ),
+            ));
+        }
+        let statement = Statement {
+            prepared,
+            declared_types,
+            parameter_types: OnceLock::new(),
+            described_columns: Mutex::new(None),
+            size_bytes,
+        };
+        self.statements.insert(name, Arc::new(statement));
+        self.writer.send(ParseComplete::new())
+    }
+
+    pub(super) async fn bind(&mut self, bind: Bind) -> Result<()> {
+        let statement = self.find_statement(&bind.statement)?;
+        if !bind.portal.is_empty() && self.portals.contains_key(&bind.portal) {
+            return Err(PgError::new(
+                "42P03",
+                format!("portal \"{}\" already exists", bind.portal),
+            ));
+        }
+        self.portals.remove(&bind.portal);
+        if self.portals.len() >= MAX_PORTALS {
+            return Err(PgError::new(
+                PROGRAM_LIMIT_EXCEEDED,
+                format!("too many open portals, the limit is {MAX_PORTALS}: close some"),
+            ));
+        }
+        let (given, expected) = (bind.parameters.len(), statement.declared_types.len());
+        if given != expected {
+            return Err(PgError::protocol(format!(
+                "Bind message has {given} parameters, but the statement has {expected}"
+            )));
+        }
+        let mut inferred = Vec::new();
+        if statement.parameter_types.get().is_none()
+            && statement.declared_types.contains(&None)
+            && statement.is_query()
+        {
+            match statement.describe(&self.session).await {
+                Ok(description) => inferred = description.parameters,
+                // Some statements can only be planned with their values, which are then strings.
+                Err(query::Error::Sql {
+                    cause: query::error::SqlErrorCause::Other,
+                    ..
+                }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let (types, is_binary) = (
+            statement.resolve_types(&inferred),
+            bind.parameter_formats.expand(given)?,
+        );
+        let mut values = Vec::with_capacity(given);
+        for (position, bytes) in bind.parameters.into_iter().enumerate() {
+            values.push(parameters::decode(
+                position,
+                bytes,
+                &types[position],
+                is_binary[position],
+            )?);
+        }
+        let bound = self.session.bind(&statement.prepared, &values)?;
+        let portal = Portal {
+            statement,
+            bound,
+            result_formats: bind.result_formats,
+            rows: None,
+            has_run: false,
+        };
+        self.portals.insert(bind.portal, portal);
+        self.writer.send(BindComplete::new())
+    }
+
+    pub(super) async fn describe(&mut self, target: Target) -> Result<()> {
+        match target {
+            Target::Statement(name) => self.describe_statement(&name).await,
+            Target::Portal(name) => self.describe_portal(name).await,
+        }
+    }
+
+    async fn describe_statement(&mut self, name: &str) -> Result<()> {
+        let statement = self.find_statement(name)?;
+        let description = match statement.is_query() {
+            true => Some(statement.describe(&self.session).await),
+            false => None,
+        };
+        let description = description
+            .transpose()
+            .map_err(|error| PgError::in_statement(error, &statement.prepared))?;
+        let inferred = description
+            .as_ref()
+            .map(|description| &description.parameters[..]);
+        let types = statement.resolve_types(inferred.unwrap_or_default());
+        self.writer.send(ParameterDescription::new(
+            types.iter().map(Type::oid).collect(),
+        ))?;
+        let Some(description) = description else {
+            return self.writer.send(NoData::new());
+        };
+        let columns = wire_schema(&description.columns);
+        self.writer.send(row_description(&columns)?)?;
+        *statement.described_columns.lock() = Some(columns);
+        Ok(())
+    }
+
+    async fn describe_portal(&mut self, name: String) -> Result<()> {
+        let mut portal = self.take_portal(&name)?;
+        if portal.statement.is_query() {
+            let rows = portal.start(&self.session, true).await?;
+            self.writer.send(rows.description())?;
+            portal.rows = Some(rows);
+        } else {
+            self.writer.send(NoData::new())?;
+        }
+        self.portals.insert(name, portal);
+        Ok(())
+    }
+
+    pub(super) async fn execute(&mut self, name: String, max_rows: usize) -> Result<()> {
+        let mut portal = self.take_portal(&name)?;
+        if portal.statement.is_query() {
+            let mut rows = portal.start(&self.session, false).await?;
+            rows.send(&mut self.writer, max_rows).await?;
+            portal.rows = Some(rows);
+        } else if portal.has_run {
+            return Err(PgError::new(
+                "55000",
+                format!("portal \"{name}\" has already run"),
+            ));
+        } else {
+            self.execute_without_rows(&portal.statement.prepared, &portal.bound)
+                .await?;
+            portal.has_run = true;
+        }
+        self.portals.insert(name, portal);
+        Ok(())
+    }
+
+    pub(super) fn close(&mut self, target: Target) -> Result<()> {
+        match target {
+            Target::Statement(name) => drop(self.statements.remove(&name)),
+            Target::Portal(name) => drop(self.portals.remove(&name)),
+        }
+        self.writer.send(CloseComplete::new())
+    }
+
+    fn find_statement(&self, name: &str) -> Result<Arc<Statement>> {
+        let statement = self.statements.get(name).cloned();
+        statement.ok_or_else(|| {
+            PgError::new(
+                "26000",
+                format!("prepared statement \"{name}\" does not exist"),
+            )
+        })
+    }
+
+    /// Removes a portal while it is in use, so that an error or a cancellation ends its query.
+    fn take_portal(&mut self, name: &str) -> Result<Portal> {
+        let portal = self.portals.remove(name);
+        portal.ok_or_else(|| PgError::new("34000", format!("portal \"{name}\" does not exist")))
+    }
+}
+
+impl Portal {
+    /// Takes the portal's result, starting the query if necessary. Unless the caller
+    /// `will_describe` it, it gets the types that the client already expects.
+    async fn start(&mut self, session: &Session, will_describe: bool) -> Result<Rows> {
+        if let Some(rows) = self.rows.take() {
+            return Ok(rows);
+        }
+        let results = session.execute(&self.bound).await;
+        let results =
+            results.map_err(|error| PgError::in_statement(error, &self.statement.prepared))?;
+        let mut columns = wire_schema(results.schema());
+        let mut described = self.statement.described_columns.lock();
+        if will_describe {
+            *described = Some(columns.clone());
+        } else if let Some(expected) = &*described {
+            if !can_send_as(results.schema(), expected) {
+                return Err(PgError::result_type_changed());
+            }
+            columns = expected.clone();
+        }
+        Rows::new(results, columns, &self.result_formats)
+    }
+}
+
+/// Returns whether `actual` columns can be cast to `expected` ones without losing anything.
+fn can_send_as(actual: &Schema, expected: &Schema) -> bool {
+    actual.fields().len() == expected.fields().len()
+        && actual
+            .fields()
+            .iter()
+            .zip(expected.fields())
+            .all(|(actual, expected)| {
+                !(actual.data_type().is_floating() && expected.data_type().is_integer())
+            })
+}
