@@ -10,6 +10,7 @@ mod compare;
 mod disk_baseline;
 mod load;
 mod null_server;
+mod python_case;
 mod server;
 
 use std::path::PathBuf;
@@ -29,9 +30,11 @@ use crate::server::Server;
   bench --case bulk                          10 million rows, 5,000 lines per request, 2 connections
   bench --case one --rows 500000             one line per request, 64 connections
   bench --case all --server target/release/alluvium
+  bench --case asof                          ASOF JOIN against DuckDB, which $PYTHON must provide
+  bench --case protocols                     Flight, PostgreSQL and InfluxQL against HTTP SQL
   bench --case ten --against /tmp/before     compare speed with another binary")]
 struct Arguments {
-    /// Workload to run: bulk, one, ten, hundred or all
+    /// Workload to run: bulk, one, ten, hundred, all (of these), asof or protocols
     #[arg(long, default_value = "all")]
     case: String,
     /// Number of rows in the bulk case; the other cases use fewer
@@ -68,6 +71,12 @@ struct Case {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
+    let dir = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
+    if let case @ ("asof" | "protocols") = arguments.case.as_str() {
+        let result = python_case::run(case, &server_binary(&arguments)?, &dir)?;
+        println!("{:#}", json!({ case: result }));
+        return Ok(());
+    }
     let cases: Vec<Case> = [
         Case {
             name: "hundred",
@@ -99,10 +108,9 @@ fn main() -> Result<()> {
     .collect();
     anyhow::ensure!(
         !cases.is_empty(),
-        "unknown case '{}': use bulk, one, ten, hundred or all",
+        "unknown case '{}': use bulk, one, ten, hundred, all, asof or protocols",
         arguments.case
     );
-    let dir = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
     let mut results = serde_json::Map::new();
     results.insert("machine".into(), disk_baseline::machine_info());
     results.insert(
@@ -123,6 +131,13 @@ fn main() -> Result<()> {
     Ok(())
 }
 
+fn server_binary(arguments: &Arguments) -> Result<PathBuf> {
+    Ok(match &arguments.server {
+        Some(binary) => binary.clone(),
+        None => std::env::current_exe()?.with_file_name("alluvium"),
+    })
+}
+
 fn run(case: &Case, arguments: &Arguments, dir: &std::path::Path) -> Result<Value> {
     let bodies = Bodies::generate(
         FleetOptions {
@@ -138,10 +153,7 @@ fn run(case: &Case, arguments: &Arguments, dir: &std::path::Path) -> Result<Valu
         },
         case.lines,
     );
-    let binary = match &arguments.server {
-        Some(binary) => binary.clone(),
-        None => std::env::current_exe()?.with_file_name("alluvium"),
-    };
+    let binary = server_binary(arguments)?;
     if !arguments.against.is_empty() {
         let binaries = [&arguments.against[..], &[binary]].concat();
         return compare::compare(
