@@ -1,0 +1,8 @@
+# Loads the files of grafana/dashboards into the folder "alluvium".
+apiVersion: 1
+providers:
+  - name: alluvium
+    folder: alluvium
+    type: file
+    options:
+      path: $ALLUVIUM_DASHBOARDS
