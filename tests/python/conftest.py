@@ -65,6 +65,12 @@ class Server:
                 self.is_ready.set()
         self.is_ready.set()
 
+    @property
+    def pg_port(self):
+        """The PostgreSQL port of a server that was started with --pg-listen."""
+        address = json.loads((self.data_dir / "node.json").read_text())["pg"]
+        return int(address.rpartition(":")[2])
+
     def pin_port(self):
         """Makes restarts reuse the current port, for clients configured with one address."""
         self.command[self.command.index("--listen") + 1] = f"127.0.0.1:{self.port}"

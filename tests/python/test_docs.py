@@ -21,7 +21,7 @@ import sys
 import pytest
 
 import generate_reference
-from conftest import BINARY, TIMEOUT_S
+from conftest import BINARY, TIMEOUT_S, Server
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 # Matches inline links, [text](page#heading), and link definitions, [text]: page#heading.
@@ -36,6 +36,8 @@ EXAMPLE = re.compile(
 # The timing footer below a result table, which the pages omit.
 FOOTER = re.compile(r"^\d+ rows? · .*", re.MULTILINE)
 DOCUMENTED_URL = "http://127.0.0.1:2558"
+DOCUMENTED_FLIGHT_URL = "grpc://127.0.0.1:2558"
+DOCUMENTED_PG_ADDRESS = "127.0.0.1:2560"
 EXAMPLE_PAGES = [
     str(page.relative_to(ROOT))
     for pattern in ("README.md", "docs/tutorial.md", "docs/guides/*.md", "docs/reference/*.md")
@@ -128,6 +130,13 @@ def run_example(command, url, directory):
     )
 
 
+@pytest.fixture
+def server(tmp_path):
+    server = Server(tmp_path / "data", "--shards", 2, "--pg-listen", "127.0.0.1:0")
+    yield server
+    assert server.stop() == 0, "".join(server.output)
+
+
 @pytest.mark.parametrize("page", EXAMPLE_PAGES)
 def test_examples_produce_the_documented_output(page, server, tmp_path):
     examples = list(parse_examples((ROOT / page).read_text()))
@@ -135,6 +144,8 @@ def test_examples_produce_the_documented_output(page, server, tmp_path):
     # curl shows a progress meter when its output is not a terminal.
     (tmp_path / ".curlrc").write_text("silent\nshow-error\n")
     for command, expected in examples:
+        command = command.replace(DOCUMENTED_FLIGHT_URL, f"grpc://127.0.0.1:{server.port}")
+        command = command.replace(DOCUMENTED_PG_ADDRESS, f"127.0.0.1:{server.pg_port}")
         result = run_example(command, server.url, tmp_path)
         report = f"$ {command}\nexpected:\n{expected}\nactual:\n{result.stdout}"
         pattern = ".*".join(map(re.escape, expected.strip().split("...")))
