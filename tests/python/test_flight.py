@@ -41,6 +41,14 @@ def test_adbc_binds_parameters(node):
         assert cursor.fetchall() == [(2,)]
 
 
+def test_small_message_cannot_bind_large_values(node):
+    nulls = pyarrow.ListArray.from_arrays([0, 60_000], pyarrow.nulls(60_000))
+    batch = pyarrow.record_batch([nulls] * 150, names=[str(n) for n in range(150)])
+    with connect(node) as connection, connection.cursor() as cursor:
+        with pytest.raises(adbc_driver_flightsql.dbapi.Error, match="bind fewer"):
+            cursor.execute("SELECT " + ", ".join(["?"] * 150), batch)
+
+
 def test_adbc_lists_the_catalog(node):
     with connect(node) as connection:
         assert connection.adbc_get_info()["vendor_name"] == "alluvium"

@@ -67,7 +67,7 @@ pub(super) fn bind(statement: &Prepared, values: &[Value], max_bytes: usize) -> 
             .push_str(&statement.sql[copied..placeholder.range.start]);
         copied = placeholder.range.end;
         let value = &values[placeholder.index];
-        value_bytes += bound.push_value(value, &names[placeholder.index], placeholder);
+        value_bytes += bound.push_value(value, &names[placeholder.index], placeholder, max_bytes);
         if bound.sql.len() + value_bytes > max_bytes {
             return Err(too_many_bytes(max_bytes));
         }
@@ -78,7 +78,14 @@ pub(super) fn bind(statement: &Prepared, values: &[Value], max_bytes: usize) -> 
 
 impl Bound {
     /// Appends the expression for `value`, and returns the number of bytes added to the parameters.
-    fn push_value(&mut self, value: &Value, name: &str, placeholder: &Placeholder) -> usize {
+    /// Stops inside a list once the text exceeds `max_bytes`.
+    fn push_value(
+        &mut self,
+        value: &Value,
+        name: &str,
+        placeholder: &Placeholder,
+        max_bytes: usize,
+    ) -> usize {
         let (text, sql_type) = match value {
             Value::Plain(parameter) => {
                 return self.push_parameter(parameter.clone(), name, placeholder);
@@ -92,7 +99,11 @@ impl Bound {
                 self.sql.push_str(" ARRAY[");
                 for (position, element) in elements.iter().enumerate() {
                     self.sql.push_str(if position == 0 { "" } else { "," });
-                    bytes += self.push_value(element, &format!("{name}_{position}"), placeholder);
+                    let name = format!("{name}_{position}");
+                    bytes += self.push_value(element, &name, placeholder, max_bytes);
+                    if self.sql.len() > max_bytes {
+                        break;
+                    }
                 }
                 self.sql.push(']');
                 return bytes;

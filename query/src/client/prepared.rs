@@ -14,8 +14,12 @@ use crate::options::Dialect;
 use crate::sql::dialect::AlluviumDialect;
 use crate::{Result, compat};
 
-/// Maximum number of placeholders in a statement: the limit of PostgreSQL's protocol.
+/// Maximum number of placeholders in a text: the limit of PostgreSQL's protocol.
 const MAX_PLACEHOLDERS: usize = u16::MAX as usize;
+/// Maximum number of statements in a text.
+const MAX_STATEMENTS: usize = 10_000;
+/// Maximum size of a parameter's name. The name is repeated for each element of a list value.
+const MAX_NAME_BYTES: usize = 128;
 
 /// One statement, ready to be described or bound.
 #[derive(Clone, Debug, Default)]
@@ -137,11 +141,28 @@ pub(super) fn split(sql: &str, dialect: Dialect, max_bytes: usize) -> Result<Vec
         bytes: 0,
         characters: 0,
     };
-    tokens
-        .split(|token| token.token == Token::SemiColon)
-        .filter(|tokens| !tokens.is_empty())
-        .map(|tokens| prepare(sql, tokens, dialect, &mut cursor))
-        .collect()
+    let (mut statements, mut parameters) = (Vec::new(), 0);
+    for tokens in tokens.split(|token| token.token == Token::SemiColon) {
+        if !tokens.is_empty() {
+            let statement = prepare(sql, tokens, dialect, &mut cursor)?;
+            parameters += statement.parameter_names.len();
+            statements.push(statement);
+            check_limit(parameters, MAX_PLACEHOLDERS, "parameters")?;
+            check_limit(statements.len(), MAX_STATEMENTS, "statements")?;
+        }
+    }
+    Ok(statements)
+}
+
+fn check_limit(count: usize, limit: usize, unit: &str) -> Result<()> {
+    if count <= limit {
+        return Ok(());
+    }
+    Err(Error::TooLarge {
+        description: format!("the SQL text has too many {unit}"),
+        limit,
+        setting: "",
+    })
 }
 
 pub(super) fn too_many_bytes(limit: usize) -> Error {
@@ -226,6 +247,7 @@ fn number_parameters(tokens: &[TokenWithSpan]) -> Result<(Vec<String>, Vec<usize
     let mut written: Vec<String> = Vec::new();
     for token in tokens {
         if let Token::Placeholder(text) = &token.token {
+            check_limit(text.len(), MAX_NAME_BYTES, "bytes in a parameter's name")?;
             written.push(match text.get(1..).unwrap_or_default() {
                 "" => (written.len() + 1).to_string(),
                 name => name.to_owned(),
@@ -235,13 +257,7 @@ fn number_parameters(tokens: &[TokenWithSpan]) -> Result<(Vec<String>, Vec<usize
     let as_index = |name: &String| name.parse::<usize>().ok()?.checked_sub(1);
     let numbered: Option<Vec<usize>> = written.iter().map(as_index).collect();
     let count = numbered.iter().flatten().max().map_or(0, |last| last + 1);
-    if count.max(written.len()) > MAX_PLACEHOLDERS {
-        return Err(Error::TooLarge {
-            description: "the statement has too many parameters".to_owned(),
-            limit: MAX_PLACEHOLDERS,
-            setting: "",
-        });
-    }
+    check_limit(count.max(written.len()), MAX_PLACEHOLDERS, "parameters")?;
     if let Some(indexes) = numbered {
         return Ok((
             (1..=count).map(|number| number.to_string()).collect(),
@@ -355,6 +371,18 @@ mod tests {
                 names
             );
         }
-        assert!(split("SELECT $4000000000", Dialect::Native, 1_000).is_err());
+    }
+
+    #[test]
+    fn short_text_cannot_cause_large_allocations() {
+        for sql in [
+            "SELECT $4000000000".to_owned(),
+            "$65535;".repeat(400),
+            "1;".repeat(MAX_STATEMENTS + 1),
+            format!("SELECT ${}", "a".repeat(1_000)),
+        ] {
+            let result = split(&sql, Dialect::Native, 1 << 20);
+            assert!(matches!(result, Err(Error::TooLarge { .. })), "{sql:.20}");
+        }
     }
 }

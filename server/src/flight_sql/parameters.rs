@@ -20,8 +20,8 @@ use crate::result_cast::cast_column;
 
 /// Maximum number of messages in a call. A descriptor, a schema and one batch need three.
 const MAX_MESSAGES: usize = 4;
-/// Maximum number of elements in a list value.
-const MAX_LIST_LEN: usize = 65_535;
+/// Maximum size of the decoded values of a call.
+const MAX_VALUES_BYTES: usize = 8 << 20;
 
 /// Returns the values in the call that starts with `first`. It may have one row, or none.
 pub(super) async fn receive(
@@ -56,12 +56,12 @@ pub(super) async fn receive(
         .and_then(|batches| batches.ok())
         .ok_or_else(invalid)?;
     batches.retain(|batch| batch.num_rows() > 0);
-    let mut row = Vec::new();
+    let (mut row, mut used_bytes) = (Vec::new(), 0);
     match &batches[..] {
         [] => {}
         [batch] if batch.num_rows() == 1 => {
             for column in batch.columns() {
-                row.extend(to_values(column).map_err(arrow_status)?);
+                row.extend(to_values(column, &mut used_bytes).map_err(arrow_status)?);
             }
         }
         _ => return Err(invalid()),
@@ -79,7 +79,26 @@ fn is_plain(message: &FlightData) -> bool {
     })
 }
 
-fn to_values(column: &ArrayRef) -> Result<Vec<Value>, ArrowError> {
+/// Returns the size of the values of `column`, without the elements of lists. It can far exceed
+/// that of the message, because NULLs take no space there and strings may share theirs.
+fn decoded_bytes(column: &ArrayRef) -> usize {
+    let text_bytes = match column.data_type() {
+        DataType::Utf8 => column.as_string::<i32>().values().len(),
+        DataType::LargeUtf8 => column.as_string::<i64>().values().len(),
+        DataType::Utf8View => column.as_string_view().total_buffer_bytes_used(),
+        _ => 0,
+    };
+    text_bytes.saturating_add(column.len().saturating_mul(size_of::<Value>()))
+}
+
+/// Decodes `column`, and adds the size of its values to `used_bytes`.
+fn to_values(column: &ArrayRef, used_bytes: &mut usize) -> Result<Vec<Value>, ArrowError> {
+    *used_bytes = used_bytes.saturating_add(decoded_bytes(column));
+    if *used_bytes > MAX_VALUES_BYTES {
+        return Err(ArrowError::InvalidArgumentError(format!(
+            "the parameters exceed {MAX_VALUES_BYTES} bytes: bind fewer or shorter values"
+        )));
+    }
     let null = || Value::Plain(Parameter::Null);
     let plain = |value: Option<Parameter>| value.map_or_else(null, Value::Plain);
     let texts =
@@ -93,11 +112,6 @@ fn to_values(column: &ArrayRef) -> Result<Vec<Value>, ArrowError> {
         };
     let mut values = Vec::new();
     match column.data_type() {
-        _ if column.len() > MAX_LIST_LEN => {
-            return Err(ArrowError::InvalidArgumentError(format!(
-                "a list has more than {MAX_LIST_LEN} elements"
-            )));
-        }
         DataType::Boolean => values.extend(
             column
                 .as_boolean()
@@ -138,7 +152,7 @@ fn to_values(column: &ArrayRef) -> Result<Vec<Value>, ArrowError> {
         DataType::List(item) if !item.data_type().is_nested() => {
             for list in column.as_list::<i32>().iter() {
                 values.push(match list {
-                    Some(elements) => Value::List(to_values(&elements)?),
+                    Some(elements) => Value::List(to_values(&elements, used_bytes)?),
                     None => null(),
                 });
             }
