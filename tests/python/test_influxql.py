@@ -246,6 +246,14 @@ def test_grafana_restricts_tags_by_time(node):
         assert values(node, text, db="tags") == [["k", "b"]]
 
 
+def test_large_regular_expressions_match_influxdb(node, oracle):
+    # Grafana lists every value of a variable that is set to "All".
+    devices = "|".join(["d1", "d3"] + [f"{n * 7919**9:032x}" for n in range(2_000)])
+    patterns = [f"^({devices})$", r"^\w{8}-\w{4}-\w{12}$|^d\d$", r"^[\w-.]{3,36}$"]
+    texts = [f"SELECT count(*) FROM climate WHERE device_id =~ /{p}/" for p in patterns]
+    assert_same_results(node, oracle, texts, post=True)
+
+
 def test_a_year_has_365_days(node):
     text = f"SELECT count(watts) FROM power WHERE {RANGE} GROUP BY time({{}})"
     assert values(node, text.format("1y")) == values(node, text.format("365d"))

@@ -14,8 +14,6 @@ use crate::Result;
 
 const TRUE: &str = "TRUE";
 const FALSE: &str = "FALSE";
-/// Maximum number of alternatives of a regular expression that are turned into a list.
-const MAX_LISTED_VALUES: usize = 1_000;
 
 /// Returns the SQL conditions that together select the rows of `table` that are in `range` and
 /// satisfy `condition`. Returns `None` if no row can match.
@@ -223,13 +221,12 @@ fn regex_match(operand: Operand, pattern: &Pattern, is_negated: bool) -> String 
     match operand {
         Operand::Constant(Value::String(text)) => constant(pattern.matches(&text) != is_negated),
         Operand::Sql(column, kind @ (Kind::Tag | Kind::String)) => {
-            let test = match pattern.literals().as_deref() {
-                Some([value]) => format!("= {}", quote_string(value)),
-                Some(values) if values.len() <= MAX_LISTED_VALUES => {
-                    let values: Vec<String> = values.iter().map(|v| quote_string(v)).collect();
-                    format!("IN ({})", values.join(", "))
-                }
-                _ => format!("~ {}", quote_string(pattern.as_str())),
+            let values = pattern.literals().into_iter().flatten();
+            let values: Vec<String> = values.map(|value| quote_string(value)).collect();
+            let test = match &values[..] {
+                [value] => format!("= {value}"),
+                [_, ..] => format!("IN ({})", values.join(", ")),
+                [] => format!("~ {}", quote_string(pattern.as_str())),
             };
             let accepts_null = kind == Kind::Tag && pattern.matches("") != is_negated;
             string_test(&column, &test, is_negated, accepts_null)

@@ -1,6 +1,7 @@
 //! Matchers for names and tag values: regular expressions, lists and their negations.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use regex::{Regex, RegexBuilder};
 
@@ -9,57 +10,107 @@ const MAX_PATTERN_BYTES: usize = 1 << 20;
 
 /// A compiled regular expression.
 #[derive(Clone, Debug)]
-pub(crate) struct Pattern(Regex);
+pub(crate) struct Pattern {
+    text: String,
+    program: Arc<Program>,
+}
+
+#[derive(Debug)]
+enum Program {
+    /// All strings that match. Thousands of them would exceed the size limit as a regex.
+    Literals(BTreeSet<String>),
+    Regex(Regex),
+}
 
 impl Pattern {
     /// Compiles the text between the slashes of a regex literal.
     pub(crate) fn new(text: &str) -> Result<Pattern, String> {
-        let compiled = RegexBuilder::new(text)
-            .size_limit(MAX_PATTERN_BYTES)
-            .dfa_size_limit(MAX_PATTERN_BYTES)
-            .build();
-        compiled.map(Pattern).map_err(|error| {
-            // Keep only the last line. The preceding ones point at the error position.
-            let error = error.to_string();
-            let reason = error.lines().last().unwrap_or_default();
-            format!(
-                "invalid regular expression: {}",
-                reason.strip_prefix("error: ").unwrap_or(reason)
-            )
-        })
+        let text = with_ascii_classes(text);
+        let program = Arc::new(match parse_literals(&text) {
+            Some(literals) => Program::Literals(literals),
+            None => Program::Regex(compile(&text)?),
+        });
+        Ok(Pattern { text, program })
     }
 
+    /// Returns the pattern in the syntax of SQL's `~`.
     pub(crate) fn as_str(&self) -> &str {
-        self.0.as_str()
+        &self.text
     }
 
     pub(crate) fn matches(&self, text: &str) -> bool {
-        self.0.is_match(text)
+        match &*self.program {
+            Program::Literals(literals) => literals.contains(text),
+            Program::Regex(regex) => regex.is_match(text),
+        }
     }
 
     /// Returns the strings that match, if the pattern has the form `^a$` or `^(a|b\.c)$`. Grafana
     /// writes the values of a variable that way, and only a list of values prunes shards.
-    pub(crate) fn literals(&self) -> Option<Vec<String>> {
-        let body = self.as_str().strip_prefix('^')?.strip_suffix('$')?;
-        let group = body.strip_prefix('(').and_then(|s| s.strip_suffix(')'));
-        let (mut literals, mut literal) = (Vec::new(), String::new());
-        let mut chars = group.unwrap_or(body).chars();
-        while let Some(c) = chars.next() {
-            match c {
-                '|' if group.is_some() => literals.push(std::mem::take(&mut literal)),
-                // `\<` and `\>` are word boundaries.
-                '\\' => literal.push(
-                    chars
-                        .next()
-                        .filter(|c| c.is_ascii_punctuation() && !"<>".contains(*c))?,
-                ),
-                c if "^$.|?*+()[]{}".contains(c) => return None,
-                c => literal.push(c),
-            }
+    pub(crate) fn literals(&self) -> Option<&BTreeSet<String>> {
+        match &*self.program {
+            Program::Literals(literals) => Some(literals),
+            Program::Regex(_) => None,
         }
-        literals.push(literal);
-        Some(literals)
     }
+}
+
+fn compile(text: &str) -> Result<Regex, String> {
+    let compiled = RegexBuilder::new(text)
+        .size_limit(MAX_PATTERN_BYTES)
+        .dfa_size_limit(MAX_PATTERN_BYTES)
+        .build();
+    compiled.map_err(|error| {
+        // Keep only the last line. The preceding ones point at the error position.
+        let error = error.to_string();
+        let reason = error.lines().last().unwrap_or_default();
+        format!(
+            "invalid regular expression: {}",
+            reason.strip_prefix("error: ").unwrap_or(reason)
+        )
+    })
+}
+
+/// Restricts `\w`, `\d`, `\s` and their negations to ASCII, as in InfluxDB.
+fn with_ascii_classes(text: &str) -> String {
+    let (mut output, mut chars) = (String::new(), text.chars());
+    while let Some(c) = chars.next() {
+        let escaped = if c == '\\' { chars.next() } else { None };
+        match escaped {
+            Some('w') => output.push_str("[[:word:]]"),
+            Some('W') => output.push_str("[[:^word:]]"),
+            Some('d') => output.push_str("[[:digit:]]"),
+            Some('D') => output.push_str("[[:^digit:]]"),
+            Some('s') => output.push_str("[[:space:]]"),
+            Some('S') => output.push_str("[[:^space:]]"),
+            _ => output.extend([c].into_iter().chain(escaped)),
+        }
+    }
+    output
+}
+
+fn parse_literals(text: &str) -> Option<BTreeSet<String>> {
+    let body = text.strip_prefix('^')?.strip_suffix('$')?;
+    let group = body.strip_prefix('(').and_then(|s| s.strip_suffix(')'));
+    let (mut literals, mut literal) = (BTreeSet::new(), String::new());
+    let mut chars = group.unwrap_or(body).chars();
+    while let Some(c) = chars.next() {
+        match c {
+            '|' if group.is_some() => {
+                literals.insert(std::mem::take(&mut literal));
+            }
+            // `\<` and `\>` are word boundaries.
+            '\\' => literal.push(
+                chars
+                    .next()
+                    .filter(|c| c.is_ascii_punctuation() && !"<>".contains(*c))?,
+            ),
+            c if "^$.|?*+()[]{}".contains(c) => return None,
+            c => literal.push(c),
+        }
+    }
+    literals.insert(literal);
+    Some(literals)
 }
 
 impl PartialEq for Pattern {
@@ -120,8 +171,9 @@ mod tests {
 
     #[test]
     fn only_anchored_alternatives_are_literals() {
-        let literals = |text: &str| Pattern::new(text).unwrap().literals().map(|l| l.join(","));
-        assert_eq!(literals(r"^(a|b\.c|)$").as_deref(), Some("a,b.c,"));
+        let literals =
+            |text: &str| super::parse_literals(text).map(|set| Vec::from_iter(set).join(","));
+        assert_eq!(literals(r"^(a|b\.c|)$").as_deref(), Some(",a,b.c"));
         assert_eq!(literals(r"^eu\-1$").as_deref(), Some("eu-1"));
         for text in ["a", "^a", "^a|b$", "^(a)|(b)$", r"^a\$", r"^\d$", "^a.$"] {
             assert_eq!(literals(text), None, "{text}");
