@@ -30,7 +30,7 @@ use crate::plan_cache::{Fingerprint, LiteralValues};
 use crate::rpc::client;
 use crate::scan::plan_util::scanned_shards;
 use crate::sql::dialect::AlluviumDialect;
-use crate::sql::{function_aliases, parameters, read_only};
+use crate::sql::{date_formats, function_aliases, parameters, read_only};
 use crate::workarounds::name_resolution::named_casts;
 use crate::workarounds::name_resolution::natural::NaturalJoinNames;
 use crate::workarounds::name_resolution::{aliases, using};
@@ -392,6 +392,7 @@ fn parse_with(
                 limits::check_lists(ast)?;
                 rewrite(ast)?;
                 function_aliases::resolve(ast);
+                date_formats::translate_date_formats(ast)?;
                 floats::widen_float_casts(ast);
                 varchar_length::truncate_varchar_casts(ast);
                 unsupported_syntax::ensure_supported(ast, session)?;
