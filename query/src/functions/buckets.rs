@@ -16,6 +16,9 @@ use model::Timestamp;
 
 const SECOND: i128 = 1_000_000_000;
 const DAY: i128 = Timestamp::DAY as i128;
+const WEEK: i128 = 7 * DAY;
+/// 2000-01-03, where weeks start in a time zone, as in TimescaleDB.
+const FIRST_MONDAY: i128 = 10_959 * DAY;
 /// Maximum width in months. Like the maximum fixed width, it is 292 years.
 const MAX_MONTHS: i32 = 292 * 12;
 
@@ -88,6 +91,9 @@ impl Buckets {
         };
         let (origin, zone) = match alignment {
             Alignment::Origin(origin) => (i128::from(origin), None),
+            Alignment::Zone(zone) if nanoseconds > 0 && nanoseconds % WEEK == 0 => {
+                (FIRST_MONDAY, Some(zone))
+            }
             Alignment::Zone(zone) => (0, Some(zone)),
         };
         Ok(Buckets {
