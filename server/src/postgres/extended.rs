@@ -6,7 +6,8 @@
 
 use std::sync::{Arc, OnceLock};
 
-use arrow::datatypes::{DataType, Schema, SchemaRef};
+use arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
+use arrow_pg::datatypes::into_pg_type;
 use parking_lot::Mutex;
 use pgwire::api::Type;
 use pgwire::messages::data::{NoData, ParameterDescription};
@@ -16,7 +17,7 @@ use query::client::{Bound, Description, Prepared, Session, StatementKind};
 use super::connection::Connection;
 use super::error::{PROGRAM_LIMIT_EXCEEDED, PgError, Result};
 use super::parameters;
-use super::rows::{Rows, row_description, wire_schema};
+use super::rows::{Rows, row_description, wire_schema, wire_type};
 use super::wire::{Bind, Formats, Target};
 
 /// Maximum number of prepared statements in a session. Drivers cache up to about 500.
@@ -289,7 +290,8 @@ impl Portal {
         if will_describe {
             *described = Some(columns.clone());
         } else if let Some(expected) = &*described {
-            if !can_send_as(results.schema(), expected) {
+            let has_parameters = !self.statement.declared_types.is_empty();
+            if !can_send_as(results.schema(), expected, has_parameters) {
                 return Err(PgError::result_type_changed());
             }
             columns = expected.clone();
@@ -298,14 +300,28 @@ impl Portal {
     }
 }
 
-/// Returns whether `actual` columns can be cast to `expected` ones without losing anything.
-fn can_send_as(actual: &Schema, expected: &Schema) -> bool {
-    actual.fields().len() == expected.fields().len()
-        && actual
-            .fields()
-            .iter()
-            .zip(expected.fields())
-            .all(|(actual, expected)| {
-                !(actual.data_type().is_floating() && expected.data_type().is_integer())
-            })
+/// Returns whether `actual` columns can be sent as the `expected` ones, which they no longer are
+/// after a change of the table. The values of parameters may change a name or a type harmlessly.
+fn can_send_as(actual: &Schema, expected: &Schema, has_parameters: bool) -> bool {
+    let is_expression = |name: &str| name.contains(['(', '$']) || name.contains("NULL");
+    let is_compatible = |(actual, expected): (&FieldRef, &FieldRef)| {
+        let (from, to) = (actual.data_type(), expected.data_type());
+        let names = [actual.name(), expected.name()];
+        let has_same_name = names[0] == names[1]
+            || (has_parameters && names.iter().all(|name| is_expression(name)));
+        let has_same_type = into_pg_type(&wire_type(from)).ok() == into_pg_type(to).ok()
+            || (has_parameters && is_lossless(from, to));
+        has_same_name && has_same_type
+    };
+    let (actual, expected) = (actual.fields(), expected.fields());
+    actual.len() == expected.len() && actual.iter().zip(expected).all(is_compatible)
+}
+
+/// Returns whether a cast preserves the meaning of every value for which it succeeds.
+fn is_lossless(from: &DataType, to: &DataType) -> bool {
+    from.is_null()
+        || to.is_string()
+        || (from.is_numeric() && to.is_numeric() && (from.is_integer() || !to.is_integer()))
+        || (from.is_temporal() && to.is_temporal())
+        || (from.is_nested() && to.is_nested())
 }
