@@ -12,6 +12,7 @@ import shutil
 import socket
 import struct
 import subprocess
+import uuid
 
 import asyncpg
 import pandas
@@ -128,6 +129,46 @@ def test_asyncpg_prepares_pools_and_streams(node):
                 assert list((await pool.fetchrow("SELECT * FROM grows.t")).keys())[1:] == fields
 
     asyncio.run(run())
+
+
+def test_cached_statement_follows_a_recreated_table(node):
+    async def run():
+        connection = await asyncpg.connect(node.pg_url("recreated"))
+        for fields, expected in [
+            ("x=1i,y=2.5", {"x": 1, "y": 2.5}),
+            ("a=5i,b=7.5", {"a": 5, "b": 7.5}),
+            ('a="007",b=true', {"a": "007", "b": True}),
+        ]:
+            node.sql("DROP TABLE recreated.t")
+            node.write("recreated", f"t {fields} 1")
+            for row in [
+                await connection.fetchrow("SELECT * FROM t"),
+                await connection.fetchrow("SELECT * FROM t LIMIT $1", 1),
+            ]:
+                assert {name: value for name, value in row.items() if name != "time"} == expected
+        await connection.close()
+
+    node.write("recreated", "t x=0i 1")
+    asyncio.run(run())
+
+
+def test_statements_of_bi_tools(node):
+    with node.connect() as connection:
+        connection.execute("SET ROLE NONE")
+        connection.execute("SET SESSION AUTHORIZATION DEFAULT")
+        cursor = connection.execute("SELECT c.oid, c.* FROM pg_class c WHERE relname = 'm'")
+        row = dict(zip([column.name for column in cursor.description], cursor.fetchone()))
+        assert row["relname"] == "m" and row["oid"] == row["oid_1"]
+        identifier = uuid.UUID(int=0x0123456789ABCDEF << 60)
+        assert connection.execute("SELECT %s", [identifier]).fetchone() == (str(identifier),)
+        bound = "TO_TIMESTAMP('2026-01-01 00:00:30.000000', 'YYYY-MM-DD HH24:MI:SS.US')"
+        sql = f"""SELECT to_char(time, 'yyyy-mm-dd"T"HH24:MI'), time AT TIME ZONE 'Asia/Kolkata'
+                  FROM m WHERE time >= {bound} AND time > TO_DATE('2025-12-31', 'YYYY-MM-DD')"""
+        result = connection.execute(sql).pgresult
+        assert result.ntuples == 1 and result.get_value(0, 0) == b"2026-01-01T00:01"
+        assert result.get_value(0, 1) == b"2026-01-01 05:31:00+05:30"
+        with pytest.raises(psycopg.Error, match="unsupported date format at 'Q'"):
+            connection.execute("SELECT to_char(time, 'YYYY-Q') FROM m")
 
 
 def test_sqlalchemy_reflects_and_pandas_reads(node):

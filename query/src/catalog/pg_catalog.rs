@@ -282,6 +282,7 @@ impl PgCatalog {
                 ("table_schema", text(PUBLIC)),
                 ("udt_schema", text(PG_CATALOG)),
                 ("is_identity", text("NO")),
+                ("is_generated", text("NEVER")),
                 ("column_default", ScalarValue::Utf8(None)),
                 (
                     "character_maximum_length numeric_precision numeric_scale datetime_precision",
@@ -337,6 +338,7 @@ fn pg_type() -> Result<RecordBatch> {
             ("typname", strings(TYPES.map(|pg_type| pg_type.name))),
             ("typlen", integers(TYPES.map(|pg_type| pg_type.length))),
             ("typarray", integers(TYPES.map(|pg_type| pg_type.array_oid))),
+            ("typcategory", strings(TYPES.map(PgType::category))),
             (
                 "typinput",
                 strings(TYPES.map(|pg_type| format!("{}in", pg_type.name))),

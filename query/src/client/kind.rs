@@ -121,7 +121,9 @@ fn parse_control(words: &[&str]) -> Option<Control> {
 
 fn parse_set(words: &[&str], is_local: bool) -> Option<Control> {
     let (name, value) = match words {
-        ["transaction" | "characteristics", ..] => return Some(Control::NoOp("SET")),
+        ["transaction" | "characteristics" | "constraints", ..]
+        | ["role", "none"]
+        | ["authorization", "default"] => return Some(Control::NoOp("SET")),
         ["time", "zone", value @ ..] => ("timezone".to_owned(), value),
         ["names", value @ ..] => ("client_encoding".to_owned(), value),
         ["schema", value @ ..] => ("search_path".to_owned(), value),

@@ -188,6 +188,11 @@ fn from_binary(mut bytes: Bytes, pg_type: &Type) -> Option<Value> {
             let (days, months) = (bytes.try_get_i32().ok()?, bytes.try_get_i32().ok()?);
             Value::Interval(format!("{months} months {days} days {micros} microseconds"))
         }
+        "uuid" => {
+            let hex = format!("{:032x}", bytes.try_get_u128().ok()?);
+            let groups = [0..8, 8..12, 12..16, 16..20, 20..32].map(|digits| &hex[digits]);
+            Value::Plain(Parameter::Text(groups.join("-")))
+        }
         "text" | "varchar" | "bpchar" | "name" | "char" => {
             return from_text(to_text(&bytes).ok()?, pg_type);
         }

@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
-use arrow::datatypes::{
-    DataType, Field, Float64Type, Schema, SchemaRef, TimeUnit, TimestampMicrosecondType,
-};
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, TimestampMicrosecondArray};
+use arrow::datatypes::{DataType, Field, Float64Type, Schema, SchemaRef, TimeUnit};
 use arrow_pg::datatypes::into_pg_type;
 use arrow_pg::encoder::{Encoder, encode_value};
 use pgwire::api::results::{DataRowEncoder, FieldFormat, FieldInfo};
@@ -33,10 +31,7 @@ pub(super) fn wire_type(data_type: &DataType) -> DataType {
         Decimal128(_, scale) if *scale >= 0 => data_type.clone(),
         Int8 | UInt8 => Int16,
         UInt16 | UInt32 => Int64,
-        Timestamp(_, zone) => Timestamp(
-            TimeUnit::Microsecond,
-            zone.as_ref().map(|_| "+00:00".into()),
-        ),
+        Timestamp(_, zone) => Timestamp(TimeUnit::Microsecond, zone.clone()),
         Date64 => Date32,
         Time32(_) | Time64(_) => Time64(TimeUnit::Microsecond),
         Duration(_) => Duration(TimeUnit::Microsecond),
@@ -163,10 +158,7 @@ fn encode_cell(
             Some(float_text(column.as_primitive::<Float64Type>().value(row)))
         }
         (FieldFormat::Text, DataType::Timestamp(_, zone)) => {
-            let time = column
-                .as_primitive::<TimestampMicrosecondType>()
-                .value_as_datetime(row);
-            time.map(|time| format!("{time}{}", if zone.is_some() { "+00" } else { "" }))
+            timestamp_text(column.as_primitive(), row, zone.as_deref())
         }
         _ => None,
     };
@@ -174,6 +166,21 @@ fn encode_cell(
         Some(text) => Encoder::encode_field(encoder, &text, info),
         None => encode_value(encoder, column, row, field, info),
     }
+}
+
+/// Returns the time in `zone`, followed by its offset.
+fn timestamp_text(
+    times: &TimestampMicrosecondArray,
+    row: usize,
+    zone: Option<&str>,
+) -> Option<String> {
+    let Some(zone) = zone else {
+        return Some(times.value_as_datetime(row)?.to_string());
+    };
+    let time = times.value_as_datetime_with_tz(row, zone.parse().ok()?)?;
+    let offset = time.format("%:z").to_string();
+    let offset = offset.strip_suffix(":00").unwrap_or(&offset);
+    Some(format!("{}{offset}", time.naive_local()))
 }
 
 /// Returns the shortest text that reads back as `value`.

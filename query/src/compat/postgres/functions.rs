@@ -75,6 +75,7 @@ fn expansion(function: &str) -> Option<Expansion> {
         | "pg_table_size"
         | "pg_total_relation_size"
         | "pg_size_pretty"
+        | "pg_backend_pid"
         | "pg_advisory_unlock_all" => Expansion::Null,
         "pg_get_userbyid" | "current_user" | "session_user" => Expansion::Text(OWNER),
         "pg_encoding_to_char" => Expansion::Text("UTF8"),

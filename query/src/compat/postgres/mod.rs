@@ -16,7 +16,8 @@ use std::ops::ControlFlow;
 
 use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
 use datafusion::sql::sqlparser::ast::{
-    Expr, Ident, Select, SelectItem, Statement, VisitMut, VisitorMut, visit_expressions_mut,
+    Expr, Ident, Select, SelectItem, SelectItemQualifiedWildcardKind, Statement, VisitMut,
+    VisitorMut, visit_expressions_mut,
 };
 use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::keywords::Keyword;
@@ -147,6 +148,7 @@ fn name_columns(select: &mut Select, should_name: impl Fn(&Expr) -> bool) {
             used.insert(item_name(item));
         }
     }
+    used.extend(columns_beside_their_wildcard(select));
     for (position, item) in select.projection.iter_mut().enumerate() {
         let name = item_name(item);
         if let SelectItem::UnnamedExpr(expr) = item
@@ -158,6 +160,29 @@ fn name_columns(select: &mut Select, should_name: impl Fn(&Expr) -> bool) {
             };
         }
     }
+}
+
+/// Returns the name of each column `t.c` that `t.*` selects again, as in DBeaver's queries.
+fn columns_beside_their_wildcard(select: &Select) -> Vec<String> {
+    let (mut tables, mut columns) = (HashSet::new(), Vec::new());
+    for item in &select.projection {
+        match item {
+            SelectItem::QualifiedWildcard(
+                SelectItemQualifiedWildcardKind::ObjectName(table),
+                _,
+            ) => {
+                tables.insert(table.to_string());
+            }
+            SelectItem::UnnamedExpr(Expr::CompoundIdentifier(parts)) if parts.len() == 2 => {
+                columns.push((parts[0].to_string(), parts[1].value.clone()));
+            }
+            _ => {}
+        }
+    }
+    let repeated = columns
+        .into_iter()
+        .filter(|(table, _)| tables.contains(table));
+    repeated.map(|(_, column)| column).collect()
 }
 
 fn item_name(item: &SelectItem) -> String {

@@ -17,6 +17,20 @@ pub(crate) struct PgType {
     pub array_oid: i64,
 }
 
+impl PgType {
+    /// Returns the value of `typcategory`.
+    pub(crate) fn category(self) -> &'static str {
+        match self.name {
+            "bool" => "B",
+            "bytea" => "U",
+            "text" | "varchar" => "S",
+            "date" | "time" | "timestamp" | "timestamptz" => "D",
+            "interval" => "T",
+            _ => "N",
+        }
+    }
+}
+
 const fn pg_type(
     oid: i64,
     name: &'static str,
