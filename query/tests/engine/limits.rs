@@ -834,6 +834,7 @@ fn peak_rss() -> u64 {
 
 /// Without batch limits, each of these queries would build a batch of two gigabytes or more.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "measures the memory of the whole process; ./check --full runs it alone"]
 async fn repeating_a_large_value_uses_little_memory() {
     let node = TestNode::start().await;
     node.write("phone,device_id=p1 v=1 1\nphone,device_id=p2 v=2 2")
