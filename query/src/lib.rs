@@ -84,7 +84,7 @@ pub use options::{
 };
 pub use result_stream::ResultStream;
 pub use runtime::metrics::Metrics;
-pub use system_sources::{NodeRow, RejectedLineRow, SettingRow, SystemSources};
+pub use system_sources::{IngestSampleRow, NodeRow, RejectedLineRow, SettingRow, SystemSources};
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -5,7 +5,7 @@ pub(crate) const CATALOG: &str = "alluvium";
 /// Name of the schema that contains the system tables.
 pub(crate) const SYSTEM: &str = "system";
 /// Names of all system tables.
-pub(crate) const SYSTEM_TABLES: [&str; 11] = [
+pub(crate) const SYSTEM_TABLES: [&str; 12] = [
     "nodes",
     "shards",
     "files",
@@ -17,6 +17,7 @@ pub(crate) const SYSTEM_TABLES: [&str; 11] = [
     "rejected_lines",
     "settings",
     "devices",
+    "ingest_history",
 ];
 /// Former names of renamed system tables, as (alias, table). Aliases are not listed anywhere.
 const SYSTEM_TABLE_ALIASES: [(&str, &str); 1] = [("refused_lines", "rejected_lines")];

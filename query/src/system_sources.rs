@@ -1,6 +1,6 @@
-//! Data that other crates provide for the system tables: settings, rejected lines and nodes. The
-//! callbacks are passed to the engine when it is created and are called when a query reads the
-//! table.
+//! Data that other crates provide for the system tables: settings, rejected lines, write activity
+//! and nodes. The callbacks are passed to the engine when it is created and are called when a query
+//! reads the table.
 
 use model::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,8 @@ pub struct SystemSources {
     pub settings: Box<dyn Fn() -> Vec<SettingRow> + Send + Sync>,
     /// Returns this node's rows of `system.rejected_lines`, oldest first.
     pub rejected_lines: Box<dyn Fn() -> Vec<RejectedLineRow> + Send + Sync>,
+    /// Returns this node's rows of `system.ingest_history`, oldest first.
+    pub ingest_history: Box<dyn Fn() -> Vec<IngestSampleRow> + Send + Sync>,
     /// Returns this node's row of `system.nodes`.
     pub nodes: Box<dyn Fn() -> Vec<NodeRow> + Send + Sync>,
 }
@@ -41,6 +43,23 @@ pub struct RejectedLineRow {
     pub error_message: String,
     /// `X-Request-Id` of the response.
     pub request_id: String,
+}
+
+/// One row of `system.ingest_history`: the write activity of a node since its previous sample.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct IngestSampleRow {
+    /// End of the period.
+    pub time: Timestamp,
+    /// Rate of received lines, including the rejected ones.
+    pub lines_per_second: f64,
+    /// Rate of lines that were rejected as invalid.
+    pub rejected_lines_per_second: f64,
+    /// Rate of requests that were rejected because of backpressure.
+    pub overloaded_requests_per_second: f64,
+    /// Estimated median duration of a write. `None` if there was no write.
+    pub write_p50_ms: Option<f64>,
+    /// Estimated 99th percentile of that duration.
+    pub write_p99_ms: Option<f64>,
 }
 
 /// One row of `system.nodes`.

@@ -9,6 +9,7 @@
 //! POST /query/v1/queries                              -> running and recent queries
 //! POST /query/v1/kill            a query id           -> whether it was running
 //! POST /query/v1/rejected-lines  a maximum count      -> most recently rejected lines
+//! POST /query/v1/ingest-history                       -> recent write activity
 //! POST /worker.WorkerService/…                           plan stages (gRPC)
 //! ```
 //!
@@ -50,8 +51,8 @@ use crate::options::{Consistency, RunOptions};
 use crate::result_stream::ResultStream;
 use crate::rpc::batch_stream::{self, StreamStats};
 use crate::rpc::client::{
-    KILL_PATH, LAG_HEADER, PIN_CONTEXT_PATH, QUERIES_PATH, REJECTED_LINES_PATH,
-    ROWS_SCANNED_HEADER, RUN_PATH, RunRequest, SCAN_PATH, TASK_PATH,
+    INGEST_HISTORY_PATH, KILL_PATH, LAG_HEADER, PIN_CONTEXT_PATH, QUERIES_PATH,
+    REJECTED_LINES_PATH, ROWS_SCANNED_HEADER, RUN_PATH, RunRequest, SCAN_PATH, TASK_PATH,
 };
 use crate::rpc::headers::QueryHeaders;
 use crate::runtime::cancel::AbortOnDrop;
@@ -135,6 +136,7 @@ impl PeerService {
     async fn route(&self, request: Request<Incoming>) -> Response<PeerBody> {
         match request.uri().path() {
             QUERIES_PATH => return json_response(&self.registry.list()),
+            INGEST_HISTORY_PATH => return json_response(&(self.sources.ingest_history)()),
             KILL_PATH => {
                 return self
                     .handle_kill(request.into_body())

@@ -1,5 +1,5 @@
-//! Client for the query RPCs: run a statement or a task, scan a shard, list queries or rejected
-//! lines, and kill a query.
+//! Client for the query RPCs: run a statement or a task, scan a shard, list queries, rejected
+//! lines or write activity, and kill a query.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::options::Parameter;
 use crate::rpc::batch_stream::{self, BatchDecoder, BatchStream};
 use crate::rpc::headers::QueryHeaders;
 use crate::runtime::registry::{QueryInfo, query_id_range};
-use crate::system_sources::RejectedLineRow;
+use crate::system_sources::{IngestSampleRow, RejectedLineRow};
 
 /// Runs a statement and returns its rows.
 pub(crate) const RUN_PATH: &str = "/query/v1/run";
@@ -46,6 +46,8 @@ pub(crate) const QUERIES_PATH: &str = "/query/v1/queries";
 pub(crate) const KILL_PATH: &str = "/query/v1/kill";
 /// Returns the lines that a node rejected most recently, up to a requested count.
 pub(crate) const REJECTED_LINES_PATH: &str = "/query/v1/rejected-lines";
+/// Returns the recent write activity of a node.
+pub(crate) const INGEST_HISTORY_PATH: &str = "/query/v1/ingest-history";
 
 /// Maximum number of rejected lines requested from all other nodes together.
 const MAX_REJECTED_LINES: usize = 10_000;
@@ -273,6 +275,13 @@ pub(crate) async fn list_rejected_lines(cluster: &Cluster) -> Vec<RejectedLineRo
         .into_iter()
         .flat_map(|(_, lines)| lines)
         .collect()
+}
+
+/// Returns the recent write activity of the other nodes, by node name. Nodes that do not respond
+/// are omitted.
+pub(crate) async fn list_ingest_history(cluster: &Cluster) -> Vec<(String, Vec<IngestSampleRow>)> {
+    let responses = broadcast(cluster, |_| true, INGEST_HISTORY_PATH, "").await;
+    parse_lists("ingest history", responses)
 }
 
 /// Deserializes the list in each response. `description` names its contents in the log.

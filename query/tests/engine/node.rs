@@ -122,6 +122,7 @@ impl TestNode {
                     request_id: "00000000deadbeef0000000000000001".to_owned(),
                 }]
             }),
+            ingest_history: Box::new(Vec::new),
             nodes: Box::new(move || {
                 vec![query::NodeRow {
                     node_id: config.name.clone(),

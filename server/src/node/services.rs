@@ -24,7 +24,7 @@ use crate::net::limits::ConnectionLimits;
 use crate::net::tls::ReloadableTls;
 use crate::peer::PeerListener;
 use crate::postgres::{self, PostgresMetrics, PostgresOptions};
-use crate::telemetry::{self, shard_metrics::ShardMetrics};
+use crate::telemetry::{self, ingest_history::IngestHistory, shard_metrics::ShardMetrics};
 
 /// Bound client socket with its connection, TLS and authentication settings.
 pub(super) struct ClientEndpoint {
@@ -74,11 +74,14 @@ pub(super) fn start_services(
         max_gap_fill_buckets: settings.query_max_gap_fill_buckets as usize,
         ..QueryOptions::new(settings.data_dir.join("spill"), clock.clone())
     };
+    let history = IngestHistory::default();
+    tokio::spawn(history.clone().record(ingest.clone(), shutdown.clone()));
     let sources = system_sources(
         config,
         &endpoint,
         cluster.this_node().started,
         ingest.clone(),
+        history,
     );
     let engine = Engine::new(cluster.clone(), options, sources)?;
     if let Some(peers) = peers {
@@ -164,6 +167,7 @@ fn system_sources(
     endpoint: &ClientEndpoint,
     started: Option<Timestamp>,
     ingest: Arc<Ingest>,
+    history: IngestHistory,
 ) -> SystemSources {
     let settings: Vec<query::SettingRow> = config
         .effective
@@ -201,6 +205,7 @@ fn system_sources(
     SystemSources {
         settings: Box::new(move || settings.clone()),
         rejected_lines: Box::new(rejected_lines),
+        ingest_history: Box::new(move || history.samples()),
         nodes: Box::new(move || vec![this_node.clone()]),
     }
 }

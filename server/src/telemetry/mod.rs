@@ -4,6 +4,7 @@
 //! one [`Registry`], which `GET /metrics` serves. Process metrics are read from `/proc` on each
 //! scrape.
 
+pub(crate) mod ingest_history;
 pub mod otlp;
 pub(crate) mod shard_metrics;
 

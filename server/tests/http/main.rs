@@ -25,6 +25,7 @@ fn start_engine(cluster: &Arc<Cluster>, dir: &Path, clock: Clock) -> Arc<Engine>
     let sources = SystemSources {
         settings: Box::new(Vec::new),
         rejected_lines: Box::new(Vec::new),
+        ingest_history: Box::new(Vec::new),
         nodes: Box::new(Vec::new),
     };
     let options = QueryOptions::new(dir.join("spill"), clock);

@@ -155,7 +155,14 @@ impl SystemTables {
                 lines.sort_by_key(|line| line.time);
                 schemas::rejected_lines(&lines)
             }
-            // Settings are node-wide, so restricted tokens see none.
+            // Write activity and settings are node-wide, so restricted tokens see none.
+            "ingest_history" if query_ctx.only_database.is_some() => schemas::ingest_history(&[]),
+            "ingest_history" => {
+                let mut nodes = client::list_ingest_history(&self.cluster).await;
+                let name = self.cluster.this_node().name.clone();
+                nodes.push((name, (self.sources.ingest_history)()));
+                schemas::ingest_history(&nodes)
+            }
             "settings" if query_ctx.only_database.is_some() => schemas::settings(&[]),
             "settings" => schemas::settings(&(self.sources.settings)()),
             "devices" => return devices::view(query_ctx).map(Some),

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use cluster::{Replication, ShardOperation, ShardStatus, VoterStatus};
 use datafusion::arrow::array::{
-    ArrayRef, BooleanArray, Date32Array, Int64Array, StringBuilder, TimestampNanosecondArray,
-    UInt64Array,
+    ArrayRef, BooleanArray, Date32Array, Float64Array, Int64Array, StringBuilder,
+    TimestampNanosecondArray, UInt64Array,
 };
 use model::schema::TIME_COLUMN;
 use model::{Catalog, ColumnKind, NodeId, ShardId};
 use storage::manifest::FileMeta;
 
 use crate::runtime::registry::QueryInfo;
-use crate::system_sources::{NodeRow, RejectedLineRow, SettingRow};
+use crate::system_sources::{IngestSampleRow, NodeRow, RejectedLineRow, SettingRow};
 
 type Columns = Vec<(&'static str, ArrayRef)>;
 
@@ -347,6 +347,37 @@ pub(crate) fn rejected_lines(lines: &[RejectedLineRow]) -> Columns {
             strings(lines.iter().map(|l| &l.error_message)),
         ),
         ("request_id", strings(lines.iter().map(|l| &l.request_id))),
+    ]
+}
+
+/// Builds `system.ingest_history` from the samples of each node.
+pub(crate) fn ingest_history(nodes: &[(String, Vec<IngestSampleRow>)]) -> Columns {
+    let rows = || {
+        nodes
+            .iter()
+            .flat_map(|(node, samples)| samples.iter().map(move |sample| (node, sample)))
+    };
+    let floats = |value: fn(&IngestSampleRow) -> Option<f64>| -> ArrayRef {
+        Arc::new(
+            rows()
+                .map(|(_, sample)| value(sample))
+                .collect::<Float64Array>(),
+        )
+    };
+    vec![
+        ("time", timestamps(rows().map(|(_, sample)| sample.time.0))),
+        ("node_id", strings(rows().map(|(node, _)| node))),
+        ("lines_per_second", floats(|s| Some(s.lines_per_second))),
+        (
+            "rejected_lines_per_second",
+            floats(|s| Some(s.rejected_lines_per_second)),
+        ),
+        (
+            "overloaded_requests_per_second",
+            floats(|s| Some(s.overloaded_requests_per_second)),
+        ),
+        ("write_p50_ms", floats(|s| s.write_p50_ms)),
+        ("write_p99_ms", floats(|s| s.write_p99_ms)),
     ]
 }
 
