@@ -174,7 +174,7 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
                 err,
                 "alluvium {} · node {} · {shards} shards\n  \
                  data  {} ({dir_state}{free})\n  \
-                 http  {url}  line protocol, SQL, /metrics\n  \
+                 http  {url}  web console, line protocol, SQL, /metrics\n  \
                  {postgres}auth  {auth}\n\
                  ready on {url} in {:.0} ms · try: alluvium simulate --url {url} · press Ctrl-C \
                  to stop",

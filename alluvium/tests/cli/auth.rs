@@ -1107,7 +1107,7 @@ fn routing_errors_use_the_standard_error_body() {
     let node = start(&dir);
     for (method, path, query, status) in [
         ("GET", "/nothing", "", 404),
-        ("GET", "/", "", 501),
+        ("POST", "/", "", 405),
         (
             "POST",
             "/arrow.flight.protocol.FlightService/DoGet",

@@ -13,6 +13,7 @@
 //! | [`sql`], `influxql` | query endpoints |
 //! | `grpc` | passes gRPC calls to the Flight service |
 //! | `databases`, `tokens`, `admin` | database, token and cluster administration |
+//! | `console` | the static files of the web console |
 //! | `probes` | `/ping`, `/health`, `/ready` and `/settings` |
 //! | `request`, `request_body`, `body_limits` | parameters; reading bodies, and their limits |
 //! | `api_error`, `error`, `error_body`, `dialect` | status codes and error bodies |
@@ -22,6 +23,7 @@ mod admin;
 mod api_error;
 mod auth;
 mod body_limits;
+mod console;
 mod databases;
 mod dialect;
 mod dispatch;

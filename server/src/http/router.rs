@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use axum::extract::Request;
 use axum::response::Response;
-use axum::routing::{any, get};
+use axum::routing::get;
 use axum::{Extension, Router};
 use cluster::{Clock, Cluster};
 use http::StatusCode;
@@ -21,7 +21,7 @@ use super::error::{error_response, method_not_allowed_response};
 use super::influxql::{handle_query, handle_query_influxql};
 use super::request_id::RequestId;
 use super::services::ApiState;
-use super::{admin, grpc, probes, sql, tokens, write};
+use super::{admin, console, grpc, probes, sql, tokens, write};
 use crate::auth::manager::TokenManager;
 use crate::auth::tokens::LocalToken;
 use crate::telemetry;
@@ -43,7 +43,7 @@ pub fn router(
         .merge(telemetry::router(registry))
         .merge(tokens::router(token_manager))
         .merge(admin::router(cluster, advertised_http))
-        .route("/", any(not_implemented))
+        .merge(console::router())
         .method_not_allowed_fallback(method_not_allowed)
         .fallback(not_found)
 }
@@ -75,14 +75,6 @@ pub fn influx_router(ingest: Arc<Ingest>, engine: Arc<Engine>, cluster: Arc<Clus
         )
         .with_state(Arc::new(state))
         .merge(write::router(ingest))
-}
-
-async fn not_implemented(Extension(id): Extension<RequestId>, request: Request) -> Response {
-    error_response(
-        StatusCode::NOT_IMPLEMENTED,
-        &format!("{} is not implemented yet", request.uri().path()),
-        id,
-    )
 }
 
 async fn method_not_allowed(Extension(id): Extension<RequestId>, request: Request) -> Response {

@@ -18,7 +18,7 @@ pub enum AuthRequirement {
 pub const FLIGHT_PATH_PREFIX: &str = "/arrow.flight.protocol.FlightService/";
 
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 22] = [
+pub static ROUTES: [(&str, AuthRequirement); 25] = [
     ("/write", AuthRequirement::Token),
     ("/api/v2/write", AuthRequirement::Token),
     ("/api/v3/write_lp", AuthRequirement::Token),
@@ -43,7 +43,11 @@ pub static ROUTES: [(&str, AuthRequirement); 22] = [
         AuthRequirement::GlobalAdmin,
     ),
     ("/cluster/v1/recover", AuthRequirement::GlobalAdmin),
+    // The static files of the console.
     ("/", AuthRequirement::Public),
+    ("/console.js", AuthRequirement::Public),
+    ("/console.css", AuthRequirement::Public),
+    ("/icon.svg", AuthRequirement::Public),
     (FLIGHT_PATH_PREFIX, AuthRequirement::Token),
 ];
 

@@ -1,0 +1,64 @@
+// The databases that the token can see, and the tables and columns of one of them.
+
+import { request } from "./http";
+import { select } from "./sql";
+
+export interface Column {
+  name: string;
+  kind: "time" | "tag" | "field";
+  type: string;
+}
+
+export interface Table {
+  name: string;
+  columns: Column[];
+}
+
+export interface Catalog {
+  db: string;
+  /** The tag that identifies a device. */
+  routingTag: string;
+  /** Retention period, or null if data is kept forever. */
+  retentionMs: number | null;
+  tables: Table[];
+}
+
+/** Lists databases. Unlike SQL, this works without knowing a database that the token may read. */
+export async function listDatabases(signal?: AbortSignal): Promise<string[]> {
+  const response = await request("api/v3/configure/database", { format: "json" }, { signal });
+  const databases: { "iox::database": string }[] = await response.json();
+  return databases.map((database) => database["iox::database"]);
+}
+
+/** Loads the schema of `db`. */
+export async function loadCatalog(db: string, signal: AbortSignal): Promise<Catalog> {
+  const read = <Row>(sql: string) =>
+    select<Row>({ db, sql, params: { db }, isStale: true }, signal);
+  const [[database], columns] = await Promise.all([
+    read<{ routing_tag: string; retention_ns: string | null }>(
+      "SELECT routing_tag, retention_ns FROM system.databases WHERE database = $db",
+    ),
+    read<Column & { table: string }>(
+      `SELECT "table", "column" AS name, kind, type FROM system.columns
+       WHERE database = $db ORDER BY "table", position`,
+    ),
+  ]);
+  const tables: Table[] = [];
+  for (const { table, ...column } of columns) {
+    if (tables.at(-1)?.name !== table) tables.push({ name: table, columns: [] });
+    tables.at(-1)!.columns.push(column);
+  }
+  return {
+    db,
+    routingTag: database?.routing_tag ?? "device_id",
+    retentionMs: database?.retention_ns ? Number(database.retention_ns) / 1e6 : null,
+    tables,
+  };
+}
+
+/** Returns the fields of `table` that can be charted. */
+export function numericFields(table: Table): Column[] {
+  return table.columns.filter(
+    ({ kind, type }) => kind === "field" && type !== "string" && type !== "boolean",
+  );
+}

@@ -1,0 +1,139 @@
+// The frame of the console: navigation, the choice of database, and the page of the current route.
+
+import { Activity, Cpu, Database, LogOut, Moon, PencilLine, Server, Sun, WifiOff } from "lucide";
+import { useEffect } from "preact/hooks";
+import { listDatabases, loadCatalog } from "./api/catalog";
+import { isOffline, needsToken, setToken, token } from "./api/http";
+import { ClusterPage } from "./pages/cluster/page";
+import { DevicePage } from "./pages/devices/device";
+import { FleetPage } from "./pages/devices/fleet";
+import { LoginPage } from "./pages/login";
+import { QueryPage } from "./pages/query/page";
+import { WritePage } from "./pages/write/page";
+import { useResource } from "./state/resource";
+import { linkTo, navigate, route, setParams } from "./state/route";
+import { theme, toggleTheme } from "./state/theme";
+import { Button, Icon, Select } from "./ui/controls";
+import { Loaded, Loading } from "./ui/layout";
+
+const PAGES = [
+  { id: "query", title: "Query", icon: Activity },
+  { id: "devices", title: "Devices", icon: Cpu },
+  { id: "cluster", title: "Cluster", icon: Server },
+  { id: "write", title: "Write", icon: PencilLine },
+];
+/** The database that SQL accepts even before anything is written. */
+const DEFAULT_DATABASE = "default";
+const CATALOG_INTERVAL_MS = 30_000;
+
+export function App() {
+  return (
+    <>
+      {isOffline.value && (
+        <div class="banner" role="alert">
+          <Icon of={WifiOff} />
+          Connection to {location.host} lost. Reconnecting…
+        </div>
+      )}
+      {needsToken.value ? <LoginPage /> : <Console />}
+    </>
+  );
+}
+
+function Console() {
+  const databases = useResource(listDatabases, null, CATALOG_INTERVAL_MS);
+  const isListed = databases.data || databases.error;
+  const db = route.value.params.db ?? databases.data?.[0] ?? DEFAULT_DATABASE;
+  return (
+    <>
+      <TopBar db={db} databases={databases.data ?? []} />
+      <main>{isListed ? <Page db={db} onSchemaChange={databases.reload} /> : <Loading />}</main>
+    </>
+  );
+}
+
+function TopBar({ db, databases }: { db: string; databases: string[] }) {
+  const { page } = route.value;
+  const isDark = theme.value === "dark";
+  return (
+    <header class="top-bar">
+      <a class="brand" href={linkTo("")}>
+        <img src="icon.svg" alt="" />
+        alluvium
+      </a>
+      <nav aria-label="Pages">
+        {PAGES.map(({ id, title, icon }) => (
+          <a key={id} href={linkTo(id)} aria-current={id === page ? "page" : undefined}>
+            <Icon of={icon} />
+            {title}
+          </a>
+        ))}
+      </nav>
+      <div class="controls">
+        <Select
+          icon={Database}
+          label="Database"
+          options={[...new Set([...databases, db])].map((name) => [name, name])}
+          value={db}
+          onChange={(db) => navigate(linkTo(page, { db }))}
+        />
+        <Button
+          variant="quiet"
+          icon={isDark ? Sun : Moon}
+          title={isDark ? "Use the light theme" : "Use the dark theme"}
+          onClick={toggleTheme}
+        />
+        {token.value && (
+          <Button variant="quiet" icon={LogOut} title="Sign out" onClick={() => setToken(null)} />
+        )}
+      </div>
+    </header>
+  );
+}
+
+function Page({ db, onSchemaChange }: { db: string; onSchemaChange: () => void }) {
+  const { page, params } = route.value;
+  const catalog = useResource((signal) => loadCatalog(db, signal), db, CATALOG_INTERVAL_MS);
+  const title = PAGES.find(({ id }) => id === page)?.title;
+  const reload = () => {
+    catalog.reload();
+    onSchemaChange();
+  };
+
+  useEffect(() => {
+    document.title = title ? `${title} · alluvium` : "alluvium";
+    // The start page depends on whether there is anything to query.
+    if (!title && (catalog.data || catalog.error)) {
+      navigate(linkTo(catalog.data?.tables.length ? "query" : "write", params), "replace");
+    } else if (!params.db && catalog.data?.tables.length) {
+      setParams({ db }, "replace");
+    }
+  }, [page, params.db, catalog.data, catalog.error]);
+
+  switch (page) {
+    case "query":
+      return (
+        <Loaded resource={catalog}>
+          {(data) => <QueryPage catalog={data} onSchemaChange={reload} />}
+        </Loaded>
+      );
+    case "devices":
+      return (
+        <Loaded resource={catalog}>
+          {(data) =>
+            params.device ? (
+              <DevicePage catalog={data} device={params.device} />
+            ) : (
+              <FleetPage catalog={data} />
+            )
+          }
+        </Loaded>
+      );
+    case "cluster":
+      return <ClusterPage db={db} />;
+    case "write":
+      return <WritePage key={db} db={db} catalog={catalog.data} onWrite={reload} />;
+    default:
+      return <Loading />;
+  }
+}

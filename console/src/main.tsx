@@ -1,0 +1,10 @@
+// Entry point of the console.
+//
+// A folder imports only those below it: pages > ui > state > api.
+
+import { render } from "preact";
+import { monitorConnection } from "./api/http";
+import { App } from "./app";
+
+void monitorConnection();
+render(<App />, document.getElementById("app")!);

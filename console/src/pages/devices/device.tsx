@@ -1,0 +1,183 @@
+// The page of one device: its tags and a chart of each of its numeric fields.
+
+import { Clock, Cpu, TrendingUp } from "lucide";
+import { useState } from "preact/hooks";
+import { type Catalog, numericFields, type Table } from "../../api/catalog";
+import type { Cell } from "../../api/csv";
+import { select, selectQueued } from "../../api/sql";
+import { useResource } from "../../state/resource";
+import { linkTo, route, setParams } from "../../state/route";
+import { rangeParams, refreshIntervalMs, selectedRange, setRange } from "../../state/time-range";
+import { Button } from "../../ui/controls";
+import { formatAge, formatCount, formatTime } from "../../ui/format";
+import { Empty, Loaded, PageHeader, Stat } from "../../ui/layout";
+import { RangePicker, RefreshPicker } from "../../ui/time-controls";
+import { FieldChart } from "./field-chart";
+import { formatSpacing, StatusBadge } from "./fleet";
+import { type Device, deviceSql, latestRowSql, type Source } from "./queries";
+
+/** Number of charts of a table that are shown at first, and that "Show more" adds. */
+const CHARTS_PER_STEP = 24;
+
+/** A table that has rows of the device, and the latest of them. */
+interface Membership {
+  table: Table;
+  source: Source;
+  latest: Record<string, Cell>;
+}
+
+export function DevicePage({ catalog, device }: { catalog: Catalog; device: string }) {
+  const { db } = catalog;
+  const hasForecast = route.value.params.forecast === "on";
+  const status = useResource(
+    (signal) => select<Device>({ db, sql: deviceSql(device) }, signal),
+    [db, device],
+    refreshIntervalMs(),
+  );
+  const tables = useResource((signal) => findTables(catalog, device, signal), [catalog, device]);
+  const row = status.data?.[0];
+
+  return (
+    <div class="page">
+      <PageHeader
+        title={
+          <>
+            <a class="crumb" href={linkTo("devices")}>
+              Devices
+            </a>
+            <span>{device}</span>
+            {row && <StatusBadge device={row} />}
+          </>
+        }
+        detail={`Averages per ${rangeParams(selectedRange()).bucket}, in UTC. Drag across a chart to zoom in.`}
+      >
+        <Button
+          icon={TrendingUp}
+          isPressed={hasForecast}
+          onClick={() => setParams({ forecast: hasForecast ? undefined : "on" }, "replace")}
+        >
+          Forecast
+        </Button>
+        <RangePicker />
+        <RefreshPicker />
+      </PageHeader>
+      <Loaded resource={status}>
+        {([row]) =>
+          !row ? (
+            <div class="card">
+              <Empty
+                icon={Cpu}
+                title="Device not found"
+                detail={`The database “${db}” has no points from it.`}
+              />
+            </div>
+          ) : (
+            <>
+              <dl class="card stats">
+                <Stat label="Last seen">{formatAge(Number(row.age))}</Stat>
+                <Stat label="First seen">{formatTime(row.first_seen).slice(0, 10)}</Stat>
+                <Stat label="Average interval">{formatSpacing(row)}</Stat>
+                <Stat label="Points">{formatCount(row.rows)}</Stat>
+              </dl>
+              {isInRange(row) ? (
+                <Loaded resource={tables}>
+                  {(all) =>
+                    all.map((membership) => (
+                      <TableCharts
+                        key={membership.table.name}
+                        db={db}
+                        hasForecast={hasForecast}
+                        {...membership}
+                      />
+                    ))
+                  }
+                </Loaded>
+              ) : (
+                <OutOfRange device={row} />
+              )}
+            </>
+          )
+        }
+      </Loaded>
+    </div>
+  );
+}
+
+async function findTables(
+  { db, routingTag, tables }: Catalog,
+  device: string,
+  signal: AbortSignal,
+): Promise<Membership[]> {
+  const lookups = tables
+    .filter(({ columns }) =>
+      columns.some(({ name, kind }) => name === routingTag && kind === "tag"),
+    )
+    .map(async (table) => {
+      const source = { table: table.name, routingTag, device };
+      const rows = await selectQueued({ db, sql: latestRowSql(source) }, signal);
+      return rows.map((latest) => ({ table, source, latest }));
+    });
+  return (await Promise.all(lookups)).flat();
+}
+
+function isInRange(device: Device): boolean {
+  const { from, to } = rangeParams(selectedRange());
+  return (
+    Date.parse(device.last_seen) >= Date.parse(from) &&
+    Date.parse(device.first_seen) <= Date.parse(to)
+  );
+}
+
+function OutOfRange({ device }: { device: Device }) {
+  const all = { from: Date.parse(device.first_seen) - 1e3, to: Date.parse(device.last_seen) + 1e3 };
+  return (
+    <div class="card">
+      <Empty
+        icon={Clock}
+        title="No points in this time range"
+        detail={`This device reported from ${formatTime(device.first_seen)} to ${formatTime(device.last_seen)} UTC.`}
+      >
+        <Button variant="primary" onClick={() => setRange(all)}>
+          Show all its data
+        </Button>
+      </Empty>
+    </div>
+  );
+}
+
+function TableCharts({
+  db,
+  table,
+  source,
+  latest,
+  hasForecast,
+}: Membership & { db: string; hasForecast: boolean }) {
+  const [limit, setLimit] = useState(CHARTS_PER_STEP);
+  const fields = numericFields(table);
+  const tags = table.columns.filter(
+    ({ kind, name }) => kind === "tag" && name !== source.routingTag && latest[name] !== null,
+  );
+  return (
+    <>
+      <div class="section-header">
+        <h2>{table.name}</h2>
+        {tags.map(({ name }) => (
+          <span class="chip">
+            <span class="muted">{name}</span> {latest[name]}
+          </span>
+        ))}
+        {fields.length === 0 && <span class="muted">This table has no numeric fields.</span>}
+      </div>
+      <div class="chart-grid">
+        {fields.slice(0, limit).map(({ name }) => (
+          <FieldChart key={name} db={db} source={source} field={name} hasForecast={hasForecast} />
+        ))}
+      </div>
+      {fields.length > limit && (
+        <Button onClick={() => setLimit(limit + CHARTS_PER_STEP)}>
+          Show more ({fields.length - limit} fields)
+        </Button>
+      )}
+    </>
+  );
+}

@@ -1,0 +1,67 @@
+// The chart of one field of one device, with its anomalies and optionally a forecast.
+
+import { selectQueued } from "../../api/sql";
+import { useResource } from "../../state/resource";
+import { rangeParams, refreshIntervalMs, selectedRange, setRange } from "../../state/time-range";
+import { Chart } from "../../ui/chart";
+import { Badge, Card, Empty, Loaded, OpenAsSql } from "../../ui/layout";
+import { pivotRecords } from "../../ui/series";
+import { fieldSql, type Source } from "./queries";
+
+interface FieldChartProps {
+  db: string;
+  source: Source;
+  field: string;
+  hasForecast: boolean;
+}
+
+export function FieldChart({ db, source, field, hasForecast }: FieldChartProps) {
+  const range = selectedRange();
+  const sql = fieldSql(source, field, hasForecast);
+  const chart = useResource(
+    async (signal) => {
+      const params = rangeParams(range);
+      const rows = await selectQueued({ db, sql, params }, signal);
+      const data = pivotRecords(rows);
+      // The axis covers the whole range, so that the silence of a device is visible.
+      const bounds = {
+        from: Date.parse(params.from),
+        to: Math.max(Date.parse(params.to), data.times.at(-1) ?? 0),
+      };
+      return { data, bounds, anomalies: rows.filter((row) => row.anomaly !== null).length };
+    },
+    [db, sql, range],
+    refreshIntervalMs(),
+  );
+  const anomalies = chart.data?.anomalies ?? 0;
+
+  return (
+    <Card
+      title={field}
+      detail={
+        anomalies > 0 && (
+          <Badge tone="bad">
+            {anomalies} {anomalies === 1 ? "anomaly" : "anomalies"}
+          </Badge>
+        )
+      }
+      actions={<OpenAsSql sql={sql} />}
+    >
+      <Loaded resource={chart}>
+        {({ data, bounds }) =>
+          data.series.length === 0 ? (
+            <Empty title="No values in this range" />
+          ) : (
+            <Chart
+              data={data}
+              bounds={bounds}
+              label={`Chart of ${field}`}
+              group="device"
+              onZoom={setRange}
+            />
+          )
+        }
+      </Loaded>
+    </Card>
+  );
+}

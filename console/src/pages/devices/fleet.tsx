@@ -1,0 +1,255 @@
+// The fleet as a searchable, sortable and paged list.
+
+import { ArrowDown, ArrowUp, Cpu, Search } from "lucide";
+import { useEffect, useState } from "preact/hooks";
+import type { Catalog } from "../../api/catalog";
+import { select } from "../../api/sql";
+import { useResource } from "../../state/resource";
+import { linkTo, route, setParams } from "../../state/route";
+import { refreshIntervalMs } from "../../state/time-range";
+import { Button, Icon, Segmented } from "../../ui/controls";
+import { formatAge, formatCount, formatDuration, formatTime, plural } from "../../ui/format";
+import { Badge, Empty, Loaded, PageHeader, Scroller, Stat } from "../../ui/layout";
+import { RefreshPicker } from "../../ui/time-controls";
+import { NoData } from "../no-data";
+import {
+  type Device,
+  type FleetSummary,
+  fleetPageSql,
+  fleetSummarySql,
+  PAGE_SIZE,
+  SILENT_RULE,
+} from "./queries";
+
+/** Time without typing after which a search starts. */
+const SEARCH_DELAY_MS = 250;
+
+const COLUMNS: { key: keyof Device; title: string; class?: string }[] = [
+  { key: "device_id", title: "Device" },
+  { key: "silent", title: "Status" },
+  { key: "last_seen", title: "Last seen" },
+  { key: "first_seen", title: "First seen (UTC)", class: "wide-only" },
+  { key: "spacing", title: "Average interval", class: "number" },
+  { key: "rows", title: "Points", class: "number" },
+];
+
+export function FleetPage({ catalog }: { catalog: Catalog }) {
+  return (
+    <div class="page">
+      <PageHeader
+        title="Devices"
+        detail={
+          <>
+            Every value of the tag <code>{catalog.routingTag}</code>. {SILENT_RULE}
+          </>
+        }
+      >
+        <RefreshPicker />
+      </PageHeader>
+      {catalog.tables.length === 0 ? (
+        <div class="card">
+          <NoData db={catalog.db} />
+        </div>
+      ) : (
+        <Fleet catalog={catalog} />
+      )}
+    </div>
+  );
+}
+
+function Fleet({ catalog: { db, routingTag } }: { catalog: Catalog }) {
+  const { params } = route.value;
+  const filter = { search: params.search ?? "", status: params.status ?? "all" };
+  const sort = COLUMNS.find(({ key }) => key === params.sort)?.key ?? "device_id";
+  const isDescending = params.order === "desc";
+  const page = /^\d{1,9}$/.test(params.page ?? "") ? Number(params.page) : 0;
+
+  const [summarySql, pageSql] = [
+    fleetSummarySql(filter),
+    fleetPageSql(filter, sort, isDescending, page),
+  ];
+  const summary = useResource(
+    (signal) => select<FleetSummary>({ db, sql: summarySql }, signal),
+    [db, summarySql],
+    refreshIntervalMs(),
+  );
+  const devices = useResource(
+    (signal) => select<Device>({ db, sql: pageSql }, signal),
+    [db, pageSql],
+    refreshIntervalMs(),
+  );
+  const totals = summary.data?.[0];
+
+  const noMatch =
+    totals?.devices === "0" ? (
+      <Empty
+        icon={Cpu}
+        title="No devices"
+        detail={`No point in this database has the tag ${routingTag}.`}
+      />
+    ) : (
+      <Empty
+        icon={Search}
+        title="No matching devices"
+        detail="Change the search or the status filter."
+      />
+    );
+  return (
+    <>
+      <dl class="card stats">
+        <Stat label="Devices">{totals ? formatCount(totals.devices) : "–"}</Stat>
+        <Stat label="Active">
+          {totals ? formatCount(Number(totals.devices) - Number(totals.silent)) : "–"}
+        </Stat>
+        <Stat label="Silent" tone={Number(totals?.silent) > 0 ? "warning" : undefined}>
+          {totals ? formatCount(totals.silent) : "–"}
+        </Stat>
+        <Stat label="Points">{totals ? formatCount(totals.points) : "–"}</Stat>
+      </dl>
+      <section class="card">
+        <div class="card-header">
+          <SearchBox value={filter.search} />
+          <Segmented
+            label="Status"
+            options={[
+              ["all", "All"],
+              ["active", "Active"],
+              ["silent", "Silent"],
+            ]}
+            value={filter.status}
+            onChange={(status) => setParams({ status, page: undefined })}
+          />
+          {totals && totals.matching !== "0" && (
+            <Pager page={page} total={Number(totals.matching)} />
+          )}
+        </div>
+        <Loaded resource={devices}>
+          {(rows) =>
+            rows.length === 0 ? (
+              noMatch
+            ) : (
+              <DeviceTable devices={rows} sort={sort} isDescending={isDescending} />
+            )
+          }
+        </Loaded>
+      </section>
+    </>
+  );
+}
+
+function SearchBox({ value }: { value: string }) {
+  const [text, setText] = useState(value);
+  useEffect(() => setText(value), [value]);
+  useEffect(() => {
+    if (text === value) return;
+    const timer = setTimeout(
+      () => setParams({ search: text, page: undefined }, "replace"),
+      SEARCH_DELAY_MS,
+    );
+    return () => clearTimeout(timer);
+  }, [text]);
+  return (
+    <span class="search">
+      <Icon of={Search} />
+      <input
+        type="search"
+        aria-label="Search devices"
+        placeholder="Search devices"
+        value={text}
+        onInput={(event) => setText(event.currentTarget.value)}
+      />
+    </span>
+  );
+}
+
+function Pager({ page, total }: { page: number; total: number }) {
+  const end = Math.min((page + 1) * PAGE_SIZE, total);
+  if (page === 0 && end === total)
+    return <div class="controls muted">{plural(total, "device")}</div>;
+  return (
+    <div class="controls">
+      <span class="muted">
+        {formatCount(page * PAGE_SIZE + 1)}–{formatCount(end)} of {formatCount(total)}
+      </span>
+      <Button disabled={page === 0} onClick={() => setParams({ page: String(page - 1) })}>
+        Previous
+      </Button>
+      <Button disabled={end === total} onClick={() => setParams({ page: String(page + 1) })}>
+        Next
+      </Button>
+    </div>
+  );
+}
+
+function DeviceTable({
+  devices,
+  sort,
+  isDescending,
+}: {
+  devices: Device[];
+  sort: string;
+  isDescending: boolean;
+}) {
+  const sortBy = (key: string) =>
+    setParams({
+      sort: key,
+      order: key === sort && !isDescending ? "desc" : undefined,
+      page: undefined,
+    });
+  return (
+    <Scroller label="Devices">
+      <table class="list">
+        <thead>
+          <tr>
+            {COLUMNS.map((column) => (
+              <th
+                class={column.class}
+                aria-sort={
+                  column.key !== sort ? undefined : isDescending ? "descending" : "ascending"
+                }
+              >
+                <button type="button" onClick={() => sortBy(column.key)}>
+                  {column.title}
+                  {column.key === sort && <Icon of={isDescending ? ArrowDown : ArrowUp} />}
+                </button>
+              </th>
+            ))}
+          </tr>
+        </thead>
+        <tbody>
+          {devices.map((device) => (
+            <tr key={device.device_id}>
+              <td class="wrap">
+                <a class="link" href={linkTo("devices", { device: device.device_id })}>
+                  {device.device_id}
+                </a>
+              </td>
+              <td>
+                <StatusBadge device={device} />
+              </td>
+              <td title={device.last_seen}>{formatAge(Number(device.age))}</td>
+              <td class="muted wide-only" title={device.first_seen}>
+                {formatTime(device.first_seen)}
+              </td>
+              <td class="number">{formatSpacing(device)}</td>
+              <td class="number">{formatCount(device.rows)}</td>
+            </tr>
+          ))}
+        </tbody>
+      </table>
+    </Scroller>
+  );
+}
+
+export function StatusBadge({ device }: { device: Device }) {
+  return device.silent === "true" ? (
+    <Badge tone="warning">Silent</Badge>
+  ) : (
+    <Badge tone="good">Active</Badge>
+  );
+}
+
+/** Formats the average time between the points of a device. */
+export function formatSpacing(device: Device): string {
+  return Number(device.spacing) > 0 ? formatDuration(Number(device.spacing) * 1e3) : "–";
+}

@@ -1,0 +1,118 @@
+// The SQL behind the Devices pages. Searching, sorting and paging happen on the server, so the size
+// of the fleet does not matter to the browser.
+
+import { quoteText } from "../../api/sql";
+import { sqlName } from "../query/language";
+
+export const PAGE_SIZE = 50;
+/** Number of buckets that a forecast extends beyond the data. */
+const FORECAST_STEPS = 48;
+
+export const SILENT_RULE =
+  "A device is silent after ten times its average interval without data, and at least five minutes.";
+
+/** `system.devices` with the seconds since each device's last point, and {@link SILENT_RULE}. */
+const FLEET = `WITH aged AS (
+  SELECT *, to_unixtime(now()) - to_unixtime(last_seen) AS age,
+    CAST(to_unixtime(last_seen) - to_unixtime(first_seen) AS DOUBLE) / greatest(rows - 1, 1) AS spacing
+  FROM system.devices),
+fleet AS (SELECT *, age > greatest(10 * spacing, 300) AS silent FROM aged)`;
+
+/** A row of {@link FLEET}. */
+export interface Device {
+  device_id: string;
+  first_seen: string;
+  last_seen: string;
+  rows: string;
+  age: string;
+  spacing: string;
+  silent: "true" | "false";
+}
+
+export interface FleetSummary {
+  devices: string;
+  silent: string;
+  points: string;
+  matching: string;
+}
+
+export interface FleetFilter {
+  search: string;
+  /** "active", "silent", or anything else for all devices. */
+  status: string;
+}
+
+function condition({ search, status }: FleetFilter): string {
+  const byName = `strpos(lower(device_id), lower(${quoteText(search)})) > 0`;
+  return (
+    byName + (status === "silent" ? " AND silent" : status === "active" ? " AND NOT silent" : "")
+  );
+}
+
+/** Returns a query for one {@link FleetSummary}. */
+export function fleetSummarySql(filter: FleetFilter): string {
+  return `${FLEET}
+SELECT count(*) AS devices, count(*) FILTER (WHERE silent) AS silent,
+  coalesce(sum(rows), 0) AS points, count(*) FILTER (WHERE ${condition(filter)}) AS matching
+FROM fleet`;
+}
+
+/** Returns a query for one page of devices. `page` counts from 0. */
+export function fleetPageSql(
+  filter: FleetFilter,
+  sort: keyof Device,
+  isDescending: boolean,
+  page: number,
+): string {
+  const order = `${sort} ${isDescending ? "DESC" : "ASC"}${sort === "device_id" ? "" : ", device_id"}`;
+  return `${FLEET}
+SELECT * FROM fleet WHERE ${condition(filter)}
+ORDER BY ${order} LIMIT ${PAGE_SIZE} OFFSET ${page * PAGE_SIZE}`;
+}
+
+export function deviceSql(device: string): string {
+  return `${FLEET} SELECT * FROM fleet WHERE device_id = ${quoteText(device)}`;
+}
+
+/** The rows of one device in one table. */
+export interface Source {
+  table: string;
+  routingTag: string;
+  device: string;
+}
+
+export function latestRowSql({ table, routingTag, device }: Source): string {
+  return `SELECT * FROM latest(${sqlName(table)}) WHERE ${sqlName(routingTag)} = ${quoteText(device)}
+ORDER BY time DESC LIMIT 1`;
+}
+
+/**
+ * Returns the query of a field's chart: its average per bucket, and optionally a forecast.
+ *
+ * A value is an anomaly if it is far from the recent median and is reached by an unusually large
+ * jump. The second condition keeps trends and the steps of counters from being marked.
+ */
+export function fieldSql(
+  { table, routingTag, device }: Source,
+  field: string,
+  hasForecast: boolean,
+): string {
+  const history = `WITH buckets AS (
+  SELECT time_bucket($bucket, time) AS time, avg(${sqlName(field)}) AS value
+  FROM ${sqlName(table)}
+  WHERE ${sqlName(routingTag)} = ${quoteText(device)} AND time BETWEEN $from AND $to
+  GROUP BY 1 HAVING count(${sqlName(field)}) > 0),
+scored AS (
+  SELECT *, anomaly_score(value) OVER (ORDER BY time ROWS 30 PRECEDING) AS score,
+    value - lag(value) OVER (ORDER BY time) AS jump
+  FROM buckets)
+SELECT time, value AS average,
+  CASE WHEN score > 5 AND abs(jump) > 4 * stddev(jump) OVER () THEN value END AS anomaly
+FROM scored`;
+  const forecast = `
+UNION ALL BY NAME
+SELECT p['time'] AS time, p['value'] AS forecast,
+  p['lower'] AS forecast_lower, p['upper'] AS forecast_upper
+FROM (SELECT unnest(forecast(value, time, ${FORECAST_STEPS})) AS p FROM buckets)`;
+  return `${history}${hasForecast ? forecast : ""}\nORDER BY time`;
+}

@@ -1,0 +1,19 @@
+// The state of a page whose database has no tables. It leads to the Write page.
+
+import { Database } from "lucide";
+import { linkTo } from "../state/route";
+import { Empty } from "../ui/layout";
+
+export function NoData({ db }: { db: string }) {
+  return (
+    <Empty
+      icon={Database}
+      title={`The database “${db}” is empty`}
+      detail="Tables and devices appear as soon as the first point arrives."
+    >
+      <a class="button primary" href={linkTo("write")}>
+        Write data
+      </a>
+    </Empty>
+  );
+}

@@ -1,0 +1,36 @@
+// Statements that the console writes for the user, as starting points.
+
+import { type Catalog, numericFields, type Table } from "../../api/catalog";
+import { sqlName } from "./language";
+
+const IDENTIFIER_TAG = /(^|_)(id|serial|uuid)$/;
+
+/** Returns a query for the most recent rows of `table`. */
+export function recentRows(table: Table): string {
+  return `SELECT * FROM ${sqlName(table.name)} ORDER BY time DESC LIMIT 1000`;
+}
+
+/** Returns a query for the average of `field` over the time range, with a line per value of a tag. */
+export function fieldOverTime(catalog: Catalog, table: Table, field: string): string {
+  // Identifiers have too many values for one chart.
+  const tag = table.columns.findLast(
+    ({ kind, name }) => kind === "tag" && name !== catalog.routingTag && !IDENTIFIER_TAG.test(name),
+  );
+  const group = tag ? `, ${sqlName(tag.name)}` : "";
+  return `SELECT time_bucket($bucket, time) AS time${group}, avg(${sqlName(field)}) AS ${sqlName(field)}
+FROM ${sqlName(table.name)}
+WHERE time BETWEEN $from AND $to
+GROUP BY ${tag ? "1, 2" : "1"} ORDER BY 1`;
+}
+
+/** Returns a few titled examples for a database. */
+export function examples(catalog: Catalog): { title: string; sql: string; view?: string }[] {
+  const table = catalog.tables.find((table) => numericFields(table).length > 0);
+  if (!table) return [];
+  const field = numericFields(table)[0].name;
+  return [
+    { title: `Chart ${field} over time`, sql: fieldOverTime(catalog, table, field), view: "chart" },
+    { title: `Recent rows of ${table.name}`, sql: recentRows(table) },
+    { title: "Latest row of each device", sql: `SELECT * FROM latest(${sqlName(table.name)})` },
+  ];
+}
