@@ -1,8 +1,8 @@
 //! Executes one SQL statement and prints its result.
 //!
-//! Tables are rendered locally from an Arrow stream. All other formats are produced by the server
-//! and streamed through unchanged. A truncated response is an error, even if some rows were already
-//! printed.
+//! Tables and charts are rendered locally from an Arrow stream. All other formats are produced by
+//! the server and streamed through unchanged. A truncated response is an error, even if some rows
+//! were already printed.
 
 use std::fmt;
 use std::io::Write;
@@ -16,12 +16,17 @@ use arrow::util::display::array_value_to_string;
 use client::{Body, Client};
 use http::{HeaderMap, Response};
 
-use super::OutputFormat;
+use super::format::ResultFormat;
+use crate::output::chart::TextChart;
+use crate::output::format::OutputFormat;
 use crate::output::table::{MAX_DISPLAYED_ROWS, TextTable, format_thousands, terminal_width};
 
 /// Maximum number of rows in a table when stdout is not a terminal. Larger results need another
 /// format.
 const MAX_PIPED_TABLE_ROWS: usize = 100_000;
+
+/// Width of a chart when stdout is not a terminal.
+const PIPED_CHART_WIDTH: usize = 80;
 
 /// Timeout for looking up the error of a query whose response was truncated.
 const ERROR_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,7 +34,7 @@ const ERROR_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Options for printing a query result.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DisplayOptions {
-    pub(crate) format: OutputFormat,
+    pub(crate) format: ResultFormat,
     /// Whether to print each row as a block with one line per column.
     pub(crate) expanded: bool,
 }
@@ -95,11 +100,7 @@ pub(crate) async fn execute_and_print(
     out: &mut impl Write,
 ) -> anyhow::Result<QuerySummary> {
     let started = Instant::now();
-    let format = if display.format == OutputFormat::Table {
-        OutputFormat::Arrow
-    } else {
-        display.format
-    };
+    let format = display.format.wire_format();
     let response = client.sql(sql, format.name()).await?;
     let id = response
         .headers()
@@ -151,7 +152,12 @@ async fn print_response(
     let mut stats = QueryStats::default();
     stats.update_from_headers(&parts.headers);
     let mut rows = None;
-    if display.format == OutputFormat::Table {
+    if display.format == ResultFormat::Chart {
+        let mut chart = TextChart::default();
+        read_batches(&mut body, &mut stats, |batch| chart.push(&batch)).await?;
+        chart.render(out, terminal_width().unwrap_or(PIPED_CHART_WIDTH))?;
+        rows = Some(chart.total_rows());
+    } else if display.format == ResultFormat::TABLE {
         let max_rows = if terminal_width().is_some() {
             MAX_DISPLAYED_ROWS
         } else {
@@ -174,7 +180,7 @@ async fn print_response(
         }
         // JSON output has no trailing newline, so add one before the next prompt or result. Binary
         // formats are left unchanged.
-        if last != b'\n' && display.format == OutputFormat::Json {
+        if last != b'\n' && display.format == ResultFormat::Rows(OutputFormat::Json) {
             out.write_all(b"\n")?;
         }
     }

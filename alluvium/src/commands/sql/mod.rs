@@ -2,6 +2,7 @@
 
 mod completion;
 mod execute;
+mod format;
 mod shell;
 mod splitter;
 mod type_ahead;
@@ -13,6 +14,7 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(super) use self::execute::{DisplayOptions, execute_and_print};
+pub(super) use self::format::ResultFormat;
 use super::connection::ServerArgs;
 use crate::exit::ExitError;
 use crate::output::format::OutputFormat;
@@ -22,6 +24,7 @@ use server::config::HumanDuration;
 #[command(after_help = "Examples:\n  \
          alluvium sql 'SELECT * FROM phone LIMIT 5'\n  \
          alluvium sql --db home --format parquet 'SELECT * FROM phone' > phone.parquet\n  \
+         alluvium sql --format chart 'SELECT time, battery FROM phone'\n  \
          alluvium sql                 open the interactive shell; type \\? for help\n  \
          alluvium sql < report.sql    run a script")]
 pub(crate) struct SqlArgs {
@@ -31,7 +34,7 @@ pub(crate) struct SqlArgs {
 
     /// Output format [default: table on a terminal, otherwise csv]
     #[arg(long, value_name = "FORMAT")]
-    format: Option<OutputFormat>,
+    format: Option<ResultFormat>,
 
     /// Timeout for each query [default: the server's query timeout]
     #[arg(long, value_name = "DURATION")]
@@ -48,7 +51,9 @@ pub(crate) struct SqlArgs {
 
 pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
     let is_terminal = std::io::stdout().is_terminal();
-    let format = OutputFormat::or_default(args.format);
+    let format = args
+        .format
+        .unwrap_or_else(|| ResultFormat::Rows(OutputFormat::or_default(None)));
     let mut client = args.server.client()?;
     client.timeout = args.timeout.map(|timeout| timeout.0);
     client.stale = args.stale;
@@ -75,8 +80,8 @@ pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
         )
         .into());
     }
-    if statements.len() > 1 && matches!(format, OutputFormat::Parquet | OutputFormat::Arrow) {
-        let (name, count) = (format.name(), statements.len());
+    if statements.len() > 1 && format.is_binary() {
+        let (name, count) = (format.wire_format().name(), statements.len());
         let message = format!(
             "{name} output holds a single result, but there are {count} statements; run them \
              separately, or use csv, json or jsonl"
@@ -92,9 +97,9 @@ pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
                 display,
                 &mut std::io::stdout().lock(),
             ))
-            .and_then(|summary| match format {
-                OutputFormat::Table => Ok(writeln!(std::io::stderr(), "{summary}")?),
-                _ => Ok(()),
+            .and_then(|summary| match format.is_rendered() {
+                true => Ok(writeln!(std::io::stderr(), "{summary}")?),
+                false => Ok(()),
             });
         match result {
             Err(error) if super::exit_code(&error).is_none() && index + 1 < statements.len() => {

@@ -25,7 +25,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::completion::{CatalogNames, SqlCompleter, refresh_names};
 use super::execute::{DisplayOptions, execute_and_print, fetch_rows};
 use super::type_ahead::TypeAheadGuard;
-use super::{OutputFormat, splitter};
+use super::{ResultFormat, splitter};
 use crate::exit::ExitError;
 
 const HISTORY_LINES: usize = 10_000;
@@ -38,7 +38,7 @@ const HELP: &str = "  SELECT …;          run a statement (must end with ;)\n  
      \\l                 list databases\n  \
      \\c NAME            switch to another database\n  \
      \\x [on|off]        toggle expanded display (one line per column)\n  \
-     \\format FORMAT     set the output format: table, csv, json, jsonl\n  \
+     \\format FORMAT     set the output format: table, chart, csv, json, jsonl\n  \
      \\timing [on|off]   toggle the timing footer\n  \
      \\watch SECONDS     repeat the last query until Ctrl-C\n  \
      \\q                 quit (or Ctrl-D)";
@@ -59,7 +59,7 @@ enum ShellAction {
     Quit,
 }
 
-pub(super) fn run(runtime: &Runtime, client: Client, format: OutputFormat) -> anyhow::Result<()> {
+pub(super) fn run(runtime: &Runtime, client: Client, format: ResultFormat) -> anyhow::Result<()> {
     restore_terminal_on_sigterm(runtime)?;
     let mut type_ahead = TypeAheadGuard::new();
     let names: CatalogNames = Arc::new(RwLock::new(Vec::new()));
@@ -215,15 +215,17 @@ impl Shell<'_> {
                 self.timing = parse_toggle(self.timing, value)?;
                 writeln!(err, "timing is {}", if self.timing { "on" } else { "off" })?;
             }
-            ("format", name) => match <OutputFormat as clap::ValueEnum>::from_str(name, true) {
-                Ok(OutputFormat::Parquet | OutputFormat::Arrow) => {
+            ("format", name) => match <ResultFormat as clap::ValueEnum>::from_str(name, true) {
+                Ok(format) if format.is_binary() => {
                     anyhow::bail!(
                         "{name} cannot be displayed in a terminal; use: alluvium sql --format \
                          {name} '…' > FILE"
                     )
                 }
                 Ok(format) => self.display.format = format,
-                Err(_) => anyhow::bail!("unknown format; expected table, csv, json or jsonl"),
+                Err(_) => {
+                    anyhow::bail!("unknown format; expected table, chart, csv, json or jsonl")
+                }
             },
             ("watch", seconds) => self.watch(seconds)?,
             (other, _) => anyhow::bail!("unknown command \\{other}; type \\? for help"),
