@@ -165,6 +165,12 @@ impl Fleet {
     /// Appends the next line to `out` and returns its point. Returns `None` once all points have
     /// been generated and delivered.
     pub fn next_line(&mut self, out: &mut Vec<u8>) -> Option<PointInfo> {
+        self.next_line_until(i64::MAX, out)
+    }
+
+    /// Like [`next_line`](Fleet::next_line), but also returns `None` if the next line arrives after
+    /// the simulated time `until_ns`. A later call continues from there.
+    pub fn next_line_until(&mut self, until_ns: i64, out: &mut Vec<u8>) -> Option<PointInfo> {
         loop {
             if let Some(line) = self.ready.pop_front() {
                 out.extend_from_slice(&line.text);
@@ -177,6 +183,13 @@ impl Fleet {
                     .is_some_and(|points| self.generated >= points)
             {
                 self.draining = true;
+            }
+            if self
+                .events
+                .peek()
+                .is_some_and(|Reverse((at, ..))| *at > until_ns)
+            {
+                return None;
             }
             let Some(Reverse((at, _, event))) = self.events.pop() else {
                 self.drain_buffers()?;
@@ -199,6 +212,11 @@ impl Fleet {
                 }
             }
         }
+    }
+
+    /// Changes [`FleetOptions::interval_ns`]. Each device adopts it after its next report.
+    pub fn set_interval(&mut self, interval_ns: i64) {
+        self.options.interval_ns = interval_ns;
     }
 
     /// Stops generating new points. Buffered and late lines are still delivered.
@@ -383,6 +401,22 @@ mod tests {
             points.push(line);
         }
         (text, points)
+    }
+
+    #[test]
+    fn pausing_at_a_time_yields_the_same_lines_and_none_early() {
+        let mut fleet = Fleet::new(options());
+        let mut text = Vec::new();
+        for minute in 1..=30 {
+            let until_ns = crate::DEFAULT_START_NS + minute * 60_000 * MS;
+            let length = text.len();
+            while let Some(point) = fleet.next_line_until(until_ns, &mut text) {
+                // Device clocks are up to two seconds ahead.
+                assert!(point.time_ns <= until_ns + 2_000 * MS);
+            }
+            assert!(text.len() > length, "no lines in minute {minute}");
+        }
+        assert!(generate_all(options()).0.starts_with(&text));
     }
 
     #[test]

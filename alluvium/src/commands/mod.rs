@@ -35,7 +35,7 @@ use crate::output::table::escape_control_chars;
 const EXAMPLES: &str = "\
 Examples:
   alluvium                              start a node on http://127.0.0.1:2558
-  alluvium demo                         run a 30-second demo
+  alluvium demo                         explore a simulated fleet in the web console
   curl '127.0.0.1:2558/write?db=home' -d 'phone,device_id=p1 battery=71.5'
   alluvium sql --db home 'SELECT * FROM phone'
   alluvium write --db home points.lp    write a line protocol file
@@ -57,7 +57,7 @@ struct Cli {
 enum Command {
     /// Start a node (default command)
     Serve(Box<serve::ServeArgs>),
-    /// Run a 30-second demo: write simulated data, query it and verify every point
+    /// Start a temporary node with a simulated fleet, to explore in the web console
     Demo(demo::DemoArgs),
     /// Run a SQL query, or open the interactive shell
     Sql(sql::SqlArgs),

@@ -5,6 +5,8 @@ mod dev;
 
 use clap::{Args, Subcommand};
 
+pub(super) use self::dev::TemporaryCluster;
+
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
          alluvium cluster dev                        run 3 ingest, 3 storage and 3 query nodes \

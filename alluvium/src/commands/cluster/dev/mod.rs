@@ -7,6 +7,7 @@
 
 mod dashboard;
 mod process;
+mod temporary;
 mod topology;
 
 use std::ffi::OsString;
@@ -29,6 +30,7 @@ use crate::exit::ExitError;
 use crate::output::table::{TextTable, terminal_width};
 use dashboard::{Dashboard, ProcessState};
 use process::{NodeProcess, describe_exit};
+pub(in crate::commands) use temporary::TemporaryCluster;
 use topology::{ClusterFile, Member, Topology};
 
 #[derive(Args, Debug)]

@@ -1,0 +1,125 @@
+//! The fleet of the live demo: two days of history, and then new points as their time arrives.
+//!
+//! One simulated fleet produces both, so every series continues where its history ends.
+
+use std::io::Write;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use client::Client;
+use http::Method;
+use simulator::{DeviceKind, Fleet, FleetOptions};
+
+use crate::commands::now_ns;
+use crate::output::table::format_thousands;
+
+const DEVICES: u32 = 100;
+const SECOND_NS: i64 = 1_000_000_000;
+const HISTORY_NS: i64 = 2 * 86_400 * SECOND_NS;
+/// Time between two reports of a phone. It is longer in the history, which then loads in seconds.
+const HISTORY_INTERVAL_NS: i64 = 120 * SECOND_NS;
+const LIVE_INTERVAL_NS: i64 = 10 * SECOND_NS;
+const MAX_BATCH_LINES: u64 = 5_000;
+/// Time between two live writes, and between two attempts of one write.
+const WRITE_INTERVAL: Duration = Duration::from_millis(500);
+/// Time after which loading the history fails if no node accepts a write.
+const HISTORY_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A simulated fleet and the nodes that it writes to in turn.
+pub(super) struct LiveFleet {
+    fleet: Fleet,
+    clients: Vec<Client>,
+    requests: usize,
+}
+
+impl LiveFleet {
+    /// Creates a fleet whose history is not loaded yet. `clients` must not be empty.
+    pub(super) fn new(clients: Vec<Client>) -> LiveFleet {
+        let fleet = Fleet::new(FleetOptions {
+            devices: DEVICES,
+            kinds: DeviceKind::ALL.to_vec(),
+            points: None,
+            interval_ns: HISTORY_INTERVAL_NS,
+            start_ns: now_ns() - HISTORY_NS,
+            seed: 1,
+            late_pct: 2.0,
+            duplicate_pct: 1.0,
+            offline_pct: 5.0,
+        });
+        LiveFleet {
+            fleet,
+            clients,
+            requests: 0,
+        }
+    }
+
+    /// Writes all points up to the present, and flushes them to Parquet files.
+    pub(super) async fn load_history(&mut self) -> anyhow::Result<()> {
+        let mut out = std::io::stdout();
+        writeln!(
+            out,
+            "Loading two days of history from {DEVICES} simulated phones, watches, cars, fridges \
+             and TVs..."
+        )?;
+        let started = Instant::now();
+        let lines = self.catch_up(HISTORY_RETRY_TIMEOUT).await?;
+        self.clients[0].sql("FLUSH", "csv").await?;
+        let (lines, seconds) = (format_thousands(lines), started.elapsed().as_secs_f64());
+        writeln!(out, "Wrote {lines} points in {seconds:.1} s.")?;
+        self.fleet.set_interval(LIVE_INTERVAL_NS);
+        Ok(())
+    }
+
+    /// Writes points in real time until the future is dropped. It waits out failures of nodes. If a
+    /// write is rejected for good, it reports that and stays idle, so the data remains available.
+    pub(super) async fn write_forever(&mut self) {
+        let error = loop {
+            tokio::time::sleep(WRITE_INTERVAL).await;
+            if let Err(error) = self.catch_up(Duration::MAX).await {
+                break error;
+            }
+        };
+        // The demo continues even if stderr is closed.
+        let _ = writeln!(std::io::stderr(), "the fleet stopped writing: {error}");
+        std::future::pending().await
+    }
+
+    /// Writes the lines that are due by now, and returns their number.
+    async fn catch_up(&mut self, retry_timeout: Duration) -> Result<u64, client::Error> {
+        let (now, mut total) = (now_ns(), 0);
+        loop {
+            let (mut body, mut lines) = (Vec::new(), 0);
+            while lines < MAX_BATCH_LINES && self.fleet.next_line_until(now, &mut body).is_some() {
+                lines += 1;
+            }
+            if lines == 0 {
+                return Ok(total);
+            }
+            self.write(body.into(), retry_timeout).await?;
+            total += lines;
+        }
+    }
+
+    /// Sends `body` to one node after another until it is stored. Lines have timestamps, so a retry
+    /// creates no duplicates.
+    async fn write(&mut self, body: Bytes, retry_timeout: Duration) -> Result<(), client::Error> {
+        let started = Instant::now();
+        loop {
+            self.requests += 1;
+            let client = &self.clients[self.requests % self.clients.len()];
+            let parameters = [("db", client.db.as_str())];
+            let request = client.send(Method::POST, "/write", &parameters, &[], body.clone());
+            let Err(error) = request.await else {
+                return Ok(());
+            };
+            let is_permanent = match &error {
+                client::Error::Rejected(response) => response.status.is_client_error(),
+                _ => false,
+            };
+            if is_permanent || started.elapsed() > retry_timeout {
+                return Err(error);
+            }
+            tokio::time::sleep(WRITE_INTERVAL).await;
+        }
+    }
+}
