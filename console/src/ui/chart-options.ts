@@ -42,7 +42,7 @@ export function drawingOptions(series: Series[], startsAtZero: boolean) {
   return {
     ms: 1,
     tzDate: (ms) => uPlot.tzDate(new Date(ms), "Etc/UTC"),
-    padding: [12, 20, 0, 0],
+    padding: [12, 28, 0, 0],
     legend: { show: false },
     scales: { y: startsAtZero ? { range: (_plot, _min, max) => [0, max * 1.15 || 1] } : {} },
     axes: [
