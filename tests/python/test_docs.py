@@ -58,7 +58,7 @@ def test_relative_links_resolve():
     pages = [
         page
         for page in ROOT.rglob("*.md")
-        if not {"target", ".venv"} & set(page.relative_to(ROOT).parts)
+        if not {"target", ".venv", "node_modules"} & set(page.relative_to(ROOT).parts)
     ]
     links = [
         (page, link)

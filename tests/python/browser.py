@@ -1,0 +1,116 @@
+"""Headless Chromium for the console's tests and screenshots, driven by Playwright.
+
+The browser is the system's own, found on PATH or in the environment variable CHROMIUM.
+"""
+
+import contextlib
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import urllib.parse
+
+from playwright.sync_api import expect, sync_playwright
+
+from dev_cluster import BINARY, TIMEOUT_S
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium")
+AXE = ROOT / "console/node_modules/axe-core/axe.min.js"
+
+expect.set_options(timeout=TIMEOUT_S * 1000)
+
+
+@contextlib.contextmanager
+def launch():
+    """Yields a browser."""
+    with sync_playwright() as playwright:
+        with playwright.chromium.launch(executable_path=CHROMIUM) as browser:
+            yield browser
+
+
+class Console:
+    """The console of one node in a fresh browser profile. It records errors and requests."""
+
+    def __init__(self, browser, url, width=1440, height=900, **options):
+        self.url = url
+        self.context = browser.new_context(viewport={"width": width, "height": height}, **options)
+        self.context.set_default_timeout(TIMEOUT_S * 1000)
+        self.page = self.context.new_page()
+        self.errors, self.requests = [], []
+        self.page.on("pageerror", lambda error: self.errors.append(str(error)))
+        self.page.on("dialog", lambda dialog: self.errors.append(f"dialog: {dialog.message}"))
+        self.page.on("console", self._record_message)
+        self.page.on("request", lambda request: self.requests.append(request.url))
+
+    def _record_message(self, message):
+        if message.type == "error":
+            self.errors.append(message.text)
+
+    def open(self, page="", **parameters):
+        self.page.goto(f"{self.url}/#/{page}?{urllib.parse.urlencode(parameters)}")
+        return self.page
+
+    def button(self, name):
+        return self.page.get_by_role("button", name=name, exact=True)
+
+    def link(self, name):
+        return self.page.get_by_role("link", name=name, exact=True)
+
+    @property
+    def editor(self):
+        return self.page.get_by_role("textbox", name="SQL")
+
+    def run(self, sql):
+        self.editor.press("Control+a")
+        self.page.keyboard.insert_text(sql)
+        self.editor.press("Control+Enter")
+
+    def wait_until_loaded(self):
+        expect(self.page.locator("main")).to_be_visible()
+        expect(self.page.locator(".spinner")).to_have_count(0)
+
+    def assert_accessible(self):
+        """Fails on a serious or critical finding of axe-core, in either theme."""
+        self.wait_until_loaded()
+        self.page.evaluate(AXE.read_text())
+        for scheme in ("dark", "light"):
+            self.page.emulate_media(color_scheme=scheme)
+            expect(self.page.locator("html")).to_have_attribute("data-theme", scheme)
+            violations = self.page.evaluate("axe.run().then((result) => result.violations)")
+            findings = [
+                (violation["id"], node["html"], node["failureSummary"])
+                for violation in violations
+                if violation["impact"] in ("serious", "critical")
+                for node in violation["nodes"]
+            ]
+            assert not findings, (scheme, findings)
+
+    def allow_errors(self, pattern):
+        """Forgets the errors that match. Chromium logs one for every response that is not 2xx."""
+        self.errors[:] = [error for error in self.errors if not re.search(pattern, error)]
+
+    def close(self):
+        """Fails if the page logged an error, which includes CSP violations, or used another host."""
+        errors, requests = list(self.errors), list(self.requests)
+        self.context.close()
+        assert not errors, errors
+        foreign = [url for url in requests if not url.removeprefix("blob:").startswith(self.url)]
+        assert not foreign, foreign
+
+
+@contextlib.contextmanager
+def demo(*arguments):
+    """Runs `alluvium demo` and yields the URL of its console, without the final slash."""
+    command = [BINARY, "demo", *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            urls = (re.search(r"console +(http://\S+)/", line) for line in process.stdout)
+            match = next(filter(None, urls), None)
+            assert match, "the demo ended without printing the console's URL"
+            yield match[1]
+        finally:
+            process.terminate()
+            process.communicate(timeout=TIMEOUT_S)
+        assert process.returncode == 0

@@ -1,0 +1,49 @@
+"""Takes the screenshots of the README and the guides from a real `alluvium demo`.
+
+    cargo build && python3 tests/python/screenshot_console.py
+
+Needs the packages of requirements.txt and Chromium. The committed images use the Debian packages
+fonts-inter and fonts-jetbrains-mono.
+"""
+
+import time
+
+from playwright.sync_api import expect
+
+from browser import ROOT, Console, demo, launch
+
+DIRECTORY = ROOT / "docs/images"
+# Time for the charts of the Cluster page to fill.
+WARM_UP_S = 70
+SQL = """SELECT time_bucket($bucket, time) AS time, model, avg(heart_rate) AS heart_rate
+FROM watch
+WHERE time BETWEEN $from AND $to
+GROUP BY 1, 2 ORDER BY 1"""
+
+
+def take(browser, url, name, theme, page, **parameters):
+    console = Console(browser, url, color_scheme=theme)
+    console.open(page, **parameters)
+    expect(console.page.locator("canvas").first).to_be_visible()
+    console.wait_until_loaded()
+    expect(console.page.locator(".health:not(.good)")).to_have_count(0)
+    # The schema tree fills in its figures last.
+    expect(console.page.get_by_text("…", exact=True)).to_have_count(0)
+    console.page.screenshot(path=DIRECTORY / f"console-{name}.png")
+    console.close()
+
+
+def main():
+    DIRECTORY.mkdir(exist_ok=True)
+    with launch() as browser:
+        with demo() as url:
+            device = {"device": "watch-000001", "range": "2d", "forecast": "on"}
+            take(browser, url, "device", "dark", "devices", **device)
+            take(browser, url, "query", "light", "query", q=SQL, view="chart", range="2d")
+        with demo("--cluster") as url:
+            time.sleep(WARM_UP_S)
+            take(browser, url, "cluster", "light", "cluster", minutes=1)
+
+
+if __name__ == "__main__":
+    main()

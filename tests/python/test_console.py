@@ -1,0 +1,452 @@
+"""Tests the web console: its committed bundle, and its pages in Chromium against real servers.
+
+Every browser test also fails on a logged error, a CSP violation or a request to another host.
+"""
+
+import gzip
+import hashlib
+import re
+import subprocess
+import sys
+import time
+
+import duckdb
+import pytest
+from playwright.sync_api import expect
+
+import browser as chromium
+from browser import ROOT, Console
+from dev_cluster import DevCluster
+
+CONSOLE = ROOT / "console"
+SERVED_FILES = ["index.html", "console.js", "console.css", "icon.svg"]
+HOSTILE = "<img src=x onerror=alert(1)>'\""
+ENDLESS_SQL = "SELECT max(value % 7) FROM range(1000000000000)"
+
+
+def slow(test):
+    """Marks a test of the slow suite, which also needs axe-core."""
+    reason = "axe-core is missing; run npm ci in console/"
+    return pytest.mark.slow(pytest.mark.skipif(not chromium.AXE.exists(), reason=reason)(test))
+
+
+@pytest.fixture(scope="module")
+def browser():
+    if not chromium.CHROMIUM:
+        pytest.skip("the console is not tested; install the Debian package chromium")
+    with chromium.launch() as browser:
+        yield browser
+
+
+@pytest.fixture
+def console(browser, server):
+    console = Console(browser, server.url)
+    yield console
+    console.close()
+
+
+def write(server, lines, **parameters):
+    status, _, body = server.request("/write", "\n".join(lines), precision="s", **parameters)
+    assert status == 204, body
+
+
+def sensor_lines(device, minutes=120, ago_s=0, spike_at=None):
+    """Returns one line per minute of a repeating pattern, with an optional outlier."""
+    start = int(time.time()) - ago_s - 60 * minutes
+    tag = re.sub(r"([ ,=])", r"\\\1", device)
+    return [
+        f"sensor,device_id={tag} celsius={90 if i == spike_at else 20 + i % 5},count={i}i "
+        f"{start + 60 * i}"
+        for i in range(minutes)
+    ]
+
+
+def drag_across(page, locator):
+    box = locator.bounding_box()
+    y = box["y"] + box["height"] / 2
+    page.mouse.move(box["x"] + box["width"] * 0.4, y)
+    page.mouse.down()
+    page.mouse.move(box["x"] + box["width"] * 0.95, y, steps=3)
+    page.mouse.up()
+
+
+def test_bundle_is_current_and_small():
+    files = [CONSOLE / name for name in ("build.js", "package.json", "package-lock.json")]
+    files += [CONSOLE / "tsconfig.json"]
+    files += [path for name in ("src", "static", "dist") for path in (CONSOLE / name).rglob("*")]
+    actual = {
+        f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.relative_to(CONSOLE)}"
+        for path in files
+        if path.is_file() and path.name != "SHA256SUMS"
+    }
+    recorded = set((CONSOLE / "dist/SHA256SUMS").read_text().splitlines())
+    assert actual == recorded, "console/dist is stale; run in console/: npm ci && npm run build"
+    sizes = [len(gzip.compress((CONSOLE / "dist" / name).read_bytes())) for name in SERVED_FILES]
+    assert sum(sizes) <= 300_000
+
+
+def test_empty_database_leads_from_a_write_to_a_chart(console):
+    page = console.open()
+    expect(page.get_by_role("heading", name="Write your first points")).to_be_visible()
+    console.button("Insert example").click()
+    console.button("Write to default").click()
+    console.link("View devices").click()
+    console.link("kitchen").click()
+    console.link("Open as SQL").click()
+    expect(console.editor).to_contain_text("device_id = 'kitchen'")
+    expect(page.locator(".legend")).to_contain_text("22.4")
+    console.link("Cluster").click()
+    expect(page.get_by_label("Health")).to_contain_text("Healthy")
+
+
+@slow
+def test_files_are_served_compressed_with_a_strict_policy(server):
+    for name in SERVED_FILES:
+        path, expected = "/" + name.removesuffix("index.html"), CONSOLE / "dist" / name
+        assert server.request(path)[2] == expected.read_bytes()
+        _, headers, body = server.request(path, headers={"Accept-Encoding": "gzip, br"})
+        assert gzip.decompress(body) == expected.read_bytes()
+        policy = headers["Content-Security-Policy"]
+        assert "default-src 'none'" in policy and "unsafe" not in policy
+        assert server.request(path, headers={"If-None-Match": headers["ETag"]})[0] == 304
+
+
+@slow
+def test_editor_completes_names_underlines_errors_and_keeps_history(server, console):
+    write(server, sensor_lines("a"))
+    page = console.open("query")
+    expect(page.get_by_role("complementary")).to_contain_text("120 rows")
+    console.assert_accessible()
+    for typed, completion in [("SELECT * FROM sen", "sensor"), ("SELECT cel", "celsius")]:
+        console.editor.press("Control+a")
+        console.editor.press_sequentially(typed)
+        expect(page.get_by_role("option", name=completion)).to_be_visible()
+
+    console.run("SELECT time,\n  '😀', nope FROM sensor")
+    expect(page.get_by_role("alert")).to_contain_text("column 'nope' not found")
+    expect(page.locator(".cm-lintRange-error")).to_have_text("nope")
+    console.assert_accessible()
+    console.allow_errors("status of 400")
+
+    console.run("SELECT avg(celsius) AS mean FROM sensor")
+    expect(page.get_by_role("cell", name="22.0")).to_be_visible()
+    console.button("Explain").click()
+    expect(page.locator(".plan li li summary", has_text="ShardScanExec")).to_contain_text(
+        "120 rows"
+    )
+    console.assert_accessible()
+
+    page.reload()
+    console.button("History").click()
+    page.get_by_role("link", name=re.compile("^SELECT avg")).click()
+    expect(page.get_by_role("cell", name="22.0")).to_be_visible()
+
+
+@slow
+def test_values_are_exact_on_the_page_and_in_downloads(server, console, tmp_path):
+    line = 'm big=9007199254740993i,high=18446744073709551615u,text="a,\\"b",blank="" '
+    assert server.request("/write", line + "1767225600123456789")[0] == 204
+    page = console.open("query", q="SELECT time, big, high, text, blank, NULL AS missing FROM m")
+    values = ["2026-01-01T00:00:00.123456789Z", "9007199254740993", "18446744073709551615", 'a,"b']
+    expect(page.locator(".grid tbody td")).to_have_text(["1", *values, "", "NULL", ""])
+    console.assert_accessible()
+    for name in ("CSV", "Parquet"):
+        with page.expect_download() as download:
+            console.button(name).click()
+        path = tmp_path / download.value.suggested_filename
+        download.value.save_as(path)
+        assert duckdb.sql(f"SELECT big, text FROM '{path}'").fetchall() == [(2**53 + 1, 'a,"b')]
+
+
+@slow
+def test_link_does_not_change_data_until_run_is_pressed(server, console):
+    write(server, sensor_lines("a"))
+    page = console.open("query", q="DROP TABLE sensor")
+    expect(page.get_by_text("This statement changes data")).to_be_visible()
+    assert len(server.sql("SHOW TABLES")) == 1
+    console.button("Run").click()
+    expect(page.get_by_text("No tables")).to_be_visible()
+    console.allow_errors("status of 405")
+
+
+@slow
+def test_range_and_refresh_are_in_the_url_and_apply_to_the_query(server, console):
+    write(server, sensor_lines("a", minutes=10) + sensor_lines("b", minutes=7, ago_s=7200))
+    page = console.open("query", q="SELECT count(*) FROM sensor WHERE time BETWEEN $from AND $to")
+    count = page.locator(".grid tbody td").nth(1)
+    expect(count).to_have_text("17")
+    page.get_by_label("Time range").select_option("Last hour")
+    page.get_by_label("Auto-refresh").select_option("Every 2s")
+    page.reload()
+    expect(count).to_have_text("10")
+    write(server, sensor_lines("c", minutes=2) + ["sensor celsius=1 1767225600"])
+    expect(count).to_have_text("12")
+    page.get_by_label("Time range").select_option("Custom range…")
+    page.get_by_label("From (UTC)").fill("2025-12-31T23:59")
+    page.get_by_label("To (UTC)").fill("2026-01-01T00:01")
+    console.button("Apply").click()
+    expect(count).to_have_text("1")
+
+
+@slow
+def test_million_rows_are_paged_and_a_chart_of_100_000_points_is_interactive(console):
+    sql = "SELECT to_timestamp(1767225600 + value) AS time, value % 997 AS v FROM range(1000000)"
+    page = console.open("query", q=f"{sql} ORDER BY value")
+    expect(page.get_by_text("Showing rows 1 to 100,000 of a larger result")).to_be_visible()
+    console.button("Next").click()
+    expect(page.get_by_text("Showing rows 100,001 to 200,000")).to_be_visible()
+    page.get_by_label("Rows").evaluate("(grid) => (grid.scrollTop = grid.scrollHeight)")
+    expect(page.get_by_role("cell", name="200000", exact=True)).to_be_visible()
+    assert page.get_by_role("row").count() < 100
+
+    console.button("Chart").click()
+    plot = page.locator(".u-over")
+    plot.hover()
+    expect(page.locator(".chart-time")).to_contain_text("2026-01-02")
+    # Each step waits for the next frame, so this is the time from input to picture.
+    frames_ms = plot.evaluate("""async (plot) => {
+        const { left, top, width } = plot.getBoundingClientRect(), times = [];
+        for (let step = 1; step < 50; step++) {
+            const started = performance.now();
+            plot.dispatchEvent(new MouseEvent("mousemove", { clientX: left + width * step / 50, clientY: top + 9 }));
+            await new Promise(requestAnimationFrame);
+            times.push(performance.now() - started);
+        }
+        return times.sort((a, b) => a - b);
+    }""")
+    print(f"hover: median {frames_ms[24]:.0f} ms, maximum {frames_ms[-1]:.0f} ms")
+    assert frames_ms[24] < 100
+    drag_across(page, plot)
+    expect(console.button("Reset zoom")).to_be_visible()
+    plot.hover(position={"x": 1, "y": 99})
+    expect(page.locator(".chart-time")).to_contain_text("2026-01-02 14:")
+
+
+@slow
+def test_queries_can_be_cancelled_and_killed(browser, server, console):
+    def states():
+        return [q["state"] for q in server.sql("SHOW QUERIES") if q["sql"] == ENDLESS_SQL]
+
+    cluster = Console(browser, server.url)
+    running = cluster.open("cluster").get_by_role("row").filter(has_text=ENDLESS_SQL)
+    page = console.open("query", q=ENDLESS_SQL)
+    expect(running).to_be_visible()
+    console.button("Cancel").click()
+    expect(page.get_by_text("The query was cancelled.")).to_be_visible()
+    expect(running).to_be_hidden()
+    assert "running" not in states()
+
+    console.button("Run").click()
+    running.get_by_role("button", name="Kill").click()
+    expect(page.get_by_role("alert")).to_contain_text("killed")
+    console.allow_errors("status of 499")
+    cluster.close()
+
+
+@slow
+def test_fleet_is_searched_sorted_and_paged(server, console):
+    lines = [line for n in range(60) for line in sensor_lines(f"d{n:02}", minutes=2 + n)]
+    write(server, lines + sensor_lines("lost", minutes=3, ago_s=3 * 86_400))
+    page = console.open("devices")
+    names = page.get_by_role("table").get_by_role("link")
+    expect(page.get_by_text("1–50 of 61")).to_be_visible()
+    console.assert_accessible()
+    console.button("Next").click()
+    expect(names).to_have_text([f"d{n}" for n in range(50, 60)] + ["lost"])
+    console.button("Points").click()
+    console.button("Points").click()
+    expect(names.first).to_have_text("d59")
+    page.get_by_label("Search devices").fill("D1")
+    expect(names).to_have_text([f"d{n}" for n in range(19, 9, -1)])
+    page.get_by_label("Search devices").fill("")
+    console.button("Silent").click()
+    expect(names).to_have_text(["lost"])
+    names.click()
+    console.button("Show all its data").click()
+    expect(page.get_by_role("img", name="Chart of celsius")).to_be_visible()
+
+
+@slow
+def test_device_page_marks_anomalies_forecasts_and_zooms(server, console):
+    write(server, sensor_lines("a", minutes=300, spike_at=200))
+    page = console.open("devices", device="a", range="6h")
+    celsius, count = (page.locator("section", has_text=name) for name in ("celsius", "count"))
+    expect(celsius).to_contain_text("1 anomaly")
+    expect(count.locator(".legend")).to_have_text("average299")
+    console.button("Forecast").click()
+    expect(count.locator(".legend")).to_contain_text("forecast")
+    console.assert_accessible()
+    drag_across(page, celsius.locator(".u-over"))
+    expect(page).to_have_url(re.compile("from=.*to="))
+
+
+@slow
+def test_hostile_names_are_displayed_as_text(server, console):
+    write(server, sensor_lines(HOSTILE))
+    page = console.open("devices")
+    console.link(HOSTILE).click()
+    expect(page.get_by_role("heading", level=1)).to_contain_text(HOSTILE)
+    expect(page.get_by_role("img", name="Chart of celsius")).to_be_visible()
+    console.open("query", q="SELECT time, device_id, celsius FROM sensor")
+    expect(page.get_by_role("cell", name=HOSTILE).first).to_be_visible()
+    console.button("Chart").click()
+    expect(page.locator(".legend")).to_contain_text(HOSTILE)
+    console.run('SELECT "<img src=x onerror=alert(1)>" FROM sensor')
+    expect(page.get_by_role("alert")).to_contain_text("<img src=x onerror=alert(1)>")
+    console.open("write").get_by_label("Lines", exact=True).fill(HOSTILE)
+    console.button("Write to default").click()
+    expect(page.get_by_role("region", name="Recently rejected")).to_contain_text(HOSTILE)
+    expect(page.locator("main img")).to_have_count(0)
+    console.allow_errors("status of 400")
+
+
+@slow
+def test_write_page_reports_each_line_and_its_snippets_work(server, console):
+    page = console.open("write")
+    page.get_by_label("Lines", exact=True).fill('m v=1 1\n\n# note\nm v="text" 2\nm v=3 3')
+    console.button("Write to default").click()
+    rows = page.get_by_label("Result of each line").locator("tbody tr")
+    expect(rows).to_have_text([re.compile(p) for p in ("1Stored", "4Rejected.*float", "5Stored")])
+    console.assert_accessible()
+    console.allow_errors("status of 400")
+
+    console.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    for client, interpreter in [("curl", "bash"), ("Python", sys.executable)]:
+        console.button(client).click()
+        console.button("Copy").click()
+        expect(console.button("Copied")).to_be_visible()
+        code = page.evaluate("navigator.clipboard.readText()")
+        subprocess.run([interpreter, "-c", code], check=True)
+    assert server.sql("SELECT count(*) AS n FROM sensor") == [{"n": 2}]
+
+
+@slow
+def test_token_is_required_and_never_in_a_url(server, console):
+    write(server, sensor_lines("a"), db="home")
+    create = ("token", "create", "--url", server.url)
+    admin = server.run(*create, "admin", "--permissions", "admin").stdout.strip()
+    options = ("--permissions", "read", "--db", "home", "--token", admin)
+    reader = server.run(*create, "reader", *options).stdout.strip()
+
+    page = console.open("devices")
+    field = page.get_by_label("Access token")
+    field.fill("wrong")
+    field.press("Enter")
+    expect(page.get_by_role("alert")).to_be_visible()
+    console.assert_accessible()
+    field.fill(reader)
+    field.press("Enter")
+    expect(console.link("a")).to_be_visible()
+    page.reload()
+    console.link("Cluster").click()
+    expect(page.get_by_label("Health")).to_contain_text("Healthy")
+    console.open("query", db="home", q="SELECT count(*) FROM system.ingest_history")
+    expect(page.get_by_role("cell", name="0", exact=True)).to_be_visible()
+    with page.expect_download():
+        console.button("CSV").click()
+    assert not [url for url in [page.url, *console.requests] if reader in url]
+    console.button("Sign out").click()
+    page.reload()
+    expect(field).to_be_visible()
+    console.allow_errors("status of 401")
+
+
+@slow
+def test_lost_connection_shows_a_banner_and_recovers(server, console):
+    write(server, sensor_lines("a"))
+    page = console.open("devices")
+    expect(console.link("a")).to_be_visible()
+    server.pin_port()
+    server.kill()
+    banner = page.get_by_text("lost. Reconnecting")
+    expect(banner).to_be_visible()
+    console.link("a").click()
+    expect(page.get_by_text("No response from the node")).to_be_visible()
+    server.start()
+    expect(banner).to_be_hidden()
+    expect(page.get_by_role("img", name="Chart of celsius")).to_be_visible()
+    console.allow_errors("net::ERR_|status of 503")
+
+
+@slow
+def test_pages_fit_768_pixels_and_work_from_the_keyboard(server, console):
+    write(server, sensor_lines("a"))
+    page = console.page
+    page.set_viewport_size({"width": 768, "height": 1024})
+    for name in ("query", "cluster", "write", "devices"):
+        console.open(name)
+        console.wait_until_loaded()
+        assert page.locator("main").evaluate("(main) => main.scrollWidth") == 768
+    expect(console.link("a")).to_be_visible()
+    for _ in range(30):
+        page.keyboard.press("Tab")
+        if page.evaluate("document.activeElement.textContent") == "a":
+            break
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("img", name="Chart of celsius")).to_be_visible()
+
+
+@slow
+def test_killed_node_shows_within_two_seconds(browser, tmp_path):
+    cluster = DevCluster(tmp_path / "cluster", "--shards", 3)
+    try:
+        console = Console(browser, cluster.url("query-1"))
+        page = console.open("cluster")
+        health = page.get_by_label("Health")
+        expect(health).to_contain_text("Healthy")
+        expect(page.get_by_text("Leader", exact=True)).to_have_count(3)
+        console.wait_until_loaded()
+
+        victim = cluster.status()["shards"][0]["leader"]
+        cluster.kill(victim)
+        expect(page.get_by_label(victim, exact=True)).to_contain_text("down", timeout=2000)
+        expect(health).to_contain_text("Degraded")
+        expect(health).to_contain_text("8 of 9")
+        console.assert_accessible()
+        cluster.restart(victim)
+        expect(health).to_contain_text("Healthy")
+        console.close()
+    finally:
+        cluster.terminate()
+
+
+@slow
+def test_ingest_history_of_all_nodes_adds_up_to_the_lines_written(tmp_path):
+    cluster = DevCluster(tmp_path / "cluster", "--storage", 1, "--replicas", 1, "--query", 1)
+    try:
+        sampled = "SELECT DISTINCT node_id FROM system.ingest_history"
+        cluster.wait("all nodes have a sample", lambda: len(cluster.sql(sampled)) == 5)
+        for node in ("ingest-1", "ingest-2"):
+            body = "".join(f"m v=1 {n}\n" for n in range(900)) + "invalid\n" * 100
+            assert cluster.request(node, "/write?db=default", body)[0] == 400
+        sql = """SELECT 2 * sum(lines_per_second) AS lines, count(write_p99_ms) AS writes,
+                 2 * sum(rejected_lines_per_second) AS rejected FROM system.ingest_history"""
+        # A late timer makes a period longer than two seconds.
+        expected = pytest.approx({"lines": 2000, "writes": 2, "rejected": 200}, rel=0.2)
+        cluster.wait("the writes are sampled", lambda: cluster.sql(sql)[0] == expected)
+    finally:
+        cluster.terminate()
+
+
+@slow
+@pytest.mark.parametrize("arguments, nodes", [((), 1), (("--cluster",), 9)])
+def test_tutorial_goes_from_the_demo_to_a_chart_without_sql(browser, arguments, nodes):
+    with chromium.demo(*arguments) as url:
+        console = Console(browser, url)
+        page = console.open()
+        console.link("Devices").click()
+        page.get_by_label("Search devices").fill("watch")
+        console.link("watch-000001").click()
+        page.get_by_label("Time range").select_option("Last 2 days")
+        console.button("Forecast").click()
+        expect(page.locator("section", has_text="heart_rate")).to_contain_text("forecast")
+        console.link("Cluster").click()
+        expect(page.get_by_label("Health")).to_contain_text(f"{nodes} of {nodes}")
+        expect(page.get_by_role("img", name="Write latency")).to_be_visible()
+
+        sql = """SELECT min(time) < now() - INTERVAL '47 hours' AS has_history,
+                 max(time) BETWEEN '{}' AND now() + INTERVAL '3 seconds' AS is_live FROM phone"""
+        later = time.strftime("%FT%TZ", time.gmtime(time.time() + 3))
+        console.open("query", db="demo", q=sql.format(later), refresh="2s")
+        expect(page.get_by_role("cell", name="true")).to_have_count(2)
+        console.close()
