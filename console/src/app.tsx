@@ -53,7 +53,7 @@ function Console() {
 }
 
 function TopBar({ db, databases }: { db: string; databases: string[] }) {
-  const { page } = route.value;
+  const { page, params } = route.value;
   const isDark = theme.value === "dark";
   return (
     <header class="top-bar">
@@ -75,7 +75,7 @@ function TopBar({ db, databases }: { db: string; databases: string[] }) {
           label="Database"
           options={[...new Set([...databases, db])].map((name) => [name, name])}
           value={db}
-          onChange={(db) => navigate(linkTo(page, { db }))}
+          onChange={(db) => navigate(linkTo(page, { db, q: params.q, view: params.view }))}
         />
         <Button
           variant="quiet"

@@ -281,6 +281,47 @@ def test_device_page_marks_anomalies_forecasts_and_zooms(server, console):
 
 
 @slow
+def test_series_of_one_device_are_not_averaged_together(server, console):
+    start = int(time.time()) - 3600
+    lines = [
+        f"probe,device_id=a,site=lab,kind={kind} value={value} {start + 60 * i}"
+        for kind, value in [("celsius", 20), ("pascal", 1000)]
+        for i in range(60)
+    ]
+    write(server, lines)
+    page = console.open("devices", device="a")
+    legend = page.locator(".legend button")
+    expect(legend).to_have_text(["celsius · average20", "pascal · average1,000"])
+    expect(page.locator(".chip")).to_have_text(["site lab"])
+    console.button("Forecast").click()
+    expect(legend.filter(has_text="forecast")).to_have_count(2)
+    console.link("Open as SQL").click()
+    expect(console.editor).to_be_visible()
+    expect(legend).to_have_count(4)
+
+
+@slow
+def test_schema_charts_an_old_field_that_is_a_tag_of_another_table(server, console):
+    write(server, ["battery level=80 1500000000", "logs,level=info n=1 1500000000"])
+    page = console.open("query")
+    expect(page.locator(".facts")).to_contain_text("2017-07-14")
+    page.get_by_title("Chart level").click()
+    expect(page.locator(".legend")).to_have_text("level80")
+
+
+@slow
+def test_creating_or_choosing_a_database_keeps_the_statement(console):
+    page = console.open("query")
+    console.run("CREATE DATABASE apps WITH (routing_tag = 'host')")
+    database = page.get_by_label("Database", exact=True)
+    expect(database).to_contain_text("apps")
+    expect(database).to_have_value("default")
+    console.run("SELECT 42")
+    database.select_option("apps")
+    expect(page.get_by_role("cell", name="42")).to_be_visible()
+
+
+@slow
 def test_hostile_names_are_displayed_as_text(server, console):
     write(server, sensor_lines(HOSTILE))
     page = console.open("devices")

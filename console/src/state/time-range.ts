@@ -1,7 +1,7 @@
 // The selected time range and refresh interval. A range is either relative (`range=6h`) or absolute
 // (`from` and `to`, in RFC 3339).
 
-import { route, setParams } from "./route";
+import { type Params, route, setParams } from "./route";
 
 const UNIT_MS: Record<string, number> = { s: 1e3, m: 60e3, h: 3_600e3, d: 86_400e3 };
 const DEFAULT_RANGE = "24h";
@@ -48,6 +48,14 @@ export function rangeParams(range: TimeRange) {
   const { from, to } = typeof range === "string" ? { from: now - toMs(range), to: now } : range;
   const bucket = BUCKETS.find((width) => (to - from) / toMs(width) <= MAX_BUCKETS);
   return { from: toRfc3339(from), to: toRfc3339(to), bucket: bucket ?? BUCKETS.at(-1)! };
+}
+
+/** Returns link parameters for the period from `first` to `last` if the selected range misses it. */
+export function rangeCovering(first: string, last: string): Params {
+  const { from, to } = rangeParams(selectedRange());
+  const [start, end] = [Date.parse(first), Date.parse(last)];
+  if (end >= Date.parse(from) && start <= Date.parse(to)) return {};
+  return { range: undefined, from: toRfc3339(start - 1e3), to: toRfc3339(end + 1e3) };
 }
 
 /** Returns the auto-refresh interval in the URL, or undefined if it is off. */

@@ -82,10 +82,12 @@ export function pivot(columns: string[], types: ColumnType[], rows: Cell[][]): P
   return { times, series: all, hasMoreSeries, hasDuplicates };
 }
 
-/** Builds series from rows that have a `time` column and otherwise only numbers. */
-export function pivotRecords(records: Record<string, Cell>[]): ChartData {
+/** Builds series from rows that have a `time` column, perhaps a `series` label, and otherwise only numbers. */
+export function pivotRecords(records: Record<string, Cell>[]): Pivot {
   const columns = [...new Set(records.flatMap(Object.keys))];
-  const types = columns.map((name) => (name === "time" ? "time" : "number"));
+  const types = columns.map((name) =>
+    name === "time" ? "time" : name === "series" ? "text" : "number",
+  );
   return pivot(
     columns,
     types,

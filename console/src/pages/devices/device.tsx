@@ -14,16 +14,19 @@ import { Empty, Loaded, PageHeader, Stat } from "../../ui/layout";
 import { RangePicker, RefreshPicker } from "../../ui/time-controls";
 import { FieldChart } from "./field-chart";
 import { formatSpacing, StatusBadge } from "./fleet";
-import { type Device, deviceSql, latestRowSql, type Source } from "./queries";
+import { type Device, deviceSql, seriesTagsSql, type Source } from "./queries";
 
 /** Number of charts of a table that are shown at first, and that "Show more" adds. */
 const CHARTS_PER_STEP = 24;
 
-/** A table that has rows of the device, and the latest of them. */
+/** A table that has rows of the device, and the tags of these rows. */
 interface Membership {
   table: Table;
   source: Source;
-  latest: Record<string, Cell>;
+  /** Names and values of the tags that all series of the device share. */
+  sharedTags: [string, Cell][];
+  /** Tags that tell its series apart, such as the core of a CPU. */
+  splitTags: string[];
 }
 
 export function DevicePage({ catalog, device }: { catalog: Catalog; device: string }) {
@@ -114,8 +117,16 @@ async function findTables(
     )
     .map(async (table) => {
       const source = { table: table.name, routingTag, device };
-      const rows = await selectQueued({ db, sql: latestRowSql(source) }, signal);
-      return rows.map((latest) => ({ table, source, latest }));
+      const tags = table.columns
+        .filter(({ kind, name }) => kind === "tag" && name !== routingTag)
+        .map(({ name }) => name);
+      const rows = await selectQueued({ db, sql: seriesTagsSql(source, tags) }, signal);
+      if (rows.length === 0) return [];
+      const splitTags = tags.filter((tag) => rows.some((row) => row[tag] !== rows[0][tag]));
+      const sharedTags = tags
+        .filter((tag) => !splitTags.includes(tag) && rows[0][tag] !== null)
+        .map((tag): [string, Cell] => [tag, rows[0][tag]]);
+      return [{ table, source, sharedTags, splitTags }];
     });
   return (await Promise.all(lookups)).flat();
 }
@@ -149,28 +160,34 @@ function TableCharts({
   db,
   table,
   source,
-  latest,
+  sharedTags,
+  splitTags,
   hasForecast,
 }: Membership & { db: string; hasForecast: boolean }) {
   const [limit, setLimit] = useState(CHARTS_PER_STEP);
   const fields = numericFields(table);
-  const tags = table.columns.filter(
-    ({ kind, name }) => kind === "tag" && name !== source.routingTag && latest[name] !== null,
-  );
   return (
     <>
       <div class="section-header">
         <h2>{table.name}</h2>
-        {tags.map(({ name }) => (
+        {sharedTags.map(([name, value]) => (
           <span class="chip">
-            <span class="muted">{name}</span> {latest[name]}
+            <span class="muted">{name}</span> {value}
           </span>
         ))}
+        {splitTags.length > 0 && <span class="muted">One line per {splitTags.join(" · ")}</span>}
         {fields.length === 0 && <span class="muted">This table has no numeric fields.</span>}
       </div>
       <div class="chart-grid">
         {fields.slice(0, limit).map(({ name }) => (
-          <FieldChart key={name} db={db} source={source} field={name} hasForecast={hasForecast} />
+          <FieldChart
+            key={name}
+            db={db}
+            source={source}
+            splitTags={splitTags}
+            field={name}
+            hasForecast={hasForecast}
+          />
         ))}
       </div>
       {fields.length > limit && (

@@ -4,20 +4,21 @@ import { selectQueued } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { rangeParams, refreshIntervalMs, selectedRange, setRange } from "../../state/time-range";
 import { Chart } from "../../ui/chart";
-import { Badge, Card, Empty, Loaded, OpenAsSql } from "../../ui/layout";
-import { pivotRecords } from "../../ui/series";
+import { Badge, Card, Empty, Loaded, Notice, OpenAsSql } from "../../ui/layout";
+import { MAX_SERIES, pivotRecords } from "../../ui/series";
 import { fieldSql, type Source } from "./queries";
 
 interface FieldChartProps {
   db: string;
   source: Source;
+  splitTags: string[];
   field: string;
   hasForecast: boolean;
 }
 
-export function FieldChart({ db, source, field, hasForecast }: FieldChartProps) {
+export function FieldChart({ db, source, splitTags, field, hasForecast }: FieldChartProps) {
   const range = selectedRange();
-  const sql = fieldSql(source, field, hasForecast);
+  const sql = fieldSql(source, splitTags, field, hasForecast);
   const chart = useResource(
     async (signal) => {
       const params = rangeParams(range);
@@ -47,6 +48,9 @@ export function FieldChart({ db, source, field, hasForecast }: FieldChartProps) 
       }
       actions={<OpenAsSql sql={sql} />}
     >
+      {chart.data?.data.hasMoreSeries && (
+        <Notice>Showing the first {MAX_SERIES} series. Open the SQL to choose others.</Notice>
+      )}
       <Loaded resource={chart}>
         {({ data, bounds }) =>
           data.series.length === 0 ? (

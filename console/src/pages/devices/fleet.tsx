@@ -85,7 +85,7 @@ function Fleet({ catalog: { db, routingTag } }: { catalog: Catalog }) {
       <Empty
         icon={Cpu}
         title="No devices"
-        detail={`No point in this database has the tag ${routingTag}.`}
+        detail={`No point in this database has the tag ${routingTag}. If another tag identifies your devices, such as Telegraf's host, write to a database made with CREATE DATABASE name WITH (routing_tag = 'host').`}
       />
     ) : (
       <Empty

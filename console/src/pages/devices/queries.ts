@@ -7,6 +7,8 @@ import { sqlName } from "../query/language";
 export const PAGE_SIZE = 50;
 /** Number of buckets that a forecast extends beyond the data. */
 const FORECAST_STEPS = 48;
+/** Number of a device's most recent series whose tags are compared. */
+const MAX_COMPARED_SERIES = 1_000;
 
 export const SILENT_RULE =
   "A device is silent after ten times its average interval without data, and at least five minutes.";
@@ -81,38 +83,49 @@ export interface Source {
   device: string;
 }
 
-export function latestRowSql({ table, routingTag, device }: Source): string {
-  return `SELECT * FROM latest(${sqlName(table)}) WHERE ${sqlName(routingTag)} = ${quoteText(device)}
-ORDER BY time DESC LIMIT 1`;
+/** Returns a query for the `tags` of each series of a device, the most recent first. */
+export function seriesTagsSql({ table, routingTag, device }: Source, tags: string[]): string {
+  return `SELECT ${["time", ...tags].map(sqlName).join(", ")} FROM latest(${sqlName(table)})
+WHERE ${sqlName(routingTag)} = ${quoteText(device)} ORDER BY time DESC LIMIT ${MAX_COMPARED_SERIES}`;
 }
 
 /**
- * Returns the query of a field's chart: its average per bucket, and optionally a forecast.
+ * Returns the query of a field's chart: its average per bucket, and optionally a forecast. With
+ * `splitTags`, each combination of their values is a line of its own, named in the column `series`.
  *
  * A value is an anomaly if it is far from the recent median and is reached by an unusually large
  * jump. The second condition keeps trends and the steps of counters from being marked.
  */
 export function fieldSql(
   { table, routingTag, device }: Source,
+  splitTags: string[],
   field: string,
   hasForecast: boolean,
 ): string {
+  const ifSplit = (sql: string) => (splitTags.length > 0 ? sql : "");
+  const label = `concat_ws(' · ', ${splitTags.map((tag) => `coalesce(${sqlName(tag)}, 'NULL')`).join(", ")})`;
+  const [series, partition] = [ifSplit("series, "), ifSplit("PARTITION BY series ")];
   const history = `WITH buckets AS (
-  SELECT time_bucket($bucket, time) AS time, avg(${sqlName(field)}) AS value
+  SELECT time_bucket($bucket, time) AS time, ${ifSplit(`${label} AS series, `)}avg(${sqlName(field)}) AS value
   FROM ${sqlName(table)}
   WHERE ${sqlName(routingTag)} = ${quoteText(device)} AND time BETWEEN $from AND $to
-  GROUP BY 1 HAVING count(${sqlName(field)}) > 0),
+  GROUP BY 1${ifSplit(", 2")} HAVING count(${sqlName(field)}) > 0),
 scored AS (
-  SELECT *, anomaly_score(value) OVER (ORDER BY time ROWS 30 PRECEDING) AS score,
-    value - lag(value) OVER (ORDER BY time) AS jump
+  SELECT *, anomaly_score(value) OVER (${partition}ORDER BY time ROWS 30 PRECEDING) AS score,
+    value - lag(value) OVER (${partition}ORDER BY time) AS jump
   FROM buckets)
-SELECT time, value AS average,
-  CASE WHEN score > 5 AND abs(jump) > 4 * stddev(jump) OVER () THEN value END AS anomaly
+SELECT time, ${series}value AS average,
+  CASE WHEN score > 5 AND abs(jump) > 4 * stddev(jump) OVER (${partition.trim()}) THEN value END AS anomaly
 FROM scored`;
-  const forecast = `
-UNION ALL BY NAME
-SELECT p['time'] AS time, p['value'] AS forecast,
+  const predictions = `unnest(forecast(value, time, ${FORECAST_STEPS})) AS p FROM buckets`;
+  // Several lines get no bands, and a series that has ended is not continued across the others.
+  const forecast =
+    splitTags.length > 0
+      ? `SELECT p['time'] AS time, series, p['value'] AS forecast
+FROM (SELECT series, ${predictions} GROUP BY series)
+WHERE p['time'] > (SELECT max(time) FROM buckets)`
+      : `SELECT p['time'] AS time, p['value'] AS forecast,
   p['lower'] AS forecast_lower, p['upper'] AS forecast_upper
-FROM (SELECT unnest(forecast(value, time, ${FORECAST_STEPS})) AS p FROM buckets)`;
-  return `${history}${hasForecast ? forecast : ""}\nORDER BY time`;
+FROM (SELECT ${predictions})`;
+  return `${history}${hasForecast ? `\nUNION ALL BY NAME\n${forecast}` : ""}\nORDER BY ${series}time`;
 }

@@ -53,7 +53,8 @@ export function useExecution(db: string, onSchemaChange: () => void) {
     resultKey: `${id} ${offset}`,
     run(text: string, mayWrite: boolean) {
       approvedSql.current = mayWrite ? text : null;
-      setParams({ q: text });
+      // Without `db` in the URL, creating a database could change the selected one.
+      setParams({ db, q: text });
       setRuns(runs + 1);
     },
     nextPage: () => setPaging({ id, offsets: [...offsets, offset + result.data!.rows.length] }),

@@ -11,7 +11,8 @@ const KEYWORDS =
   "cross asof match_condition on using over partition rows range preceding following unbounded " +
   "current row qualify window filter asc desc nulls cast interval exists values explain analyze " +
   "show describe create alter drop database table set if flush compact kill query user default " +
-  "true false null top into fetch lateral unnest array current_date current_time current_timestamp";
+  "true false null top into fetch lateral unnest array current_date current_time current_timestamp " +
+  "struct trim";
 
 const dialect = SQLDialect.define({
   keywords: KEYWORDS,

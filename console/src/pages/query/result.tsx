@@ -33,7 +33,15 @@ export function ResultView({
   const view = route.value.params.view === "chart" ? "chart" : "table";
   const [download, setDownload] = useState<{ isRunning?: boolean; error?: Error }>({});
   const types = useMemo(() => {
+    // A tag of one table may be a numeric field of another.
+    const words = new Set(statement().sql.toLowerCase().split(/\W+/));
     const tags = catalog.tables
+      .filter(({ name }) =>
+        name
+          .toLowerCase()
+          .split(/\W+/)
+          .every((word) => !word || words.has(word)),
+      )
       .flatMap((table) => table.columns)
       .filter(({ kind }) => kind === "tag");
     return inferTypes(columns, rows, new Set(tags.map(({ name }) => name)));

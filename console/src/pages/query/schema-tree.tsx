@@ -6,6 +6,7 @@ import { type Catalog, type Column, numericFields, type Table } from "../../api/
 import { quoteName, selectQueued } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { linkTo } from "../../state/route";
+import { rangeCovering } from "../../state/time-range";
 import { Icon } from "../../ui/controls";
 import {
   formatBytes,
@@ -114,6 +115,7 @@ function TableNode({ catalog, table, index, size }: TableNodeProps) {
                 href={linkTo("query", {
                   q: fieldOverTime(catalog, table, column.name),
                   view: "chart",
+                  ...(stats?.first && rangeCovering(stats.first, stats.last!)),
                 })}
               >
                 <ColumnLabel column={column} />
