@@ -19,6 +19,8 @@ const HISTORY_NS: i64 = 2 * 86_400 * SECOND_NS;
 /// Time between two reports of a phone. It is longer in the history, which then loads in seconds.
 const HISTORY_INTERVAL_NS: i64 = 120 * SECOND_NS;
 const LIVE_INTERVAL_NS: i64 = 10 * SECOND_NS;
+/// Limits the disk space of a demo that is left running.
+const RETENTION: &str = "7d";
 const MAX_BATCH_LINES: u64 = 5_000;
 /// Time between two live writes, and between two attempts of one write.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
@@ -53,7 +55,7 @@ impl LiveFleet {
         }
     }
 
-    /// Writes all points up to the present, and flushes them to Parquet files.
+    /// Writes all points up to the present, sets the retention period, and flushes to Parquet files.
     pub(super) async fn load_history(&mut self) -> anyhow::Result<()> {
         let mut out = std::io::stdout();
         writeln!(
@@ -63,7 +65,10 @@ impl LiveFleet {
         )?;
         let started = Instant::now();
         let lines = self.catch_up(HISTORY_RETRY_TIMEOUT).await?;
-        self.clients[0].sql("FLUSH", "csv").await?;
+        let client = &self.clients[0];
+        let alter = format!("ALTER DATABASE {} SET retention = '{RETENTION}'", client.db);
+        client.sql(&alter, "csv").await?;
+        client.sql("FLUSH", "csv").await?;
         let (lines, seconds) = (format_thousands(lines), started.elapsed().as_secs_f64());
         writeln!(out, "Wrote {lines} points in {seconds:.1} s.")?;
         self.fleet.set_interval(LIVE_INTERVAL_NS);
