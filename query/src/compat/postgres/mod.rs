@@ -142,13 +142,17 @@ impl VisitorMut for ColumnNamer {
 /// Gives PostgreSQL's name to each unnamed result column that `should_name` selects. DataFusion
 /// requires unique names, so repetitions get a suffix.
 fn name_columns(select: &mut Select, should_name: impl Fn(&Expr) -> bool) {
-    let mut used: HashSet<String> = HashSet::new();
+    let repeated = columns_beside_their_wildcard(select);
+    let should_name = |expr: &Expr| {
+        should_name(expr) || as_column(expr).is_some_and(|name| repeated.contains(name))
+    };
+    let mut used = repeated.clone();
     for item in &select.projection {
         if !matches!(item, SelectItem::UnnamedExpr(expr) if should_name(expr)) {
             used.insert(item_name(item));
         }
     }
-    used.extend(columns_beside_their_wildcard(select));
+
     for (position, item) in select.projection.iter_mut().enumerate() {
         let name = item_name(item);
         if let SelectItem::UnnamedExpr(expr) = item
@@ -163,7 +167,7 @@ fn name_columns(select: &mut Select, should_name: impl Fn(&Expr) -> bool) {
 }
 
 /// Returns the name of each column `t.c` that `t.*` selects again, as in DBeaver's queries.
-fn columns_beside_their_wildcard(select: &Select) -> Vec<String> {
+fn columns_beside_their_wildcard(select: &Select) -> HashSet<String> {
     let (mut tables, mut columns) = (HashSet::new(), Vec::new());
     for item in &select.projection {
         match item {
