@@ -11,7 +11,7 @@ import { LoginPage } from "./pages/login";
 import { QueryPage } from "./pages/query/page";
 import { WritePage } from "./pages/write/page";
 import { useResource } from "./state/resource";
-import { linkTo, navigate, route, setParams } from "./state/route";
+import { isCurrentPage, linkTo, navigate, route, setParams } from "./state/route";
 import { theme, toggleTheme } from "./state/theme";
 import { Button, Icon, Select } from "./ui/controls";
 import { Loaded, Loading } from "./ui/layout";
@@ -102,6 +102,8 @@ function Page({ db, onSchemaChange }: { db: string; onSchemaChange: () => void }
 
   useEffect(() => {
     document.title = title ? `${title} · alluvium` : "alluvium";
+    // A redirect must not undo a click that came after this render.
+    if (!isCurrentPage(page)) return;
     // The start page depends on whether there is anything to query.
     if (!title && (catalog.data || catalog.error)) {
       navigate(linkTo(catalog.data?.tables.length ? "query" : "write", params), "replace");

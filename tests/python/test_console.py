@@ -410,6 +410,35 @@ def test_lost_connection_shows_a_banner_and_recovers(server, console):
 
 
 @slow
+def test_click_during_the_first_load_is_not_undone(browser, server):
+    # Preact runs effects from timers. Each round clicks just before a different one.
+    script = """
+        const schedule = setTimeout;
+        let remaining = %d;
+        window.setTimeout = (callback, delay) => schedule(() => {
+            if (!delay && --remaining === 0) {
+                document.querySelector("nav a[href^='#/devices']").click();
+                window.hasClicked = true;
+            }
+            callback();
+        }, delay);
+    """
+    write(server, sensor_lines("d1"), db="home")
+    clicks = 0
+    for timer in range(1, 7):
+        console = Console(browser, server.url)
+        console.page.add_init_script(script % timer)
+        page = console.open()
+        page.wait_for_url(re.compile("db="))
+        console.wait_until_loaded()
+        if page.evaluate("window.hasClicked"):
+            clicks += 1
+            expect(page.get_by_label("Search devices")).to_be_visible()
+        console.close()
+    assert clicks >= 3
+
+
+@slow
 def test_pages_fit_768_pixels_and_work_from_the_keyboard(server, console):
     write(server, sensor_lines("a"))
     page = console.page

@@ -18,6 +18,11 @@ function parse() {
 export const route = signal(parse());
 addEventListener("hashchange", () => (route.value = parse()));
 
+/** Returns whether the URL still names `page`. After a click, it changes before `route` does. */
+export function isCurrentPage(page: string): boolean {
+  return parse().page === page;
+}
+
 /** Returns the link to `page` with the shared parameters and `params`. */
 export function linkTo(page: string, params: Params = {}): string {
   const shared = Object.fromEntries(SHARED_PARAMS.map((name) => [name, route.value.params[name]]));
