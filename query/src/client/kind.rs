@@ -5,7 +5,7 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 /// Maximum number of tokens that are examined. Control statements are short.
 const MAX_TOKENS: usize = 64;
 
-/// What a statement does.
+/// The effect of a statement, which decides how a protocol runs it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum StatementKind {
     /// Nothing: the text has only whitespace, comments and semicolons.

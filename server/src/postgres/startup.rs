@@ -109,7 +109,7 @@ impl Drop for Registration<'_> {
 }
 
 /// A connection whose encryption is settled.
-struct Negotiated {
+struct StartupConnection {
     socket: Box<dyn Socket>,
     is_encrypted: bool,
     /// The body of the first packet that is not a request for encryption.
@@ -128,7 +128,7 @@ pub(super) async fn serve_connection(
         negotiated = timeout_at(deadline, negotiate(&services, stream)) => negotiated,
         _ = wait_for_shutdown(&mut shutdown) => return,
     };
-    let Ok(Ok(Negotiated {
+    let Ok(Ok(StartupConnection {
         socket,
         is_encrypted,
         packet,
@@ -161,7 +161,7 @@ pub(super) async fn serve_connection(
         .await;
 }
 
-async fn negotiate(services: &Services, mut stream: TcpStream) -> io::Result<Negotiated> {
+async fn negotiate(services: &Services, mut stream: TcpStream) -> io::Result<StartupConnection> {
     stream.set_nodelay(true)?;
     let mut first_byte = [0];
     stream.peek(&mut first_byte).await?;
@@ -177,7 +177,7 @@ async fn negotiate(services: &Services, mut stream: TcpStream) -> io::Result<Neg
             .ok()
             .and_then(|body| body.clone().try_get_u32().ok());
         if !matches!(code, Some(SSL_REQUEST | GSS_REQUEST)) {
-            return Ok(Negotiated {
+            return Ok(StartupConnection {
                 socket: Box::new(stream),
                 is_encrypted: false,
                 packet,
@@ -193,7 +193,7 @@ async fn negotiate(services: &Services, mut stream: TcpStream) -> io::Result<Neg
         .accept_with(Arc::new(config), stream)
         .await?;
     let packet = read_packet(&mut stream).await;
-    Ok(Negotiated {
+    Ok(StartupConnection {
         socket: Box::new(stream),
         is_encrypted: true,
         packet,

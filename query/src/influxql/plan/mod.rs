@@ -127,7 +127,7 @@ impl Plan {
 }
 
 /// The properties that a subquery takes from the statement around it.
-struct Inherited {
+struct OuterQuery {
     timeline: Timeline,
     /// The tags that an enclosing statement groups by.
     tags: BTreeSet<Arc<str>>,
@@ -162,7 +162,7 @@ impl<'a> Planner<'a> {
         self.plan_select(select, None)
     }
 
-    fn plan_select(&mut self, select: &Select, outer: Option<&Inherited>) -> Result<Plan> {
+    fn plan_select(&mut self, select: &Select, outer: Option<&OuterQuery>) -> Result<Plan> {
         check_current()?;
         let zone = select.zone.as_deref().map(parse_zone).transpose()?;
         let times = TimeEvaluator {
@@ -193,7 +193,7 @@ impl<'a> Planner<'a> {
                     .map(|f| function::lookback(&f.expr))
                     .max();
                 let range = timeline.extended_range(lookback.unwrap_or(0));
-                let inherited = Inherited {
+                let inherited = OuterQuery {
                     timeline: Timeline {
                         range,
                         readable: if outer.is_some() {
@@ -328,7 +328,7 @@ fn timeline(
     range: TimeRange,
     grid: Option<Grid>,
     times: &TimeEvaluator,
-    outer: Option<&Inherited>,
+    outer: Option<&OuterQuery>,
 ) -> Result<Timeline> {
     let mut timeline = Timeline {
         range,
@@ -336,7 +336,7 @@ fn timeline(
         is_descending: select.is_descending.unwrap_or(false),
         readable: TimeRange::ALL,
     };
-    if let Some(Inherited {
+    if let Some(OuterQuery {
         timeline: outer, ..
     }) = outer
     {
