@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use cluster::{Cluster, Permission};
 use model::Catalog;
-use model::schema::{is_default_policy, validate_database_name};
 
 use super::context::Context;
 use super::plan::{Plan, Planner, Scope};
+use super::policy;
 use super::select::Cursor;
 use super::series::{Series, Shape};
 use super::show::{Listing, ShowExecutor};
@@ -76,6 +76,7 @@ fn authorize(context: &Context, statement: &Statement) -> Result<()> {
     let access = &context.options.access;
     match statement {
         Statement::CreateDatabase { name, .. } => access.check(Permission::Write, Some(name))?,
+        Statement::RetentionPolicy(change) => policy::authorize(context, change)?,
         // Write-only clients send this too. The result is filtered by the client's access.
         Statement::ShowDatabases => {}
         Statement::ShowRetentionPolicies { database } => {
@@ -163,22 +164,11 @@ pub(super) async fn start(
             retention_ns,
             policy,
         } => {
-            ensure_database(cluster, name, *retention_ns).await?;
-            // Writes that use this policy go to a separate database.
-            if let Some(policy) = policy
-                && !is_default_policy(policy)
-            {
-                let name = format!("{name}/{policy}");
-                // A client that cannot write to that database does not need it.
-                if context
-                    .options
-                    .access
-                    .check(Permission::Write, Some(&name))
-                    .is_ok()
-                {
-                    ensure_database(cluster, &name, *retention_ns).await?;
-                }
-            }
+            policy::create_database(context, name, *retention_ns, policy.as_deref()).await?;
+            Listing::default()
+        }
+        Statement::RetentionPolicy(change) => {
+            policy::apply(context, change).await?;
             Listing::default()
         }
     };
@@ -206,28 +196,6 @@ async fn plan_select(context: &Context, select: &Select) -> Result<Plan> {
     match latest.version == catalog.version {
         true => plan,
         false => Planner::new(&latest, &context.scope, now).plan(select),
-    }
-}
-
-/// Creates a database, or checks that an existing one has the requested retention.
-async fn ensure_database(cluster: &Cluster, name: &str, retention_ns: Option<i64>) -> Result<()> {
-    validate_database_name(name).map_err(|error| Error::sql(error.to_string()))?;
-    let existing_retention = cluster
-        .catalog()
-        .database(name)
-        .map(|database| database.retention_ns);
-    match existing_retention {
-        None => {
-            cluster
-                .catalog_service()
-                .create_database(name, None, retention_ns)
-                .await?;
-            Ok(())
-        }
-        Some(existing) if retention_ns.is_some() && retention_ns != existing => Err(Error::sql(
-            "retention policy conflicts with an existing policy",
-        )),
-        Some(_) => Ok(()),
     }
 }
 

@@ -1,4 +1,4 @@
-//! InfluxQL: `SELECT`, `SHOW` and `CREATE DATABASE`, with the semantics of InfluxDB 1.
+//! InfluxQL: `SELECT`, `SHOW`, databases and retention policies, with the semantics of InfluxDB 1.
 //!
 //! A `SELECT` becomes one SQL query per table on the [`Engine`](crate::Engine), so tokens,
 //! admission, pruning and distribution apply as for any query. Filling, transforms and the levels
@@ -12,6 +12,7 @@
 //! | `encoder` | JSON and MessagePack |
 //! | `execute` | authorizes and starts statements |
 //! | `show`, `select` | execute `SHOW` and `SELECT` |
+//! | `policy` | creates databases; creates and alters retention policies |
 //! | `context` | the task of a request, with its deadline and memory account |
 //! | `condition` | `WHERE` as SQL |
 //! | `plan` | resolves a `SELECT` against the catalog |
@@ -23,6 +24,7 @@ mod context;
 mod encoder;
 mod execute;
 mod plan;
+mod policy;
 mod response;
 mod select;
 mod series;

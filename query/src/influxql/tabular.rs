@@ -87,6 +87,10 @@ fn prepare_one(
             statement: "CREATE DATABASE".to_owned(),
             hint: "send it to /query or /sql".to_owned(),
         }),
+        (Some(Statement::RetentionPolicy(change)), _) => Err(Error::NotAllowed {
+            statement: change.statement_name().to_owned(),
+            hint: "send it to /query".to_owned(),
+        }),
         (Some(statement), true) => Ok((context, statement)),
         _ => Err(Error::sql(
             "expected exactly one InfluxQL statement: send each separately, or use /query",

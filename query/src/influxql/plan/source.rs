@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use model::schema::{DEFAULT_DATABASE, is_default_policy};
+use model::schema::{DEFAULT_DATABASE, policy_database};
 use model::{Catalog, ColumnKind, ColumnType, TableSchema};
 
 use crate::Result;
@@ -38,10 +38,8 @@ impl Scope {
 
     /// Returns the database that stores `measurement`. The policy `P` of `D` is the database `D/P`.
     pub(crate) fn database_of(&self, measurement: &Measurement) -> String {
-        match self.qualify(measurement) {
-            (database, policy) if is_default_policy(policy) => database.to_owned(),
-            (database, policy) => format!("{database}/{policy}"),
-        }
+        let (database, policy) = self.qualify(measurement);
+        policy_database(database, policy)
     }
 
     /// Returns the existing tables among `measurements`, sorted by name.

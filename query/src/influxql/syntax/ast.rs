@@ -12,6 +12,8 @@ pub(crate) enum Statement {
         retention_ns: Option<i64>,
         policy: Option<String>,
     },
+    /// `CREATE RETENTION POLICY` or `ALTER RETENTION POLICY`
+    RetentionPolicy(RetentionPolicy),
     /// `SHOW DATABASES`
     ShowDatabases,
     /// `SHOW RETENTION POLICIES [ON database]`
@@ -20,6 +22,35 @@ pub(crate) enum Statement {
     Show(Box<Show>),
     /// `SELECT`
     Select(Box<Select>),
+}
+
+/// A statement that creates or alters a retention policy.
+#[derive(Debug, PartialEq)]
+pub(crate) struct RetentionPolicy {
+    pub name: String,
+    pub database: String,
+    pub action: PolicyAction,
+    /// Whether the statement has the keyword `DEFAULT`.
+    pub is_default: bool,
+}
+
+impl RetentionPolicy {
+    pub(crate) fn statement_name(&self) -> &'static str {
+        match self.action {
+            PolicyAction::Create(_) => "CREATE RETENTION POLICY",
+            PolicyAction::SetDuration(_) | PolicyAction::KeepDuration => "ALTER RETENTION POLICY",
+        }
+    }
+}
+
+/// The change to a retention policy. Durations are in nanoseconds, and `None` means unlimited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PolicyAction {
+    Create(Option<i64>),
+    /// `ALTER` with `DURATION`.
+    SetDuration(Option<i64>),
+    /// `ALTER` without `DURATION`.
+    KeepDuration,
 }
 
 /// A `SHOW` statement about measurements.

@@ -11,8 +11,8 @@ mod select;
 mod value;
 
 pub(crate) use self::ast::{
-    Expr, Field, Fill, Measurement, Operator, Page, Qualifier, Select, Show, ShowKind, Sources,
-    Statement,
+    Expr, Field, Fill, Measurement, Operator, Page, PolicyAction, Qualifier, RetentionPolicy,
+    Select, Show, ShowKind, Sources, Statement,
 };
 pub(crate) use self::matcher::Pattern;
 pub(crate) use self::parser::parse;

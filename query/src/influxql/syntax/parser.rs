@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::ast::{Measurement, Page, Show, ShowKind, Statement};
+use super::ast::{Measurement, Page, PolicyAction, RetentionPolicy, Show, ShowKind, Statement};
 use super::lexer::{Lexeme, Token, check_limit, tokenize};
 use super::matcher::{NameMatcher, Pattern};
 use super::value::Value;
@@ -206,6 +206,10 @@ impl Parser<'_> {
             Ok(Statement::Select(Box::new(self.select()?)))
         } else if self.accept("CREATE DATABASE") {
             self.create_database()
+        } else if self.accept("CREATE RETENTION POLICY") {
+            self.retention_policy(true)
+        } else if self.accept("ALTER RETENTION POLICY") {
+            self.retention_policy(false)
         } else if self.accept("SHOW DATABASES") {
             Ok(Statement::ShowDatabases)
         } else if self.accept("SHOW RETENTION POLICIES") {
@@ -240,9 +244,10 @@ impl Parser<'_> {
             _ => return self.unexpected("SELECT, SHOW or CREATE DATABASE"),
         };
         format!(
-            "{name} is not supported. The InfluxQL statements are SELECT, CREATE DATABASE, and \
-             SHOW DATABASES, RETENTION POLICIES, MEASUREMENTS, FIELD KEYS, TAG KEYS and TAG \
-             VALUES. For anything else use SQL: POST /sql?db=… or /api/v3/query_sql"
+            "{name} is not supported. The InfluxQL statements are SELECT, CREATE DATABASE, CREATE \
+             and ALTER RETENTION POLICY, and SHOW DATABASES, RETENTION POLICIES, MEASUREMENTS, \
+             FIELD KEYS, TAG KEYS and TAG VALUES. For anything else use SQL: POST /sql?db=… or \
+             /api/v3/query_sql"
         )
     }
 
@@ -323,6 +328,40 @@ impl Parser<'_> {
             retention_ns,
             policy,
         })
+    }
+
+    /// Parses `name ON database [DURATION d] [REPLICATION n] [SHARD DURATION d] [DEFAULT]`.
+    /// Replication and shard duration are ignored.
+    fn retention_policy(&mut self, is_create: bool) -> Result<Statement, String> {
+        let name = self.name()?;
+        self.expect("ON")?;
+        let database = self.name()?;
+        let (start, mut duration, mut is_default) = (self.position, None, false);
+        loop {
+            if self.accept("DURATION") {
+                duration = Some(self.retention_ns()?);
+            } else if self.accept("REPLICATION") {
+                self.count()?;
+            } else if self.accept("SHARD DURATION") {
+                self.retention_ns()?;
+            } else if self.accept("DEFAULT") {
+                is_default = true;
+            } else {
+                break;
+            }
+        }
+        let action = match duration {
+            Some(retention_ns) if is_create => PolicyAction::Create(retention_ns),
+            Some(retention_ns) => PolicyAction::SetDuration(retention_ns),
+            None if is_create || self.position == start => return Err(self.unexpected("DURATION")),
+            None => PolicyAction::KeepDuration,
+        };
+        Ok(Statement::RetentionPolicy(RetentionPolicy {
+            name,
+            database,
+            action,
+            is_default,
+        }))
     }
 
     /// Parses a retention period. Returns `None` for `INF` and for zero, which mean unlimited.

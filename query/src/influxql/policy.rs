@@ -1,0 +1,121 @@
+//! Executes `CREATE DATABASE`, and `CREATE` and `ALTER RETENTION POLICY`.
+//!
+//! The default policy of a database is its retention, and any other policy is a database of its own
+//! ([`policy_database`]). Only `ALTER RETENTION POLICY … DURATION` shortens a retention, because
+//! clients send the other statements at every start (docs/design/decisions/0029-file-import.md).
+
+use cluster::{Cluster, Permission};
+use model::schema::{is_default_policy, policy_database, validate_database_name};
+
+use super::context::Context;
+use super::syntax::{PolicyAction, RetentionPolicy};
+use crate::Result;
+use crate::error::Error;
+use crate::options::AccessMode;
+
+/// Creates a database, and the database of its retention policy `policy`.
+pub(super) async fn create_database(
+    context: &Context,
+    name: &str,
+    retention_ns: Option<i64>,
+    policy: Option<&str>,
+) -> Result<()> {
+    ensure_database(context.cluster(), name, retention_ns).await?;
+    // Writes that use this policy go to a separate database.
+    if let Some(policy) = policy.filter(|policy| !is_default_policy(policy)) {
+        let name = policy_database(name, policy);
+        // A client that cannot write to that database does not need it.
+        let access = &context.options.access;
+        if access.allows(Permission::Write, Some(&name)) {
+            ensure_database(context.cluster(), &name, retention_ns).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Creates a database, or checks that an existing one has the requested retention.
+async fn ensure_database(cluster: &Cluster, name: &str, retention_ns: Option<i64>) -> Result<()> {
+    validate_database_name(name).map_err(|error| Error::sql(error.to_string()))?;
+    match retention_of(cluster, name) {
+        None => {
+            cluster
+                .catalog_service()
+                .create_database(name, None, retention_ns)
+                .await?;
+            Ok(())
+        }
+        Some(existing) if retention_ns.is_some() && retention_ns != existing => Err(Error::sql(
+            "retention policy conflicts with an existing policy",
+        )),
+        Some(_) => Ok(()),
+    }
+}
+
+/// Checks that the client administers every database that the statement can change.
+pub(super) fn authorize(context: &Context, policy: &RetentionPolicy) -> Result<()> {
+    let access = &context.options.access;
+    let target = policy_database(&policy.database, &policy.name);
+    access.check(Permission::Admin, Some(&target))?;
+    if policy.is_default {
+        access.check(Permission::Admin, Some(&policy.database))?;
+    }
+    match context.options.access_mode {
+        AccessMode::ReadWrite => Ok(()),
+        AccessMode::ReadOnly => Err(Error::ReadOnly {
+            statement: policy.statement_name().to_owned(),
+        }),
+    }
+}
+
+/// Creates or alters a retention policy. The errors start with InfluxDB's words.
+pub(super) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result<()> {
+    let (cluster, name) = (context.cluster(), &policy.name);
+    // Even a stale request needs the latest retention periods for the comparisons below.
+    cluster.metadata().refresh().await?;
+    let Some(default_retention) = retention_of(cluster, &policy.database) else {
+        let name = policy.database.clone();
+        return Err(Error::DatabaseNotFound { name });
+    };
+    let target = policy_database(&policy.database, name);
+    let retention_ns = match (policy.action, retention_of(cluster, &target)) {
+        (PolicyAction::Create(requested), None) => {
+            ensure_database(cluster, &target, requested).await?;
+            requested
+        }
+        (PolicyAction::Create(requested), Some(existing)) if requested != existing => {
+            return Err(Error::sql(format!(
+                "retention policy already exists: {name} has another duration; change it with \
+                 ALTER RETENTION POLICY"
+            )));
+        }
+        (_, None) => return Err(Error::sql(format!("retention policy not found: {name}"))),
+        (PolicyAction::SetDuration(requested), Some(_)) => {
+            let service = cluster.catalog_service();
+            service.set_retention(&target, requested).await?;
+            requested
+        }
+        (PolicyAction::Create(_) | PolicyAction::KeepDuration, Some(existing)) => existing,
+    };
+    if !policy.is_default || target == policy.database || retention_ns == default_retention {
+        return Ok(());
+    }
+    if retention_ns.unwrap_or(i64::MAX) < default_retention.unwrap_or(i64::MAX) {
+        tracing::warn!(
+            database = %policy.database,
+            policy = %name,
+            "DEFAULT does not shorten the retention of a database; alter its policy autogen"
+        );
+        return Ok(());
+    }
+    let service = cluster.catalog_service();
+    service
+        .set_retention(&policy.database, retention_ns)
+        .await?;
+    Ok(())
+}
+
+/// Returns the retention of a database in nanoseconds, or `None` if the database does not exist.
+fn retention_of(cluster: &Cluster, name: &str) -> Option<Option<i64>> {
+    let catalog = cluster.catalog();
+    catalog.database(name).map(|database| database.retention_ns)
+}
