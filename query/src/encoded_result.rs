@@ -3,16 +3,20 @@
 //! Nothing is returned before the first rows are encoded, so most errors are reported before a
 //! protocol has started its response.
 
+use std::sync::Arc;
+
 use model::ShardId;
 use tokio::sync::mpsc;
 
 use crate::batch_limits;
-use crate::context::Lag;
+use crate::context::{Lag, QueryContext};
 use crate::engine::Engine;
 use crate::error::Error;
 use crate::formats::{Encoder, Format};
+use crate::options::Consistency;
 use crate::result_stream::{QuerySummary, ResultStream, wait_for_cancellation};
 use crate::runtime::cancel::AbortOnDrop;
+use crate::sql::source_table::{SourceTable, find_source_table};
 
 /// Results up to this size are buffered, so that their statistics are known up front. Larger
 /// results are streamed.
@@ -71,7 +75,7 @@ impl ChunkStream {
     }
 }
 
-/// Encodes `results`, which `engine` returned, in `format`.
+/// Encodes `results`, which `engine` returned for `sql`, in `format`.
 ///
 /// # Errors
 ///
@@ -79,14 +83,33 @@ impl ChunkStream {
 /// of its output.
 pub async fn encode(
     engine: &Engine,
+    sql: &str,
     results: ResultStream,
     format: Format,
 ) -> Result<EncodedResult, Error> {
-    let encoder = format.encoder(results.schema())?;
+    let source = match format {
+        Format::LineProtocol => Box::pin(source_table(results.query_ctx(), sql)).await?,
+        _ => None,
+    };
+    let encoder = format.encoder_with_source(results.schema(), source.as_ref())?;
     match results.is_small {
         true => encode_small(results, encoder).await,
         false => encode_large(engine, results, encoder).await,
     }
+}
+
+/// Returns the table that `sql` read, if there is exactly one.
+async fn source_table(query_ctx: &QueryContext, sql: &str) -> Result<Option<SourceTable>, Error> {
+    let cluster = &query_ctx.cluster;
+    // Another node may have planned the statement, with tags that this node does not know yet.
+    if cluster.peers().is_some() && query_ctx.consistency != Consistency::Stale {
+        cluster.metadata().refresh().await?;
+    }
+    let mut catalog = Arc::unwrap_or_clone(cluster.catalog());
+    if let Some(only) = &query_ctx.only_database {
+        catalog.databases.retain(|name, _| name == only);
+    }
+    Ok(find_source_table(sql, &catalog, &query_ctx.database))
 }
 
 /// Encodes a small, already complete result on the current thread.

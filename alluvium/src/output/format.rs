@@ -29,6 +29,9 @@ pub(crate) enum OutputFormat {
     Parquet,
     /// Arrow IPC stream
     Arrow,
+    /// Line protocol. Only `alluvium sql` accepts it.
+    #[value(skip)]
+    LineProtocol,
 }
 
 impl OutputFormat {
@@ -50,6 +53,7 @@ impl OutputFormat {
             OutputFormat::Jsonl => "jsonl",
             OutputFormat::Parquet => "parquet",
             OutputFormat::Arrow => "arrow",
+            OutputFormat::LineProtocol => "lp",
         }
     }
 }
@@ -201,6 +205,7 @@ pub(crate) fn print(
             writer.write(&batch)?;
             writer.finish()?;
         }
+        OutputFormat::LineProtocol => anyhow::bail!("only query results can be printed as lp"),
     }
     Ok(out.flush()?)
 }

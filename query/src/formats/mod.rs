@@ -1,10 +1,11 @@
-//! Result encoders: JSON, JSON Lines, CSV, Arrow, Parquet and a human-readable table.
+//! Result encoders: JSON, JSON Lines, CSV, Arrow, Parquet, line protocol and a readable table.
 //!
 //! Encoders work incrementally, so a large result is never held in memory. The output is complete
 //! only after `finish`. Timestamps are RFC 3339 with `Z`, and 64-bit integers keep all their
 //! digits.
 
 mod binary;
+mod line_protocol;
 mod pretty;
 mod text;
 
@@ -16,6 +17,7 @@ use datafusion::arrow::datatypes::{DataType, SchemaRef};
 use crate::Result;
 use crate::error::Error;
 use crate::functions::casts::MAX_TYPE_DEPTH;
+use crate::sql::source_table::SourceTable;
 
 /// Output format of a query result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,6 +35,8 @@ pub enum Format {
     Arrow,
     /// A human-readable table with borders.
     Table,
+    /// Line protocol with nanosecond timestamps.
+    LineProtocol,
 }
 
 impl Format {
@@ -45,6 +49,7 @@ impl Format {
             "parquet" => Format::Parquet,
             "arrow" => Format::Arrow,
             "table" | "pretty" => Format::Table,
+            "lp" => Format::LineProtocol,
             _ => return None,
         })
     }
@@ -72,7 +77,7 @@ impl Format {
             Format::Csv => "text/csv; charset=utf-8",
             Format::Parquet => "application/vnd.apache.parquet",
             Format::Arrow => "application/vnd.apache.arrow.stream",
-            Format::Table => "text/plain; charset=utf-8",
+            Format::Table | Format::LineProtocol => "text/plain; charset=utf-8",
         }
     }
 
@@ -91,14 +96,22 @@ impl Format {
         Ok(bytes)
     }
 
-    /// Creates an encoder for `schema`.
-    ///
-    /// JSON and Parquet identify columns by name, so duplicate names are rejected: a reader would
-    /// lose one of the columns. The other formats are positional.
+    /// Creates an encoder for a result whose source table is unknown.
     pub(crate) fn encoder(self, schema: &SchemaRef) -> Result<Box<dyn Encoder>> {
-        if let (Format::Json | Format::JsonLines | Format::Parquet, Some(name)) =
-            (self, duplicate_column_name(schema))
-        {
+        self.encoder_with_source(schema, None)
+    }
+
+    /// Creates an encoder for `schema`. Only line protocol needs `source`.
+    ///
+    /// Formats that identify columns by name reject duplicate names, because a reader would lose
+    /// one of the columns.
+    pub(crate) fn encoder_with_source(
+        self,
+        schema: &SchemaRef,
+        source: Option<&SourceTable>,
+    ) -> Result<Box<dyn Encoder>> {
+        let is_positional = matches!(self, Format::Csv | Format::Arrow | Format::Table);
+        if !is_positional && let Some(name) = duplicate_column_name(schema) {
             return Err(Error::sql(format!(
                 "the result has two columns called '{name}': list the columns explicitly and \
                  rename one of them with AS"
@@ -122,6 +135,15 @@ impl Format {
             Format::Parquet => Box::new(binary::ParquetEncoder::new(schema)?),
             Format::Arrow => Box::new(binary::ArrowEncoder::new(schema)?),
             Format::Table => Box::new(pretty::TableEncoder::new(schema)),
+            Format::LineProtocol => {
+                let source = source.ok_or_else(|| {
+                    Error::sql(
+                        "line protocol needs a table name, so the format lp requires a SQL query \
+                         that reads exactly one table: choose another format",
+                    )
+                })?;
+                Box::new(line_protocol::LineEncoder::new(schema, source)?)
+            }
         })
     }
 }

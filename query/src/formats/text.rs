@@ -267,7 +267,7 @@ fn may_be_out_of_range(data_type: &DataType) -> bool {
 }
 
 /// Converts all zoned timestamps in `batch` to UTC.
-fn to_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
+pub(super) fn to_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
     let schema = batch.schema();
     let types: Vec<Option<DataType>> = schema
         .fields()

@@ -1,4 +1,4 @@
-//! Formats of a query result: the row formats that all commands share, and charts.
+//! Formats of a query result: the row formats that all commands share, line protocol and charts.
 
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
@@ -47,11 +47,15 @@ impl ValueEnum for ResultFormat {
             ResultFormat::Rows(OutputFormat::Jsonl),
             ResultFormat::Rows(OutputFormat::Parquet),
             ResultFormat::Rows(OutputFormat::Arrow),
+            ResultFormat::Rows(OutputFormat::LineProtocol),
         ]
     }
 
     fn to_possible_value(&self) -> Option<PossibleValue> {
         match self {
+            ResultFormat::Rows(OutputFormat::LineProtocol) => {
+                Some(PossibleValue::new("lp").help("Line protocol, for a query on one table"))
+            }
             ResultFormat::Rows(format) => format.to_possible_value(),
             ResultFormat::Chart => Some(
                 PossibleValue::new("chart").help("Line chart of each numeric column over time"),
