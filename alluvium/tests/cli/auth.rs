@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use server::http::routes::{AuthRequirement, FLIGHT_PATH_PREFIX, ROUTES};
+use server::http::routes::{AuthRequirement, BUCKET_PATH_PREFIX, FLIGHT_PATH_PREFIX, ROUTES};
 use tempfile::TempDir;
 
 use crate::common::{RunningNode, alluvium, run};
@@ -15,7 +15,7 @@ const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OP
 
 /// One request on the database `home` for each route and method that operates on it, as `(method,
 /// path, query, body, required permission)`.
-const REQUESTS: [(&str, &str, &str, &str, &str); 27] = [
+const REQUESTS: [(&str, &str, &str, &str, &str); 29] = [
     ("POST", "/write", "db=home", "m v=1", "write"),
     ("POST", "/api/v2/write", "bucket=home", "m v=1", "write"),
     ("POST", "/api/v3/write_lp", "db=home", "m v=1", "write"),
@@ -114,6 +114,14 @@ const REQUESTS: [(&str, &str, &str, &str, &str); 27] = [
         "read",
     ),
     ("POST", "/query", "q=CREATE%20DATABASE%20home", "", "write"),
+    (
+        "POST",
+        "/query",
+        "q=ALTER+RETENTION+POLICY+autogen+ON+home+DURATION+INF",
+        "",
+        "admin",
+    ),
+    ("POST", "/api/v2/buckets", "", r#"{"name":"home"}"#, "write"),
     ("GET", "/cluster/v1/status", "", "", "all"),
 ];
 
@@ -286,10 +294,12 @@ fn every_route_requires_a_sufficient_token() {
             "{method} {path} {query} {body} as a global admin: {text}"
         );
     }
-    // tests/python/test_protocol_tokens.py checks the permissions of Flight calls.
+    // In tests/python, test_protocol_tokens.py checks the permissions of Flight calls, and
+    // test_retention_clients.py those of single buckets. Every token may list the organization.
+    let elsewhere = [FLIGHT_PATH_PREFIX, BUCKET_PATH_PREFIX, "/api/v2/orgs"];
     for (path, needs) in ROUTES
         .iter()
-        .filter(|(path, needs)| *needs == AuthRequirement::Token && *path != FLIGHT_PATH_PREFIX)
+        .filter(|(path, needs)| *needs == AuthRequirement::Token && !elsewhere.contains(path))
     {
         assert!(
             REQUESTS.iter().any(|(_, listed, ..)| listed == path),

@@ -36,6 +36,9 @@ pub(super) enum ApiError {
     /// The database name is invalid.
     #[error(transparent)]
     InvalidDatabaseName(SchemaError),
+    /// The bucket to create exists. The message starts with InfluxDB's words.
+    #[error("bucket with name {0} already exists: use PATCH to change its retention")]
+    BucketExists(String),
     /// The body is empty and the endpoint requires points.
     #[error("the body is empty: writing requires points")]
     EmptyBody,
@@ -211,6 +214,7 @@ fn status_and_code(error: &ApiError) -> (StatusCode, &'static str) {
         | ApiError::NotLineProtocol { .. } => {
             (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported media type")
         }
+        ApiError::BucketExists(_) => (StatusCode::UNPROCESSABLE_ENTITY, "conflict"),
         ApiError::Forbidden(_) => (StatusCode::FORBIDDEN, "forbidden"),
         ApiError::Ingest(
             Error::Cluster(cluster::Error::DatabaseNotFound { .. })

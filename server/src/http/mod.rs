@@ -13,6 +13,7 @@
 //! | [`sql`], `influxql` | query endpoints |
 //! | `grpc` | passes gRPC calls to the Flight service |
 //! | `databases`, `tokens`, `admin` | database, token and cluster administration |
+//! | `buckets` | InfluxDB 2's buckets and organizations |
 //! | `console` | the static files of the web console |
 //! | `probes` | `/ping`, `/health`, `/ready` and `/settings` |
 //! | `request`, `request_body`, `body_limits` | parameters; reading bodies, and their limits |
@@ -23,6 +24,7 @@ mod admin;
 mod api_error;
 mod auth;
 mod body_limits;
+mod buckets;
 mod console;
 mod databases;
 mod dialect;

@@ -16,6 +16,7 @@ use ingest::Ingest;
 use prometheus_client::registry::Registry;
 use query::Engine;
 
+use super::buckets::{create_bucket, get_or_update_bucket, list_buckets, list_orgs};
 use super::databases::{create_database, drop_database, list_databases};
 use super::error::{error_response, method_not_allowed_response};
 use super::influxql::{handle_query, handle_query_influxql};
@@ -72,6 +73,12 @@ pub fn influx_router(ingest: Arc<Ingest>, engine: Arc<Engine>, cluster: Arc<Clus
             get(list_databases)
                 .post(create_database)
                 .delete(drop_database),
+        )
+        .route("/api/v2/orgs", get(list_orgs))
+        .route("/api/v2/buckets", get(list_buckets).post(create_bucket))
+        .route(
+            "/api/v2/buckets/{id}",
+            get(get_or_update_bucket).patch(get_or_update_bucket),
         )
         .with_state(Arc::new(state))
         .merge(write::router(ingest))

@@ -17,15 +17,23 @@ pub enum AuthRequirement {
 /// Path prefix of the Arrow Flight methods.
 pub const FLIGHT_PATH_PREFIX: &str = "/arrow.flight.protocol.FlightService/";
 
+/// Path prefix of a single bucket, which its ID follows.
+pub const BUCKET_PATH_PREFIX: &str = "/api/v2/buckets/";
+
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 25] = [
+pub static ROUTES: [(&str, AuthRequirement); 30] = [
     ("/write", AuthRequirement::Token),
     ("/api/v2/write", AuthRequirement::Token),
     ("/api/v3/write_lp", AuthRequirement::Token),
+    ("/api/v1/write/json", AuthRequirement::Token),
+    ("/api/v1/write/arrow", AuthRequirement::Token),
     ("/api/v3/query_sql", AuthRequirement::Token),
     ("/api/v3/query_influxql", AuthRequirement::Token),
     ("/api/v3/configure/database", AuthRequirement::Token),
     ("/api/v3/configure/token", AuthRequirement::GlobalAdmin),
+    ("/api/v2/orgs", AuthRequirement::Token),
+    ("/api/v2/buckets", AuthRequirement::Token),
+    (BUCKET_PATH_PREFIX, AuthRequirement::Token),
     ("/sql", AuthRequirement::Token),
     ("/query", AuthRequirement::Token),
     ("/ping", AuthRequirement::Public),
@@ -60,7 +68,9 @@ pub fn find(path: &str) -> Option<usize> {
     let renamed = ALIASES.iter().find(|(alias, _)| *alias == path);
     let path = renamed.map_or(path, |(_, route)| *route);
     ROUTES.iter().position(|(listed, _)| {
-        *listed == path || *listed == FLIGHT_PATH_PREFIX && path.starts_with(FLIGHT_PATH_PREFIX)
+        *listed == path
+            || matches!(*listed, FLIGHT_PATH_PREFIX | BUCKET_PATH_PREFIX)
+                && path.starts_with(*listed)
     })
 }
 
