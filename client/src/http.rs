@@ -201,7 +201,11 @@ pub async fn next_frame(body: &mut Body) -> Result<Option<Frame<Bytes>>, Error> 
 }
 
 /// Reads a small response body into memory.
-async fn read_body(response: Response<Body>) -> Result<Bytes, Error> {
+///
+/// # Errors
+///
+/// Returns [`Error::TruncatedResponse`] if the body is incomplete or larger than 16 MiB.
+pub async fn read_body(response: Response<Body>) -> Result<Bytes, Error> {
     let body = Limited::new(response.into_body(), MAX_BUFFERED_BODY_BYTES);
     match body.collect().await {
         Ok(body) => Ok(body.to_bytes()),

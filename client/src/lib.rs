@@ -10,18 +10,21 @@
 //! | `rejected_lines` | [`RejectedLines`]: the body of a failed write |
 //! | `tls` | trusted certificate authorities |
 //! | `url` | server URLs and query strings |
+//! | `mqtt_url` | [`MqttUrl`]: the address of an MQTT port or broker |
 //! | `error` | errors, and the classification of transport failures |
 
 mod connector;
 mod error;
 mod http;
+mod mqtt_url;
 mod rejected_lines;
 mod tls;
 mod url;
 
 pub use self::connector::Connector;
 pub use self::error::{CertificateProblem, Error, ErrorResponse, root_cause};
-pub use self::http::{Body, Client, next_frame};
+pub use self::http::{Body, Client, next_frame, read_body};
+pub use self::mqtt_url::MqttUrl;
 pub use self::rejected_lines::{RejectedLine, RejectedLines};
 pub use self::tls::load_tls_config;
 pub use self::url::build_uri;

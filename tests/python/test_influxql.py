@@ -34,10 +34,10 @@ ties,host=c v=2 {START + 3 * HOUR}
 """
 
 
-def tool(name):
+def tool(name, remedy="install the Debian packages influxdb and influxdb-client"):
     path = shutil.which(name)
     if not path:
-        pytest.skip(f"{name} is missing: install the Debian packages influxdb and influxdb-client")
+        pytest.skip(f"{name} is missing: {remedy}")
     return path
 
 

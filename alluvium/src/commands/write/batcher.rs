@@ -1,13 +1,12 @@
-//! Splits line protocol into batches at line boundaries.
+//! Splits text into batches at record boundaries.
 //!
-//! The input is read on a separate thread and decompressed if it is gzip. If the input pauses, as a
-//! pipe may, the lines read so far are returned as a partial batch.
+//! The input is read on a separate thread. If it pauses, as a pipe may, the records read so far are
+//! returned as a partial batch.
 //!
-//! A newline inside a quoted string belongs to its line. No other syntax is checked; validation is
-//! left to the server. On the server an unterminated string consumes the rest of the request body,
-//! so a line that contains one always ends its batch.
+//! In line protocol, a directive of an InfluxDB export always starts a batch. A line with an
+//! unterminated string always ends one, because on the server it consumes the rest of the body.
 
-use std::io::{self, Cursor, Read};
+use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -15,20 +14,19 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::grammar::{Directive, Grammar};
+
 const READ_CHUNK_BYTES: usize = 256 << 10;
 /// Maximum time that a line waits for its batch to fill.
 const MAX_BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Size at which a batch is sent even if it has fewer lines than requested.
-const MAX_BATCH_BYTES: usize = 8 << 20;
-/// Maximum line length that any server accepts. A quoted string that exceeds it is assumed to have
-/// a stray quote and is ended at its first newline, so that it cannot consume the whole file.
-const MAX_LINE_BYTES: usize = 8 << 20;
+pub(super) const MAX_BATCH_BYTES: usize = 8 << 20;
 
-/// Lines that are sent in one request.
+/// Consecutive lines of the input.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Batch {
+pub(super) struct TextBatch {
     pub(super) text: Bytes,
-    /// Number of data lines, excluding blank lines and comments.
+    /// Number of records, excluding blank lines and comments.
     pub(super) lines: u64,
     /// One-based number of the first line within the input. Newlines inside strings are counted.
     pub(super) first_line: u64,
@@ -38,6 +36,7 @@ pub(super) struct Batch {
 pub(super) struct LineBatcher {
     /// Chunks from the reader thread. An empty chunk marks the end of the input.
     chunks: Receiver<io::Result<Vec<u8>>>,
+    grammar: Grammar,
     max_lines: usize,
     /// Input that has not been returned yet. Always starts at a line boundary.
     buffer: Vec<u8>,
@@ -52,6 +51,7 @@ impl LineBatcher {
     /// have been read but not yet returned in a batch.
     pub(super) fn new(
         input: Box<dyn Read + Send>,
+        grammar: Grammar,
         max_lines: usize,
         buffered_lines: Arc<AtomicU64>,
     ) -> LineBatcher {
@@ -60,6 +60,7 @@ impl LineBatcher {
         std::thread::spawn(move || read_chunks(input, &sender));
         LineBatcher {
             chunks,
+            grammar,
             max_lines,
             buffer: Vec::new(),
             is_eof: false,
@@ -68,36 +69,33 @@ impl LineBatcher {
         }
     }
 
-    /// Blocks until the next non-empty batch is available. Returns `None` at the end of the input.
-    pub(super) fn next_batch(&mut self) -> io::Result<Option<Batch>> {
+    /// Blocks until the next batch is available, which may have only comments. Returns `None` at
+    /// the end of the input.
+    pub(super) fn next_batch(&mut self) -> io::Result<Option<TextBatch>> {
         let mut deadline = None;
         let mut end = 0;
         let mut lines = 0;
-        let mut is_unterminated = false;
+        let mut is_cut = false;
+        let is_line_protocol = self.grammar == Grammar::LineProtocol;
         loop {
-            while lines < self.max_lines as u64 && end < MAX_BATCH_BYTES && !is_unterminated {
-                let Some(line) = scan_first_line(&self.buffer[end..], self.is_eof) else {
+            while lines < self.max_lines as u64 && end < MAX_BATCH_BYTES && !is_cut {
+                let Some(line) = self.grammar.first_line(&self.buffer[end..], self.is_eof) else {
                     break;
                 };
-                if is_point(&self.buffer[end..end + line.length]) {
-                    lines += 1;
+                let text = &self.buffer[end..end + line.length];
+                if is_line_protocol && end > 0 && Directive::parse(text).is_some() {
+                    is_cut = true;
+                    break;
                 }
+                lines += u64::from(self.grammar.is_record(text));
                 end += line.length;
-                is_unterminated = line.is_unterminated;
+                is_cut = is_line_protocol && line.is_unterminated;
             }
-            let full = lines == self.max_lines as u64 || end >= MAX_BATCH_BYTES || is_unterminated;
-            if full && lines == 0 {
-                // Skip a batch that contains only comments.
-                self.take_prefix(end);
-                end = 0;
-                is_unterminated = false;
-                continue;
-            }
-            if full || self.is_eof {
+            if lines == self.max_lines as u64 || end >= MAX_BATCH_BYTES || is_cut || self.is_eof {
                 break;
             }
-            self.buffered_lines
-                .store(lines + u64::from(is_point(&self.buffer[end..])), Relaxed);
+            let partial = u64::from(self.grammar.is_record(&self.buffer[end..]));
+            self.buffered_lines.store(lines + partial, Relaxed);
             if lines > 0 && deadline.is_none() {
                 deadline = Some(Instant::now() + MAX_BATCH_DELAY);
             }
@@ -110,7 +108,7 @@ impl LineBatcher {
         self.buffered_lines.store(0, Relaxed);
         let first_line = self.next_line;
         let text = self.take_prefix(end);
-        Ok((lines > 0).then_some(Batch {
+        Ok((end > 0).then_some(TextBatch {
             text,
             lines,
             first_line,
@@ -144,11 +142,7 @@ impl LineBatcher {
 }
 
 /// Sends the input in chunks until it ends or the receiver is dropped.
-fn read_chunks(input: Box<dyn Read + Send>, chunks: &SyncSender<io::Result<Vec<u8>>>) {
-    let mut input = match decompress_if_gzip(input) {
-        Ok(input) => input,
-        Err(error) => return drop(chunks.send(Err(error))),
-    };
+fn read_chunks(mut input: Box<dyn Read + Send>, chunks: &SyncSender<io::Result<Vec<u8>>>) {
     loop {
         let mut chunk = vec![0; READ_CHUNK_BYTES];
         let read = input.read(&mut chunk).map(|length| {
@@ -162,134 +156,22 @@ fn read_chunks(input: Box<dyn Read + Send>, chunks: &SyncSender<io::Result<Vec<u
     }
 }
 
-/// Wraps the input in a gzip decoder if it starts with the gzip magic bytes.
-fn decompress_if_gzip(mut input: Box<dyn Read + Send>) -> io::Result<Box<dyn Read + Send>> {
-    let mut start = Vec::new();
-    input.by_ref().take(2).read_to_end(&mut start)?;
-    let is_gzip = start == [0x1f, 0x8b];
-    let full_input = Cursor::new(start).chain(input);
-    Ok(match is_gzip {
-        true => Box::new(flate2::read::MultiGzDecoder::new(full_input)),
-        false => Box::new(full_input),
-    })
-}
-
-fn is_point(line: &[u8]) -> bool {
-    let start = line.trim_ascii_start();
-    !start.is_empty() && start[0] != b'#'
-}
-
-struct LineExtent {
-    /// Length in bytes, including the newline.
-    length: usize,
-    /// Whether the line was cut at a point where the grammar does not end it.
-    is_unterminated: bool,
-}
-
-/// Returns the extent of the first line, or `None` if more input is needed.
-fn scan_first_line(text: &[u8], is_eof: bool) -> Option<LineExtent> {
-    if text.is_empty() {
-        return None;
-    }
-    match find_line_end(text) {
-        LineEnd::At(length) if length <= MAX_LINE_BYTES => Some(LineExtent {
-            length,
-            is_unterminated: false,
-        }),
-        // The last line does not need a trailing newline.
-        LineEnd::EndOfInput if is_eof => Some(LineExtent {
-            length: text.len(),
-            is_unterminated: false,
-        }),
-        LineEnd::EndOfInput | LineEnd::InString if !is_eof && text.len() <= MAX_LINE_BYTES => None,
-        _ => match text.iter().position(|byte| *byte == b'\n') {
-            Some(newline) => Some(LineExtent {
-                length: newline + 1,
-                is_unterminated: true,
-            }),
-            None if !is_eof && text.len() < 2 * MAX_LINE_BYTES => None,
-            None => Some(LineExtent {
-                length: text.len(),
-                is_unterminated: true,
-            }),
-        },
-    }
-}
-
-/// Result of searching for the end of a line.
-enum LineEnd {
-    /// The line ends with the newline that precedes this offset.
-    At(usize),
-    /// The text ends without a terminating newline.
-    EndOfInput,
-    /// The text ends inside a quoted string.
-    InString,
-}
-
-fn find_line_end(text: &[u8]) -> LineEnd {
-    #[derive(PartialEq)]
-    enum ScanState {
-        LineStart,
-        Comment,
-        Key,
-        Fields,
-        QuotedString,
-        Timestamp,
-    }
-    let mut state = ScanState::LineStart;
-    let mut offset = 0;
-    while offset < text.len() {
-        let byte = text[offset];
-        match (&state, byte) {
-            (ScanState::QuotedString, b'\\') => offset += 1,
-            (ScanState::QuotedString, b'"') => state = ScanState::Fields,
-            (ScanState::QuotedString, _) => {}
-            (_, b'\n') => return LineEnd::At(offset + 1),
-            (ScanState::LineStart, b' ' | b'\t' | b'\r') => {}
-            (ScanState::LineStart, b'#') => state = ScanState::Comment,
-            (ScanState::LineStart | ScanState::Key | ScanState::Fields, b'\\') => {
-                if state == ScanState::LineStart {
-                    state = ScanState::Key;
-                }
-                // Any other backslash is a literal character.
-                if matches!(text.get(offset + 1), Some(b',' | b'=' | b' ')) {
-                    offset += 1;
-                }
-            }
-            (ScanState::LineStart, _) => state = ScanState::Key,
-            // The fields may be preceded by several spaces.
-            (ScanState::Key, b' ') if text.get(offset + 1) != Some(&b' ') => {
-                state = ScanState::Fields
-            }
-            (ScanState::Fields, b'=') if text.get(offset + 1) == Some(&b'"') => {
-                offset += 1;
-                state = ScanState::QuotedString;
-            }
-            (ScanState::Fields, b' ') => state = ScanState::Timestamp,
-            _ => {}
-        }
-        offset += 1;
-    }
-    if state == ScanState::QuotedString {
-        LineEnd::InString
-    } else {
-        LineEnd::EndOfInput
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::Write;
 
     use super::*;
+    use crate::commands::write::grammar::MAX_LINE_BYTES;
 
     fn batches(text: &str, max_lines: usize) -> Vec<(String, u64, u64)> {
         let mut batches = LineBatcher::new(
             Box::new(io::Cursor::new(text.as_bytes().to_vec())),
+            Grammar::LineProtocol,
             max_lines,
             Arc::default(),
         );
         std::iter::from_fn(|| batches.next_batch().unwrap())
+            .filter(|b| b.lines > 0)
             .map(|b| {
                 (
                     String::from_utf8(b.text.to_vec()).unwrap(),
@@ -318,7 +200,12 @@ mod tests {
     #[test]
     fn complete_lines_are_flushed_when_input_pauses() {
         let (reader, mut writer) = io::pipe().unwrap();
-        let mut batches = LineBatcher::new(Box::new(reader), 5_000, Arc::default());
+        let mut batches = LineBatcher::new(
+            Box::new(reader),
+            Grammar::LineProtocol,
+            5_000,
+            Arc::default(),
+        );
         writer.write_all(b"a v=1 1\nb v=2 2\nc v=").unwrap();
         let batch = batches.next_batch().unwrap().unwrap();
         assert_eq!(
@@ -398,6 +285,16 @@ mod tests {
                 ("a v=1 1\nb s=\"x 2\n".to_owned(), 2, 1),
                 ("c v=3 3\nd v=4 4\n".to_owned(), 2, 3)
             ]
+        );
+    }
+
+    #[test]
+    fn directive_starts_a_batch_unless_it_is_inside_a_string() {
+        let first = "a s=\"\n# DDL\n\" 1\n";
+        let second = "# CONTEXT-DATABASE:two\nb v=2 2\n";
+        assert_eq!(
+            batches(&format!("{first}{second}"), 5_000),
+            [(first.to_owned(), 1, 1), (second.to_owned(), 1, 4)]
         );
     }
 

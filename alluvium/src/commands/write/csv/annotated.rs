@@ -1,0 +1,177 @@
+//! Reads InfluxDB 2's annotated CSV: the result of a Flux query, or the input of `influx write`.
+//!
+//! ```text
+//! #group,false,false,false,false,true,true,true
+//! #datatype,string,long,dateTime:RFC3339,double,string,string,string
+//! #default,_result,,,,,,
+//! ,result,table,_time,_value,_field,_measurement,room
+//! ,,0,2026-01-01T00:00:00Z,21.5,c,air,hall
+//!
+//! #datatype measurement,tag,double,dateTime:number
+//! m,room,c,time
+//! air,hall,21.5,1767225600
+//! ```
+//!
+//! An annotation below a header starts a new table, with its own header. The format is specified in
+//! <https://docs.influxdata.com/influxdb/v2/reference/syntax/annotated-csv/>.
+
+use std::io::Read;
+
+use anyhow::{Context, bail};
+use model::ColumnType;
+
+use super::convert::{Column, LineBuffer, Role, RowFormat};
+use super::records::split_records;
+use crate::commands::write::grammar::Grammar;
+use crate::commands::write::item::{Item, ReadContext};
+use crate::commands::write::layout::{NO_TIME_COLUMN, Row};
+
+/// Maximum number of `#constant` annotations above one header.
+const MAX_CONSTANTS: usize = 1_000;
+
+/// The annotations above a header. The first three have one entry for each column, or none.
+#[derive(Default)]
+struct Annotations {
+    datatypes: Vec<String>,
+    groups: Vec<String>,
+    defaults: Vec<String>,
+    /// Additional columns, as (datatype, name, value).
+    constants: Vec<[String; 3]>,
+}
+
+pub(in crate::commands::write) fn read_annotated(
+    input: Box<dyn Read + Send>,
+    context: &ReadContext,
+) -> anyhow::Result<()> {
+    let mut batches = context.batcher(input, Grammar::Csv { delimiter: b',' });
+    let (mut annotations, mut format) = (Annotations::default(), None);
+    while let Some(batch) = batches.next_batch()? {
+        let mut lines = LineBuffer::default();
+        for record in split_records(&batch, b',') {
+            let at_line = || format!("line {}", record.position);
+            match (&record.cells, &format) {
+                (Ok(row), _) if record.text.starts_with(b"#") => {
+                    if annotations.add(row).with_context(at_line)? {
+                        format = None;
+                    }
+                }
+                (_, Some(format)) => lines.push(&record, format, context)?,
+                (Ok(header), None) => {
+                    let annotations = std::mem::take(&mut annotations);
+                    format = Some(
+                        annotations
+                            .to_format(header, context)
+                            .with_context(at_line)?,
+                    );
+                }
+                (Err(reason), None) => bail!("{}: invalid CSV header: {reason}", at_line()),
+            }
+        }
+        lines.emit(context)?;
+    }
+    Ok(())
+}
+
+impl Annotations {
+    /// Adds a row that starts with `#`. Returns `false` if it is only a comment.
+    fn add(&mut self, row: &Row) -> anyhow::Result<bool> {
+        let mut values: Vec<String> = row.iter().map(|c| c.clone().unwrap_or_default()).collect();
+        let first = values.first().cloned().unwrap_or_default();
+        // The value for the first column follows the keyword after a space.
+        let (keyword, first_value) = first.split_once(' ').unwrap_or((first.as_str(), ""));
+        values.splice(..values.len().min(1), [first_value.trim().to_owned()]);
+        match keyword {
+            "#datatype" => self.datatypes = values,
+            "#group" => self.groups = values,
+            "#default" => self.defaults = values,
+            "#constant" if self.constants.len() < MAX_CONSTANTS => {
+                values.retain(|value| !value.is_empty());
+                let ([datatype, name @ value] | [datatype, name, value]) = values.as_slice() else {
+                    bail!("expected #constant TYPE,NAME,VALUE or #constant measurement,NAME");
+                };
+                self.constants
+                    .push([datatype, name, value].map(String::clone));
+            }
+            "#constant" => bail!("there are more than {MAX_CONSTANTS} constants"),
+            "#concat" | "#timezone" => {
+                bail!("the annotation {keyword} is not supported: put its result in the rows")
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn to_format(&self, header: &Row, context: &ReadContext) -> anyhow::Result<RowFormat> {
+        let names: Vec<&str> = header
+            .iter()
+            .map(|c| c.as_deref().unwrap_or_default())
+            .collect();
+        let entry =
+            |values: &[String], index: usize| values.get(index).cloned().unwrap_or_default();
+        let cells = names.iter().enumerate().map(|(index, name)| {
+            [
+                entry(&self.datatypes, index),
+                (*name).to_owned(),
+                entry(&self.defaults, index),
+            ]
+        });
+        let is_query_result = names.starts_with(&["", "result", "table"]);
+        let has_field_column = names.contains(&"_field");
+        let time_name = context.time_column.as_deref();
+        let time_name = time_name.or(names.contains(&"_time").then_some("_time"));
+        let mut columns: Vec<Column> = Vec::new();
+        for (index, [datatype, name, default]) in cells.chain(self.constants.clone()).enumerate() {
+            let is_time = match time_name {
+                Some(time_name) => name == time_name,
+                None => is_time_type(&datatype) && columns.iter().all(|c| c.role != Role::Time),
+            };
+            let is_grouped = match self.groups.get(index) {
+                Some(group) => group == "true",
+                None => has_field_column && datatype == "string",
+            };
+            let role = match (name.as_str(), datatype.as_str()) {
+                _ if is_query_result && index < 3 => Role::Ignored,
+                ("" | "_start" | "_stop", _) if time_name != Some(name.as_str()) => Role::Ignored,
+                (_, "ignore" | "ignored") => Role::Ignored,
+                _ if is_time => Role::Time,
+                ("_measurement", _) | (_, "measurement") => Role::Table,
+                ("_field", _) => Role::FieldName,
+                ("_value", _) if has_field_column => Role::FieldValue(field_type(&datatype)?),
+                _ if datatype == "tag" || is_grouped || context.is_declared_tag(&name) => Role::Tag,
+                _ => Role::Field(field_type(&datatype)?),
+            };
+            let default = Some(default).filter(|default| !default.is_empty());
+            columns.push(Column {
+                name,
+                role,
+                default,
+            });
+        }
+        if columns.iter().all(|column| column.role != Role::Time) {
+            context.emit(Item::Note(NO_TIME_COLUMN.to_owned()))?;
+        }
+        let width = header.len();
+        Ok(RowFormat { columns, width })
+    }
+}
+
+fn is_time_type(datatype: &str) -> bool {
+    datatype == "time" || datatype.starts_with("dateTime")
+}
+
+/// Returns the type for a `#datatype`, or `None` if each value has its own.
+fn field_type(datatype: &str) -> anyhow::Result<Option<ColumnType>> {
+    Ok(Some(match datatype {
+        "" | "field" => return Ok(None),
+        "double" => ColumnType::F64,
+        "long" => ColumnType::I64,
+        "unsignedLong" => ColumnType::U64,
+        "boolean" => ColumnType::Bool,
+        "string" | "duration" | "base64Binary" => ColumnType::Str,
+        _ if is_time_type(datatype) => ColumnType::Str,
+        _ => bail!(
+            "the datatype '{datatype}' is not supported: use measurement, tag, double, long, \
+             unsignedLong, boolean, string, dateTime or ignored"
+        ),
+    }))
+}

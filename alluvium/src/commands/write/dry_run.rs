@@ -1,0 +1,146 @@
+//! `--dry-run`: decodes batches with the server's decoders, against a schema in memory.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ingest::line_protocol::{LineLimits, ParseOptions, Parser, Precision};
+use ingest::{ArrowDecoder, Decoder, JsonDecoder, LineProtocolDecoder};
+use model::schema::{DEFAULT_ROUTING_TAG, NewColumn, TIME_COLUMN, validate_database_name};
+use model::{DatabaseId, DatabaseSchema, TableId, TableSchema, Timestamp};
+
+use super::item::{Batch, BodyFormat, ExistingTable, Target};
+use super::report::Report;
+use crate::output::table::{TextTable, escape_control_chars};
+
+/// The schemas that the input has produced so far.
+#[derive(Default)]
+pub(super) struct DryRun {
+    parser: Parser,
+    databases: BTreeMap<String, Arc<DatabaseSchema>>,
+}
+
+impl DryRun {
+    /// Starts from the server's schema of `table`, unless earlier input has used the database.
+    pub(super) fn assume(
+        &mut self,
+        database: &str,
+        table: &str,
+        existing: &ExistingTable,
+    ) -> anyhow::Result<()> {
+        if self.databases.contains_key(database) {
+            return Ok(());
+        }
+        let columns = existing.columns.iter().map(|(name, field)| NewColumn {
+            name: name.as_str().into(),
+            field: *field,
+        });
+        let columns: Vec<NewColumn> = columns.collect();
+        let schema = get_or_create(&mut self.databases, database, &existing.routing_tag);
+        add_columns(schema, table, &columns)
+    }
+
+    /// Decodes a batch, reports its invalid records and applies its schema changes.
+    pub(super) fn check(&mut self, batch: &Batch, report: &mut Report) -> anyhow::Result<()> {
+        let target = &batch.target;
+        validate_database_name(&target.database)?;
+        let schema = get_or_create(&mut self.databases, &target.database, DEFAULT_ROUTING_TAG);
+        let options = ParseOptions {
+            precision: Precision::from_name(&target.precision).unwrap_or_default(),
+            arrival: Timestamp(0),
+            timestamps: None,
+            schema: Some(&*schema),
+            cutoff: None,
+            limits: LineLimits::default(),
+            map: None,
+            permit: None,
+        };
+        let parsed = self
+            .parser
+            .decode(&*decoder(target), &batch.body, &options)?;
+        for (table, columns) in &parsed.schema_changes {
+            add_columns(schema, table, columns)?;
+        }
+        for change in &parsed.column_changes {
+            if let Some(table) = Arc::make_mut(schema).tables.get_mut(&change.table) {
+                Arc::make_mut(table).alter(&change.column, change.alteration);
+            }
+        }
+        for line in &parsed.rejected {
+            let position = batch.positions.of(line.line_number as u64);
+            report.print_rejection(position, &line.reason, &line.original_line);
+        }
+        let rejected = (parsed.rejected_count as u64).min(batch.records);
+        report.rejected += rejected;
+        report.stored += batch.records - rejected;
+        Ok(())
+    }
+
+    /// Prints all columns to stdout.
+    pub(super) fn print_schema(&self) -> std::io::Result<()> {
+        let mut rows = Vec::new();
+        for database in self.databases.values() {
+            for table in database.tables.values() {
+                let columns = table.tags().into_iter().chain(table.fields());
+                let columns = columns.map(|column| (&*column.name, column.kind.name()));
+                for (name, kind) in std::iter::once((TIME_COLUMN, "timestamp")).chain(columns) {
+                    let row = [&*database.name, &*table.name, name, kind];
+                    rows.push(row.map(escape_control_chars).to_vec());
+                }
+            }
+        }
+        let table = TextTable::from_strings(&["database", "table", "column", "type"], rows);
+        table.render(&mut std::io::stdout().lock(), None)
+    }
+}
+
+fn decoder(target: &Target) -> Box<dyn Decoder> {
+    match target.format {
+        BodyFormat::LineProtocol => Box::new(LineProtocolDecoder::Influx),
+        BodyFormat::Json => Box::new(JsonDecoder {
+            tag_keys: target.tags.clone(),
+            time_key: target.time_column.clone(),
+            ..JsonDecoder::new(&target.table)
+        }),
+        BodyFormat::Arrow => Box::new(ArrowDecoder {
+            table: target.table.clone(),
+            tag_columns: target.tags.clone(),
+            time_column: target.time_column.clone(),
+        }),
+    }
+}
+
+fn get_or_create<'a>(
+    databases: &'a mut BTreeMap<String, Arc<DatabaseSchema>>,
+    name: &str,
+    routing_tag: &str,
+) -> &'a mut Arc<DatabaseSchema> {
+    let id = DatabaseId(databases.len() as u32);
+    databases.entry(name.to_owned()).or_insert_with(|| {
+        Arc::new(DatabaseSchema {
+            id,
+            name: name.into(),
+            routing_tag: routing_tag.into(),
+            retention_ns: None,
+            options: Default::default(),
+            tables: BTreeMap::new(),
+        })
+    })
+}
+
+/// Adds columns to a table, which the first one creates.
+fn add_columns(
+    database: &mut Arc<DatabaseSchema>,
+    table: &str,
+    columns: &[NewColumn],
+) -> anyhow::Result<()> {
+    let database = Arc::make_mut(database);
+    let (database_id, id) = (database.id, TableId(database.tables.len() as u32));
+    for column in columns {
+        let entry = database.tables.entry(table.into());
+        let schema =
+            entry.or_insert_with(|| Arc::new(TableSchema::new(id, database_id, table.into())));
+        // The parser enforces the column limit.
+        Arc::make_mut(schema).add(column, &database.routing_tag, usize::MAX)?;
+    }
+    Ok(())
+}

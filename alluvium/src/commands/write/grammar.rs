@@ -1,0 +1,180 @@
+//! Finds the end of a record in each text format.
+//!
+//! A newline inside a quoted string belongs to its record. No other syntax is checked.
+
+/// Maximum line length that any server accepts. A quoted string that exceeds it is assumed to have
+/// a stray quote and is ended at its first newline, so that it cannot consume the whole file.
+pub(super) const MAX_LINE_BYTES: usize = 8 << 20;
+
+/// The rules by which text is split into records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Grammar {
+    LineProtocol,
+    Csv { delimiter: u8 },
+    JsonLines,
+}
+
+/// The extent of a record, a comment or a blank line.
+pub(super) struct LineExtent {
+    /// Length in bytes, including the newline.
+    pub(super) length: usize,
+    /// Whether the line was cut at a point where the grammar does not end it.
+    pub(super) is_unterminated: bool,
+}
+
+impl Grammar {
+    /// Returns whether `line` is neither blank nor a line protocol comment.
+    pub(super) fn is_record(self, line: &[u8]) -> bool {
+        let first = line.trim_ascii_start().first();
+        first.is_some_and(|byte| *byte != b'#' || self != Grammar::LineProtocol)
+    }
+
+    /// Returns the extent of the first line, or `None` if more input is needed.
+    pub(super) fn first_line(self, text: &[u8], is_eof: bool) -> Option<LineExtent> {
+        if text.is_empty() {
+            return None;
+        }
+        let first_newline = || text.iter().position(|byte| *byte == b'\n');
+        let end = match self {
+            Grammar::LineProtocol => find_line_protocol_end(text),
+            Grammar::Csv { delimiter } => find_csv_end(text, delimiter),
+            Grammar::JsonLines => {
+                first_newline().map_or(LineEnd::EndOfInput, |at| LineEnd::At(at + 1))
+            }
+        };
+        let (length, is_unterminated) = match end {
+            LineEnd::At(length) if length <= MAX_LINE_BYTES => (length, false),
+            // The last line does not need a trailing newline.
+            LineEnd::EndOfInput if is_eof => (text.len(), false),
+            LineEnd::EndOfInput | LineEnd::InString if !is_eof && text.len() <= MAX_LINE_BYTES => {
+                return None;
+            }
+            _ => match first_newline() {
+                Some(newline) => (newline + 1, true),
+                None if !is_eof && text.len() < 2 * MAX_LINE_BYTES => return None,
+                None => (text.len(), true),
+            },
+        };
+        Some(LineExtent {
+            length,
+            is_unterminated,
+        })
+    }
+}
+
+/// A comment that has a meaning in the output of `influx_inspect export`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Directive<'a> {
+    /// The following lines are InfluxQL statements.
+    Ddl,
+    /// The following lines are points.
+    Dml,
+    /// The following points belong to this database.
+    Database(&'a [u8]),
+    /// The following points belong to this retention policy.
+    Policy(&'a [u8]),
+}
+
+impl<'a> Directive<'a> {
+    /// Parses one line.
+    pub(super) fn parse(line: &'a [u8]) -> Option<Directive<'a>> {
+        let comment = line.trim_ascii_start().strip_prefix(b"#")?.trim_ascii();
+        if let Some(name) = comment.strip_prefix(b"CONTEXT-DATABASE:") {
+            return Some(Directive::Database(name.trim_ascii()));
+        }
+        if let Some(name) = comment.strip_prefix(b"CONTEXT-RETENTION-POLICY:") {
+            return Some(Directive::Policy(name.trim_ascii()));
+        }
+        match comment {
+            b"DDL" => Some(Directive::Ddl),
+            b"DML" => Some(Directive::Dml),
+            _ => None,
+        }
+    }
+}
+
+/// Result of searching for the end of a line.
+enum LineEnd {
+    /// The line ends with the newline that precedes this offset.
+    At(usize),
+    /// The text ends without a terminating newline.
+    EndOfInput,
+    /// The text ends inside a quoted string.
+    InString,
+    /// A CSV field continues after its closing quote, which probably belongs to a later record.
+    StrayQuote,
+}
+
+fn find_csv_end(text: &[u8], delimiter: u8) -> LineEnd {
+    let (mut is_quoted, mut offset) = (false, 0);
+    while offset < text.len() {
+        match (is_quoted, text[offset]) {
+            (false, b'\n') => return LineEnd::At(offset + 1),
+            (false, b'"') => is_quoted = offset == 0 || text[offset - 1] == delimiter,
+            (true, b'"') => match text.get(offset + 1).copied() {
+                Some(b'"') => offset += 1,
+                Some(next) if ![delimiter, b'\r', b'\n'].contains(&next) => {
+                    return LineEnd::StrayQuote;
+                }
+                _ => is_quoted = false,
+            },
+            _ => {}
+        }
+        offset += 1;
+    }
+    match is_quoted {
+        true => LineEnd::InString,
+        false => LineEnd::EndOfInput,
+    }
+}
+
+fn find_line_protocol_end(text: &[u8]) -> LineEnd {
+    #[derive(PartialEq)]
+    enum ScanState {
+        LineStart,
+        Comment,
+        Key,
+        Fields,
+        QuotedString,
+        Timestamp,
+    }
+    let mut state = ScanState::LineStart;
+    let mut offset = 0;
+    while offset < text.len() {
+        let byte = text[offset];
+        match (&state, byte) {
+            (ScanState::QuotedString, b'\\') => offset += 1,
+            (ScanState::QuotedString, b'"') => state = ScanState::Fields,
+            (ScanState::QuotedString, _) => {}
+            (_, b'\n') => return LineEnd::At(offset + 1),
+            (ScanState::LineStart, b' ' | b'\t' | b'\r') => {}
+            (ScanState::LineStart, b'#') => state = ScanState::Comment,
+            (ScanState::LineStart | ScanState::Key | ScanState::Fields, b'\\') => {
+                if state == ScanState::LineStart {
+                    state = ScanState::Key;
+                }
+                // Any other backslash is a literal character.
+                if matches!(text.get(offset + 1), Some(b',' | b'=' | b' ')) {
+                    offset += 1;
+                }
+            }
+            (ScanState::LineStart, _) => state = ScanState::Key,
+            // The fields may be preceded by several spaces.
+            (ScanState::Key, b' ') if text.get(offset + 1) != Some(&b' ') => {
+                state = ScanState::Fields
+            }
+            (ScanState::Fields, b'=') if text.get(offset + 1) == Some(&b'"') => {
+                offset += 1;
+                state = ScanState::QuotedString;
+            }
+            (ScanState::Fields, b' ') => state = ScanState::Timestamp,
+            _ => {}
+        }
+        offset += 1;
+    }
+    if state == ScanState::QuotedString {
+        LineEnd::InString
+    } else {
+        LineEnd::EndOfInput
+    }
+}

@@ -1,0 +1,188 @@
+//! Chooses the time column and the tags of a CSV or Parquet file from its first rows.
+//!
+//! Rows with the same time and tags overwrite each other, so a missed tag loses data. Without
+//! `--tags`, the text columns at the start of a file therefore become tags of a new table. That is
+//! where `SELECT *` puts them (docs/design/decisions/0029-file-import.md).
+
+use std::collections::HashSet;
+
+use model::escape::is_valid_name;
+use model::schema::TIME_COLUMN;
+
+use super::item::{Item, ReadContext};
+use crate::exit::ExitError;
+
+/// Names of the time column, in order of preference. Case is ignored.
+const TIME_NAMES: [&str; 3] = [TIME_COLUMN, "_time", "timestamp"];
+
+/// The note for rows without timestamps.
+pub(super) const NO_TIME_COLUMN: &str =
+    "no time column, so rows get their arrival time; name one with --time-column";
+
+/// The cells of a row as text. NULL is `None`.
+pub(super) type Row = Vec<Option<String>>;
+
+/// The kind of values in a column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Content {
+    /// Text that the file's metadata declares to be a tag.
+    Tag,
+    /// Text, or only NULLs of an unknown type.
+    Text,
+    Timestamp,
+    Other,
+}
+
+/// The first rows of a file. Every row has one cell for each name.
+pub(super) struct Sample<'a> {
+    pub(super) names: &'a [String],
+    pub(super) contents: &'a [Content],
+    pub(super) rows: &'a [&'a Row],
+}
+
+/// The indexes of the columns that are not fields.
+pub(super) struct Layout {
+    pub(super) time: Option<usize>,
+    pub(super) tags: Vec<usize>,
+}
+
+impl Sample<'_> {
+    /// Chooses the layout, and emits a note about each choice that the user should check.
+    pub(super) fn layout(&self, context: &ReadContext) -> anyhow::Result<Layout> {
+        let mut requested = context.tags.iter().flatten().chain(&context.time_column);
+        if let Some(missing) = requested.find(|name| !self.names.contains(name)) {
+            let names = self.names.join(", ");
+            let message = format!("column '{missing}' not found; the columns are {names}");
+            return Err(ExitError::Usage(message).into());
+        }
+        let time = self.time_column(context.time_column.as_deref());
+        let is_inferred = context.tags.is_none() && context.existing.columns.is_empty();
+        let is_declared = |column: usize| context.is_declared_tag(&self.names[column]);
+        let inferred = match is_inferred {
+            true => self.infer_tags(time, &is_declared),
+            false => Vec::new(),
+        };
+        let tags: Vec<usize> = (0..self.names.len())
+            .filter(|column| Some(*column) != time)
+            .filter(|column| is_declared(*column) || inferred.contains(column))
+            .collect();
+
+        let note = |text: String| context.emit(Item::Note(text));
+        if !inferred.iter().all(|column| is_declared(*column)) {
+            let names: Vec<&str> = tags.iter().map(|tag| self.names[*tag].as_str()).collect();
+            note(format!(
+                "the tags are {}; choose others with --tags",
+                names.join(", ")
+            ))?;
+        }
+        match time.map(|time| self.count_repeated_keys(time, &tags)) {
+            None => note(NO_TIME_COLUMN.to_owned())?,
+            Some(0) => {}
+            Some(repeated) => note(format!(
+                "{repeated} of the first {} rows overwrite an earlier row with the same time and \
+                 tags; list the columns that identify a series with --tags",
+                self.rows.len()
+            ))?,
+        }
+        Ok(Layout { time, tags })
+    }
+
+    fn time_column(&self, requested: Option<&str>) -> Option<usize> {
+        if let Some(requested) = requested {
+            return self.names.iter().position(|name| name == requested);
+        }
+        let find = |wanted: &str| {
+            self.names
+                .iter()
+                .position(|n| n.eq_ignore_ascii_case(wanted))
+        };
+        let by_name = TIME_NAMES.into_iter().find_map(find);
+        by_name.or_else(|| self.contents.iter().position(|c| *c == Content::Timestamp))
+    }
+
+    /// Returns the tags of the file's metadata, or else the leading text columns.
+    fn infer_tags(&self, time: Option<usize>, is_declared: &dyn Fn(usize) -> bool) -> Vec<usize> {
+        let columns = (0..self.names.len()).filter(|column| Some(*column) != time);
+        if self.contents.contains(&Content::Tag) {
+            return columns
+                .filter(|c| self.contents[*c] == Content::Tag)
+                .collect();
+        }
+        let cells = |column: usize| {
+            self.rows
+                .iter()
+                .filter_map(move |row| row[column].as_deref())
+        };
+        let candidates: Vec<usize> = columns.filter(|column| !is_declared(*column)).collect();
+        // Every row needs a field, so its last value cannot be a tag.
+        let last_values = self
+            .rows
+            .iter()
+            .filter_map(|row| candidates.iter().rposition(|column| row[*column].is_some()));
+        let mut tags: Vec<usize> = candidates[..last_values.min().unwrap_or(0)].to_vec();
+        let can_be_tag = |column: usize| {
+            self.contents[column] == Content::Text
+                && is_valid_name(&self.names[column])
+                && !self.names[column].contains(',')
+                && cells(column).all(is_valid_name)
+        };
+        tags.truncate(
+            tags.iter()
+                .take_while(|column| can_be_tag(**column))
+                .count(),
+        );
+        // A column without values may be a numeric field, unless a tag follows it.
+        while tags
+            .last()
+            .is_some_and(|last| cells(*last).next().is_none())
+        {
+            tags.pop();
+        }
+        tags
+    }
+
+    /// Counts the rows whose time and tags equal those of an earlier row.
+    fn count_repeated_keys(&self, time: usize, tags: &[usize]) -> usize {
+        let mut keys = HashSet::new();
+        let mut repeated = 0;
+        for row in self.rows.iter().filter(|row| row[time].is_some()) {
+            let key: Vec<&Option<String>> = tags.iter().map(|tag| &row[*tag]).collect();
+            repeated += usize::from(!keys.insert((&row[time], key)));
+        }
+        repeated
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the inferred tags of rows whose columns are `time,a,b,c`. Only `c` may be numeric.
+    fn tags(last: Content, rows: &[[Option<&str>; 3]]) -> Vec<usize> {
+        let to_row = |cells: &[Option<&str>; 3]| -> Row {
+            let cells = std::iter::once(Some("1")).chain(*cells);
+            cells.map(|cell| cell.map(str::to_owned)).collect()
+        };
+        let rows: Vec<Row> = rows.iter().map(to_row).collect();
+        let rows: Vec<&Row> = rows.iter().collect();
+        let names = ["time", "a", "b", "c"].map(str::to_owned);
+        let contents = [Content::Timestamp, Content::Text, Content::Text, last];
+        let sample = Sample {
+            names: &names,
+            contents: &contents,
+            rows: &rows,
+        };
+        sample.infer_tags(Some(0), &|_| false)
+    }
+
+    #[test]
+    fn leading_text_columns_are_tags_if_every_row_keeps_a_field() {
+        let (x, empty) = (Some("x"), Some(""));
+        assert_eq!(tags(Content::Other, &[[x, x, x]]), [1, 2]);
+        assert_eq!(tags(Content::Text, &[[x, x, x]]), [1, 2]);
+        assert_eq!(tags(Content::Other, &[[None, x, x]]), [1, 2]);
+        assert_eq!(tags(Content::Other, &[[x, None, x]]), [1]);
+        assert_eq!(tags(Content::Other, &[[x, x, x], [x, x, None]]), [1]);
+        assert_eq!(tags(Content::Other, &[[x, empty, x]]), [1]);
+    }
+}

@@ -1,0 +1,158 @@
+//! Reads a Parquet file and sends its rows as Arrow IPC streams, so no value becomes text.
+//!
+//! Row groups are read independently. A corrupt one is rejected, and the others are still sent.
+
+use std::fs::File;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use anyhow::{Context, anyhow};
+use arrow::array::{Array, RecordBatch};
+use arrow::datatypes::{DataType, Schema};
+use arrow::ipc::writer::StreamWriter;
+use arrow::util::display::{ArrayFormatter, FormatOptions};
+use model::schema::TIME_COLUMN;
+use parquet::arrow::arrow_reader::{
+    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
+};
+
+use super::batcher::MAX_BATCH_BYTES;
+use super::item::{Batch, BodyFormat, Item, Positions, ReadContext, Target};
+use super::layout::{Content, Row, Sample};
+
+/// Number of values per request, unless `--batch` is given. That is about 4 MiB.
+const BATCH_CELLS: usize = 1 << 19;
+/// Number of rows from which the tags are inferred.
+const SAMPLE_ROWS: usize = 5_000;
+/// The key and the value of the field metadata with which InfluxDB 3 marks a tag.
+const INFLUXDB_TAG: (&str, &str) = ("iox::column::type", "iox::column_type::tag");
+
+/// Sends the rows of `file` to `table`. `progress` receives the fraction that has been read.
+pub(super) fn read(
+    file: &File,
+    table: &str,
+    context: &ReadContext,
+    progress: &dyn Fn(f64),
+) -> anyhow::Result<()> {
+    let annotated = guard(|| Ok(ArrowReaderMetadata::load(file, ArrowReaderOptions::new())?))
+        .context("invalid Parquet file")?;
+    // The writer's Arrow schema may ask for string views or dictionaries. Their buffers are shared
+    // between batches, and would be sent whole with each one.
+    let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
+    let metadata = ArrowReaderMetadata::try_new(annotated.metadata().clone(), options)?;
+    let columns = metadata.schema().fields().len().max(1);
+    let batch_rows = context
+        .batch_records
+        .unwrap_or(BATCH_CELLS.div_ceil(columns));
+    let total_rows = metadata.metadata().file_metadata().num_rows().max(1) as f64;
+    let (mut target, mut position) = (None, 1_u64);
+    for (index, row_group) in metadata.metadata().row_groups().iter().enumerate() {
+        let end = position.saturating_add(row_group.num_rows().max(0) as u64);
+        let mut reader =
+            ParquetRecordBatchReaderBuilder::new_with_metadata(file.try_clone()?, metadata.clone())
+                .with_row_groups(vec![index])
+                .with_batch_size(batch_rows)
+                .build()?;
+        while position < end {
+            let next = guard(|| Ok(reader.next().context("its rows end early")??));
+            let rows = match next {
+                Ok(rows) => rows,
+                Err(error) => {
+                    context.emit(Item::Rejected {
+                        position,
+                        count: end - position,
+                        reason: format!("corrupt row group, up to row {}: {error}", end - 1),
+                        text: String::new(),
+                    })?;
+                    break;
+                }
+            };
+            let target = match &mut target {
+                Some(target) => target,
+                none => none.insert(choose_target(&rows, annotated.schema(), table, context)?),
+            };
+            emit_rows(&rows, position, target, context)?;
+            position += rows.num_rows() as u64;
+            progress((position - 1) as f64 / total_rows);
+        }
+        position = end;
+    }
+    Ok(())
+}
+
+/// Runs a step of the Parquet reader, which panics on some corrupt files.
+fn guard<T>(step: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    catch_unwind(AssertUnwindSafe(step)).unwrap_or_else(|_| Err(anyhow!("the decoder failed")))
+}
+
+/// Chooses the time column and the tags. `annotated` is the schema with the writer's metadata.
+fn choose_target(
+    batch: &RecordBatch,
+    annotated: &Schema,
+    table: &str,
+    context: &ReadContext,
+) -> anyhow::Result<Target> {
+    let (mut names, mut contents) = (Vec::new(), Vec::new());
+    let mut rows: Vec<Row> = vec![Vec::new(); batch.num_rows().min(SAMPLE_ROWS)];
+    let options = FormatOptions::default();
+    for (field, column) in annotated.fields().iter().zip(batch.columns()) {
+        let role = field.metadata().get(INFLUXDB_TAG.0).map(String::as_str);
+        names.push(field.name().clone());
+        contents.push(match column.data_type() {
+            DataType::Utf8 if role == Some(INFLUXDB_TAG.1) => Content::Tag,
+            DataType::Utf8 => Content::Text,
+            DataType::Timestamp(..) | DataType::Date32 => Content::Timestamp,
+            _ => Content::Other,
+        });
+        let (nulls, values) = (
+            column.logical_nulls(),
+            ArrayFormatter::try_new(column, &options)?,
+        );
+        for (index, row) in rows.iter_mut().enumerate() {
+            let is_valid = nulls.as_ref().is_none_or(|nulls| nulls.is_valid(index));
+            row.push(is_valid.then(|| values.value(index).to_string()));
+        }
+    }
+    let rows: Vec<&Row> = rows.iter().collect();
+    let sample = Sample {
+        names: &names,
+        contents: &contents,
+        rows: &rows,
+    };
+    let layout = sample.layout(context)?;
+    Ok(Target {
+        format: BodyFormat::Arrow,
+        database: context.database.clone(),
+        precision: context.precision_or_auto().to_owned(),
+        table: table.to_owned(),
+        tags: layout.tags.iter().map(|tag| names[*tag].clone()).collect(),
+        time_column: layout
+            .time
+            .map_or(TIME_COLUMN, |time| names[time].as_str())
+            .to_owned(),
+    })
+}
+
+/// Emits `rows`, the first of which is at `position`. Splits them if their values are large.
+fn emit_rows(
+    rows: &RecordBatch,
+    position: u64,
+    target: &Target,
+    context: &ReadContext,
+) -> anyhow::Result<()> {
+    let buffer = Vec::with_capacity(rows.get_array_memory_size().min(MAX_BATCH_BYTES));
+    let mut writer = StreamWriter::try_new(buffer, &rows.schema())?;
+    writer.write(rows)?;
+    let (body, half) = (writer.into_inner()?, rows.num_rows() / 2);
+    if body.len() > MAX_BATCH_BYTES && half > 0 {
+        drop(body);
+        emit_rows(&rows.slice(0, half), position, target, context)?;
+        let rest = rows.slice(half, rows.num_rows() - half);
+        return emit_rows(&rest, position + half as u64, target, context);
+    }
+    context.emit(Item::Batch(Batch {
+        target: target.clone(),
+        body: body.into(),
+        records: rows.num_rows() as u64,
+        positions: Positions::StartingAt(position),
+    }))
+}

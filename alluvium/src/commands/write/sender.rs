@@ -1,0 +1,258 @@
+//! Sends batches to the server, and retries them after transient errors.
+
+use std::io::Write;
+use std::time::{Duration, Instant};
+
+use backon::{BackoffBuilder, ExponentialBuilder};
+use bytes::Bytes;
+use client::{Body, Client, RejectedLines};
+use http::{Method, Response, StatusCode};
+use serde_json::Value;
+
+use super::item::{Batch, BodyFormat};
+use super::report::Report;
+use crate::output::table::escape_control_chars;
+
+/// Timeout for one request. The server aborts a body after ten minutes and a write within seconds,
+/// so no response can arrive later than this.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(660);
+
+/// Delays between the attempts to send a batch, unless the server specifies `Retry-After`.
+const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(50))
+    .with_max_delay(Duration::from_secs(2))
+    .without_max_times();
+
+/// Sends the requests of one run, one at a time.
+pub(super) struct Sender {
+    client: Client,
+    use_gzip: bool,
+    retry_timeout: Duration,
+    /// Random prefix that makes this run's idempotency keys unique.
+    run_id: u128,
+    batch_sequence: u64,
+    /// Whether any connection to the server has succeeded.
+    was_reachable: bool,
+}
+
+/// A `POST` request that is safe to repeat.
+struct Request<'a> {
+    path: &'a str,
+    parameters: &'a [(&'a str, &'a str)],
+    headers: &'a [(&'a str, &'a str)],
+    body: Bytes,
+    /// The status with which alluvium reports success.
+    success: StatusCode,
+}
+
+impl Sender {
+    pub(super) fn new(client: Client, use_gzip: bool, retry_timeout: Duration) -> Sender {
+        Sender {
+            client,
+            use_gzip,
+            retry_timeout,
+            run_id: random_run_id(),
+            batch_sequence: 0,
+            was_reachable: false,
+        }
+    }
+
+    /// Writes a batch and reports the records that the server rejects.
+    pub(super) async fn write(&mut self, batch: &Batch, report: &mut Report) -> anyhow::Result<()> {
+        let target = &batch.target;
+        let (path, content_type) = match target.format {
+            BodyFormat::LineProtocol => ("/api/v3/write_lp", "text/plain; charset=utf-8"),
+            BodyFormat::Json => ("/api/v1/write/json", "application/json"),
+            BodyFormat::Arrow => ("/api/v1/write/arrow", "application/vnd.apache.arrow.stream"),
+        };
+        let tags = target.tags.join(",");
+        let mut parameters = vec![
+            ("db", target.database.as_str()),
+            ("precision", target.precision.as_str()),
+            ("table", target.table.as_str()),
+            ("tags", tags.as_str()),
+            ("time_key", target.time_column.as_str()),
+        ];
+        parameters.retain(|(_, value)| !value.is_empty());
+        let key = format!("{:032x}-{}", self.run_id, self.batch_sequence);
+        self.batch_sequence += 1;
+        let mut headers = vec![
+            ("content-type", content_type),
+            ("idempotency-key", key.as_str()),
+        ];
+        let mut body = batch.body.clone();
+        if self.use_gzip {
+            headers.push(("content-encoding", "gzip"));
+            body = gzip_compress(&body);
+        }
+        let request = Request {
+            path,
+            parameters: &parameters,
+            headers: &headers,
+            body,
+            success: StatusCode::NO_CONTENT,
+        };
+        self.client.db.clone_from(&target.database);
+        report.in_flight = batch.records;
+        let rejected = match self.send_with_retry(request, report).await {
+            Ok(_) => 0,
+            Err(error) => report_rejections(error, batch, report)?,
+        };
+        report.in_flight = 0;
+        report.rejected += rejected;
+        report.stored += batch.records - rejected;
+        Ok(())
+    }
+
+    /// Executes an InfluxQL statement. Returns the server's message if it rejects the statement.
+    pub(super) async fn execute(
+        &mut self,
+        statement: &str,
+        report: &mut Report,
+    ) -> anyhow::Result<Option<String>> {
+        let request = Request {
+            path: "/query",
+            parameters: &[("q", statement)],
+            headers: &[],
+            body: Bytes::new(),
+            success: StatusCode::OK,
+        };
+        match self.send_with_retry(request, report).await {
+            Ok(response) => {
+                let body: Value = serde_json::from_slice(&client::read_body(response).await?)?;
+                Ok(body["results"][0]["error"].as_str().map(str::to_owned))
+            }
+            Err(client::Error::Rejected(response))
+                if [StatusCode::BAD_REQUEST, StatusCode::FORBIDDEN].contains(&response.status) =>
+            {
+                Ok(Some(response.message))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn send_with_retry(
+        &mut self,
+        request: Request<'_>,
+        report: &mut Report,
+    ) -> Result<Response<Body>, client::Error> {
+        let Request {
+            path,
+            parameters,
+            headers,
+            body,
+            success,
+        } = request;
+        let started = Instant::now();
+        let mut delays = RETRY_BACKOFF.build();
+        // Whether any attempt may have stored the lines. A later rejection does not rule that out.
+        let mut may_be_stored = false;
+        let error = loop {
+            let request = self
+                .client
+                .send(Method::POST, path, parameters, headers, body.clone());
+            let result = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
+            self.was_reachable |= !matches!(result, Ok(Err(client::Error::Unreachable { .. })));
+            let error = match result {
+                Ok(Ok(response)) if response.status() == success => return Ok(response),
+                Ok(Ok(response)) => client::Error::UnexpectedResponse {
+                    url: self.client.url().to_owned(),
+                    status: response.status(),
+                },
+                Ok(Err(error)) => error,
+                Err(_) => client::Error::ConnectionLost {
+                    url: self.client.url().to_owned(),
+                    reason: "request timed out".to_owned(),
+                },
+            };
+            may_be_stored |= is_outcome_unknown(&error);
+            let backoff = delays.next().expect("the backoff has no attempt limit");
+            let wait = match &error {
+                client::Error::Rejected(rejected)
+                    if rejected.status == StatusCode::SERVICE_UNAVAILABLE =>
+                {
+                    rejected.retry_after.unwrap_or(backoff)
+                }
+                client::Error::Rejected(rejected)
+                    if rejected.status == StatusCode::INTERNAL_SERVER_ERROR =>
+                {
+                    backoff
+                }
+                client::Error::ConnectionLost { .. } | client::Error::TruncatedResponse(_) => {
+                    backoff
+                }
+                // A server that was never reachable suggests a wrong URL. One that was reachable
+                // may be restarting.
+                client::Error::Unreachable { .. } if self.was_reachable => backoff,
+                _ => break error,
+            };
+            if started.elapsed() + wait > self.retry_timeout {
+                break error;
+            }
+            report.bar.set_message(format!(
+                "· retrying: {}",
+                escape_control_chars(&error.to_string())
+            ));
+            tokio::time::sleep(wait).await;
+            report.bar.set_message("");
+        };
+        if !may_be_stored {
+            report.in_flight = 0;
+        }
+        Err(error)
+    }
+}
+
+/// Prints the rejected records that `error` lists, and returns the number that are not stored.
+/// Fails if the error concerns the whole request.
+fn report_rejections(
+    error: client::Error,
+    batch: &Batch,
+    report: &mut Report,
+) -> anyhow::Result<u64> {
+    let rejected = match &error {
+        client::Error::Rejected(response) if response.status == StatusCode::BAD_REQUEST => {
+            RejectedLines::parse(&response.body)
+        }
+        _ => None,
+    };
+    let rejected = rejected.ok_or(error)?;
+    for line in &rejected.listed {
+        let position = batch.positions.of(line.line_number);
+        report.print_rejection(position, &line.error_message, &line.original_line);
+    }
+    Ok(match rejected.is_partial_write() {
+        true => rejected.count().min(batch.records),
+        false => batch.records,
+    })
+}
+
+/// Returns whether the lines may have been stored despite `error`.
+fn is_outcome_unknown(error: &client::Error) -> bool {
+    match error {
+        client::Error::Rejected(rejected) => rejected.status.is_server_error(),
+        client::Error::ConnectionLost { .. } | client::Error::TruncatedResponse(_) => true,
+        _ => false,
+    }
+}
+
+/// Returns a random ID for this run.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the CLI is allowed to use OS randomness"
+)]
+fn random_run_id() -> u128 {
+    rand::random()
+}
+
+fn gzip_compress(text: &[u8]) -> Bytes {
+    let mut encoder = flate2::write::GzEncoder::new(
+        Vec::with_capacity(text.len() / 4),
+        flate2::Compression::fast(),
+    );
+    encoder
+        .write_all(text)
+        .and_then(|()| encoder.finish())
+        .expect("writing to a Vec cannot fail")
+        .into()
+}
