@@ -8,7 +8,9 @@
 
 mod compare;
 mod disk_baseline;
+mod import;
 mod load;
+mod mqtt;
 mod null_server;
 mod python_case;
 mod server;
@@ -32,9 +34,11 @@ use crate::server::Server;
   bench --case all --server target/release/alluvium
   bench --case asof                          ASOF JOIN against DuckDB, which $PYTHON must provide
   bench --case protocols                     Flight, PostgreSQL and InfluxQL against HTTP SQL
+  bench --case import                        Parquet files against line protocol
+  bench --case mqtt                          MQTT against HTTP, and idle MQTT connections
   bench --case ten --against /tmp/before     compare speed with another binary")]
 struct Arguments {
-    /// Workload to run: bulk, one, ten, hundred, all (of these), asof or protocols
+    /// Workload to run: bulk, one, ten, hundred, all (of these), import, mqtt, asof or protocols
     #[arg(long, default_value = "all")]
     case: String,
     /// Number of rows in the bulk case; the other cases use fewer
@@ -77,6 +81,20 @@ fn main() -> Result<()> {
         println!("{:#}", json!({ case: result }));
         return Ok(());
     }
+    if arguments.case == "import" {
+        let bodies = Bodies::generate(fleet(&arguments, arguments.rows / 5), 5_000);
+        let binary = server_binary(&arguments)?;
+        let result = import::run(&bodies, &binary, &dir, &arguments.serve_flag)?;
+        println!("{:#}", json!({ "import": result }));
+        return Ok(());
+    }
+    if arguments.case == "mqtt" {
+        let requests = Bodies::generate(fleet(&arguments, arguments.rows / 10), 1);
+        let binary = server_binary(&arguments)?;
+        let result = mqtt::run(&requests, &binary, &dir, &arguments.serve_flag)?;
+        println!("{:#}", json!({ "mqtt": result }));
+        return Ok(());
+    }
     let cases: Vec<Case> = [
         Case {
             name: "hundred",
@@ -108,7 +126,7 @@ fn main() -> Result<()> {
     .collect();
     anyhow::ensure!(
         !cases.is_empty(),
-        "unknown case '{}': use bulk, one, ten, hundred, all, asof or protocols",
+        "unknown case '{}': use bulk, one, ten, hundred, all, import, mqtt, asof or protocols",
         arguments.case
     );
     let mut results = serde_json::Map::new();
@@ -138,21 +156,22 @@ fn server_binary(arguments: &Arguments) -> Result<PathBuf> {
     })
 }
 
+fn fleet(arguments: &Arguments, rows: u64) -> FleetOptions {
+    FleetOptions {
+        devices: arguments.devices,
+        kinds: vec![DeviceKind::Phone, DeviceKind::Watch],
+        points: Some(rows),
+        interval_ns: 10_000_000_000,
+        start_ns: simulator::DEFAULT_START_NS,
+        seed: 1,
+        late_pct: 0.0,
+        duplicate_pct: 0.0,
+        offline_pct: 0.0,
+    }
+}
+
 fn run(case: &Case, arguments: &Arguments, dir: &std::path::Path) -> Result<Value> {
-    let bodies = Bodies::generate(
-        FleetOptions {
-            devices: arguments.devices,
-            kinds: vec![DeviceKind::Phone, DeviceKind::Watch],
-            points: Some(case.rows),
-            interval_ns: 10_000_000_000,
-            start_ns: simulator::DEFAULT_START_NS,
-            seed: 1,
-            late_pct: 0.0,
-            duplicate_pct: 0.0,
-            offline_pct: 0.0,
-        },
-        case.lines,
-    );
+    let bodies = Bodies::generate(fleet(arguments, case.rows), case.lines);
     let binary = server_binary(arguments)?;
     if !arguments.against.is_empty() {
         let binaries = [&arguments.against[..], &[binary]].concat();
