@@ -11,6 +11,7 @@
 //! | [`batch`] | [`PointBatch`], a columnar batch for one table, and its encoding |
 //! | [`schema`] | [`TableSchema`], schema conflicts and name validation |
 //! | [`catalog`] | [`DatabaseSchema`] and [`Catalog`] |
+//! | [`escape`] | Escaping for programs that write line protocol |
 //! | [`keyed_hash`](mod@keyed_hash) | Flooding-resistant hash for in-memory hash tables |
 //! | [`prefetch`](mod@prefetch) | Software prefetch for batched hash table lookups |
 //! | [`error`] | [`ErrorKind`] and [`DecodeError`] |
@@ -18,6 +19,7 @@
 pub mod batch;
 pub mod catalog;
 pub mod error;
+pub mod escape;
 pub mod ids;
 pub mod keyed_hash;
 pub mod point;
@@ -25,7 +27,7 @@ pub mod prefetch;
 pub mod schema;
 
 pub use batch::{Bitmap, FieldColumn, PointBatch, Strings, Values};
-pub use catalog::{Catalog, DatabaseSchema};
+pub use catalog::{Catalog, DatabaseOption, DatabaseOptions, DatabaseSchema};
 pub use error::{DecodeError, ErrorKind};
 pub use ids::{ColumnId, DatabaseId, Epoch, LogIndex, NodeId, ReplicaId, ShardId, TableId, Term};
 pub use keyed_hash::keyed_hash;

@@ -6,3 +6,4 @@ pub(crate) mod dialect;
 pub(crate) mod function_aliases;
 pub(crate) mod parameters;
 pub(crate) mod read_only;
+pub(crate) mod source_table;

@@ -182,7 +182,8 @@ async fn run_query(
     };
     let results = engine.run(database, sql, options).await?;
     let id = results.id();
-    let mut response = result_response(encoded_result::encode(engine, results, format).await?);
+    let encoded = encoded_result::encode(engine, sql, results, format).await?;
+    let mut response = result_response(encoded);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(format.media_type()));
     headers.insert(QUERY_ID, id.into());
@@ -190,7 +191,7 @@ async fn run_query(
 }
 
 fn query_error(e: &Error, error_id: &str) -> Response {
-    let status = match e {
+    let status = match e.root_cause() {
         Error::DatabaseNotFound { .. }
         | Error::Cluster(cluster::Error::DatabaseNotFound { .. }) => StatusCode::NOT_FOUND,
         Error::QueryNotFound { .. } => StatusCode::NOT_FOUND,

@@ -126,7 +126,7 @@ impl SqlParams {
             return Format::from_name(name).ok_or_else(|| {
                 RequestError(
                     StatusCode::BAD_REQUEST,
-                    format!("unknown format {name}: use json, jsonl, csv, parquet, arrow or table"),
+                    format!("unknown format {name}: use json, jsonl, csv, parquet, arrow, lp or table"),
                 )
             });
         }
