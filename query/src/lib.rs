@@ -11,13 +11,13 @@
 //! | `influxql` | InfluxQL, executed as SQL queries |
 //! | `client` | sessions and prepared statements for the PostgreSQL and Flight protocols |
 //! | `encoded_result` | a result as bytes in an output format, complete or streamed |
-//! | `formats` | JSON, CSV, Arrow, Parquet and table encoders |
+//! | `formats` | JSON, CSV, Arrow, Parquet, line protocol and table encoders |
 //! | `engine` | entry point: owns the query runtime and wires the parts together |
-//! | `execution` | the query path of one statement, including retries |
+//! | `execution` | the query path of one statement, including retries and `INSERT` |
 //! | `distributed` | plans that run on several nodes, and the server side of the query RPCs |
 //! | `session` | DataFusion configuration |
 //! | `plan_cache` | cached plans for single-device queries |
-//! | `statement` | `FLUSH`, `CREATE DATABASE` and other administrative statements |
+//! | `statement` | the syntax of statements other than queries; `FLUSH`, `CREATE TABLE` and the like |
 //! | `catalog` | catalog providers and system tables |
 //! | `compat` | rewrites of statements that were written for PostgreSQL or InfluxDB 3 |
 //! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
@@ -35,9 +35,12 @@
 //! | `runtime` | cancellation state, memory accounting, query registry, panics and metrics |
 //! | `error` | the error type, its hints and its wire form |
 //! | `options`, `names` | engine and query options; names of the catalog and the system tables |
+//! | `outcome` | the result of a command: a message or a number of rows |
+//! | `batch_writer` | the interface through which statements store rows |
 //! | `system_sources` | data that other crates provide for the system tables |
 //! | `expr_util`, `arrow_util` | helpers for expressions and Arrow arrays |
 
+pub mod batch_writer;
 pub mod client;
 pub mod encoded_result;
 pub mod engine;
@@ -63,6 +66,7 @@ mod limits;
 mod names;
 mod optimizer;
 mod options;
+mod outcome;
 mod plan_cache;
 mod rpc;
 pub mod runtime;
@@ -82,6 +86,7 @@ pub use options::{
     AccessMode, Consistency, DEFAULT_MAX_LAG, Dialect, Optimizations, Parameter, PartialResults,
     QueryOptions, RunOptions,
 };
+pub use outcome::CommandOutcome;
 pub use result_stream::ResultStream;
 pub use runtime::metrics::Metrics;
 pub use system_sources::{IngestSampleRow, NodeRow, RejectedLineRow, SettingRow, SystemSources};

@@ -8,6 +8,8 @@ use std::time::Duration;
 use cluster::{Access, Clock};
 use serde::{Deserialize, Serialize};
 
+use crate::batch_writer::BatchWriter;
+
 /// Default maximum staleness of a [`Consistency::Stale`] read.
 pub const DEFAULT_MAX_LAG: Duration = Duration::from_secs(600);
 /// Default batch size in rows. It is reduced for very wide rows (see `crate::batch_limits`).
@@ -44,6 +46,8 @@ pub struct QueryOptions {
     pub threads: usize,
     /// The wall clock.
     pub clock: Clock,
+    /// The write path of `INSERT`. Without one, statements cannot store rows.
+    pub writer: Option<Arc<dyn BatchWriter>>,
 }
 
 impl QueryOptions {
@@ -62,6 +66,7 @@ impl QueryOptions {
             max_gap_fill_buckets: 1_000_000,
             threads: std::thread::available_parallelism().map_or(2, usize::from),
             clock,
+            writer: None,
         }
     }
 }

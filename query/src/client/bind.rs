@@ -49,30 +49,53 @@ pub struct Bound {
 }
 
 pub(super) fn bind(statement: &Prepared, values: &[Value], max_bytes: usize) -> Result<Bound> {
+    bind_rows(statement, &[values], max_bytes)
+}
+
+/// Binds each of `rows` to its own copy of the statement's `VALUES` list. Any other statement takes
+/// exactly one row.
+pub(super) fn bind_rows(
+    statement: &Prepared,
+    rows: &[impl AsRef<[Value]>],
+    max_bytes: usize,
+) -> Result<Bound> {
     let names = statement.parameter_names();
-    if let Some(name) = names.get(values.len()) {
-        return Err(Error::sql(format!(
-            "missing value for parameter ${name}: bind one value to each parameter"
-        )));
-    }
+    let start = statement.values_start.unwrap_or(0);
     let mut bound = Bound {
-        sql: String::new(),
+        sql: statement.sql[..start].to_owned(),
         parameters: BTreeMap::new(),
         dialect: statement.dialect,
     };
-    let (mut copied, mut value_bytes) = (0, 0);
-    for placeholder in &statement.placeholders {
-        bound
-            .sql
-            .push_str(&statement.sql[copied..placeholder.range.start]);
-        copied = placeholder.range.end;
-        let value = &values[placeholder.index];
-        value_bytes += bound.push_value(value, &names[placeholder.index], placeholder, max_bytes);
-        if bound.sql.len() + value_bytes > max_bytes {
+    let mut value_bytes = 0;
+    for (row, values) in rows.iter().enumerate() {
+        let values: &[Value] = values.as_ref();
+        if let Some(name) = names.get(values.len()) {
+            return Err(Error::sql(format!(
+                "missing value for parameter ${name}: bind one value to each parameter"
+            )));
+        }
+        bound.sql.push_str(if row == 0 { "" } else { "," });
+        let mut copied = start;
+        for placeholder in &statement.placeholders {
+            bound
+                .sql
+                .push_str(&statement.sql[copied..placeholder.range.start]);
+            copied = placeholder.range.end;
+            let name = match rows.len() {
+                1 => names[placeholder.index].clone(),
+                _ => format!("{row}_{}", placeholder.index),
+            };
+            let value = &values[placeholder.index];
+            value_bytes += bound.push_value(value, &name, placeholder, max_bytes);
+            if bound.sql.len() + value_bytes > max_bytes {
+                return Err(too_many_bytes(max_bytes));
+            }
+        }
+        bound.sql.push_str(&statement.sql[copied..]);
+        if bound.sql.len() > max_bytes {
             return Err(too_many_bytes(max_bytes));
         }
     }
-    bound.sql.push_str(&statement.sql[copied..]);
     Ok(bound)
 }
 
@@ -229,6 +252,26 @@ mod tests {
             "SELECT  $1  FROM t WHERE v=0- (-1)  AND time> '2026-01-01'  ORDER BY  $1 "
         );
         assert_eq!(bound.parameters.len(), 1);
+    }
+
+    #[test]
+    fn only_a_plain_values_list_takes_several_rows() {
+        let prepare = |sql: &str| split(sql, Dialect::Native, 1_000).unwrap().remove(0);
+        let rows = [1, 2].map(|number| [Value::Plain(Parameter::Int(number))]);
+        let bound = bind_rows(&prepare("INSERT INTO t VALUES (now(),?)"), &rows, 1_000).unwrap();
+        assert_eq!(
+            bound.sql,
+            "INSERT INTO t VALUES (now(), $0_0 ),(now(), $1_0 )"
+        );
+        assert_eq!(bound.parameters["1_0"], Parameter::Int(2));
+        for sql in [
+            "INSERT INTO t VALUES (?) LIMIT 1",
+            "INSERT INTO t (VALUES (?))",
+            "INSERT INTO t VALUES (?, (SELECT max(v) FROM t))",
+            "VALUES (?)",
+        ] {
+            assert_eq!(prepare(sql).values_start, None, "{sql}");
+        }
     }
 
     proptest! {

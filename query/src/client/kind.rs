@@ -106,6 +106,8 @@ fn parse_control(words: &[&str]) -> Option<Control> {
         ["deallocate", .., "all"] => Control::Deallocate(None),
         ["deallocate", .., name] => Control::Deallocate(Some((*name).to_owned())),
         ["close", "all"] => Control::NoOp("CLOSE CURSOR ALL"),
+        // pandas sends this for the index of a data frame. An index changes no result.
+        ["create", "index", ..] => Control::NoOp("CREATE INDEX"),
         ["unlisten", _] => Control::NoOp("UNLISTEN"),
         ["reset", "all"] => Control::ResetAll,
         ["reset", name @ ..] if !name.is_empty() => Control::Set {

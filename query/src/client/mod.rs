@@ -10,16 +10,19 @@
 //! | `prepared` | splits text into statements and finds their parameters |
 //! | `kind` | classifies statements, and parses those that control the session |
 //! | `bind` | parameter values, and their substitution into a statement |
+//! | `many` | runs a command for many rows of values |
 //! | `settings` | the settings of a session |
 
 mod bind;
 mod kind;
+mod many;
 mod prepared;
 mod settings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cluster::Permission;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
 use futures::StreamExt;
@@ -35,6 +38,7 @@ use crate::engine::Engine;
 use crate::error::Error;
 use crate::execution::PARAMETER_KEY;
 use crate::options::{Dialect, RunOptions};
+use crate::outcome::CommandOutcome;
 use crate::result_stream::ResultStream;
 use crate::runtime::cancel::AbortOnDrop;
 use crate::{Result, batch_limits, compat};
@@ -124,18 +128,29 @@ impl Session {
         self.cancel_handle.clone()
     }
 
-    /// Checks that the client may read the session's database and that it exists.
+    fn is_allowed(&self, permission: Permission) -> bool {
+        self.options.access.allows(permission, Some(&self.database))
+    }
+
+    /// Checks that the client may read or write the session's database and that it exists.
     ///
     /// # Errors
     ///
     /// Returns [`Error::Forbidden`] or [`Error::DatabaseNotFound`].
     pub async fn check_database(&self) -> Result<()> {
-        self.options
-            .access
-            .check(cluster::Permission::Read, Some(&self.database))?;
+        if !self.is_allowed(Permission::Write) {
+            let access = &self.options.access;
+            access.check(Permission::Read, Some(&self.database))?;
+        }
+        // Another node may just have created it.
+        if !is_readable(&self.engine.catalog(), &self.database) {
+            self.engine.executor().cluster.metadata().refresh().await?;
+        }
         match is_readable(&self.engine.catalog(), &self.database) {
             true => Ok(()),
-            false => self.refresh_catalog().await,
+            false => Err(Error::DatabaseNotFound {
+                name: self.database.clone(),
+            }),
         }
     }
 
@@ -143,7 +158,8 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// Fails like [`Session::check_database`], or if the cluster's metadata is unavailable.
+    /// Fails if the client may not read the session's database, if it does not exist, or if the
+    /// cluster's metadata is unavailable.
     pub async fn list_schemas(&self) -> Result<Vec<SchemaListing>> {
         self.refresh_catalog().await?;
         let catalog = self.engine.catalog();
@@ -158,7 +174,7 @@ impl Session {
             if self
                 .options
                 .access
-                .allows(cluster::Permission::Read, Some(&database.name))
+                .allows(Permission::Read, Some(&database.name))
             {
                 let tables = database.tables.values();
                 listings.push(SchemaListing {
@@ -276,10 +292,29 @@ impl Session {
         self.run(statement, false).await
     }
 
+    /// Runs a [command](StatementKind::Command) to its end.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Engine::run`].
+    pub async fn execute_command(&self, statement: &Bound) -> Result<CommandOutcome> {
+        let batches = self.execute(statement).await?.collect().await?;
+        let outcome = batches.first().and_then(CommandOutcome::from_batch);
+        outcome.ok_or_else(|| Error::Internal {
+            message: "the command ended without an outcome".to_owned(),
+        })
+    }
+
     async fn run(&self, statement: &Bound, describe_only: bool) -> Result<ResultStream> {
+        // Only PostgreSQL's dialect permits queries without data, such as a pool's `SELECT 1`, to a
+        // client that cannot read.
+        let dialect = match self.is_allowed(Permission::Read) {
+            true => statement.dialect,
+            false => self.options.dialect,
+        };
         let options = RunOptions {
             parameters: statement.parameters.clone(),
-            dialect: statement.dialect,
+            dialect,
             describe_only,
             ..self.options.clone()
         };

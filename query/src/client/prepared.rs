@@ -28,6 +28,8 @@ pub struct Prepared {
     pub(super) placeholders: Vec<Placeholder>,
     /// The dialect to run it in: the session's, or `Native` if that makes no difference.
     pub(super) dialect: Dialect,
+    /// The byte at which the rows of `INSERT … VALUES` start, if more rows can be appended.
+    pub(super) values_start: Option<usize>,
     kind: StatementKind,
     parameter_names: Vec<String>,
     /// Number of characters before the statement in the client's text; `None` if it was rewritten.
@@ -194,9 +196,13 @@ fn prepare(
     let start = Some(cursor.characters);
     let (parameter_names, indexes) = number_parameters(tokens)?;
     let mut indexes = indexes.into_iter();
-    let mut placeholders = Vec::new();
+    let (mut placeholders, mut values_start) = (Vec::new(), None);
+    let first_row = find_first_row(tokens);
     let (mut is_in_condition, mut enclosing) = (false, Vec::new());
     for (position, token) in tokens.iter().enumerate() {
+        if Some(position) == first_row {
+            values_start = Some(cursor.advance(token.span.start) - first_byte);
+        }
         match &token.token {
             Token::LParen => enclosing.push(is_in_condition),
             Token::RParen => is_in_condition = enclosing.pop().unwrap_or_default(),
@@ -236,10 +242,33 @@ fn prepare(
             true => dialect,
             false => Dialect::Native,
         },
+        values_start,
         kind: kind::classify(tokens),
         parameter_names,
         start,
     })
+}
+
+/// Returns the position of the first row of `INSERT … VALUES`, if all parameters are in its rows,
+/// nothing follows them, and they read no table.
+fn find_first_row(tokens: &[TokenWithSpan]) -> Option<usize> {
+    let start = 1 + tokens.iter().position(|token| is_word(token, "values"))?;
+    let mut depth = 0;
+    let has_only_rows = tokens[start..].iter().all(|token| {
+        match token.token {
+            Token::LParen => depth += 1,
+            Token::RParen => depth -= 1,
+            Token::Comma => {}
+            _ => return depth > 0,
+        }
+        depth >= 0
+    });
+    let is_placeholder = |token: &TokenWithSpan| matches!(token.token, Token::Placeholder(_));
+    let is_appendable = is_word(&tokens[0], "insert")
+        && has_only_rows
+        && !tokens[..start].iter().any(is_placeholder)
+        && !tokens.iter().any(|token| is_word(token, "select"));
+    is_appendable.then_some(start)
 }
 
 /// Returns the names of the parameters, and the position of the parameter of each placeholder.

@@ -35,6 +35,8 @@ pub enum SqlErrorCause {
     TableNotFound(String),
     /// No column has this name.
     ColumnNotFound(String),
+    /// A table with the name of a new one exists.
+    TableExists,
     /// Any other mistake.
     Other,
 }
@@ -199,6 +201,25 @@ pub enum Error {
         /// The reason that the node reported.
         reason: String,
     },
+    /// The write path did not acknowledge the rows of a statement.
+    #[error("could not write to table '{table}': {reason}")]
+    WriteFailed {
+        /// Name of the table.
+        table: String,
+        /// Description of the failure.
+        reason: String,
+        /// The class of the failure.
+        kind: ErrorKind,
+    },
+    /// A statement failed after it had started to change rows. Protocols classify it by its
+    /// [root cause](Error::root_cause).
+    #[error("{cause} (the statement is not undone, and has changed at least {rows} rows)")]
+    PartlyApplied {
+        /// Number of rows whose change was acknowledged.
+        rows: u64,
+        /// The failure.
+        cause: Box<Error>,
+    },
     /// The client disconnected.
     #[error("query cancelled: the client disconnected")]
     Abandoned,
@@ -272,6 +293,8 @@ impl Error {
             | Error::StaleSchema { .. }
             | Error::Abandoned
             | Error::ShuttingDown => ErrorKind::Unavailable,
+            Error::WriteFailed { kind, .. } => *kind,
+            Error::PartlyApplied { cause, .. } => cause.kind(),
             Error::Cluster(e) => e.kind(),
             Error::Storage(e) => e.kind(),
             Error::Corruption {
@@ -280,6 +303,33 @@ impl Error {
             }
             | Error::Internal { .. } => ErrorKind::Internal,
         }
+    }
+
+    /// Returns the failure that ended a [partly applied](Error::PartlyApplied) statement, or else
+    /// the error itself.
+    pub fn root_cause(&self) -> &Error {
+        match self {
+            Error::PartlyApplied { cause, .. } => cause,
+            _ => self,
+        }
+    }
+
+    /// Returns whether the statement may have changed rows before it failed. A statement that is
+    /// slow to stop cannot report how far it got.
+    pub fn may_have_changed_rows(&self) -> bool {
+        matches!(
+            self,
+            Error::PartlyApplied { .. } | Error::DeadlineExceeded { .. } | Error::Killed { .. }
+        )
+    }
+
+    /// Records that `earlier` rows were changed before the failure.
+    pub(crate) fn after_rows(self, earlier: u64) -> Error {
+        let (rows, cause) = match self {
+            Error::PartlyApplied { rows, cause } => (earlier + rows, cause),
+            other => (earlier, Box::new(other)),
+        };
+        Error::PartlyApplied { rows, cause }
     }
 
     /// Returns the position in the SQL text, if known.
@@ -333,6 +383,17 @@ impl Error {
             message: format!("table '{name}' not found"),
             position: None,
             cause: SqlErrorCause::TableNotFound(name),
+        }
+    }
+
+    /// Creates the [`Error::Sql`] for a new table whose name is taken.
+    pub(crate) fn table_exists(table: &str) -> Error {
+        Error::Sql {
+            message: format!(
+                "table '{table}' already exists: use CREATE TABLE IF NOT EXISTS to ignore this"
+            ),
+            position: None,
+            cause: SqlErrorCause::TableExists,
         }
     }
 

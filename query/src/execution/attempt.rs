@@ -5,30 +5,28 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cluster::rpc::ConnectionClass;
 use cluster::{Permission, trace};
-use datafusion::arrow::array::{RecordBatch, StringArray};
-use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
-use datafusion::common::DataFusionError;
-use datafusion::execution::SendableRecordBatchStream;
-use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
-use futures::stream;
+use futures::FutureExt;
 use model::{NodeId, ShardId};
 
-use super::describe::without_rows;
+use super::describe::describe_command;
 use super::output::PlanOutput;
 use super::planner::{CacheKey, PlannedQuery};
+use super::side_effects::Progress;
 use super::{ExecutionScope, QueryExecution};
 use crate::catalog::{is_catalog_query, is_readable};
+use crate::compat::database_alias;
 use crate::compat::postgres::reads_catalog;
 use crate::context::placement::{Exclusions, ExecutionMode, Placement};
 use crate::context::{ContextParams, QueryContext};
 use crate::error::Error;
 use crate::options::{AccessMode, Consistency, DEFAULT_MAX_LAG, Dialect, PartialResults};
+use crate::outcome::CommandOutcome;
 use crate::runtime::registry::QueryPermit;
 use crate::scan::plan_util::{reads_only_shards, scanned_shards};
 use crate::statement::execute::execute_command;
@@ -76,17 +74,10 @@ impl QueryExecution {
     }
 
     /// Runs one attempt: checks the limits, then executes a command or plans and starts a query.
-    ///
-    /// A command sets `has_side_effects`, which prevents a retry, because it may have been partly
-    /// applied.
-    pub(super) async fn start_attempt(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        has_side_effects: &AtomicBool,
-    ) -> Result<PlanOutput> {
+    pub(super) async fn start_attempt(&self, query_ctx: &Arc<QueryContext>) -> Result<PlanOutput> {
         let tokens = limits::tokenize(&self.sql, self.executor.options.max_sql_bytes)
             .inspect_err(|_| self.count_rejection())?;
-        self.start_statement(query_ctx, &tokens, has_side_effects)
+        self.start_statement(query_ctx, &tokens)
             .await
             .map_err(|e| e.with_hint(&tokens, &query_ctx.catalog))
     }
@@ -100,12 +91,20 @@ impl QueryExecution {
         &self,
         query_ctx: &Arc<QueryContext>,
         tokens: &[TokenWithSpan],
-        has_side_effects: &AtomicBool,
     ) -> Result<PlanOutput> {
         let access = &self.options.access;
-        match parser::parse(tokens, &self.database).inspect_err(|_| self.count_rejection())? {
+        let alias = database_alias(self.options.dialect);
+        match parser::parse(tokens, &self.database, alias)
+            .inspect_err(|_| self.count_rejection())?
+        {
             None => {
-                access.check(Permission::Read, Some(&self.database))?;
+                // PostgreSQL drivers read the catalog before they write. The planner rejects all
+                // other tables for a client that cannot read.
+                if self.options.dialect != Dialect::Postgres
+                    || !access.allows(Permission::Write, Some(&self.database))
+                {
+                    access.check(Permission::Read, Some(&self.database))?;
+                }
                 self.start_query(query_ctx, &self.sql, tokens).await
             }
             Some(Command::Show { sql, target }) => {
@@ -117,15 +116,16 @@ impl QueryExecution {
                 let tokens = limits::tokenize(&sql, self.executor.options.max_sql_bytes)?;
                 self.start_query(query_ctx, &sql, &tokens).await
             }
-            Some(command) => Box::pin(self.run_command(command, has_side_effects)).await,
+            Some(command) => self.run_command(query_ctx, command, tokens).boxed().await,
         }
     }
 
-    /// Executes an administrative statement, if the request and the client's token allow it.
+    /// Executes a command, if the request and the client's token allow it.
     async fn run_command(
         &self,
+        query_ctx: &Arc<QueryContext>,
         command: Command,
-        has_side_effects: &AtomicBool,
+        tokens: &[TokenWithSpan],
     ) -> Result<PlanOutput> {
         if self.options.access_mode == AccessMode::ReadOnly {
             return Err(Error::ReadOnly {
@@ -137,14 +137,18 @@ impl QueryExecution {
         let (permission, database) =
             command.required_permission(&self.database, only_database.map(|name| &**name));
         access.check(permission, database)?;
-        if self.options.describe_only {
-            return Ok(without_rows(command_schema()));
+        if let Command::Insert(insert) = &command {
+            return self.run_insert(query_ctx, insert, tokens).boxed().await;
         }
-        has_side_effects.store(true, Ordering::Relaxed);
+        if self.options.describe_only {
+            let outcome = CommandOutcome::Message(String::new());
+            return Ok(describe_command(&outcome, Vec::new()));
+        }
+        self.side_effects.set(Progress::Started);
         let (cluster, registry) = (&self.executor.cluster, &self.executor.registry);
         let message =
             execute_command(command, &self.database, only_database, cluster, registry).await?;
-        command_result(message).map(PlanOutput::from)
+        Ok(CommandOutcome::Message(message).into())
     }
 
     /// Plans a query, chooses where to run it and starts it.
@@ -186,7 +190,7 @@ impl QueryExecution {
 
     /// Checks that the database exists, and that the catalog is current if the query may read
     /// nothing else.
-    async fn check_catalog(
+    pub(super) async fn check_catalog(
         &self,
         query_ctx: &QueryContext,
         tokens: &[TokenWithSpan],
@@ -206,7 +210,7 @@ impl QueryExecution {
 
     /// Fails with a retryable error if the attempt's catalog is missing changes that were committed
     /// before the statement arrived.
-    async fn ensure_fresh_catalog(&self, query_ctx: &QueryContext) -> Result<()> {
+    pub(super) async fn ensure_fresh_catalog(&self, query_ctx: &QueryContext) -> Result<()> {
         if query_ctx.consistency == Consistency::Stale || self.has_refreshed.load(Ordering::Relaxed)
         {
             return Ok(());
@@ -271,23 +275,4 @@ fn forward_target(
         && !plan.has_inlined_subqueries
         && reads_only_shards(&plan.physical);
     is_equivalent.then_some(node)
-}
-
-fn command_schema() -> SchemaRef {
-    let result = Field::new("result", DataType::Utf8, false);
-    Arc::new(Schema::new(vec![result]))
-}
-
-/// Returns the result of a command: one row with its status message.
-fn command_result(message: String) -> Result<SendableRecordBatchStream> {
-    let schema = command_schema();
-    let row = RecordBatch::try_new(
-        schema.clone(),
-        vec![Arc::new(StringArray::from(vec![message]))],
-    )
-    .map_err(DataFusionError::from)?;
-    Ok(Box::pin(RecordBatchStreamAdapter::new(
-        schema,
-        stream::iter([Ok(row)]),
-    )))
 }

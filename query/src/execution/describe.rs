@@ -2,10 +2,10 @@
 //!
 //! Planning stops after the analyzer, because the later stages evaluate subqueries and read shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::{Field, FieldRef, Schema, SchemaRef};
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema};
 use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::logical_expr::{Expr, LogicalPlan};
@@ -14,6 +14,7 @@ use datafusion::physical_plan::stream::EmptyRecordBatchStream;
 use super::QueryExecution;
 use super::output::PlanOutput;
 use crate::context::QueryContext;
+use crate::outcome::CommandOutcome;
 use crate::sql::read_only;
 use crate::{Result, limits};
 
@@ -40,24 +41,24 @@ impl QueryExecution {
                 .analyzer()
                 .execute_and_check(plan.clone(), session.config_options(), |_, _| {});
         let plan = analyzed.unwrap_or(plan);
-        let fields: Vec<FieldRef> = plan
-            .schema()
-            .fields()
-            .iter()
-            .cloned()
-            .chain(parameters)
-            .collect();
-        Ok(without_rows(Arc::new(Schema::new(fields))))
+        Ok(description(plan.schema().as_arrow(), parameters))
     }
 }
 
-/// Returns an output with `schema` and no rows.
-pub(super) fn without_rows(schema: SchemaRef) -> PlanOutput {
+/// Returns the description of a command whose result is of the same kind as `outcome`.
+pub(super) fn describe_command(outcome: &CommandOutcome, parameters: Vec<FieldRef>) -> PlanOutput {
+    description(&outcome.to_batch().schema(), parameters)
+}
+
+fn description(columns: &Schema, parameters: Vec<FieldRef>) -> PlanOutput {
+    let fields: Vec<FieldRef> = columns.fields().iter().cloned().chain(parameters).collect();
+    let schema = Arc::new(Schema::new(fields));
     let stream: SendableRecordBatchStream = Box::pin(EmptyRecordBatchStream::new(schema));
     stream.into()
 }
 
-fn parameter_fields(plan: &LogicalPlan) -> Result<Vec<FieldRef>> {
+/// Returns the parameters whose types DataFusion has inferred.
+pub(super) fn parameter_fields(plan: &LogicalPlan) -> Result<Vec<FieldRef>> {
     let mut types = BTreeMap::new();
     plan.apply_with_subqueries(|node| {
         node.apply_expressions(|expr| {
@@ -72,9 +73,14 @@ fn parameter_fields(plan: &LogicalPlan) -> Result<Vec<FieldRef>> {
             })
         })
     })?;
-    let fields = types.into_iter().map(|(name, data_type)| {
-        let metadata = std::collections::HashMap::from([(PARAMETER_KEY.to_owned(), String::new())]);
-        Arc::new(Field::new(name, data_type, true).with_metadata(metadata))
-    });
+    let fields = types
+        .into_iter()
+        .map(|(name, data_type)| parameter_field(&name, data_type));
     Ok(fields.collect())
+}
+
+/// Returns the field that describes the parameter `placeholder`.
+pub(super) fn parameter_field(placeholder: &str, data_type: DataType) -> FieldRef {
+    let metadata = HashMap::from([(PARAMETER_KEY.to_owned(), String::new())]);
+    Arc::new(Field::new(placeholder, data_type, true).with_metadata(metadata))
 }

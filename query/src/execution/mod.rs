@@ -9,6 +9,8 @@
 //! | `forward` | sends the statement to the node that holds all of its shards, if there is one |
 //! | `retry` | runs attempts until one produces its first rows |
 //! | `attempt` | one attempt: runs a command, or plans and starts a query |
+//! | `insert` | stores the rows of a query in a table |
+//! | `side_effects` | records what a statement has changed, which ends its retries |
 //! | `planner` | takes the plan from the cache, or parses, binds and plans the statement |
 //! | `describe` | returns only the types of a statement, if that is requested |
 //! | `scalar_subqueries` | uncorrelated scalar subqueries, which the planner evaluates first |
@@ -22,10 +24,12 @@ mod attempt;
 mod describe;
 mod dispatch;
 mod forward;
+mod insert;
 mod output;
 mod planner;
 mod retry;
 mod scalar_subqueries;
+mod side_effects;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -40,6 +44,7 @@ use tracing::Instrument;
 
 pub(crate) use self::describe::PARAMETER_KEY;
 use self::output::{ResultSenders, StartedQuery, log_failure};
+use self::side_effects::SideEffects;
 use crate::Result;
 use crate::catalog::system::SystemTables;
 use crate::context::QueryContext;
@@ -163,6 +168,7 @@ struct QueryExecution {
     execution_scope: ExecutionScope,
     /// Whether this node has caught up with the metadata group since the statement arrived.
     has_refreshed: AtomicBool,
+    side_effects: SideEffects,
 }
 
 /// The context and the error of a failed attempt.
@@ -178,6 +184,7 @@ impl QueryExecution {
             now: request.now,
             execution_scope: request.scope,
             has_refreshed: AtomicBool::new(false),
+            side_effects: SideEffects::default(),
         }
     }
 
@@ -247,5 +254,6 @@ impl QueryExecution {
         account
             .charge_future(pin!(self.start_with_retries(previous_failure, permit)))
             .await
+            .map_err(|e| self.side_effects.annotate(e))
     }
 }

@@ -23,6 +23,7 @@ use crate::context::QueryContext;
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
 use crate::options::BATCH_ROWS;
+use crate::outcome::CommandOutcome;
 use crate::result_stream::{ResultMessage, wait_for_cancellation};
 use crate::runtime::cancel::QueryCancellation;
 use crate::runtime::panic_guard::PanicGuard;
@@ -80,6 +81,17 @@ impl From<SendableRecordBatchStream> for PlanOutput {
             stream,
             distributed_plan: None,
         }
+    }
+}
+
+impl From<CommandOutcome> for PlanOutput {
+    fn from(outcome: CommandOutcome) -> PlanOutput {
+        let row = outcome.to_batch();
+        let stream: SendableRecordBatchStream = Box::pin(RecordBatchStreamAdapter::new(
+            row.schema(),
+            stream::iter([Ok(row)]),
+        ));
+        stream.into()
     }
 }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use cluster::Permission;
 use datafusion::catalog::cte_worktable::CteWorkTable;
 use datafusion::common::ScalarValue;
 use datafusion::common::tree_node::TreeNodeRecursion;
@@ -21,6 +22,7 @@ use futures::future::try_join_all;
 
 use super::QueryExecution;
 use super::scalar_subqueries::{SubqueryResults, find_scalar_subqueries};
+use crate::compat::postgres::PG_CATALOG;
 use crate::context::placement::ExecutionMode;
 use crate::context::{OrderingUse, QueryContext};
 use crate::distributed::{collect_remote_stats, explain_distributed};
@@ -42,6 +44,11 @@ use crate::{Result, asof_join, compat, limits};
 
 /// The key of a statement in the plan cache and the route cache.
 pub(super) type CacheKey = (Fingerprint, LiteralValues);
+
+/// A change to the syntax tree of a query, applied after its parameters are bound.
+pub(super) trait StatementRewrite: Sync {
+    fn rewrite(&self, statement: &mut ast::Statement);
+}
 
 /// A query that is ready to run.
 pub(super) struct PlannedQuery {
@@ -134,6 +141,16 @@ impl QueryExecution {
         let plan = self.logical_plan(session, sql).await?;
         limits::check_plan(&plan)?;
         read_only::ensure_read_only(&plan)?;
+        self.physical_plan(query_ctx, session, plan).await
+    }
+
+    /// Continues [`QueryExecution::plan`] with a logical plan that has passed its checks.
+    pub(super) async fn physical_plan(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        plan: LogicalPlan,
+    ) -> Result<(LogicalPlan, Arc<dyn ExecutionPlan>, bool)> {
         // DataFusion treats a CTE as non-recursive if it references itself only in subqueries.
         ensure_no_stray_work_table(&plan)?;
         let plan = correlated_limit::rewrite_correlated_limits(plan, session)?;
@@ -155,13 +172,23 @@ impl QueryExecution {
         session: &SessionState,
         sql: &str,
     ) -> Result<LogicalPlan> {
-        let mut statement = self.parse_and_bind(session, sql)?;
+        self.rewritten_logical_plan(session, sql, None).await
+    }
+
+    /// Like [`QueryExecution::logical_plan`], but applies `rewrite` first.
+    pub(super) async fn rewritten_logical_plan(
+        &self,
+        session: &SessionState,
+        sql: &str,
+        rewrite: Option<&dyn StatementRewrite>,
+    ) -> Result<LogicalPlan> {
+        let mut statement = self.parse_and_rewrite(session, sql, rewrite)?;
         let names = sql_statement(&mut statement)
             .map(|ast| NaturalJoinNames::collect(ast))
             .unwrap_or_default();
         let plan = match session.statement_to_plan(statement).await {
             Err(error) if named_casts::is_duplicate_name(&error) => {
-                let mut statement = self.parse_and_bind(session, sql)?;
+                let mut statement = self.parse_and_rewrite(session, sql, rewrite)?;
                 if !sql_statement(&mut statement).is_some_and(named_casts::rewrite_casts) {
                     return Err(error.into());
                 }
@@ -174,7 +201,41 @@ impl QueryExecution {
             plan => plan?,
         };
         names.check(&plan)?;
+        self.check_read_permission(&plan)?;
         Ok(plan)
+    }
+
+    /// Rejects a plan that scans anything but PostgreSQL's catalog, unless the client may read.
+    fn check_read_permission(&self, plan: &LogicalPlan) -> Result<()> {
+        let access = &self.options.access;
+        let Err(forbidden) = access.check(Permission::Read, Some(&self.database)) else {
+            return Ok(());
+        };
+        let has_catalog = self.options.dialect == Dialect::Postgres;
+        let mut reads_data = false;
+        plan.apply_with_subqueries(|node| {
+            if let LogicalPlan::TableScan(scan) = node {
+                reads_data |= !has_catalog || scan.table_name.schema() != Some(PG_CATALOG);
+            }
+            Ok(TreeNodeRecursion::Continue)
+        })?;
+        match reads_data {
+            true => Err(forbidden.into()),
+            false => Ok(()),
+        }
+    }
+
+    fn parse_and_rewrite(
+        &self,
+        session: &SessionState,
+        sql: &str,
+        rewrite: Option<&dyn StatementRewrite>,
+    ) -> Result<Statement> {
+        let mut statement = self.parse_and_bind(session, sql)?;
+        if let (Some(rewrite), Some(ast)) = (rewrite, sql_statement(&mut statement)) {
+            rewrite.rewrite(ast);
+        }
+        Ok(statement)
     }
 
     /// Parses `sql` and binds its parameters.

@@ -1,5 +1,5 @@
 //! Query retry. A query is restarted after a transient failure, provided that the response has not
-//! started.
+//! started and the statement has changed nothing.
 //!
 //! It is retried once after a lost node, a few times after shard splits, and for some seconds if
 //! the schema is newer than the plan or a shard has moved or has no leader. Once the response has
@@ -8,13 +8,13 @@
 use std::collections::{BTreeSet, HashMap};
 use std::mem::Discriminant;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use model::{NodeId, ShardId};
 
 use super::output::{CancellableRunner, ContextGuard, StartedQuery, with_affected_shards};
+use super::side_effects::Progress;
 use super::{ExecutionScope, FailedAttempt, QueryExecution};
 use crate::context::QueryContext;
 use crate::context::placement::{Exclusions, choose_stale_replica};
@@ -53,7 +53,6 @@ impl QueryExecution {
         let runner = CancellableRunner(permit.cancellation.clone());
         let mut exclusions = Exclusions::default();
         let (mut batch_rows, mut batch_reductions) = (BATCH_ROWS, 0);
-        let has_side_effects = AtomicBool::new(false);
         let mut stale_replica = None;
         // Count each kind of failure separately, so that a moved shard does not use up the retries
         // for a lost node.
@@ -67,13 +66,8 @@ impl QueryExecution {
                     let guard = ContextGuard(query_ctx.clone());
                     let start = async {
                         let rows = match self.sql.len() > LONG_SQL_BYTES {
-                            true => {
-                                poll_in_place(Box::pin(
-                                    self.start_attempt(&guard, &has_side_effects),
-                                ))
-                                .await?
-                            }
-                            false => self.start_attempt(&guard, &has_side_effects).await?,
+                            true => poll_in_place(Box::pin(self.start_attempt(&guard))).await?,
+                            false => self.start_attempt(&guard).await?,
                         };
                         StartedQuery::buffer_first_rows(guard, rows).await
                     };
@@ -83,6 +77,10 @@ impl QueryExecution {
                     }
                 }
             };
+            // A second attempt could apply a change twice, or read the rows that the first wrote.
+            if self.side_effects.get() != Progress::Unchanged {
+                return Err(with_affected_shards(&query_ctx, e));
+            }
             if let Error::RowTooWide { row_bytes } = &e
                 && let Some(smaller_batch_rows) =
                     batch_limits::reduced_batch_rows(*row_bytes, batch_rows)
@@ -105,8 +103,7 @@ impl QueryExecution {
                     since: Instant::now(),
                 });
             let is_retryable = failures.allows_retry(&e, extra_attempts)
-                && self.execution_scope == ExecutionScope::Cluster
-                && !has_side_effects.load(Ordering::Relaxed);
+                && self.execution_scope == ExecutionScope::Cluster;
             let should_retry = is_retryable
                 && runner
                     .run(

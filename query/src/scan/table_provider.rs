@@ -60,6 +60,10 @@ impl ShardedTable {
         }
     }
 
+    pub(crate) fn table(&self) -> &TableSchema {
+        &self.table
+    }
+
     /// Returns the pruning bounds for `filters`.
     fn bounds(&self, query_ctx: &QueryContext, filters: &[Expr]) -> ScanBounds {
         match query_ctx.optimizations {

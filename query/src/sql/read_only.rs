@@ -3,6 +3,7 @@
 //! This blocks everything that writes, changes settings or accesses the server's files (`COPY`,
 //! `CREATE EXTERNAL TABLE`, `INSERT`, `SET`, `PREPARE`), including inside `EXPLAIN`. Tables cannot
 //! be named by path either, because URL tables are disabled and no object store is registered.
+//! `execution::insert` plans only the query of its statement, so the check applies there too.
 
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::LogicalPlan;
@@ -54,8 +55,9 @@ pub(crate) fn ensure_read_only(plan: &LogicalPlan) -> Result<()> {
 pub(crate) fn not_allowed_error(statement_kind: &str) -> Error {
     Error::NotAllowed {
         statement: statement_kind.to_owned(),
-        hint: "SQL is read-only; write points as line protocol to /write, /api/v2/write or \
-             /api/v3/write_lp"
-            .to_owned(),
+        hint:
+            "store rows with CREATE TABLE and INSERT, or send line protocol to /write; a row with \
+             the same tags and time replaces the earlier values"
+                .to_owned(),
     }
 }

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use cluster::Cluster;
-use model::schema::DEFAULT_DATABASE;
+use model::schema::{DEFAULT_DATABASE, NewColumn};
 use model::{DatabaseSchema, TableId};
 
-use super::parser::{Command, TableName};
+use super::columns::{self, ColumnDef, Role};
+use super::cursor::TableName;
+use super::parser::Command;
 use crate::Result;
 use crate::error::Error;
 use crate::rpc::client;
@@ -39,7 +41,12 @@ pub(crate) async fn execute_command(
             if_not_exists,
             routing_tag,
             retention_ns,
+            options,
         } => {
+            // The options of an existing database must not change without admin permission.
+            if !options.is_empty() {
+                cluster.metadata().refresh().await?;
+            }
             if cluster.catalog().database(&name).is_some() {
                 return match if_not_exists {
                     true => Ok(format!("database {name} already exists")),
@@ -58,9 +65,24 @@ pub(crate) async fn execute_command(
                 Err(cluster::Error::DatabaseExists { .. }) if if_not_exists => {
                     Ok(format!("database {name} already exists"))
                 }
-                result => result
-                    .map(|_| format!("created database {name}"))
-                    .map_err(Error::from),
+                result => {
+                    result?;
+                    let catalog = cluster.catalog_service();
+                    catalog.set_database_options(&name, &options).await?;
+                    Ok(format!("created database {name}"))
+                }
+            }
+        }
+        Command::CreateTable {
+            name,
+            if_not_exists,
+            columns,
+        } => {
+            let database = name.database.as_deref().unwrap_or(database);
+            match create_table(cluster, database, &name.table, columns).await? {
+                true => Ok(format!("created table {}", name.table)),
+                false if if_not_exists => Ok(format!("table {} already exists", name.table)),
+                false => Err(Error::table_exists(&name.table)),
             }
         }
         Command::DropDatabase { name, if_exists } => {
@@ -87,16 +109,21 @@ pub(crate) async fn execute_command(
                 .await?;
             Ok(format!("dropped table {}", name.table))
         }
-        Command::SetRetention {
+        Command::AlterDatabase {
             database,
             retention_ns,
+            options,
         } => {
             find_database(cluster, &database).await?;
-            cluster
-                .catalog_service()
-                .set_retention(&database, retention_ns)
-                .await?;
-            Ok(format!("set retention of database {database}"))
+            let catalog = cluster.catalog_service();
+            catalog.set_database_options(&database, &options).await?;
+            if let Some(retention_ns) = retention_ns {
+                catalog.set_retention(&database, retention_ns).await?;
+            }
+            Ok(match options.is_empty() {
+                true => format!("set retention of database {database}"),
+                false => format!("altered database {database}"),
+            })
         }
         Command::KillQuery { id } => {
             if registry.kill(id).is_err() {
@@ -104,8 +131,41 @@ pub(crate) async fn execute_command(
             }
             Ok(format!("killed query {id}"))
         }
-        Command::Show { .. } => unreachable!("SHOW is planned as a query"),
+        Command::Show { .. } | Command::Insert(_) => unreachable!("the planner runs these"),
     }
+}
+
+/// Creates a table. Returns `false` if one of that name exists.
+pub(crate) async fn create_table(
+    cluster: &Cluster,
+    database: &str,
+    table: &str,
+    columns: Vec<ColumnDef>,
+) -> Result<bool> {
+    let catalog = cluster.catalog_service();
+    let schema = match find_database(cluster, database).await {
+        // The default database appears to exist before a new node has created it.
+        Err(Error::DatabaseNotFound { .. }) if database == DEFAULT_DATABASE => {
+            catalog.create_database(database, None, None).await?
+        }
+        lookup => lookup?,
+    };
+    let (mut stored, mut time_position) = (Vec::new(), 0);
+    for column in columns::declare(columns, &schema.routing_tag)? {
+        let field = match column.role {
+            Role::Time => {
+                time_position = u16::try_from(stored.len()).unwrap_or(u16::MAX);
+                continue;
+            }
+            Role::Tag => None,
+            Role::Field(column_type) => Some(column_type),
+        };
+        let name = column.name.into();
+        stored.push(NewColumn { name, field });
+    }
+    Ok(catalog
+        .create_table(database, table, stored, time_position)
+        .await?)
 }
 
 /// Resolves the target of `FLUSH` or `COMPACT`: the named table, or else all tables that the client

@@ -1,4 +1,16 @@
 //! Statements other than queries: their parser and their execution.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `execute` | runs the commands that contain no query |
+//! | `parser` | the commands and their syntax |
+//! | `table_syntax`, `database_syntax` | `CREATE TABLE` and `INSERT`; the options of a database |
+//! | `columns` | the columns that a statement declares or writes |
+//! | `cursor` | a cursor over tokens |
 
+pub(crate) mod columns;
+pub(crate) mod cursor;
+mod database_syntax;
 pub(crate) mod execute;
 pub(crate) mod parser;
+pub(crate) mod table_syntax;

@@ -1,11 +1,13 @@
-//! Parser for the administrative statements that alluvium handles itself rather than DataFusion.
-//! `statement::execute` runs them.
+//! Parser for the statements that alluvium handles itself rather than DataFusion.
+//! `statement::execute` and `execution::insert` run them.
 //!
 //! ```text
 //! FLUSH [TABLE t]                          COMPACT [TABLE t]
-//! CREATE DATABASE [IF NOT EXISTS] d [WITH (routing_tag = 'x', retention = '90d')]
+//! CREATE DATABASE [IF NOT EXISTS] d [WITH (option = value, …)]
 //! DROP DATABASE [IF EXISTS] d              DROP TABLE [IF EXISTS] [d.]t
-//! ALTER DATABASE d SET retention = '90d' | none
+//! ALTER DATABASE d SET option = value, …
+//! CREATE TABLE [IF NOT EXISTS] [d.]t (column type, …) | AS query
+//! INSERT INTO [d.]t [(column, …)] query
 //! KILL QUERY n
 //! SHOW DATABASES | TABLES [FROM d] | COLUMNS FROM [d.]t | QUERIES
 //! ```
@@ -15,24 +17,21 @@
 
 use cluster::Permission;
 use datafusion::catalog::information_schema::{INFORMATION_SCHEMA, INFORMATION_SCHEMA_TABLES};
-use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
-use model::Catalog;
+use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use model::schema::DEFAULT_DATABASE;
+use model::{Catalog, DatabaseOption};
 
+use super::columns::ColumnDef;
+use super::cursor::{TableName, TokenCursor};
+use super::database_syntax::{DatabaseSettings, parse_settings};
+use super::table_syntax::{self, Destination, Insert};
 use crate::Result;
 use crate::catalog::is_readable;
-use crate::error::{Error, SqlPosition};
+use crate::error::Error;
 use crate::names::{SYSTEM, resolve_system_table};
 use crate::sql::read_only::not_allowed_error;
 
-/// A table name, optionally qualified with a database other than the request's.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TableName {
-    pub database: Option<String>,
-    pub table: String,
-}
-
-/// A parsed administrative statement.
+/// A parsed statement other than a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
     Flush {
@@ -46,7 +45,15 @@ pub(crate) enum Command {
         if_not_exists: bool,
         routing_tag: Option<String>,
         retention_ns: Option<i64>,
+        options: Vec<DatabaseOption>,
     },
+    CreateTable {
+        name: TableName,
+        if_not_exists: bool,
+        columns: Vec<ColumnDef>,
+    },
+    /// `INSERT` or `CREATE TABLE … AS`.
+    Insert(Insert),
     DropDatabase {
         name: String,
         if_exists: bool,
@@ -55,9 +62,11 @@ pub(crate) enum Command {
         name: TableName,
         if_exists: bool,
     },
-    SetRetention {
+    AlterDatabase {
         database: String,
-        retention_ns: Option<i64>,
+        /// The new retention, if it changes. `Some(None)` is unlimited.
+        retention_ns: Option<Option<i64>>,
+        options: Vec<DatabaseOption>,
     },
     KillQuery {
         id: u64,
@@ -127,9 +136,11 @@ impl Command {
                 Some(table.as_ref().map_or(database, database_of)),
             ),
             Command::CreateDatabase { name, .. } => (Permission::Write, Some(name)),
+            Command::CreateTable { name, .. } => (Permission::Write, Some(database_of(name))),
+            Command::Insert(insert) => (Permission::Write, Some(database_of(&insert.table))),
             Command::DropDatabase { name, .. } => (Permission::Admin, Some(name)),
             Command::DropTable { name, .. } => (Permission::Admin, Some(database_of(name))),
-            Command::SetRetention { database, .. } => (Permission::Admin, Some(database)),
+            Command::AlterDatabase { database, .. } => (Permission::Admin, Some(database)),
             Command::KillQuery { .. } => (Permission::Admin, None),
             Command::Show { .. } => (Permission::Read, Some(database)),
         }
@@ -141,9 +152,14 @@ impl Command {
             Command::Flush { .. } => "FLUSH",
             Command::Compact { .. } => "COMPACT",
             Command::CreateDatabase { .. } => "CREATE DATABASE",
+            Command::Insert(Insert {
+                destination: Destination::Existing { .. },
+                ..
+            }) => "INSERT",
+            Command::CreateTable { .. } | Command::Insert(_) => "CREATE TABLE",
             Command::DropDatabase { .. } => "DROP DATABASE",
             Command::DropTable { .. } => "DROP TABLE",
-            Command::SetRetention { .. } => "ALTER DATABASE",
+            Command::AlterDatabase { .. } => "ALTER DATABASE",
             Command::KillQuery { .. } => "KILL QUERY",
             Command::Show { .. } => "SHOW",
         }
@@ -180,12 +196,17 @@ pub(crate) fn is_query_management(sql: &str) -> bool {
         })
 }
 
-/// Parses `tokens` as an administrative statement. Returns `None` if the statement is for
-/// DataFusion.
-pub(crate) fn parse(tokens: &[TokenWithSpan], database: &str) -> Result<Option<Command>> {
+/// Parses `tokens` as a command. Returns `None` if the statement is for DataFusion. A table name may
+/// be qualified with `database_alias` in place of the request's `database`.
+pub(crate) fn parse(
+    tokens: &[TokenWithSpan],
+    database: &str,
+    database_alias: Option<&str>,
+) -> Result<Option<Command>> {
     let mut cursor = TokenCursor {
         tokens,
         position: 0,
+        database_alias,
     };
     let Some(first) = cursor.next_word() else {
         return Ok(None);
@@ -198,18 +219,35 @@ pub(crate) fn parse(tokens: &[TokenWithSpan], database: &str) -> Result<Option<C
             table: cursor.parse_optional_table()?,
         },
         "CREATE" if cursor.consume_keyword("DATABASE") => {
-            let if_not_exists = cursor.consume_keyword("IF")
-                && cursor.expect_keyword("NOT")?
-                && cursor.expect_keyword("EXISTS")?;
+            let if_not_exists = cursor.parse_if_not_exists()?;
             let name = cursor.parse_identifier("a database name")?;
-            let (routing_tag, retention_ns) = cursor.parse_database_options()?;
+            let settings = match cursor.consume_keyword("WITH") {
+                true => parse_settings(&mut cursor, true)?,
+                false => DatabaseSettings::default(),
+            };
             Command::CreateDatabase {
                 name,
                 if_not_exists,
-                routing_tag,
-                retention_ns,
+                routing_tag: settings.routing_tag,
+                retention_ns: settings.retention_ns.flatten(),
+                options: settings.options,
             }
         }
+        "CREATE" if cursor.consume_keyword("TABLE") => {
+            let if_not_exists = cursor.parse_if_not_exists()?;
+            let name = cursor.parse_table_name()?;
+            if cursor.consume_keyword("AS") {
+                let destination = Destination::New { if_not_exists };
+                Command::Insert(table_syntax::parse_query(&mut cursor, name, destination)?)
+            } else {
+                Command::CreateTable {
+                    name,
+                    if_not_exists,
+                    columns: table_syntax::parse_columns(&mut cursor)?,
+                }
+            }
+        }
+        "INSERT" => Command::Insert(table_syntax::parse_insert(&mut cursor)?),
         "DROP" if cursor.consume_keyword("DATABASE") => {
             let if_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("EXISTS")?;
             Command::DropDatabase {
@@ -226,12 +264,14 @@ pub(crate) fn parse(tokens: &[TokenWithSpan], database: &str) -> Result<Option<C
         }
         "ALTER" if cursor.consume_keyword("DATABASE") => {
             let database = cursor.parse_identifier("a database name")?;
-            cursor.expect_keyword("SET")?;
-            cursor.expect_keyword("RETENTION")?;
-            cursor.expect_token(&Token::Eq)?;
-            Command::SetRetention {
+            if !cursor.consume_keyword("WITH") {
+                cursor.expect_keyword("SET")?;
+            }
+            let settings = parse_settings(&mut cursor, false)?;
+            Command::AlterDatabase {
                 database,
-                retention_ns: cursor.parse_retention()?,
+                retention_ns: settings.retention_ns,
+                options: settings.options,
             }
         }
         "KILL" => {
@@ -314,7 +354,7 @@ pub(crate) fn parse(tokens: &[TokenWithSpan], database: &str) -> Result<Option<C
             let _ = cursor.consume_keyword("ANALYZE");
             let _ = cursor.consume_keyword("VERBOSE");
             // DataFusion's error would list the objects that MySQL can flush.
-            return match ["FLUSH", "COMPACT", "KILL"]
+            return match ["FLUSH", "COMPACT", "KILL", "INSERT"]
                 .into_iter()
                 .find(|command| cursor.peek_keyword(command))
             {
@@ -339,10 +379,10 @@ pub(crate) fn parse(tokens: &[TokenWithSpan], database: &str) -> Result<Option<C
                 feature: "ALTER TABLE".to_owned(),
             });
         }
-        "CREATE" | "DROP" | "ALTER" | "INSERT" | "UPDATE" | "MERGE" | "REPLACE" | "TRUNCATE"
-        | "COPY" | "SET" | "RESET" | "PREPARE" | "EXECUTE" | "DEALLOCATE" | "BEGIN" | "START"
-        | "COMMIT" | "ROLLBACK" | "GRANT" | "REVOKE" | "USE" | "LOAD" | "ATTACH" | "VACUUM"
-        | "ANALYZE" | "CALL" | "IMPORT" | "EXPORT" | "LOCK" | "UNLOAD" | "DECLARE" => {
+        "CREATE" | "DROP" | "ALTER" | "UPDATE" | "MERGE" | "REPLACE" | "TRUNCATE" | "COPY"
+        | "SET" | "RESET" | "PREPARE" | "EXECUTE" | "DEALLOCATE" | "BEGIN" | "START" | "COMMIT"
+        | "ROLLBACK" | "GRANT" | "REVOKE" | "USE" | "LOAD" | "ATTACH" | "VACUUM" | "ANALYZE"
+        | "CALL" | "IMPORT" | "EXPORT" | "LOCK" | "UNLOAD" | "DECLARE" => {
             return Err(not_allowed_error(&first));
         }
         _ => return Ok(None),
@@ -359,183 +399,6 @@ fn quote_string(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
-/// A cursor over the tokens of a statement.
-struct TokenCursor<'a> {
-    tokens: &'a [TokenWithSpan],
-    position: usize,
-}
-
-impl TokenCursor<'_> {
-    fn peek(&self) -> Option<&Token> {
-        self.tokens
-            .get(self.position)
-            .map(|t| &t.token)
-            .filter(|t| **t != Token::EOF)
-    }
-
-    /// Consumes the next token if it is an unquoted word, and returns it in upper case.
-    fn next_word(&mut self) -> Option<String> {
-        match self.peek() {
-            Some(Token::Word(word)) if word.quote_style.is_none() => {
-                let word = word.value.to_ascii_uppercase();
-                self.position += 1;
-                Some(word)
-            }
-            _ => None,
-        }
-    }
-
-    fn peek_keyword(&self, word: &str) -> bool {
-        matches!(self.peek(), Some(Token::Word(w)) if w.quote_style.is_none() && w.value.eq_ignore_ascii_case(word))
-    }
-
-    fn consume_keyword(&mut self, word: &str) -> bool {
-        let matched = self.peek_keyword(word);
-        self.position += usize::from(matched);
-        matched
-    }
-
-    fn consume_token(&mut self, token: &Token) -> bool {
-        let matched = self.peek() == Some(token);
-        self.position += usize::from(matched);
-        matched
-    }
-
-    fn expect_keyword(&mut self, word: &str) -> Result<bool> {
-        match self.consume_keyword(word) {
-            true => Ok(true),
-            false => Err(self.expected_error(word)),
-        }
-    }
-
-    fn expect_token(&mut self, token: &Token) -> Result<()> {
-        match self.consume_token(token) {
-            true => Ok(()),
-            false => Err(self.expected_error(&token.to_string())),
-        }
-    }
-
-    /// Parses a bare or double-quoted identifier.
-    fn parse_identifier(&mut self, expected: &str) -> Result<String> {
-        match self.peek() {
-            Some(Token::Word(word)) => {
-                let name = word.value.clone();
-                self.position += 1;
-                Ok(name)
-            }
-            _ => Err(self.expected_error(expected)),
-        }
-    }
-
-    fn parse_table_name(&mut self) -> Result<TableName> {
-        let first = self.parse_identifier("a table name")?;
-        match self.consume_token(&Token::Period) {
-            true => Ok(TableName {
-                database: Some(first),
-                table: self.parse_identifier("a table name")?,
-            }),
-            false => Ok(TableName {
-                database: None,
-                table: first,
-            }),
-        }
-    }
-
-    fn parse_optional_table(&mut self) -> Result<Option<TableName>> {
-        match self.consume_keyword("TABLE") {
-            true => self.parse_table_name().map(Some),
-            false => Ok(None),
-        }
-    }
-
-    /// Parses a string or number literal.
-    fn parse_literal(&mut self) -> Option<String> {
-        let text = match self.peek() {
-            Some(Token::SingleQuotedString(text) | Token::Number(text, _)) => text.clone(),
-            _ => return None,
-        };
-        self.position += 1;
-        Some(text)
-    }
-
-    /// Parses an optional `WITH (routing_tag = 'x', retention = '90d')` clause.
-    fn parse_database_options(&mut self) -> Result<(Option<String>, Option<i64>)> {
-        let (mut routing_tag, mut retention) = (None, None);
-        if !self.consume_keyword("WITH") {
-            return Ok((None, None));
-        }
-        self.expect_token(&Token::LParen)?;
-        loop {
-            let option = self.parse_identifier("routing_tag or retention")?;
-            self.expect_token(&Token::Eq)?;
-            match option.to_ascii_lowercase().as_str() {
-                "routing_tag" => {
-                    routing_tag = Some(
-                        self.parse_literal()
-                            .ok_or_else(|| self.expected_error("a tag name as a string"))?,
-                    )
-                }
-                "retention" => retention = self.parse_retention()?,
-                _ => {
-                    self.position -= 2;
-                    return Err(self.expected_error("routing_tag or retention"));
-                }
-            }
-            if !self.consume_token(&Token::Comma) {
-                break;
-            }
-        }
-        self.expect_token(&Token::RParen)?;
-        Ok((routing_tag, retention))
-    }
-
-    /// Parses a retention period in nanoseconds. `none`, `NULL` and `'none'` mean unlimited.
-    fn parse_retention(&mut self) -> Result<Option<i64>> {
-        const EXPECTED: &str = "a duration such as '90d', or none";
-        if self.consume_keyword("none") || self.consume_keyword("null") {
-            return Ok(None);
-        }
-        let text = self
-            .parse_literal()
-            .ok_or_else(|| self.expected_error(EXPECTED))?;
-        if matches!(
-            text.to_ascii_lowercase().as_str(),
-            "none" | "inf" | "infinite"
-        ) {
-            return Ok(None);
-        }
-        let duration_ns = crate::functions::time_bucket::parse_duration_nanos(&text);
-        self.position -= 1;
-        let duration_ns = duration_ns.ok_or_else(|| self.expected_error(EXPECTED))?;
-        self.position += 1;
-        Ok(Some(duration_ns))
-    }
-
-    fn expect_end(&mut self) -> Result<()> {
-        while self.consume_token(&Token::SemiColon) {}
-        match self.peek() {
-            None => Ok(()),
-            Some(_) => Err(self.expected_error("the end of the statement")),
-        }
-    }
-
-    fn expected_error(&self, expected: &str) -> Error {
-        let found = self
-            .peek()
-            .map_or("the end".to_owned(), ToString::to_string);
-        let location = self
-            .tokens
-            .get(self.position)
-            .map(|t| t.span.start)
-            .or(self.tokens.last().map(|t| t.span.end));
-        let position = location.map(|at| SqlPosition {
-            line: at.line,
-            column: at.column,
-        });
-        Error::sql_with_position(format!("expected {expected}, found {found}"), position)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -544,7 +407,7 @@ mod tests {
     const DAY: i64 = 86_400_000_000_000;
 
     fn parse_sql(sql: &str) -> Result<Option<Command>> {
-        parse(&limits::tokenize(sql, 1 << 20)?, "home")
+        parse(&limits::tokenize(sql, 1 << 20)?, "home", Some("public"))
     }
 
     fn table(database: Option<&str>, table: &str) -> TableName {
@@ -561,6 +424,7 @@ mod tests {
             if_not_exists,
             routing_tag: tag.map(str::to_owned),
             retention_ns,
+            options: Vec::new(),
         };
         for (sql, command) in [
             ("flush", Command::Flush { table: None }),
@@ -601,21 +465,54 @@ mod tests {
             ),
             (
                 "ALTER DATABASE x SET retention = '2w'",
-                Command::SetRetention {
+                Command::AlterDatabase {
                     database: "x".to_owned(),
-                    retention_ns: Some(14 * DAY),
+                    retention_ns: Some(Some(14 * DAY)),
+                    options: Vec::new(),
                 },
             ),
             (
-                "ALTER DATABASE x SET retention = none",
-                Command::SetRetention {
+                "ALTER DATABASE x SET (retention = none, strict_schema = TRUE, future_limit = '1d')",
+                Command::AlterDatabase {
                     database: "x".to_owned(),
-                    retention_ns: None,
+                    retention_ns: Some(None),
+                    options: vec![
+                        DatabaseOption::StrictSchema(true),
+                        DatabaseOption::FutureLimit(Some(DAY)),
+                    ],
                 },
             ),
             ("-- a remark\nKILL QUERY 7", Command::KillQuery { id: 7 }),
         ] {
             assert_eq!(parse_sql(sql).unwrap(), Some(command), "{sql}");
+        }
+    }
+
+    #[test]
+    fn query_of_an_insert_keeps_its_position() {
+        for (sql, query, is_values) in [
+            (
+                "INSERT INTO public.ä\n(a) VALUES (1)",
+                "\n    VALUES (1)",
+                true,
+            ),
+            ("INSERT INTO ä (SELECT 1)", " (SELECT 1)", false),
+            (
+                "CREATE TABLE ä AS VALUES ((SELECT 1))",
+                " VALUES ((SELECT 1))",
+                false,
+            ),
+        ] {
+            let Some(Command::Insert(insert)) = parse_sql(sql).unwrap() else {
+                panic!("{sql}");
+            };
+            assert_eq!(
+                (&insert.table, insert.is_values),
+                (&table(None, "ä"), is_values)
+            );
+            let text = insert.query_text(sql);
+            assert_eq!(text.chars().count(), sql.chars().count());
+            assert_eq!(text.strip_suffix(query).map(str::trim), Some(""), "{sql}");
         }
     }
 
@@ -689,6 +586,9 @@ mod tests {
             ("CREATE DATABASE", 16),
             ("CREATE DATABASE x WITH (shards = '3')", 25),
             ("ALTER DATABASE x SET retention = 'soon'", 34),
+            ("ALTER DATABASE x SET routing_tag = 'a'", 22),
+            ("CREATE TABLE t (time TIMESTAMP, v DOUBLE NOT NULL)", 35),
+            ("INSERT INTO t (a) COPY t TO 'x'", 19),
             ("KILL QUERY x", 12),
             ("KILL QUERY 'x'", 12),
             ("DROP DATABASE IF NOT x", 18),
@@ -720,9 +620,7 @@ mod tests {
         for sql in [
             "COPY t TO '/tmp/x'",
             "CREATE EXTERNAL TABLE t STORED AS CSV LOCATION '/etc/passwd'",
-            "CREATE TABLE t AS SELECT 1",
             "CREATE VIEW v AS SELECT 1",
-            "INSERT INTO t VALUES (1)",
             "UPDATE t SET x = 1",
             "SET datafusion.execution.batch_size = 1",
             "PREPARE p AS SELECT 1",
@@ -740,7 +638,13 @@ mod tests {
     /// query or an error.
     #[test]
     fn any_input_is_a_command_a_query_or_an_error() {
-        const FRAGMENTS: [&str; 40] = [
+        const FRAGMENTS: [&str; 46] = [
+            "INSERT INTO t",
+            "CREATE TABLE t",
+            "AS",
+            "VALUES",
+            "TAG",
+            "strict_schema",
             "FLUSH",
             "COMPACT",
             "CREATE",
@@ -799,7 +703,7 @@ mod tests {
                 rejected += 1;
                 continue;
             };
-            match parse(&tokens, "it's \"mine\"") {
+            match parse(&tokens, "it's \"mine\"", None) {
                 Ok(Some(Command::Show { sql, .. })) => {
                     assert!(
                         crate::limits::tokenize(&sql, 1 << 20).is_ok(),

@@ -194,6 +194,22 @@ pub(crate) fn databases(catalog: &Catalog) -> Columns {
             Arc::new(all().map(|d| d.retention_ns).collect::<Int64Array>()),
         ),
         ("tables", counts(all().map(|d| d.tables.len() as u64))),
+        (
+            "strict_schema",
+            Arc::new(
+                all()
+                    .map(|d| Some(d.options.strict_schema))
+                    .collect::<BooleanArray>(),
+            ),
+        ),
+        (
+            "future_limit_ns",
+            Arc::new(
+                all()
+                    .map(|d| d.options.future_limit_ns)
+                    .collect::<Int64Array>(),
+            ),
+        ),
     ]
 }
 

@@ -1,0 +1,46 @@
+//! The interface through which statements store rows. The server implements it with the write path
+//! that all other protocols use, so that this crate does not depend on ingestion.
+
+use datafusion::arrow::array::RecordBatch;
+use futures::future::BoxFuture;
+use model::ErrorKind;
+
+/// The table that a [`BatchWriter`] writes to.
+#[derive(Clone, Debug)]
+pub struct TargetTable {
+    /// Name of the database.
+    pub database: String,
+    /// Name of the table.
+    pub table: String,
+    /// The columns of the batches that are tags. All others but `time` are fields.
+    pub tags: Vec<String>,
+}
+
+/// The reason why a batch was not acknowledged.
+#[derive(Clone, Debug)]
+pub enum WriteError {
+    /// A row is invalid. Nothing was stored.
+    RowRejected {
+        /// Number of the row in the batch, from 1.
+        row_number: u64,
+        /// The reason for the rejection.
+        reason: String,
+    },
+    /// The batch exceeds a size limit. Nothing was stored.
+    TooLarge(String),
+    /// Backpressure from any layer. Some rows may have been stored.
+    Overloaded(String),
+    /// Any other failure. Some rows may have been stored, unless the request was invalid.
+    Failed(ErrorKind, String),
+}
+
+/// Stores batches of rows.
+pub trait BatchWriter: Send + Sync {
+    /// Resolves once all rows of `batch` are durable and visible. It never waits for admission.
+    /// Every row has a `time`, so writing a batch again is harmless.
+    fn write(
+        &self,
+        target: &TargetTable,
+        batch: &RecordBatch,
+    ) -> BoxFuture<'static, Result<(), WriteError>>;
+}

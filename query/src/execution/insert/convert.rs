@@ -1,0 +1,105 @@
+//! Casts of the values of a query to the types of the columns that they are written to.
+//!
+//! A string is parsed, as PostgreSQL parses a literal. A number is never rounded to an integer: if
+//! it does not fit, the write path applies its rules for schema conflicts.
+
+use datafusion::arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
+use datafusion::arrow::compute::{
+    CastOptions, cast_with_options, filter_record_batch, is_not_null, or,
+};
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::arrow::error::ArrowError;
+use datafusion::common::DataFusionError;
+use model::ColumnType;
+
+use crate::Result;
+use crate::error::Error;
+use crate::statement::columns::{ColumnDef, Role};
+
+/// Returns `batch` with the names and types of `columns`.
+pub(super) fn convert_batch(batch: &RecordBatch, columns: &[ColumnDef]) -> Result<RecordBatch> {
+    let mut converted = Vec::with_capacity(columns.len());
+    for (values, column) in batch.columns().iter().zip(columns) {
+        let invalid = |reason: String| {
+            let (name, type_name) = (&column.name, column.role.name());
+            Error::sql(format!(
+                "invalid value for column '{name}' of type {type_name}: {reason}"
+            ))
+        };
+        let values = match convert(values, column.role) {
+            Ok(Some(values)) => values,
+            Ok(None) => {
+                let found = values.data_type();
+                return Err(invalid(format!("the value has type {found}; cast it")));
+            }
+            Err(error) => return Err(invalid(error.to_string())),
+        };
+        if column.role == Role::Time && values.null_count() > 0 {
+            return Err(invalid("it must not be NULL".to_owned()));
+        }
+        converted.push((&column.name, values));
+    }
+    Ok(RecordBatch::try_from_iter(converted).map_err(DataFusionError::from)?)
+}
+
+/// Removes the rows whose fields are all NULL, which are not points.
+pub(super) fn remove_empty_rows(batch: &RecordBatch, columns: &[ColumnDef]) -> Result<RecordBatch> {
+    let remove = || -> Result<RecordBatch, ArrowError> {
+        let mut has_field = BooleanArray::from(vec![false; batch.num_rows()]);
+        for (values, column) in batch.columns().iter().zip(columns) {
+            if column.is_field() {
+                has_field = or(&has_field, &is_not_null(values.as_ref())?)?;
+            }
+        }
+        filter_record_batch(batch, &has_field)
+    };
+    Ok(remove().map_err(DataFusionError::from)?)
+}
+
+/// Returns `None` if values of this type cannot be assigned to the column.
+fn convert(values: &ArrayRef, role: Role) -> Result<Option<ArrayRef>, ArrowError> {
+    let (source, target) = (values.data_type(), role.data_type());
+    let converted = match (source, role) {
+        (DataType::Dictionary(_, plain), _) => return convert(&cast(values, plain)?, role),
+        // Only the cast from seconds checks for overflow.
+        (DataType::Date32 | DataType::Date64, Role::Time) => {
+            let seconds = cast(values, &DataType::Timestamp(TimeUnit::Second, None))?;
+            cast(&seconds, &target)?
+        }
+        (DataType::Null | DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View, _)
+        | (DataType::Timestamp(..), Role::Time)
+        | (DataType::Boolean, Role::Field(ColumnType::Bool)) => cast(values, &target)?,
+        (_, Role::Time) if source.is_integer() => cast(values, &target)?,
+        (_, Role::Tag | Role::Field(ColumnType::Str)) if !source.is_nested() => {
+            cast(values, &target)?
+        }
+        _ if source.is_numeric() && target.is_numeric() => convert_numbers(values, &target)?,
+        _ => return Ok(None),
+    };
+    Ok(Some(converted))
+}
+
+/// Casts numbers to `target` if that changes none of them. Otherwise they keep their kind.
+fn convert_numbers(values: &ArrayRef, target: &DataType) -> Result<ArrayRef, ArrowError> {
+    let source = values.data_type();
+    if let Ok(converted) = cast(values, target)
+        && cast(&converted, source).is_ok_and(|back| back.to_data() == values.to_data())
+    {
+        return Ok(converted);
+    }
+    match source {
+        // The common type of signed and unsigned integers.
+        DataType::Decimal128(_, 0) if target.is_integer() => cast(values, target),
+        _ if source.is_decimal() => cast(values, &DataType::Float64),
+        _ => Ok(values.clone()),
+    }
+}
+
+/// Casts `values`, and fails if one of them is invalid.
+fn cast(values: &ArrayRef, target: &DataType) -> Result<ArrayRef, ArrowError> {
+    let strict = CastOptions {
+        safe: false,
+        ..CastOptions::default()
+    };
+    cast_with_options(values, target, &strict)
+}

@@ -1,0 +1,82 @@
+//! Traces the result of a query back to the tables that it reads.
+
+use std::any::Any;
+
+use datafusion::common::Column;
+use datafusion::common::tree_node::TreeNodeRecursion;
+use datafusion::datasource::source_as_provider;
+use datafusion::logical_expr::{Distinct, Expr, LogicalPlan};
+use model::{ColumnKind, TableId, TableSchema};
+
+use crate::scan::table_provider::ShardedTable;
+
+/// Applies `inspect` to the user table that `plan` scans. Returns `None` for any other node.
+fn with_table<T>(plan: &LogicalPlan, inspect: impl FnOnce(&TableSchema) -> T) -> Option<T> {
+    let LogicalPlan::TableScan(scan) = plan else {
+        return None;
+    };
+    let provider = source_as_provider(&scan.source).ok()?;
+    let table = (provider.as_ref() as &dyn Any).downcast_ref::<ShardedTable>()?;
+    Some(inspect(table.table()))
+}
+
+/// Returns whether `plan` or one of its subqueries scans the table `id`.
+pub(super) fn reads_table(plan: &LogicalPlan, id: TableId) -> bool {
+    let search = plan.apply_with_subqueries(|node| {
+        Ok(match with_table(node, |table| table.id) == Some(id) {
+            true => TreeNodeRecursion::Stop,
+            false => TreeNodeRecursion::Continue,
+        })
+    });
+    !matches!(search, Ok(TreeNodeRecursion::Continue))
+}
+
+/// Returns for each column of `plan` whether it is a tag or is computed from tags alone. The result
+/// of an aggregate or a window function is not.
+pub(super) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
+    let columns = plan.schema().columns();
+    let scanned: Option<Vec<bool>> = with_table(plan, |table| {
+        let kinds = columns.iter().map(|c| Some(table.column(&c.name)?.kind));
+        kinds
+            .map(|kind| matches!(kind, Some(ColumnKind::Tag { .. })))
+            .collect()
+    });
+    if let Some(flags) = scanned {
+        return flags;
+    }
+    let inputs: Vec<(&LogicalPlan, Vec<bool>)> = plan
+        .inputs()
+        .into_iter()
+        .map(|input| (input, tag_columns(input)))
+        .collect();
+    let is_tag = |column: &Column| {
+        inputs.iter().any(|(input, flags)| {
+            let index = input.schema().maybe_index_of_column(column);
+            index.is_some_and(|index| flags[index])
+        })
+    };
+    let computed: &[Expr] = match plan {
+        LogicalPlan::Projection(projection) => &projection.expr,
+        LogicalPlan::Distinct(Distinct::On(distinct)) => &distinct.select_expr,
+        // The keys of a grouping set are matched by name instead.
+        LogicalPlan::Aggregate(aggregate)
+            if !matches!(aggregate.group_expr[..], [Expr::GroupingSet(_)]) =>
+        {
+            &aggregate.group_expr
+        }
+        _ => &[],
+    };
+    let is_positional = matches!(plan, LogicalPlan::SubqueryAlias(_) | LogicalPlan::Union(_));
+    let flags = columns.iter().enumerate().map(|(index, column)| {
+        if is_positional {
+            return inputs
+                .iter()
+                .any(|(_, flags)| flags.get(index) == Some(&true));
+        }
+        match computed.get(index).map(Expr::column_refs) {
+            Some(sources) => !sources.is_empty() && sources.into_iter().all(is_tag),
+            None => is_tag(column),
+        }
+    });
+    flags.collect()
+}

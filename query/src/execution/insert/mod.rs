@@ -1,0 +1,189 @@
+//! `INSERT` and `CREATE TABLE … AS`: runs the statement's query and stores its rows (decision 0030).
+//!
+//! The statement is one admitted query, whose result is the number of rows. Until its first write
+//! it is retried like any other, and never afterwards.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `target` | the columns that the query's result is written to |
+//! | `lineage` | which columns of a query come from tags |
+//! | `source` | the query's rows, in batches that are worth a write |
+//! | `convert` | casts of values to the types of their columns |
+//! | `sink` | writes, with backpressure |
+
+mod convert;
+mod lineage;
+mod sink;
+mod source;
+mod target;
+
+use std::sync::Arc;
+
+use cluster::Permission;
+use datafusion::execution::session_state::SessionState;
+use datafusion::logical_expr::LogicalPlan;
+use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
+use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
+
+use self::sink::Sink;
+use self::source::SourceRows;
+use super::QueryExecution;
+use super::describe::{describe_command, parameter_fields};
+use super::output::PlanOutput;
+use super::planner::StatementRewrite;
+use super::side_effects::Progress;
+use crate::context::QueryContext;
+use crate::distributed::collect_remote_stats;
+use crate::error::Error;
+use crate::outcome::CommandOutcome;
+use crate::scan::plan_util::scanned_shards;
+use crate::sql::read_only;
+use crate::statement::columns::{self, ColumnDef};
+use crate::statement::execute::create_table;
+use crate::statement::table_syntax::{Destination, Insert};
+use crate::{Result, limits};
+
+/// The query of an [`Insert`], and the table that its rows go to.
+struct InsertPlan<'a> {
+    insert: &'a Insert,
+    database: &'a str,
+    session: SessionState,
+    query: LogicalPlan,
+    /// The target of each column of the query; empty for a new table.
+    columns: Vec<ColumnDef>,
+}
+
+impl QueryExecution {
+    /// Runs or describes `insert`, whose write permission has been checked.
+    pub(super) async fn run_insert(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        insert: &Insert,
+        tokens: &[TokenWithSpan],
+    ) -> Result<PlanOutput> {
+        if !insert.is_values {
+            let access = &self.options.access;
+            access.check(Permission::Read, Some(&self.database))?;
+            self.check_catalog(query_ctx, tokens).await?;
+        }
+        let plan = self.plan_insert(query_ctx, insert).await?;
+        if self.options.describe_only {
+            let mut parameters = parameter_fields(&plan.query)?;
+            parameters.extend(target::assigned_parameters(&plan.query, &plan.columns));
+            return Ok(describe_command(&CommandOutcome::Rows(0), parameters));
+        }
+        let rows = self.store_rows(query_ctx, plan).await?;
+        Ok(CommandOutcome::Rows(rows).into())
+    }
+
+    async fn plan_insert<'a>(
+        &'a self,
+        query_ctx: &Arc<QueryContext>,
+        insert: &'a Insert,
+    ) -> Result<InsertPlan<'a>> {
+        let database = insert.table.database.as_deref().unwrap_or(&self.database);
+        let schema = query_ctx.catalog.database(database);
+        if schema.is_none() && database != DEFAULT_DATABASE {
+            return Err(Error::DatabaseNotFound {
+                name: database.to_owned(),
+            });
+        }
+        let existing = match &insert.destination {
+            Destination::Existing { columns } => {
+                let name = insert.table.table.as_str();
+                let table = schema.and_then(|schema| schema.tables.get(name));
+                let table = table.ok_or_else(|| Error::table_not_found(database, name))?;
+                Some(target::Candidates::new(table, columns)?)
+            }
+            Destination::New { .. } => None,
+        };
+        let session = self.new_session(query_ctx);
+        let sql = insert.query_text(&self.sql);
+        let rewrite = existing.as_ref().map(|c| c as &dyn StatementRewrite);
+        let query = self.rewritten_logical_plan(&session, &sql, rewrite).await?;
+        limits::check_plan(&query)?;
+        read_only::ensure_read_only(&query)?;
+        let columns = existing.map(|candidates| candidates.resolve(query.schema().as_arrow()));
+        Ok(InsertPlan {
+            insert,
+            database,
+            session,
+            query,
+            columns: columns.transpose()?.unwrap_or_default(),
+        })
+    }
+
+    /// Runs the query, creates the table if it is new, and returns the number of rows written.
+    async fn store_rows(&self, query_ctx: &Arc<QueryContext>, plan: InsertPlan<'_>) -> Result<u64> {
+        let InsertPlan {
+            insert,
+            database,
+            session,
+            query,
+            mut columns,
+        } = plan;
+        let table = insert.table.table.as_str();
+        let schema = query_ctx.catalog.database(database);
+        let existing = schema.and_then(|schema| schema.tables.get(table));
+        let already_exists = |if_not_exists: bool| match if_not_exists {
+            true => Ok(0),
+            false => Err(Error::table_exists(table)),
+        };
+        if let Destination::New { if_not_exists } = insert.destination {
+            self.ensure_fresh_catalog(query_ctx).await?;
+            if existing.is_some() {
+                return already_exists(if_not_exists);
+            }
+        }
+
+        let reads_target = existing.is_some_and(|table| lineage::reads_table(&query, table.id));
+        let (query, physical, _) = self.physical_plan(query_ctx, &session, query).await?;
+        if existing.is_none() {
+            let routing_tag = schema.map_or(DEFAULT_ROUTING_TAG, |schema| &*schema.routing_tag);
+            let derived = target::new_columns(&physical.schema(), &lineage::tag_columns(&query))?;
+            columns = columns::declare(derived, routing_tag)?;
+        }
+        let mut sink = Sink::new(self, insert, database, &columns)?;
+
+        let shards = scanned_shards(&physical);
+        let mode = self.execution_mode(query_ctx, &shards).await?;
+        let runtime = session.runtime_env().clone();
+        let output = self
+            .run_plan(
+                query_ctx,
+                Some(session),
+                physical,
+                Some(&query),
+                &shards,
+                mode,
+            )
+            .await?;
+        let mut source = SourceRows::new(output.stream);
+        let mut batches = sink.convert(source.next_batch().await?)?;
+        // A scan takes its read view when it starts, which on another node may be after our first
+        // write. It would then return the statement's own rows.
+        if reads_target {
+            source.spool(runtime).await?;
+        }
+
+        if let Destination::New { if_not_exists } = insert.destination {
+            self.side_effects.set(Progress::Started);
+            if !create_table(&self.executor.cluster, database, table, columns.clone()).await? {
+                return already_exists(if_not_exists);
+            }
+            self.side_effects.set(Progress::Rows(0));
+        }
+        loop {
+            sink.write(batches).await?;
+            if source.is_exhausted() {
+                break;
+            }
+            batches = sink.convert(source.next_batch().await?)?;
+        }
+        drop(source);
+        if let Some(plan) = output.distributed_plan {
+            collect_remote_stats(plan, query_ctx).await;
+        }
+        Ok(sink.rows())
+    }
+}

@@ -1,0 +1,146 @@
+//! Writes the rows of a statement, one batch after the other.
+//!
+//! Under backpressure the statement waits without holding any write admission, so statements cannot
+//! block each other.
+
+use std::time::{Duration, Instant};
+
+use datafusion::arrow::array::RecordBatch;
+use model::ErrorKind;
+
+use super::convert::{convert_batch, remove_empty_rows};
+use crate::batch_writer::{BatchWriter, TargetTable, WriteError};
+use crate::error::Error;
+use crate::execution::QueryExecution;
+use crate::execution::side_effects::{Progress, SideEffects};
+use crate::statement::columns::{ColumnDef, Role};
+use crate::statement::table_syntax::Insert;
+use crate::{Result, batch_limits};
+
+/// Time for which a batch is retried while the write path is overloaded.
+const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Initial and maximum delay between those retries.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The writing side of one statement.
+pub(super) struct Sink<'a> {
+    writer: &'a dyn BatchWriter,
+    side_effects: &'a SideEffects,
+    target: TargetTable,
+    columns: &'a [ColumnDef],
+    /// Whether the client listed the rows, so that each has a number and must be stored.
+    is_values: bool,
+    rows: u64,
+}
+
+impl<'a> Sink<'a> {
+    pub(super) fn new(
+        execution: &'a QueryExecution,
+        insert: &Insert,
+        database: &str,
+        columns: &'a [ColumnDef],
+    ) -> Result<Sink<'a>> {
+        let Some(writer) = &execution.executor.options.writer else {
+            return Err(Error::NotAllowed {
+                statement: "INSERT".to_owned(),
+                hint: "this engine has no write path".to_owned(),
+            });
+        };
+        let tags = columns.iter().filter(|column| column.role == Role::Tag);
+        Ok(Sink {
+            writer: writer.as_ref(),
+            side_effects: &execution.side_effects,
+            target: TargetTable {
+                database: database.to_owned(),
+                table: insert.table.table.clone(),
+                tags: tags.map(|column| column.name.clone()).collect(),
+            },
+            columns,
+            is_values: insert.is_values,
+            rows: 0,
+        })
+    }
+
+    /// Returns the number of rows that were written.
+    pub(super) fn rows(&self) -> u64 {
+        self.rows
+    }
+
+    /// Converts rows of the query into the batches to write.
+    pub(super) fn convert(&self, rows: RecordBatch) -> Result<Vec<RecordBatch>> {
+        let mut batches = Vec::new();
+        for piece in batch_limits::split_batch(rows) {
+            let mut batch = convert_batch(&piece, self.columns)
+                .map_err(|e| self.to_query_error(WriteError::Failed(e.kind(), e.to_string())))?;
+            if !self.is_values {
+                batch = remove_empty_rows(&batch, self.columns)?;
+            }
+            if batch.num_rows() > 0 {
+                batches.push(batch);
+            }
+        }
+        Ok(batches)
+    }
+
+    /// Writes `batches` in order, and halves those that are too large.
+    pub(super) async fn write(&mut self, mut batches: Vec<RecordBatch>) -> Result<()> {
+        batches.reverse();
+        while let Some(batch) = batches.pop() {
+            let (rows, half) = (batch.num_rows(), batch.num_rows() / 2);
+            match self.write_with_backoff(&batch).await {
+                Ok(()) => {
+                    self.rows += rows as u64;
+                    self.side_effects.set(Progress::Rows(self.rows));
+                }
+                Err(WriteError::TooLarge(_)) if half > 0 => {
+                    batches.extend([batch.slice(half, rows - half), batch.slice(0, half)]);
+                }
+                Err(error) => return Err(self.to_query_error(error)),
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_with_backoff(&self, batch: &RecordBatch) -> Result<(), WriteError> {
+        let (started, mut delay) = (Instant::now(), MIN_RETRY_DELAY);
+        loop {
+            let before = self.side_effects.get();
+            self.side_effects.set(Progress::Rows(self.rows));
+            let outcome = self.writer.write(&self.target, batch).await;
+            match &outcome {
+                Err(WriteError::Overloaded(_)) if started.elapsed() < OVERLOAD_TIMEOUT => {}
+                Err(
+                    WriteError::RowRejected { .. }
+                    | WriteError::TooLarge(_)
+                    | WriteError::Failed(ErrorKind::InvalidRequest, _),
+                ) => {
+                    self.side_effects.set(before);
+                    return outcome;
+                }
+                _ => return outcome,
+            }
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(MAX_RETRY_DELAY);
+        }
+    }
+
+    fn to_query_error(&self, error: WriteError) -> Error {
+        let (kind, reason) = match error {
+            WriteError::RowRejected { row_number, reason } if self.is_values => (
+                ErrorKind::InvalidRequest,
+                format!("row {}: {reason}", self.rows + row_number),
+            ),
+            WriteError::RowRejected { reason, .. } | WriteError::TooLarge(reason) => {
+                (ErrorKind::InvalidRequest, reason)
+            }
+            WriteError::Overloaded(reason) => (ErrorKind::Unavailable, reason),
+            WriteError::Failed(kind, reason) => (kind, reason),
+        };
+        Error::WriteFailed {
+            table: self.target.table.clone(),
+            reason,
+            kind,
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! The columns that the result of a query is written to.
+
+use std::collections::HashSet;
+use std::iter::once;
+
+use datafusion::arrow::datatypes::{DataType, FieldRef, Schema};
+use datafusion::logical_expr::{Expr, LogicalPlan};
+use datafusion::sql::sqlparser::ast::{
+    self, CastKind, ExactNumberInfo, Ident, SelectItem, SetExpr, TimezoneInfo, Value,
+};
+use model::schema::TIME_COLUMN;
+use model::{ColumnType, TableSchema};
+
+use crate::Result;
+use crate::error::{Error, SqlErrorCause};
+use crate::execution::describe::parameter_field;
+use crate::execution::planner::StatementRewrite;
+use crate::statement::columns::{self, ColumnDef, Role};
+
+/// The columns of an existing table that an `INSERT` may write, by position.
+pub(super) struct Candidates {
+    columns: Vec<ColumnDef>,
+    /// The columns of `SELECT *`; `None` if the statement lists its columns.
+    wildcard: Option<Vec<ColumnDef>>,
+}
+
+impl Candidates {
+    /// Returns the `listed` columns. Without a list, they are in the order of `CREATE TABLE`, or of
+    /// `SELECT *` for a table that a write created.
+    pub(super) fn new(table: &TableSchema, listed: &[String]) -> Result<Candidates> {
+        if !listed.is_empty() {
+            let columns = listed.iter().map(|name| find_column(table, name));
+            return Ok(Candidates {
+                columns: columns.collect::<Result<_>>()?,
+                wildcard: None,
+            });
+        }
+        let stored = table.tags().into_iter().chain(table.fields());
+        let wildcard: Vec<ColumnDef> = once(ColumnDef::time())
+            .chain(stored.map(ColumnDef::from))
+            .collect();
+        let columns = match table.declared_time_position {
+            Some(position) => {
+                let mut columns: Vec<_> = table.columns().iter().map(ColumnDef::from).collect();
+                columns.insert(usize::from(position).min(columns.len()), ColumnDef::time());
+                columns
+            }
+            None => wildcard.clone(),
+        };
+        Ok(Candidates {
+            columns,
+            wildcard: Some(wildcard),
+        })
+    }
+
+    /// Returns the target of each column of a query with `schema`. As in PostgreSQL, a query may
+    /// omit the last columns unless they are listed.
+    pub(super) fn resolve(self, schema: &Schema) -> Result<Vec<ColumnDef>> {
+        let (given, expected) = (schema.fields().len(), self.columns.len());
+        if given > expected || (given < expected && self.wildcard.is_none()) {
+            return Err(Error::sql(format!(
+                "INSERT has {given} values per row, but {expected} target columns: list one \
+                 column for each value"
+            )));
+        }
+        // `SELECT *` from a table with the same columns may differ from the declared order.
+        let wildcard = self.wildcard.filter(|wildcard| {
+            let names = schema.fields().iter().map(|field| field.name());
+            names.eq(wildcard.iter().map(|column| &column.name))
+        });
+        let mut columns = wildcard.unwrap_or(self.columns);
+        columns.truncate(given);
+        columns::validate(&columns)?;
+        Ok(columns)
+    }
+}
+
+impl StatementRewrite for Candidates {
+    /// Removes two rules of queries that do not apply to `INSERT`: that the columns of a `SELECT`
+    /// have distinct names, and that a literal in `VALUES` has a type of its own.
+    fn rewrite(&self, statement: &mut ast::Statement) {
+        let ast::Statement::Query(query) = statement else {
+            return;
+        };
+        match &mut *query.body {
+            SetExpr::Select(select) => name_repeated_items(&mut select.projection),
+            SetExpr::Values(values) => {
+                for row in &mut values.rows {
+                    for (value, column) in row.content.iter_mut().zip(&self.columns) {
+                        assign_literal_type(value, column.role);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn find_column(table: &TableSchema, name: &str) -> Result<ColumnDef> {
+    if name == TIME_COLUMN {
+        return Ok(ColumnDef::time());
+    }
+    let column = table.column(name).map(ColumnDef::from);
+    column.ok_or_else(|| Error::Sql {
+        message: format!(
+            "column '{name}' not found in table '{}': INSERT does not add columns, but line \
+             protocol and JSON do",
+            table.name
+        ),
+        position: None,
+        cause: SqlErrorCause::ColumnNotFound(name.to_owned()),
+    })
+}
+
+fn name_repeated_items(items: &mut [SelectItem]) {
+    let mut seen = HashSet::new();
+    for (position, item) in items.iter_mut().enumerate() {
+        if let SelectItem::UnnamedExpr(expr) = item
+            && !seen.insert(expr.to_string())
+        {
+            *item = SelectItem::ExprWithAlias {
+                expr: expr.clone(),
+                alias: Ident::with_quote('"', format!("column {}", position + 1)),
+            };
+        }
+    }
+}
+
+/// Gives a string or number literal the type of its column, so that it fits with the other rows.
+fn assign_literal_type(value: &mut ast::Expr, role: Role) {
+    let ast::Expr::Value(literal) = value else {
+        return;
+    };
+    let data_type = match (&literal.value, role) {
+        (Value::Number(digits, _), Role::Tag | Role::Field(ColumnType::Str)) => {
+            literal.value = Value::SingleQuotedString(digits.clone());
+            return;
+        }
+        (Value::SingleQuotedString(_), role) => match role {
+            Role::Time => ast::DataType::Timestamp(None, TimezoneInfo::None),
+            Role::Field(ColumnType::F64) => ast::DataType::Double(ExactNumberInfo::None),
+            Role::Field(ColumnType::I64) => ast::DataType::BigInt(None),
+            Role::Field(ColumnType::U64) => ast::DataType::BigIntUnsigned(None),
+            Role::Field(ColumnType::Bool) => ast::DataType::Boolean,
+            Role::Tag | Role::Field(ColumnType::Str) => return,
+        },
+        _ => return,
+    };
+    *value = ast::Expr::Cast {
+        kind: CastKind::Cast,
+        expr: Box::new(value.clone()),
+        data_type,
+        array: false,
+        format: None,
+    };
+}
+
+/// Returns the parameters that are whole values of `query`, with the types of their `columns`.
+pub(super) fn assigned_parameters(query: &LogicalPlan, columns: &[ColumnDef]) -> Vec<FieldRef> {
+    let rows = match query {
+        LogicalPlan::Values(values) => values.values.as_slice(),
+        LogicalPlan::Projection(projection) => std::slice::from_ref(&projection.expr),
+        _ => &[],
+    };
+    let mut parameters = Vec::new();
+    for (value, column) in rows.iter().flat_map(|row| row.iter().zip(columns)) {
+        // DataFusion casts each value to the common type of all rows.
+        let value = match value {
+            Expr::Cast(cast) => &*cast.expr,
+            Expr::Alias(alias) => &*alias.expr,
+            other => other,
+        };
+        if let Expr::Placeholder(placeholder) = value {
+            parameters.push(parameter_field(&placeholder.id, column.role.data_type()));
+        }
+    }
+    parameters
+}
+
+/// Returns the columns of a table for rows with `schema`. `from_tags` has a flag for each column.
+pub(super) fn new_columns(schema: &Schema, from_tags: &[bool]) -> Result<Vec<ColumnDef>> {
+    let mut columns = Vec::new();
+    for (field, &is_from_tags) in schema.fields().iter().zip(from_tags) {
+        let (name, data_type) = (field.name().clone(), field.data_type());
+        let role = match data_type {
+            DataType::Timestamp(..) | DataType::Date32 | DataType::Date64 => Role::Time,
+            DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View => match is_from_tags {
+                true => Role::Tag,
+                false => Role::Field(ColumnType::Str),
+            },
+            DataType::Boolean => Role::Field(ColumnType::Bool),
+            _ if data_type.is_signed_integer() => Role::Field(ColumnType::I64),
+            _ if data_type.is_unsigned_integer() => Role::Field(ColumnType::U64),
+            _ if data_type.is_numeric() => Role::Field(ColumnType::F64),
+            _ => {
+                return Err(Error::sql(format!(
+                    "column '{name}' has type {data_type}, which cannot be stored: cast it to \
+                     DOUBLE, BIGINT, BOOLEAN or TEXT"
+                )));
+            }
+        };
+        columns.push(ColumnDef { name, role });
+    }
+    Ok(columns)
+}

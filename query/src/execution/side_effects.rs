@@ -1,0 +1,40 @@
+//! Tracks what a statement has changed. A statement with side effects is never retried, and its
+//! error reports the rows that remain.
+
+use parking_lot::Mutex;
+
+use crate::error::Error;
+
+/// The changes that a statement has made so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// None.
+    #[default]
+    Unchanged,
+    /// A command has started. Its own error describes a failure.
+    Started,
+    /// This many rows were changed, and a change of more may be in flight.
+    Rows(u64),
+}
+
+/// The [`Progress`] of one statement. It outlives the attempt, which a timeout or a kill drops.
+#[derive(Default)]
+pub(super) struct SideEffects(Mutex<Progress>);
+
+impl SideEffects {
+    pub(super) fn get(&self) -> Progress {
+        *self.0.lock()
+    }
+
+    pub(super) fn set(&self, progress: Progress) {
+        *self.0.lock() = progress;
+    }
+
+    /// Adds the changed rows to the error that ends the statement.
+    pub(super) fn annotate(&self, error: Error) -> Error {
+        match self.get() {
+            Progress::Rows(rows) => error.after_rows(rows),
+            Progress::Unchanged | Progress::Started => error,
+        }
+    }
+}

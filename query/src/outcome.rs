@@ -1,0 +1,48 @@
+//! The result of a statement that is not a query, and its form as a table of one row.
+
+use std::sync::Arc;
+
+use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray, UInt64Array};
+use datafusion::arrow::datatypes::UInt64Type;
+use serde::{Deserialize, Serialize};
+
+/// The result of a command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CommandOutcome {
+    /// A status message, in the column `result`.
+    Message(String),
+    /// The number of affected rows, in the column `count`.
+    Rows(u64),
+}
+
+impl CommandOutcome {
+    /// Returns the outcome as one row with one column.
+    pub fn to_batch(&self) -> RecordBatch {
+        let column: (&str, ArrayRef) = match self {
+            CommandOutcome::Message(message) => (
+                "result",
+                Arc::new(StringArray::from(vec![message.as_str()])),
+            ),
+            CommandOutcome::Rows(rows) => ("count", Arc::new(UInt64Array::from(vec![*rows]))),
+        };
+        RecordBatch::try_from_iter([column]).expect("one column is a valid batch")
+    }
+
+    /// Reverses [`CommandOutcome::to_batch`].
+    pub(crate) fn from_batch(batch: &RecordBatch) -> Option<CommandOutcome> {
+        let column = batch.columns().first()?;
+        if let Some(counts) = column.as_primitive_opt::<UInt64Type>() {
+            return Some(CommandOutcome::Rows(counts.iter().next()??));
+        }
+        let message = column.as_string_opt::<i32>()?.iter().next()??;
+        Some(CommandOutcome::Message(message.to_owned()))
+    }
+
+    /// Returns the number of affected rows, if the command reports one.
+    pub fn rows(&self) -> Option<u64> {
+        match self {
+            CommandOutcome::Message(_) => None,
+            CommandOutcome::Rows(rows) => Some(*rows),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The columns that a statement declares or writes.
+
+use std::collections::HashSet;
+
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use model::schema::TIME_COLUMN;
+use model::{Column, ColumnKind, ColumnType};
+
+use crate::Result;
+use crate::error::Error;
+
+/// The part of a point that a column holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    Time,
+    Tag,
+    Field(ColumnType),
+}
+
+impl Role {
+    /// Returns the type in which values are written.
+    pub(crate) fn data_type(self) -> DataType {
+        match self {
+            Role::Time => DataType::Timestamp(TimeUnit::Nanosecond, None),
+            Role::Tag | Role::Field(ColumnType::Str) => DataType::Utf8,
+            Role::Field(ColumnType::F64) => DataType::Float64,
+            Role::Field(ColumnType::I64) => DataType::Int64,
+            Role::Field(ColumnType::U64) => DataType::UInt64,
+            Role::Field(ColumnType::Bool) => DataType::Boolean,
+        }
+    }
+
+    /// Returns the name used in messages.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Role::Time => "timestamp",
+            Role::Tag => "tag",
+            Role::Field(column_type) => column_type.name(),
+        }
+    }
+}
+
+/// A column of a table, which may be `time`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ColumnDef {
+    pub name: String,
+    pub role: Role,
+}
+
+impl ColumnDef {
+    pub(crate) fn time() -> ColumnDef {
+        ColumnDef {
+            name: TIME_COLUMN.to_owned(),
+            role: Role::Time,
+        }
+    }
+
+    pub(crate) fn is_field(&self) -> bool {
+        matches!(self.role, Role::Field(_))
+    }
+}
+
+impl From<&Column> for ColumnDef {
+    fn from(column: &Column) -> ColumnDef {
+        ColumnDef {
+            name: column.name.to_string(),
+            role: match column.kind {
+                ColumnKind::Tag { .. } => Role::Tag,
+                ColumnKind::Field(column_type) => Role::Field(column_type),
+            },
+        }
+    }
+}
+
+/// Returns the columns of a new table. The routing tag is a tag whatever type it was given, because
+/// tools such as pandas can only declare it as text or as a number.
+pub(crate) fn declare(mut columns: Vec<ColumnDef>, routing_tag: &str) -> Result<Vec<ColumnDef>> {
+    for column in &mut columns {
+        if (column.name == TIME_COLUMN) != (column.role == Role::Time) {
+            return Err(Error::sql(format!(
+                "column '{}' has type {}, but a table has exactly one timestamp column, named \
+                 time: rename the column or change its type",
+                column.name,
+                column.role.name()
+            )));
+        }
+        if column.name == routing_tag {
+            column.role = Role::Tag;
+        }
+    }
+    validate(&columns)?;
+    Ok(columns)
+}
+
+/// Checks that `columns` are distinct and can hold a point.
+pub(crate) fn validate(columns: &[ColumnDef]) -> Result<()> {
+    let mut names = HashSet::new();
+    if let Some(repeated) = columns.iter().find(|column| !names.insert(&column.name)) {
+        return Err(Error::sql(format!(
+            "column '{}' is specified more than once",
+            repeated.name
+        )));
+    }
+    if !columns.iter().any(|column| column.role == Role::Time) {
+        return Err(Error::sql(
+            "missing column 'time': every row needs a timestamp of that name, such as now()",
+        ));
+    }
+    match columns.iter().any(ColumnDef::is_field) {
+        true => Ok(()),
+        false => Err(Error::sql(
+            "missing field: every row needs at least one column besides time and the tags",
+        )),
+    }
+}

@@ -1,0 +1,159 @@
+//! A cursor over the tokens of a statement, with the elements that all commands share.
+
+use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
+
+use crate::Result;
+use crate::error::{Error, SqlPosition};
+
+/// A table name, optionally qualified with a database other than the request's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TableName {
+    pub database: Option<String>,
+    pub table: String,
+}
+
+/// A cursor over the tokens of a statement.
+#[derive(Clone)]
+pub(super) struct TokenCursor<'a> {
+    pub tokens: &'a [TokenWithSpan],
+    pub position: usize,
+    /// The client's name for the request's database, such as `public`.
+    pub database_alias: Option<&'a str>,
+}
+
+impl TokenCursor<'_> {
+    pub(super) fn peek(&self) -> Option<&Token> {
+        self.tokens
+            .get(self.position)
+            .map(|t| &t.token)
+            .filter(|t| **t != Token::EOF)
+    }
+
+    /// Consumes the next token if it is an unquoted word, and returns it in upper case.
+    pub(super) fn next_word(&mut self) -> Option<String> {
+        match self.peek() {
+            Some(Token::Word(word)) if word.quote_style.is_none() => {
+                let word = word.value.to_ascii_uppercase();
+                self.position += 1;
+                Some(word)
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn peek_keyword(&self, word: &str) -> bool {
+        matches!(self.peek(), Some(Token::Word(w)) if w.quote_style.is_none() && w.value.eq_ignore_ascii_case(word))
+    }
+
+    pub(super) fn consume_keyword(&mut self, word: &str) -> bool {
+        let matched = self.peek_keyword(word);
+        self.position += usize::from(matched);
+        matched
+    }
+
+    pub(super) fn consume_token(&mut self, token: &Token) -> bool {
+        let matched = self.peek() == Some(token);
+        self.position += usize::from(matched);
+        matched
+    }
+
+    pub(super) fn expect_keyword(&mut self, word: &str) -> Result<bool> {
+        match self.consume_keyword(word) {
+            true => Ok(true),
+            false => Err(self.expected_error(word)),
+        }
+    }
+
+    pub(super) fn expect_token(&mut self, token: &Token) -> Result<()> {
+        match self.consume_token(token) {
+            true => Ok(()),
+            false => Err(self.expected_error(&token.to_string())),
+        }
+    }
+
+    /// Parses a bare or double-quoted identifier.
+    pub(super) fn parse_identifier(&mut self, expected: &str) -> Result<String> {
+        match self.peek() {
+            Some(Token::Word(word)) => {
+                let name = word.value.clone();
+                self.position += 1;
+                Ok(name)
+            }
+            _ => Err(self.expected_error(expected)),
+        }
+    }
+
+    pub(super) fn parse_table_name(&mut self) -> Result<TableName> {
+        let first = self.parse_identifier("a table name")?;
+        match self.consume_token(&Token::Period) {
+            true => Ok(TableName {
+                database: Some(first).filter(|name| Some(name.as_str()) != self.database_alias),
+                table: self.parse_identifier("a table name")?,
+            }),
+            false => Ok(TableName {
+                database: None,
+                table: first,
+            }),
+        }
+    }
+
+    pub(super) fn parse_optional_table(&mut self) -> Result<Option<TableName>> {
+        match self.consume_keyword("TABLE") {
+            true => self.parse_table_name().map(Some),
+            false => Ok(None),
+        }
+    }
+
+    /// Parses a string or number literal.
+    pub(super) fn parse_literal(&mut self) -> Option<String> {
+        let text = match self.peek() {
+            Some(Token::SingleQuotedString(text) | Token::Number(text, _)) => text.clone(),
+            _ => return None,
+        };
+        self.position += 1;
+        Some(text)
+    }
+
+    /// Parses one or more comma-separated items.
+    pub(super) fn parse_list<T>(
+        &mut self,
+        mut parse_item: impl FnMut(&mut Self) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        let mut items = vec![parse_item(self)?];
+        while self.consume_token(&Token::Comma) {
+            items.push(parse_item(self)?);
+        }
+        Ok(items)
+    }
+
+    /// Consumes `IF NOT EXISTS` if it follows.
+    pub(super) fn parse_if_not_exists(&mut self) -> Result<bool> {
+        Ok(self.consume_keyword("IF")
+            && self.expect_keyword("NOT")?
+            && self.expect_keyword("EXISTS")?)
+    }
+
+    pub(super) fn expect_end(&mut self) -> Result<()> {
+        while self.consume_token(&Token::SemiColon) {}
+        match self.peek() {
+            None => Ok(()),
+            Some(_) => Err(self.expected_error("the end of the statement")),
+        }
+    }
+
+    pub(super) fn expected_error(&self, expected: &str) -> Error {
+        let found = self
+            .peek()
+            .map_or("the end".to_owned(), ToString::to_string);
+        let location = self
+            .tokens
+            .get(self.position)
+            .map(|t| t.span.start)
+            .or(self.tokens.last().map(|t| t.span.end));
+        let position = location.map(|at| SqlPosition {
+            line: at.line,
+            column: at.column,
+        });
+        Error::sql_with_position(format!("expected {expected}, found {found}"), position)
+    }
+}
