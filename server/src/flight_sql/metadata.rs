@@ -93,6 +93,7 @@ fn sql_info() -> Result<SqlInfoData, FlightError> {
     info.append(SqlInfo::SqlSchemaTerm, "database");
     info.append(SqlInfo::SqlProcedureTerm, "procedure");
     info.append(SqlInfo::SqlCatalogAtStart, true);
+    info.append(SqlInfo::SqlDdlTable, true);
     // The specification has no value for case-sensitive names.
     for name in [SqlInfo::SqlIdentifierCase, SqlInfo::SqlQuotedIdentifierCase] {
         info.append(
@@ -106,7 +107,6 @@ fn sql_info() -> Result<SqlInfoData, FlightError> {
         SqlInfo::FlightSqlServerCancel,
         SqlInfo::SqlDdlCatalog,
         SqlInfo::SqlDdlSchema,
-        SqlInfo::SqlDdlTable,
         SqlInfo::SqlTransactionsSupported,
     ] {
         info.append(name, false);

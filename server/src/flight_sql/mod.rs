@@ -165,7 +165,10 @@ impl FlightService for Flight {
     ) -> Result<Response<FlightInfo>> {
         let (caller, descriptor) = (self.caller(&request)?, request.into_inner());
         let (schema, ticket) = match decode_request(&descriptor.cmd, &caller)? {
-            Ok(statement) => (statement.columns(&caller).await?, statement.encode()),
+            Ok(statement) => {
+                let statement = statement.run_if_command(&caller).await?;
+                (statement.columns(&caller).await?, statement.encode())
+            }
             Err(command) => (
                 metadata::fetch(&caller, command).await?.schema(),
                 descriptor.cmd.clone(),
@@ -183,9 +186,13 @@ impl FlightService for Flight {
         &self,
         request: Request<FlightDescriptor>,
     ) -> Result<Response<SchemaResult>> {
-        let info = self.get_flight_info(request).await?.into_inner();
+        let (caller, descriptor) = (self.caller(&request)?, request.into_inner());
+        let schema = match decode_request(&descriptor.cmd, &caller)? {
+            Ok(statement) => statement.columns(&caller).await?,
+            Err(command) => metadata::fetch(&caller, command).await?.schema(),
+        };
         Ok(Response::new(SchemaResult {
-            schema: info.schema,
+            schema: encode_schema(&schema)?,
         }))
     }
 
@@ -200,7 +207,7 @@ impl FlightService for Flight {
         }))
     }
 
-    /// Binds values to a prepared statement, or runs a statement whose rows are not wanted.
+    /// Binds values to a prepared statement, or runs an update for each row of values.
     async fn do_put(
         &self,
         request: Request<Streaming<FlightData>>,
@@ -215,20 +222,22 @@ impl FlightService for Flight {
             .unwrap_or_default();
         let Ok(mut statement) = decode_request(&command, &caller)? else {
             return Err(Status::unimplemented(
-                "DoPut supports only Flight SQL statements: write points as line protocol to \
+                "DoPut supports only Flight SQL statements: use INSERT, or send line protocol to \
                  /write",
             ));
         };
-        statement.values = parameters::receive(first, messages).await?;
+        let batches = parameters::receive(first, messages).await?;
         let result = match decode_command(&command)? {
-            Command::CommandPreparedStatementQuery(_) => DoPutPreparedStatementResult {
-                prepared_statement_handle: Some(statement.encode()),
+            Command::CommandPreparedStatementQuery(_) => {
+                statement.values = parameters::single_row(&batches)?;
+                DoPutPreparedStatementResult {
+                    prepared_statement_handle: Some(statement.encode()),
+                }
+                .encode_to_vec()
             }
-            .encode_to_vec(),
-            // No statement writes rows yet. One that does must report their number here.
             _ => {
-                statement.run(&caller).await?;
-                DoPutUpdateResult { record_count: 0 }.encode_to_vec()
+                let record_count = statement.update(&caller, &batches).await?.cast_signed();
+                DoPutUpdateResult { record_count }.encode_to_vec()
             }
         };
         Ok(respond_with(vec![PutResult {

@@ -10,6 +10,7 @@ use arrow::error::ArrowError;
 use arrow_flight::FlightData;
 use arrow_flight::decode::FlightRecordBatchStream;
 use futures::{FutureExt, TryStreamExt, stream};
+use prost::Message;
 use query::Parameter;
 use query::client::Value;
 use tonic::{Status, Streaming};
@@ -18,28 +19,32 @@ use super::Result;
 use super::results::arrow_status;
 use crate::result_cast::cast_column;
 
-/// Maximum number of messages in a call. A descriptor, a schema and one batch need three.
-const MAX_MESSAGES: usize = 4;
-/// Maximum size of the decoded values of a call.
+/// Maximum size of the messages of a call, in bytes.
+const MAX_CALL_BYTES: usize = 32 << 20;
+/// Number of values that are converted and executed at a time.
+const CHUNK_VALUES: usize = 4_096;
+/// Maximum size of the values that are decoded at a time.
 const MAX_VALUES_BYTES: usize = 8 << 20;
 
-/// Returns the values in the call that starts with `first`. It may have one row, or none.
+/// Returns the batches of the call that starts with `first`. There are none if it binds nothing.
 pub(super) async fn receive(
     first: FlightData,
     mut rest: Streaming<FlightData>,
-) -> Result<Vec<Value>> {
+) -> Result<Vec<RecordBatch>> {
     let invalid = || {
         Status::invalid_argument(
-            "invalid parameters: send one row in a plain Arrow batch, without compression or \
-             dictionaries",
+            "invalid parameters: send plain Arrow batches, without compression or dictionaries",
         )
     };
-    let mut messages = vec![first];
+    let (mut messages, mut bytes) = (vec![first], 0);
     while let Some(message) = rest.message().await? {
-        messages.push(message);
-        if messages.len() > MAX_MESSAGES {
-            return Err(invalid());
+        bytes += size_of::<FlightData>() + message.encoded_len();
+        if bytes > MAX_CALL_BYTES {
+            return Err(Status::invalid_argument(format!(
+                "the parameters have more than {MAX_CALL_BYTES} bytes: send fewer rows at a time"
+            )));
         }
+        messages.push(message);
     }
     messages.retain(|message| !message.data_header.is_empty());
     if !messages.iter().all(is_plain) {
@@ -55,18 +60,42 @@ pub(super) async fn receive(
         .ok()
         .and_then(|batches| batches.ok())
         .ok_or_else(invalid)?;
-    batches.retain(|batch| batch.num_rows() > 0);
-    let (mut row, mut used_bytes) = (Vec::new(), 0);
-    match &batches[..] {
-        [] => {}
-        [batch] if batch.num_rows() == 1 => {
-            for column in batch.columns() {
-                row.extend(to_values(column, &mut used_bytes).map_err(arrow_status)?);
-            }
-        }
-        _ => return Err(invalid()),
+    batches.retain(|batch| batch.num_columns() > 0);
+    Ok(batches)
+}
+
+/// Returns the values for a query, which takes one row or none.
+pub(super) fn single_row(batches: &[RecordBatch]) -> Result<Vec<Value>> {
+    let mut filled = batches.iter().filter(|batch| batch.num_rows() > 0);
+    match (filled.next(), filled.next()) {
+        (None, _) => Ok(Vec::new()),
+        (Some(batch), None) if batch.num_rows() == 1 => Ok(to_rows(batch)?.remove(0)),
+        _ => Err(Status::invalid_argument(
+            "invalid parameters: a query takes one row of values; only an update takes several",
+        )),
     }
-    Ok(row)
+}
+
+/// Returns the number of rows of `batch` to convert at a time. A list may have many values.
+pub(super) fn chunk_rows(batch: &RecordBatch) -> usize {
+    let is_nested = |column: &ArrayRef| column.data_type().is_nested();
+    match batch.columns().iter().any(is_nested) {
+        true => 1,
+        false => CHUNK_VALUES.div_ceil(batch.num_columns()),
+    }
+}
+
+/// Returns the values of `batch`, row by row.
+pub(super) fn to_rows(batch: &RecordBatch) -> Result<Vec<Vec<Value>>> {
+    let mut rows = vec![Vec::new(); batch.num_rows()];
+    let mut used_bytes = 0;
+    for column in batch.columns() {
+        let values = to_values(column, &mut used_bytes).map_err(arrow_status)?;
+        for (row, value) in rows.iter_mut().zip(values) {
+            row.push(value);
+        }
+    }
+    Ok(rows)
 }
 
 /// Returns whether decoding `message` takes no more memory than the message itself.

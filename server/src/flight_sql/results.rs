@@ -93,7 +93,7 @@ pub(super) fn arrow_status(error: ArrowError) -> Status {
 }
 
 pub(super) fn query_status(error: Error) -> Status {
-    let code = match &error {
+    let code = match error.root_cause() {
         Error::DatabaseNotFound { .. }
         | Error::Cluster(cluster::Error::DatabaseNotFound { .. })
         | Error::QueryNotFound { .. } => Code::NotFound,

@@ -1,6 +1,7 @@
 //! Tickets, and running the statements in them.
 //!
-//! The format is InfluxDB 3's JSON ticket, extended by the values of a prepared statement.
+//! The format is InfluxDB 3's JSON ticket, extended by the values of a prepared statement and the
+//! outcome of a command.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,15 +11,15 @@ use arrow::datatypes::{Field, Schema, SchemaRef};
 use arrow_flight::FlightData;
 use bytes::Bytes;
 use cluster::Access;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use query::client::{Bound, Session, Value};
-use query::{Dialect, Engine, Parameter, RunOptions};
+use query::client::{Bound, Prepared, Session, StatementKind, Value};
+use query::{CommandOutcome, Dialect, Engine, Parameter, RunOptions};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::results::{encode_results, parameter_type, query_status, wire_schema};
-use super::{ResponseStream, Result};
+use super::{ResponseStream, Result, parameters};
 
 /// The sender of a call.
 pub(super) struct Caller {
@@ -59,6 +60,22 @@ pub(super) struct Statement {
     /// Values by position, from Flight SQL.
     #[serde(default)]
     pub(super) values: Vec<Value>,
+    /// The result of a command that has already run.
+    outcome: Option<CommandOutcome>,
+}
+
+fn is_command(statement: &Prepared) -> bool {
+    matches!(statement.kind(), StatementKind::Command { .. })
+}
+
+fn check_value_count(statement: &Prepared, given: usize) -> Result<()> {
+    let expected = statement.parameter_names().len();
+    match given > expected {
+        true => Err(Status::invalid_argument(format!(
+            "{given} values are bound, but the statement has {expected} parameters"
+        ))),
+        false => Ok(()),
+    }
 }
 
 impl Statement {
@@ -101,7 +118,8 @@ impl Statement {
         self.query_type == Some(Language::InfluxQl)
     }
 
-    /// Returns the parameters and the columns of a statement that has no values yet.
+    /// Returns the parameters and the columns of a statement that has no values yet. A command has
+    /// no columns, by which the JDBC driver recognizes an update.
     pub(super) async fn describe(&self, caller: &Caller) -> Result<(Schema, SchemaRef)> {
         if self.is_influxql() {
             return Ok((Schema::empty(), self.columns(caller).await?));
@@ -120,12 +138,45 @@ impl Statement {
                 Field::new(format!("${name}"), parameter_type(data_type), true)
             })
             .collect();
-        Ok((Schema::new(parameters), wire_schema(&description.columns)))
+        let columns = match is_command(&prepared) {
+            true => Arc::new(Schema::empty()),
+            false => wire_schema(&description.columns),
+        };
+        Ok((Schema::new(parameters), columns))
+    }
+
+    /// Runs the statement if it is a command, and returns one whose result is its outcome. Returns
+    /// a query unchanged.
+    ///
+    /// A client that wants no rows may never fetch its ticket, and another may fetch it twice.
+    pub(super) async fn run_if_command(self, caller: &Caller) -> Result<Statement> {
+        let session = caller.session(self.database(caller));
+        if self.prepare_command(&session)?.is_none() {
+            return Ok(self);
+        }
+        let bound = self.bind(&session)?;
+        let outcome = session
+            .execute_command(&bound)
+            .await
+            .map_err(query_status)?;
+        Ok(Statement {
+            outcome: Some(outcome),
+            ..Statement::default()
+        })
+    }
+
+    /// Returns the prepared statement if it is a command.
+    fn prepare_command(&self, session: &Session) -> Result<Option<Prepared>> {
+        if self.is_influxql() {
+            return Ok(None);
+        }
+        let prepared = session.prepare(&self.sql_query).map_err(query_status)?;
+        Ok(Some(prepared).filter(is_command))
     }
 
     /// Returns the columns that [`Statement::fetch`] returns.
     pub(super) async fn columns(&self, caller: &Caller) -> Result<SchemaRef> {
-        let schema = match self.is_influxql() {
+        let schema = match self.is_influxql() || self.outcome.is_some() {
             true => self.start(caller).await?.0,
             false => {
                 let session = caller.session(self.database(caller));
@@ -146,17 +197,41 @@ impl Statement {
             .boxed())
     }
 
-    /// Runs the statement and discards its result.
-    pub(super) async fn run(&self, caller: &Caller) -> Result<()> {
-        let (_, mut batches) = self.start(caller).await?;
-        while batches.try_next().await.map_err(query_status)?.is_some() {}
-        Ok(())
+    /// Runs the statement once for each row of `batches`, or once if there are no batches. Returns
+    /// the number of affected rows, and discards the result of a query.
+    pub(super) async fn update(mut self, caller: &Caller, batches: &[RecordBatch]) -> Result<u64> {
+        let session = caller.session(self.database(caller));
+        let Some(prepared) = self.prepare_command(&session)? else {
+            self.values = parameters::single_row(batches)?;
+            let (_, mut results) = self.start(caller).await?;
+            while results.try_next().await.map_err(query_status)?.is_some() {}
+            return Ok(0);
+        };
+        if batches.is_empty() {
+            let outcome = self.run_if_command(caller).await?.outcome;
+            return Ok(outcome.and_then(|outcome| outcome.rows()).unwrap_or(0));
+        }
+        let mut affected = 0;
+        for batch in batches {
+            check_value_count(&prepared, batch.num_columns())?;
+            let (total, step) = (batch.num_rows(), parameters::chunk_rows(batch));
+            for start in (0..total).step_by(step) {
+                let rows = parameters::to_rows(&batch.slice(start, step.min(total - start)))?;
+                let executed = session.execute_many(&prepared, &rows, affected).await;
+                affected = executed.map_err(query_status)?;
+            }
+        }
+        Ok(affected)
     }
 
     async fn start(
         &self,
         caller: &Caller,
     ) -> Result<(SchemaRef, BoxStream<'static, query::Result<RecordBatch>>)> {
+        if let Some(outcome) = &self.outcome {
+            let row = outcome.to_batch();
+            return Ok((row.schema(), stream::iter([Ok(row)]).boxed()));
+        }
         let database = self.database(caller);
         if self.is_influxql() {
             let options = RunOptions {
@@ -181,12 +256,7 @@ impl Statement {
     fn bind(&self, session: &Session) -> Result<Bound> {
         let prepared = session.prepare(&self.sql_query).map_err(query_status)?;
         let (names, mut named) = (prepared.parameter_names(), self.named_values()?);
-        if self.values.len() > names.len() {
-            let (given, expected) = (self.values.len(), names.len());
-            return Err(Status::invalid_argument(format!(
-                "{given} values are bound, but the statement has {expected} parameters"
-            )));
-        }
+        check_value_count(&prepared, self.values.len())?;
         let values: Vec<Value> = match self.values.is_empty() {
             true => names
                 .iter()

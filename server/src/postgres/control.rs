@@ -20,6 +20,17 @@ pub(super) struct Transaction {
     replaced_settings: BTreeMap<String, Option<String>>,
 }
 
+/// Returns the tag of `CommandComplete`, from which drivers take the number of affected rows.
+fn complete_tag(keywords: &str, rows: Option<u64>) -> String {
+    match rows {
+        None => keywords.to_owned(),
+        // The 0 was once the object id of the row.
+        Some(rows) if keywords == "INSERT" => format!("INSERT 0 {rows}"),
+        Some(rows) if keywords.starts_with("CREATE") => format!("SELECT {rows}"),
+        Some(rows) => format!("{keywords} {rows}"),
+    }
+}
+
 impl Connection {
     /// Executes any statement but a query.
     pub(super) async fn execute_without_rows(
@@ -49,15 +60,30 @@ impl Connection {
                         ),
                     ));
                 }
-                let results = self.session.execute(bound).await;
-                let results = results.map_err(|error| PgError::in_statement(error, statement))?;
-                if let Some(transaction) = &mut self.transaction {
-                    transaction.has_changes |= *is_change;
+                // The change is recorded first, because a cancel request drops this future.
+                let had_changes = self.has_changes();
+                self.set_has_changes(had_changes || *is_change);
+                match self.session.execute_command(bound).await {
+                    Ok(outcome) => self.send_complete(&complete_tag(tag, outcome.rows())),
+                    Err(error) => {
+                        if !error.may_have_changed_rows() {
+                            self.set_has_changes(had_changes);
+                        }
+                        Err(PgError::in_statement(error, statement))
+                    }
                 }
-                // A command that writes rows must add their number to the tag, as in `INSERT 0 5`.
-                results.collect().await?;
-                self.send_complete(tag)
             }
+        }
+    }
+
+    fn has_changes(&self) -> bool {
+        let block = self.transaction.as_ref();
+        block.is_some_and(|block| block.has_changes)
+    }
+
+    fn set_has_changes(&mut self, has_changes: bool) {
+        if let Some(block) = &mut self.transaction {
+            block.has_changes = has_changes;
         }
     }
 
@@ -99,10 +125,7 @@ impl Connection {
                 "COMMIT"
             }
             Control::Rollback | Control::RollbackToSavepoint => {
-                let has_changes = self
-                    .transaction
-                    .as_ref()
-                    .is_some_and(|block| block.has_changes);
+                let has_changes = self.has_changes();
                 if *control == Control::Rollback {
                     self.end_transaction()?;
                 }

@@ -100,11 +100,12 @@ pub(super) fn response_fields(severity: &str, code: &str, message: &str) -> Vec<
 
 impl From<Error> for PgError {
     fn from(error: Error) -> PgError {
-        let code = match &error {
+        let code = match error.root_cause() {
             Error::Sql { cause, .. } => match cause {
                 SqlErrorCause::Syntax | SqlErrorCause::UnexpectedEnd => "42601",
                 SqlErrorCause::TableNotFound(_) => "42P01",
                 SqlErrorCause::ColumnNotFound(_) => "42703",
+                SqlErrorCause::TableExists => "42P07",
                 SqlErrorCause::Other => "42000",
             },
             Error::DatabaseNotFound { .. }
@@ -123,17 +124,16 @@ impl From<Error> for PgError {
                 ErrorKind::Internal => INTERNAL_ERROR,
             },
         };
-        match error {
-            // The engine's message names the HTTP parameter.
-            Error::DeadlineExceeded { timeout } => PgError::new(
-                code,
-                format!(
-                    "query timed out after {timeout:?}: narrow the query, or raise the limit \
-                     with SET statement_timeout"
-                ),
-            ),
-            error => PgError::new(code, error.to_string()),
+        let mut message = error.to_string();
+        // The engine's message names the HTTP parameter.
+        if let cause @ Error::DeadlineExceeded { timeout } = error.root_cause() {
+            let reworded = format!(
+                "query timed out after {timeout:?}: narrow the query, or raise the limit with SET \
+                 statement_timeout"
+            );
+            message = message.replace(&cause.to_string(), &reworded);
         }
+        PgError::new(code, message)
     }
 }
 

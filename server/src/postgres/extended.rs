@@ -55,6 +55,15 @@ impl Statement {
         *self.prepared.kind() == StatementKind::Query
     }
 
+    /// Returns whether the engine has anything to report: columns, or the types of parameters.
+    fn needs_description(&self) -> bool {
+        match self.prepared.kind() {
+            StatementKind::Query => true,
+            StatementKind::Command { .. } => self.declared_types.contains(&None),
+            StatementKind::Empty | StatementKind::Control(_) => false,
+        }
+    }
+
     async fn describe(&self, session: &Session) -> query::Result<Description> {
         let declared: Vec<Option<DataType>> = self
             .declared_types
@@ -148,7 +157,7 @@ impl Connection {
         let mut inferred = Vec::new();
         if statement.parameter_types.get().is_none()
             && statement.declared_types.contains(&None)
-            && statement.is_query()
+            && statement.needs_description()
         {
             match statement.describe(&self.session).await {
                 Ok(description) => inferred = description.parameters,
@@ -194,7 +203,7 @@ impl Connection {
 
     async fn describe_statement(&mut self, name: &str) -> Result<()> {
         let statement = self.find_statement(name)?;
-        let description = match statement.is_query() {
+        let description = match statement.needs_description() {
             true => Some(statement.describe(&self.session).await),
             false => None,
         };
@@ -208,7 +217,7 @@ impl Connection {
         self.writer.send(ParameterDescription::new(
             types.iter().map(Type::oid).collect(),
         ))?;
-        let Some(description) = description else {
+        let Some(description) = description.filter(|_| statement.is_query()) else {
             return self.writer.send(NoData::new());
         };
         let columns = wire_schema(&description.columns);
