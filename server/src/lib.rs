@@ -9,12 +9,14 @@
 //! | [`node`] | components of a node; startup and shutdown order |
 //! | [`http`] | the client port: listener, routing and the handlers of all endpoints |
 //! | `postgres` | the PostgreSQL port |
+//! | `mqtt` | the MQTT port |
 //! | `flight_sql` | Arrow Flight and Flight SQL, which `http` serves |
 //! | `result_cast` | casts of results to the types that a protocol sends |
 //! | `peer` | the peer port |
 //! | [`admin`] | cluster status and the planning of admin operations |
 //! | [`auth`] | access tokens, independent of the protocol |
 //! | [`config`] | settings from flags, environment, file and defaults |
+//! | [`topic`] | MQTT topic templates and the batching of messages |
 //! | [`telemetry`] | logging, `/metrics` and OTLP trace export |
 //! | [`net`] | connection limits and timeouts, TLS, and the runtime for client connections |
 //! | [`os`] | allocator, CPU affinity, file descriptor limits and host resources |
@@ -30,6 +32,7 @@ pub mod auth;
 pub mod config;
 mod flight_sql;
 pub mod http;
+mod mqtt;
 pub mod net;
 pub mod node;
 pub mod os;
@@ -37,3 +40,4 @@ mod peer;
 mod postgres;
 mod result_cast;
 pub mod telemetry;
+pub mod topic;

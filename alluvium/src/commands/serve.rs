@@ -136,6 +136,7 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
     let StartupInfo {
         url,
         postgres,
+        mqtt,
         needs_token,
         shards,
         is_new,
@@ -154,6 +155,7 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
                 "timestamp": timestamp, "target": module_path!(), "level": "INFO", "message": "ready", "http": url,
                 "node_id": settings.node_id, "data_dir": settings.data_dir, "shards": shards, "pid": std::process::id(),
                 "pg": postgres.map(|address| address.to_string()),
+                "mqtt": mqtt.map(|address| address.to_string()),
             });
             writeln!(err, "{line}")
         }
@@ -170,12 +172,15 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
             let postgres = postgres
                 .map(|address| format!("pg    {address}  PostgreSQL wire protocol\n  "))
                 .unwrap_or_default();
+            let mqtt = mqtt
+                .map(|address| format!("mqtt  {address}  MQTT 3.1.1 and 5, publish only\n  "))
+                .unwrap_or_default();
             writeln!(
                 err,
                 "alluvium {} · node {} · {shards} shards\n  \
                  data  {} ({dir_state}{free})\n  \
                  http  {url}  web console, line protocol, SQL, /metrics\n  \
-                 {postgres}auth  {auth}\n\
+                 {postgres}{mqtt}auth  {auth}\n\
                  ready on {url} in {:.0} ms · try: alluvium simulate --url {url} · press Ctrl-C \
                  to stop",
                 env!("CARGO_PKG_VERSION"),

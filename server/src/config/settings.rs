@@ -20,6 +20,7 @@ use super::values::{
 };
 use crate::os::host;
 use crate::telemetry::LogFormat;
+use crate::topic::TopicTemplate;
 
 /// Settings of a node.
 #[derive(Args, Clone, Debug)]
@@ -49,6 +50,30 @@ pub struct Settings {
         value_parser = values::parse_optional_address
     )]
     pub pg_listen: OptionalValue<String>,
+
+    /// Listen address for MQTT clients, conventionally on port 1883, or 8883 with TLS. It uses the
+    /// same tokens and TLS certificate as HTTP [default: off]
+    #[arg(
+        long,
+        env = "ALLUVIUM_MQTT_LISTEN",
+        value_name = "HOST:PORT",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = values::parse_optional_address
+    )]
+    pub mqtt_listen: OptionalValue<String>,
+
+    /// Table for the MQTT topics that match a template, such as
+    /// `tele/{device_id}/SENSOR=home.tasmota`; each name in braces becomes a tag. Can be repeated
+    #[arg(
+        long,
+        env = "ALLUVIUM_MQTT_TOPIC",
+        value_name = "TEMPLATE=DB.TABLE,...",
+        value_delimiter = ',',
+        default_value = "",
+        hide_default_value = true
+    )]
+    pub mqtt_topic: Vec<OptionalValue<TopicTemplate>>,
 
     /// TLS certificate for HTTPS, in PEM format; reloaded when the file changes
     #[arg(
@@ -303,6 +328,10 @@ pub struct Settings {
     )]
     pub max_line_bytes: ByteCount,
 
+    /// Maximum number of tags and fields of a table
+    #[arg(long, env = "ALLUVIUM_MAX_COLUMNS_PER_TABLE", value_name = "N", default_value_t = model::schema::MAX_COLUMNS_PER_TABLE as u16, help_heading = "Writes", value_parser = clap::value_parser!(u16).range(1..=30_000))]
+    pub max_columns_per_table: u16,
+
     /// Maximum total size of in-flight request bodies; further requests return 503
     #[arg(
         long,
@@ -431,7 +460,7 @@ pub struct Settings {
     )]
     pub drain_timeout: HumanDuration,
 
-    /// Maximum number of client connections, capped at half the open file limit; beyond it, only
+    /// Maximum number of client connections, capped at about half the open file limit; beyond it, only
     /// /health and other probes are served
     #[arg(
         long, env = "ALLUVIUM_MAX_CONNECTIONS", value_name = "N", default_value_t = 10_000, help_heading = "Connections",
@@ -449,6 +478,17 @@ pub struct Settings {
         value_parser = values::parse_count
     )]
     pub pg_max_connections: u32,
+
+    /// Maximum number of MQTT connections, in addition to --max-connections
+    #[arg(
+        long,
+        env = "ALLUVIUM_MQTT_MAX_CONNECTIONS",
+        value_name = "N",
+        default_value_t = 100_000,
+        help_heading = "Connections",
+        value_parser = values::parse_count
+    )]
+    pub mqtt_max_connections: u32,
 }
 
 impl Settings {

@@ -1,5 +1,6 @@
 //! Connection handling below the protocols: limits and timeouts, TLS, and the runtime.
 
+pub(crate) mod accept;
 pub(crate) mod connection_state;
 pub mod limits;
 pub(crate) mod overflow_slots;

@@ -29,13 +29,15 @@ pub(super) fn check_client_address(
     }
 }
 
-/// Rejects a non-loopback PostgreSQL address if no token exists.
-pub(super) fn check_postgres_address(
+/// Rejects a non-loopback address of the optional client port `flag` if no token exists.
+pub(super) fn check_optional_address(
+    flag: &'static str,
     address: Option<SocketAddr>,
     has_token: bool,
 ) -> Result<(), Error> {
     match address.filter(|address| is_exposed(*address, has_token)) {
-        Some(address) => Err(Error::UnauthenticatedPostgresListener {
+        Some(address) => Err(Error::UnauthenticatedOptionalListener {
+            flag,
             listen: address.to_string(),
             port: address.port(),
         }),
@@ -78,8 +80,13 @@ pub fn validate_config(config: &LoadedConfig) -> Result<(), Error> {
     if let Ok(address) = settings.listen.parse::<SocketAddr>() {
         check_client_address(settings, address, has_token)?;
     }
-    let pg_listen = settings.pg_listen.0.as_deref();
-    check_postgres_address(pg_listen.and_then(|listen| listen.parse().ok()), has_token)?;
+    for (flag, listen) in [
+        ("pg-listen", &settings.pg_listen),
+        ("mqtt-listen", &settings.mqtt_listen),
+    ] {
+        let address = listen.0.as_deref().and_then(|listen| listen.parse().ok());
+        check_optional_address(flag, address, has_token)?;
+    }
     if let Ok(address) = settings.rpc_listen.parse::<SocketAddr>()
         && data_dir::has_peers(settings)
     {

@@ -1,9 +1,9 @@
 //! Creation of the data directory and of the files that describe the node to other processes.
 //!
-//! `DIR/node.json` contains `{"node_id", "pid", "http", "rpc", "pg"}`. `http` is `host:port`,
-//! `rpc` is null for a standalone node, and `pg` is null without `--pg-listen`. `DIR/peers` exists
-//! once the node has been part of a cluster; from then on the node opens its peer port regardless
-//! of its settings.
+//! `DIR/node.json` contains `{"node_id", "pid", "http", "rpc", "pg", "mqtt"}`. `http` is
+//! `host:port`, `rpc` is null for a standalone node, and `pg` and `mqtt` are null if their port is
+//! off. `DIR/peers` exists once the node has been part of a cluster; from then on the node opens
+//! its peer port regardless of its settings.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write};
@@ -62,9 +62,10 @@ pub(super) fn write_node_file(
     http: SocketAddr,
     rpc: Option<SocketAddr>,
     pg: Option<SocketAddr>,
+    mqtt: Option<SocketAddr>,
 ) -> Result<(), Error> {
-    let [rpc, pg] = [rpc, pg].map(|address| address.map(|address| address.to_string()));
-    let content = serde_json::json!({"node_id": node_id, "pid": std::process::id(), "http": http.to_string(), "rpc": rpc, "pg": pg});
+    let [rpc, pg, mqtt] = [rpc, pg, mqtt].map(|address| address.map(|address| address.to_string()));
+    let content = serde_json::json!({"node_id": node_id, "pid": std::process::id(), "http": http.to_string(), "rpc": rpc, "pg": pg, "mqtt": mqtt});
     let temp_path = path.with_extension("json.new");
     let result = File::create(&temp_path)
         .and_then(|mut file| writeln!(file, "{content}"))

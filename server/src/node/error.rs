@@ -36,14 +36,16 @@ pub enum Error {
         /// Listen port.
         port: u16,
     },
-    /// The PostgreSQL address is reachable from other hosts, but no access token exists.
+    /// The PostgreSQL or MQTT address is reachable from other hosts, but no access token exists.
     #[error(
-        "cannot listen for PostgreSQL clients on {listen} without an access token: anyone who can \
-         reach this address could read and drop all data\n  \
-         hint: set ALLUVIUM_ADMIN_TOKEN or --admin-token-file FILE; or use --pg-listen \
+        "cannot listen on {listen} (--{flag}) without an access token: anyone who can reach this \
+         address would have full access\n  \
+         hint: set ALLUVIUM_ADMIN_TOKEN or --admin-token-file FILE; or use --{flag} \
          127.0.0.1:{port}"
     )]
-    UnauthenticatedPostgresListener {
+    UnauthenticatedOptionalListener {
+        /// Name of the flag that sets the address.
+        flag: &'static str,
         /// Listen address.
         listen: String,
         /// Listen port.
@@ -129,7 +131,7 @@ impl Error {
             self,
             Error::InvalidListenAddress { .. }
                 | Error::UnauthenticatedListener { .. }
-                | Error::UnauthenticatedPostgresListener { .. }
+                | Error::UnauthenticatedOptionalListener { .. }
                 | Error::UnauthenticatedPeerListener { .. }
                 | Error::UnreachableFromSeed { .. }
                 | Error::ClusterSecret { .. }

@@ -11,6 +11,7 @@
 //! A node that is killed at any point recovers from disk. `node.json` may then be stale, which can
 //! be detected from its `pid`.
 
+mod batch_writer;
 mod bind_check;
 mod data_dir;
 mod error;
@@ -32,6 +33,7 @@ use tokio::task::JoinHandle;
 pub use self::bind_check::validate_config;
 pub use self::data_dir::PEERS_FILE;
 pub use self::error::Error;
+use self::ports::OptionalPort;
 use self::services::ClientEndpoint;
 use crate::auth::tokens::{self, LocalToken};
 use crate::config::{LoadedConfig, Settings};
@@ -66,6 +68,8 @@ pub struct StartupInfo {
     pub url: String,
     /// Bound PostgreSQL address, if that port is enabled.
     pub postgres: Option<SocketAddr>,
+    /// Bound MQTT address, if that port is enabled.
+    pub mqtt: Option<SocketAddr>,
     /// Whether requests require an access token.
     pub needs_token: bool,
     /// Number of shards.
@@ -122,21 +126,23 @@ impl Node {
         };
         let pg_listen = settings.pg_listen.0.as_deref();
         let pg_requested = pg_listen.map_or(0, |_| settings.pg_max_connections);
+        let mqtt_listen = settings.mqtt_listen.0.as_deref();
+        let mqtt_requested = mqtt_listen.map_or(0, |_| settings.mqtt_max_connections);
+        let requested = [settings.max_connections, pg_requested, mqtt_requested];
         let connections = fd_limit::allocate_connection_budget(ConnectionBudget {
-            clients: settings.max_connections.saturating_add(pg_requested),
+            clients: requested.into_iter().fold(0, u32::saturating_add),
             unauthenticated_peers: max_unauthenticated,
         });
-        let (max_connections, pg_max_connections) =
-            connections.split_clients(settings.max_connections, pg_requested);
+        let [max_connections, pg_max_connections, mqtt_max_connections] =
+            connections.split_clients(requested);
         let address = ports::resolve_listen_address("listen", &settings.listen).await?;
         let admin_token = tokens::load_admin_token(config, now())?;
-        let pg_address = match pg_listen {
-            Some(listen) => Some(ports::resolve_listen_address("pg-listen", listen).await?),
-            None => None,
-        };
+        let pg_port = OptionalPort::resolve("pg-listen", pg_listen).await?;
+        let mqtt_port = OptionalPort::resolve("mqtt-listen", mqtt_listen).await?;
         let check_addresses = |has_token: bool| {
             bind_check::check_client_address(settings, address, has_token)?;
-            bind_check::check_postgres_address(pg_address, has_token)
+            pg_port.check(has_token)?;
+            mqtt_port.check(has_token)
         };
         check_addresses(admin_token.is_some() || bind_check::may_have_tokens(settings))?;
         let tls = ports::load_client_tls(settings)?;
@@ -146,13 +152,8 @@ impl Node {
         let node_file = settings.data_dir.join("node.json");
         data_dir::remove_if_exists(&node_file)?;
         let (listener, http) = ports::bind_client_port("listen", &settings.listen, address).await?;
-        let (pg_listener, postgres) = match pg_listen.zip(pg_address) {
-            Some((listen, address)) => {
-                Some(ports::bind_client_port("pg-listen", listen, address).await?)
-            }
-            None => None,
-        }
-        .unzip();
+        let (pg_listener, postgres) = pg_port.bind().await?.unzip();
+        let (mqtt_listener, mqtt) = mqtt_port.bind().await?.unzip();
         let (peers, peer_options) = match has_peers {
             false => (None, None),
             true => {
@@ -218,6 +219,8 @@ impl Node {
             max_connections,
             pg_listener,
             pg_max_connections,
+            mqtt_listener,
+            mqtt_max_connections,
             http,
             advertised_http,
             rpc,
@@ -239,12 +242,14 @@ impl Node {
             http,
             peers.as_ref().map(PeerListener::address),
             postgres,
+            mqtt,
         )?;
         let free_bytes = disk.free_bytes(&settings.data_dir).ok();
         let startup_info = StartupInfo {
             http,
             url,
             postgres,
+            mqtt,
             needs_token,
             shards,
             is_new,
@@ -361,6 +366,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         memtable_bytes: settings.memtable_bytes.0,
         last_cache_bytes: settings.last_cache_bytes.0 as usize,
         max_queued_bytes: settings.max_queued_bytes.0 as usize,
+        max_columns_per_table: usize::from(settings.max_columns_per_table),
         max_cluster_version: settings.max_cluster_version,
         peers: None,
     }

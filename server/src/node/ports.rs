@@ -30,6 +30,7 @@ pub(super) async fn resolve_listen_address(
     let example = match flag {
         "listen" => "127.0.0.1:2558",
         "pg-listen" => "127.0.0.1:2560",
+        "mqtt-listen" => "127.0.0.1:1883",
         _ => "127.0.0.1:2559",
     };
     let invalid_address = |reason| Error::InvalidListenAddress {
@@ -72,6 +73,40 @@ pub(super) async fn bind_client_port(
     Ok((listener, bound))
 }
 
+/// A client port that is off unless its flag is given.
+pub(super) struct OptionalPort<'a> {
+    flag: &'static str,
+    /// The value of the flag, and the address that it resolves to.
+    listen: Option<(&'a str, SocketAddr)>,
+}
+
+impl<'a> OptionalPort<'a> {
+    pub(super) async fn resolve(
+        flag: &'static str,
+        listen: Option<&'a str>,
+    ) -> Result<OptionalPort<'a>, Error> {
+        let listen = match listen {
+            Some(listen) => Some((listen, resolve_listen_address(flag, listen).await?)),
+            None => None,
+        };
+        Ok(OptionalPort { flag, listen })
+    }
+
+    /// Rejects a non-loopback address if no token exists.
+    pub(super) fn check(&self, has_token: bool) -> Result<(), Error> {
+        let address = self.listen.map(|(_, address)| address);
+        bind_check::check_optional_address(self.flag, address, has_token)
+    }
+
+    /// Returns the listener and its bound address, if the port is enabled.
+    pub(super) async fn bind(&self) -> Result<Option<(TcpListener, SocketAddr)>, Error> {
+        match self.listen {
+            Some((listen, address)) => bind_client_port(self.flag, listen, address).await.map(Some),
+            None => Ok(None),
+        }
+    }
+}
+
 fn is_addr_in_use(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrInUse
 }
@@ -84,7 +119,7 @@ fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
         TcpSocket::new_v6()?
     };
     socket.set_reuseaddr(true)?;
-    // Accepted sockets inherit this. It ends idle PostgreSQL sessions whose client has vanished.
+    // Accepted sockets inherit this. It ends idle connections whose client has vanished.
     socket.set_keepalive(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)

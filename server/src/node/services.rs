@@ -13,6 +13,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::batch_writer::IngestWriter;
 use super::{Error, seed};
 use crate::auth::tokens::LocalToken;
 use crate::auth::verifier::TokenVerifier;
@@ -20,6 +21,7 @@ use crate::config::LoadedConfig;
 use crate::http::{
     Authenticator, HostAllowlist, HttpMetrics, HttpServices, RequestIdGenerator, router, serve,
 };
+use crate::mqtt::{self, MqttMetrics, MqttOptions};
 use crate::net::limits::ConnectionLimits;
 use crate::net::tls::ReloadableTls;
 use crate::peer::PeerListener;
@@ -34,6 +36,9 @@ pub(super) struct ClientEndpoint {
     /// The PostgreSQL port, if it is enabled.
     pub(super) pg_listener: Option<TcpListener>,
     pub(super) pg_max_connections: u32,
+    /// The MQTT port, if it is enabled.
+    pub(super) mqtt_listener: Option<TcpListener>,
+    pub(super) mqtt_max_connections: u32,
     pub(super) http: SocketAddr,
     /// Advertised HTTP address.
     pub(super) advertised_http: String,
@@ -72,6 +77,10 @@ pub(super) fn start_services(
         max_concurrent_per_token: settings.query_max_concurrent_per_token as usize,
         max_sql_bytes: settings.query_max_sql_bytes.0 as usize,
         max_gap_fill_buckets: settings.query_max_gap_fill_buckets as usize,
+        writer: Some(Arc::new(IngestWriter {
+            ingest: ingest.clone(),
+            runtime: tokio::runtime::Handle::current(),
+        })),
         ..QueryOptions::new(settings.data_dir.join("spill"), clock.clone())
     };
     let history = IngestHistory::default();
@@ -96,21 +105,38 @@ pub(super) fn start_services(
     listen_metrics.register(&mut registry);
     let pg_metrics = PostgresMetrics::default();
     pg_metrics.register(&mut registry);
+    let mqtt_metrics = MqttMetrics::default();
+    mqtt_metrics.register(&mut registry);
     registry.register_collector(Box::new(ShardMetrics::new(cluster.clone())));
 
-    let serve_postgres = endpoint.pg_listener.map(|listener| {
+    let verifier_for = |listener: &TcpListener| {
         // Revoking the last token opens this port only if the whole node is on loopback.
         let is_loopback = endpoint.http.ip().is_loopback()
             && listener
                 .local_addr()
                 .is_ok_and(|bound| bound.ip().is_loopback());
+        TokenVerifier::new(cluster.clone(), endpoint.local_tokens.clone(), is_loopback)
+    };
+    let serve_mqtt = endpoint.mqtt_listener.map(|listener| {
+        let templates = settings.mqtt_topic.iter();
+        let options = MqttOptions {
+            cluster: cluster.clone(),
+            ingest: ingest.clone(),
+            verifier: verifier_for(&listener),
+            tls: endpoint.tls.clone(),
+            metrics: mqtt_metrics,
+            templates: templates
+                .filter_map(|template| template.0.clone())
+                .collect(),
+            max_connections: endpoint.mqtt_max_connections,
+            http_port: endpoint.http.port(),
+        };
+        mqtt::serve(listener, options, shutdown.clone())
+    });
+    let serve_postgres = endpoint.pg_listener.map(|listener| {
         let options = PostgresOptions {
             engine: engine.clone(),
-            verifier: TokenVerifier::new(
-                cluster.clone(),
-                endpoint.local_tokens.clone(),
-                is_loopback,
-            ),
+            verifier: verifier_for(&listener),
             tls: endpoint.tls.clone(),
             metrics: pg_metrics,
             max_connections: endpoint.pg_max_connections,
@@ -156,7 +182,11 @@ pub(super) fn start_services(
     };
     let serve_http = serve(endpoint.listener, services, limits, shutdown);
     let accept_loops = tokio::spawn(async move {
-        tokio::join!(serve_http, OptionFuture::from(serve_postgres));
+        tokio::join!(
+            serve_http,
+            OptionFuture::from(serve_postgres),
+            OptionFuture::from(serve_mqtt)
+        );
     });
     Ok((ingest, accept_loops))
 }

@@ -1,9 +1,13 @@
 //! File descriptor budget, which files and connections share.
 //!
-//! A WAL cannot continue if it fails to open a file, so connections are limited to half of the
-//! descriptors. Authenticated peer connections are few and are not counted.
+//! A WAL cannot continue if it fails to open a file, so connections are limited to about half of
+//! the descriptors. The cache of Parquet files uses a quarter and query spills an eighth. The last
+//! eighth is for everything else, including authenticated peer connections.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Open file limit from which half of that last eighth goes to connections too.
+const HIGH_LIMIT: u64 = 16_384;
 
 /// Limits on concurrent connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,12 +19,11 @@ pub(crate) struct ConnectionBudget {
 }
 
 impl ConnectionBudget {
-    /// Divides the client connections between two ports, in proportion to the numbers requested
-    /// for them. Each gets at least one.
-    pub(crate) fn split_clients(&self, first: u32, second: u32) -> (u32, u32) {
-        let total = (u64::from(first) + u64::from(second)).max(1);
-        let share = (u64::from(self.clients) * u64::from(second) / total) as u32;
-        ((self.clients - share).max(1), share.max(1))
+    /// Divides the client connections among ports, in proportion to the numbers requested for
+    /// them. Each gets at least one.
+    pub(crate) fn split_clients<const N: usize>(&self, requested: [u32; N]) -> [u32; N] {
+        let total = requested.into_iter().map(u64::from).sum::<u64>().max(1);
+        requested.map(|count| ((u64::from(self.clients) * u64::from(count) / total) as u32).max(1))
     }
 }
 
@@ -54,8 +57,8 @@ pub(crate) fn allocate_connection_budget(requested: ConnectionBudget) -> Connect
     budget
 }
 
-/// Returns the maximum number of query spill files: a quarter of the half that is reserved for
-/// files. Call it after the limit has been [raised](allocate_connection_budget).
+/// Returns the maximum number of query spill files: an eighth of the open file limit.
+/// Call it after the limit has been [raised](allocate_connection_budget).
 pub(crate) fn max_spill_files() -> usize {
     getrlimit(Resource::Nofile)
         .current
@@ -64,14 +67,18 @@ pub(crate) fn max_spill_files() -> usize {
         })
 }
 
-/// Fits `requested` into half of `limit` descriptors. `None` means unlimited.
+/// Fits `requested` into the share of `limit` descriptors that files leave. `None` means unlimited.
 fn fit_to_limit(limit: Option<u64>, requested: ConnectionBudget) -> ConnectionBudget {
-    let half = limit.map_or(u32::MAX, |files| {
-        u32::try_from(files / 2).unwrap_or(u32::MAX)
+    let available = limit.map_or(u32::MAX, |limit| {
+        let share = limit / 2 + if limit >= HIGH_LIMIT { limit / 16 } else { 0 };
+        u32::try_from(share).unwrap_or(u32::MAX)
     });
-    let unauthenticated_peers = requested.unauthenticated_peers.min(half / 4);
+    let unauthenticated_peers = requested.unauthenticated_peers.min(available / 4);
     ConnectionBudget {
-        clients: requested.clients.min(half - unauthenticated_peers).max(1),
+        clients: requested
+            .clients
+            .min(available - unauthenticated_peers)
+            .max(1),
         unauthenticated_peers,
     }
 }
@@ -81,14 +88,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_leave_half_of_the_descriptors_for_files() {
+    fn connections_leave_descriptors_for_files() {
         let requested = ConnectionBudget {
             clients: 10_000,
             unauthenticated_peers: 1_000,
         };
         for (limit, clients, unauthenticated_peers) in [
             (Some(1_024), 384, 128),
-            (Some(20_000), 9_000, 1_000),
+            (Some(16_000), 7_000, 1_000),
+            (Some(16_384), 8_216, 1_000),
             (Some(1 << 20), 10_000, 1_000),
             (None, 10_000, 1_000),
         ] {

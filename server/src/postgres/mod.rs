@@ -24,30 +24,23 @@ mod startup;
 mod wire;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use query::Engine;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::sync::Semaphore;
 
 use self::startup::CancelRegistry;
 use crate::auth::verifier::TokenVerifier;
+use crate::net::accept::{Shutdown, accept_connections, wait_for_shutdown};
 use crate::net::tls::ReloadableTls;
 use crate::net::tls_handshake::HandshakeLimiter;
 
 /// Maximum number of connections that have not logged in yet. They do not count against the
 /// connection limit, so that a cancel request works when that limit is reached.
 const MAX_STARTING_CONNECTIONS: usize = 64;
-/// Delay after a failed `accept`, for example when file descriptors are exhausted.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// Publishes the drain deadline when the node shuts down.
-type Shutdown = watch::Receiver<Option<Instant>>;
 
 /// Metrics of the PostgreSQL port.
 #[derive(Clone, Default)]
@@ -100,56 +93,22 @@ struct Services {
 
 /// Serves clients until `shutdown` yields a deadline. Idle sessions are then closed at once, and
 /// the others when their statement ends or at the deadline.
-pub(crate) async fn serve(listener: TcpListener, options: PostgresOptions, mut shutdown: Shutdown) {
+pub(crate) async fn serve(listener: TcpListener, options: PostgresOptions, shutdown: Shutdown) {
     let services = Arc::new(Services {
         session_slots: Semaphore::new(options.max_connections as usize),
         handshakes: HandshakeLimiter::new(),
         cancel_keys: CancelRegistry::new(options.seed),
         options,
     });
-    let startup_slots = Arc::new(Semaphore::new(MAX_STARTING_CONNECTIONS));
-    let mut connections = JoinSet::new();
-    let deadline = loop {
-        let accept = async {
-            let permit = startup_slots.clone().acquire_owned().await;
-            (
-                permit.expect("the semaphore is never closed"),
-                listener.accept().await,
-            )
-        };
-        let (permit, accepted) = tokio::select! {
-            biased;
-            deadline = wait_for_shutdown(&mut shutdown) => break deadline,
-            Some(_) = connections.join_next() => continue,
-            accepted = accept => accepted,
-        };
-        match accepted {
-            Ok((stream, _)) => {
-                connections.spawn(startup::serve_connection(
-                    services.clone(),
-                    stream,
-                    permit,
-                    shutdown.clone(),
-                ));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept PostgreSQL connection");
-                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-            }
-        }
-    };
-    drop(listener);
-    let all_closed = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout_at(deadline, all_closed).await.is_err() {
-        tracing::warn!("drain timeout exceeded; closing the remaining PostgreSQL connections");
-    }
-}
-
-/// Waits for shutdown to start and returns the drain deadline.
-async fn wait_for_shutdown(shutdown: &mut Shutdown) -> Instant {
-    let deadline = shutdown
-        .wait_for(Option::is_some)
-        .await
-        .map(|deadline| *deadline);
-    deadline.ok().flatten().unwrap_or_else(Instant::now)
+    let slots = MAX_STARTING_CONNECTIONS;
+    accept_connections(
+        "PostgreSQL",
+        listener,
+        slots,
+        shutdown,
+        move |stream, slot, shutdown| {
+            startup::serve_connection(services.clone(), stream, slot, shutdown)
+        },
+    )
+    .await;
 }

@@ -1,0 +1,132 @@
+//! The MQTT port: versions 3.1, 3.1.1 and 5, publish only (decision 0028).
+//!
+//! A connection reads the packets that have arrived, stores their messages, acknowledges them in
+//! order, and only then reads again. A slow or overloaded node therefore stops reading.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `connection` | the login and the packet loop |
+//! | `store` | routing of messages by topic, and their writes |
+//! | `receipts` | deduplication for QoS 2 |
+//! | `transport` | buffers and timeouts of a socket |
+//! | `overload` | waiting for admission |
+//! | `codec` | the packets of all versions, on top of rmqtt-codec |
+
+mod codec;
+mod connection;
+mod overload;
+mod receipts;
+mod store;
+#[cfg(test)]
+mod tests;
+mod transport;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use cluster::Cluster;
+use ingest::Ingest;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+
+use self::receipts::Receipts;
+use crate::auth::verifier::TokenVerifier;
+use crate::net::accept::{Shutdown, accept_connections};
+use crate::net::tls::ReloadableTls;
+use crate::net::tls_handshake::HandshakeLimiter;
+use crate::topic::TopicTemplate;
+
+/// Number of connections that are accepted beyond the limit, in order to be refused with a reason.
+const OVERFLOW_CONNECTIONS: usize = 64;
+
+/// Metrics of the MQTT port.
+#[derive(Clone, Default)]
+pub(crate) struct MqttMetrics {
+    connections: Gauge,
+    rejected_connections: Counter,
+    messages: Counter,
+    rejected_messages: Counter,
+    failed_messages: Counter,
+}
+
+impl MqttMetrics {
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "alluvium_mqtt_connections",
+            "Number of open MQTT connections",
+            self.connections.clone(),
+        );
+        registry.register(
+            "alluvium_mqtt_rejected_connections",
+            "MQTT connections that failed to log in or exceeded the connection limit",
+            self.rejected_connections.clone(),
+        );
+        registry.register(
+            "alluvium_mqtt_messages",
+            "MQTT messages received",
+            self.messages.clone(),
+        );
+        registry.register(
+            "alluvium_mqtt_rejected_messages",
+            "MQTT messages and packets that were invalid or not authorized",
+            self.rejected_messages.clone(),
+        );
+        registry.register(
+            "alluvium_mqtt_failed_messages",
+            "MQTT messages whose write failed, so that their connection was closed",
+            self.failed_messages.clone(),
+        );
+    }
+}
+
+/// The dependencies and limits of the MQTT port.
+pub(crate) struct MqttOptions {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) ingest: Arc<Ingest>,
+    pub(crate) verifier: TokenVerifier,
+    /// If set, clients must use TLS.
+    pub(crate) tls: Option<Arc<ReloadableTls>>,
+    pub(crate) metrics: MqttMetrics,
+    /// The first template that matches a topic applies.
+    pub(crate) templates: Vec<TopicTemplate>,
+    /// Maximum number of clients that have logged in.
+    pub(crate) max_connections: u32,
+    /// The HTTP port of this node, which MQTT 5 clients are told.
+    pub(crate) http_port: u16,
+}
+
+/// The state that all connections share.
+struct Services {
+    options: MqttOptions,
+    client_slots: Semaphore,
+    handshakes: HandshakeLimiter,
+    receipts: Receipts,
+    next_connection_id: AtomicU64,
+}
+
+/// Serves clients until `shutdown` yields a deadline. Each connection is then closed as soon as the
+/// messages that it has read are acknowledged.
+pub(crate) async fn serve(listener: TcpListener, options: MqttOptions, shutdown: Shutdown) {
+    let max_connections = options.max_connections as usize;
+    let services = Arc::new(Services {
+        options,
+        client_slots: Semaphore::new(max_connections),
+        handshakes: HandshakeLimiter::new(),
+        receipts: Receipts::default(),
+        next_connection_id: AtomicU64::new(1),
+    });
+    let slots = max_connections + OVERFLOW_CONNECTIONS;
+    accept_connections(
+        "MQTT",
+        listener,
+        slots,
+        shutdown,
+        move |stream, slot, shutdown| {
+            connection::serve_connection(services.clone(), stream, slot, shutdown)
+        },
+    )
+    .await;
+}

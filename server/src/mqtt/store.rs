@@ -1,0 +1,231 @@
+//! Routes messages by their topic and writes them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cluster::{Access, Permission};
+use futures::future::join_all;
+use ingest::line_protocol::Precision;
+use ingest::{Decoder, JsonDecoder, LineProtocolDecoder, WriteRequest, WriteSummary};
+use model::ErrorKind;
+use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG, validate_database_name, validate_name};
+
+use super::MqttOptions;
+use super::codec::{MqttError, Publish, Reason};
+use super::overload::{Backoff, retryable_error};
+use crate::topic::{Bodies, group_by_topic, wrap_bare_value};
+
+/// Maximum number of bytes of a topic or client id that are quoted.
+const MAX_QUOTED_BYTES: usize = 200;
+
+/// The result of writing one message.
+#[derive(Clone)]
+pub(super) enum Outcome {
+    Stored,
+    /// The message is invalid or not authorized. Its valid records may have been stored.
+    Rejected(MqttError),
+    /// The message may or may not have been stored, and must not be acknowledged.
+    Failed(MqttError),
+}
+
+/// The destination of the messages of one topic.
+struct Route<'a> {
+    database: &'a str,
+    decoder: Arc<dyn Decoder>,
+    accepts_bare_values: bool,
+}
+
+/// Writes messages on behalf of one client.
+pub(super) struct MessageWriter<'a> {
+    pub(super) options: &'a MqttOptions,
+    pub(super) access: Access,
+    pub(super) client_id: &'a str,
+}
+
+impl MessageWriter<'_> {
+    /// Writes `messages` and returns the outcome of each. The messages of one topic are written in
+    /// order, and different topics concurrently.
+    pub(super) async fn write_all(&self, messages: &[&Publish]) -> Vec<Outcome> {
+        let topics: Vec<&str> = messages.iter().map(|message| &*message.topic).collect();
+        let groups = group_by_topic(&topics);
+        let mut writes = Vec::with_capacity(groups.len());
+        for group in &groups {
+            let payloads = group.iter().map(|&index| messages[index].payload.clone());
+            writes.push(self.write_topic(topics[group[0]], payloads.collect()));
+        }
+        let results = join_all(writes).await;
+        let indexes = groups.into_iter().flatten();
+        let mut outcomes: Vec<_> = indexes.zip(results.into_iter().flatten()).collect();
+        outcomes.sort_by_key(|(index, _)| *index);
+        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+    }
+
+    /// Returns one outcome for each of `payloads`.
+    async fn write_topic(&self, topic: &str, mut payloads: Vec<Bytes>) -> Vec<Outcome> {
+        let count = payloads.len();
+        let route = self.route(topic);
+        let database = route
+            .as_ref()
+            .map_or(self.default_database(), |route| route.database);
+        if let Err(error) = self.access.check(Permission::Write, Some(database)) {
+            let error = MqttError::new(Reason::NotAuthorized, error.to_string());
+            return vec![Outcome::Rejected(error); count];
+        }
+        let route = match route {
+            Ok(route) => route,
+            Err(message) => {
+                for payload in &payloads {
+                    self.record_unroutable(topic, payload, &message);
+                }
+                let error = MqttError::new(Reason::InvalidTopic, message);
+                return vec![Outcome::Rejected(error); count];
+            }
+        };
+        if route.accepts_bare_values {
+            payloads = payloads.iter().map(wrap_bare_value).collect();
+        }
+        let ingest = &self.options.ingest;
+        let mut bodies = Bodies::new(payloads);
+        let mut outcomes = Vec::with_capacity(count);
+        while let Some((messages, body)) = bodies.next_body() {
+            let is_single = messages.len() == 1;
+            let rejection = match self.write_body(&route, &body, is_single).await {
+                Ok(summary) if !summary.has_rejected_lines() => {
+                    outcomes.resize(messages.end, Outcome::Stored);
+                    continue;
+                }
+                Err(error) if error.kind() != ErrorKind::InvalidRequest => {
+                    // Storing the later messages would change their order.
+                    outcomes.resize(count, Outcome::Failed(retryable_error(&error)));
+                    break;
+                }
+                _ if !is_single => {
+                    bodies.split(messages);
+                    continue;
+                }
+                Ok(summary) => {
+                    ingest.record_rejected_lines(route.database, &summary, &self.origin(topic));
+                    describe_rejected_records(&summary)
+                }
+                Err(error) => {
+                    let (reason, origin) = (error.to_string(), self.origin(topic));
+                    ingest.record_rejected_body(route.database, &body, &reason, &origin);
+                    reason
+                }
+            };
+            let error = MqttError::new(Reason::InvalidPayload, rejection);
+            outcomes.push(Outcome::Rejected(error));
+        }
+        outcomes
+    }
+
+    /// Writes one body, and waits while the node is overloaded.
+    async fn write_body(
+        &self,
+        route: &Route<'_>,
+        body: &Bytes,
+        accept_partial: bool,
+    ) -> Result<WriteSummary, ingest::Error> {
+        let ingest = &self.options.ingest;
+        let request = WriteRequest {
+            database: route.database,
+            decoder: &route.decoder,
+            precision: Precision::Auto,
+            accept_partial,
+            idempotency_key: None,
+        };
+        let mut backoff = Backoff::default();
+        loop {
+            let mut permit = backoff.admit(ingest, body.len()).await?;
+            let error = match ingest.write(&request, body.clone(), &mut permit).await {
+                Ok(summary) => return Ok(summary),
+                Err(error) => error,
+            };
+            // A body that waits for a shard stays charged. Bodies that wait for admission must
+            // not, or they would wait for each other.
+            if matches!(error, ingest::Error::Overloaded { .. }) {
+                drop(permit);
+            }
+            backoff.wait(ingest, error).await?;
+        }
+    }
+
+    /// Returns the destination of `topic`, or the reason why it has none.
+    fn route<'t>(&'t self, topic: &'t str) -> Result<Route<'t>, String> {
+        let json_decoder = |table: &str, constant_tags| -> Arc<dyn Decoder> {
+            Arc::new(JsonDecoder {
+                constant_tags,
+                ..JsonDecoder::new(table)
+            })
+        };
+        let levels: Vec<&str> = topic.splitn(5, '/').collect();
+        let (database, decoder) = match levels[..] {
+            ["alluvium", database] => (database, LineProtocolDecoder::Influx.shared().clone()),
+            ["alluvium", database, table, device] if !device.is_empty() => {
+                validate_name("table", table).map_err(|error| error.to_string())?;
+                let catalog = self.options.cluster.catalog();
+                let schema = catalog.database(database);
+                let tag = schema.map_or(DEFAULT_ROUTING_TAG, |schema| &*schema.routing_tag);
+                let tags = vec![(tag.to_owned(), device.to_owned())];
+                (database, json_decoder(table, tags))
+            }
+            _ => {
+                let route = self.options.templates.iter().find_map(|template| {
+                    Some(Route {
+                        database: &template.database,
+                        decoder: json_decoder(&template.table, template.extract_tags(topic)?),
+                        accepts_bare_values: true,
+                    })
+                });
+                return route.ok_or_else(|| {
+                    format!(
+                        "unknown topic '{}': publish to alluvium/DB or alluvium/DB/TABLE/DEVICE, \
+                         or map the topic with --mqtt-topic",
+                        truncate(topic)
+                    )
+                });
+            }
+        };
+        validate_database_name(database).map_err(|error| error.to_string())?;
+        Ok(Route {
+            database,
+            decoder,
+            accepts_bare_values: false,
+        })
+    }
+
+    /// Records input that names no database in `system.rejected_lines`, if the client may write.
+    pub(super) fn record_unroutable(&self, topic: &str, payload: &[u8], reason: &str) {
+        let database = self.default_database();
+        if self.access.allows(Permission::Write, Some(database)) {
+            let ingest = &self.options.ingest;
+            ingest.record_rejected_body(database, payload, reason, &self.origin(topic));
+        }
+    }
+
+    fn default_database(&self) -> &str {
+        let only_database = self.access.only_database();
+        only_database.map_or(DEFAULT_DATABASE, |name| &**name)
+    }
+
+    /// Returns the `request_id` of a message in `system.rejected_lines`.
+    fn origin(&self, topic: &str) -> String {
+        let (client_id, topic) = (truncate(self.client_id), truncate(topic));
+        format!("mqtt client={client_id} topic={topic}")
+    }
+}
+
+fn describe_rejected_records(summary: &WriteSummary) -> String {
+    let counts = format!(
+        "{} of {} records rejected",
+        summary.rejected_count, summary.lines
+    );
+    match summary.rejected.first() {
+        Some(first) => format!("{counts}; record {}: {}", first.line_number, first.reason),
+        None => counts,
+    }
+}
+
+fn truncate(text: &str) -> &str {
+    &text[..text.floor_char_boundary(MAX_QUOTED_BYTES)]
+}
