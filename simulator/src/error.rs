@@ -8,7 +8,9 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 pub enum SendError {
     /// The server URL is invalid.
-    #[error("invalid URL '{url}': expected a URL like http://127.0.0.1:2558")]
+    #[error(
+        "invalid URL '{url}': expected a URL like http://127.0.0.1:2558 or mqtt://127.0.0.1:1883"
+    )]
     InvalidUrl {
         /// The URL as given.
         url: String,

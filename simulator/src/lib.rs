@@ -2,8 +2,8 @@
 //! in a ledger, and verifies each point by reading it back.
 //!
 //! The same seed produces the same bytes, regardless of the machine, the number of connections and
-//! the server's responses. The simulator knows nothing about storage. It uses line protocol and SQL
-//! over HTTP like any other client.
+//! the server's responses. The simulator knows nothing about storage. It uses line protocol over
+//! HTTP or MQTT, and SQL over HTTP, like any other client.
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -11,6 +11,7 @@
 //! | [`devices`] | Models of a phone, a watch, a car, a fridge and a TV |
 //! | [`line`](mod@line) | Line protocol encoding and point hashes |
 //! | [`sender`] | Sends batches over HTTP, with retries |
+//! | `mqtt` | Publishes a batch by MQTT instead |
 //! | `rate` | Batch size and rate limiting |
 //! | [`report`], [`error`] | Results and errors of a run |
 //! | [`histogram`] | Request latencies |
@@ -24,6 +25,7 @@ pub mod fleet;
 pub mod histogram;
 pub mod ledger;
 pub mod line;
+mod mqtt;
 mod rate;
 pub mod report;
 mod row_decoder;

@@ -6,13 +6,14 @@
 //! without a response stay *unknown* in the ledger.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use bytes::Bytes;
-use client::{Connector, RejectedLines};
+use client::{Connector, MqttUrl, RejectedLines};
 use http::{Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
@@ -25,6 +26,7 @@ use crate::error::{FailureStage, RequestFailure, SendError};
 use crate::fleet::{Fleet, FleetOptions, PointInfo};
 use crate::histogram::LatencyHistogram;
 use crate::ledger::{Ledger, WriteOutcome};
+use crate::mqtt::{self, Publisher, Rejection};
 use crate::rate::RateLimiter;
 use crate::report::{Progress, Report, RunOutcome};
 
@@ -39,13 +41,14 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(2);
 /// Options for sending lines and reading them back.
 #[derive(Clone, Debug)]
 pub struct SendOptions {
-    /// Server URLs such as `http://127.0.0.1:2558`, used round-robin.
+    /// Server URLs such as `http://127.0.0.1:2558`, used round-robin. If some are MQTT URLs, lines
+    /// are sent only to those, and the others are used for reading.
     pub urls: Vec<String>,
     /// Target database.
     pub database: String,
     /// Token sent as `Authorization: Bearer …`.
     pub token: Option<String>,
-    /// Trust configuration for `https` URLs.
+    /// Trust configuration for `https` and `mqtts` URLs.
     pub tls: Option<Arc<ClientConfig>>,
     /// Maximum lines per request. With a `rate`, batches are also limited to a tenth of a second.
     pub batch_lines: usize,
@@ -91,6 +94,8 @@ struct Batch {
 struct RunState {
     options: SendOptions,
     uris: Vec<Uri>,
+    /// The MQTT address of each of `uris`. Empty if lines are sent over HTTP.
+    mqtt_urls: Vec<MqttUrl>,
     client: HttpClient,
     ledger: Mutex<Ledger>,
     progress: Arc<Progress>,
@@ -98,6 +103,13 @@ struct RunState {
     last_response: Mutex<LastResponse>,
     /// Whether any server has been reachable so far.
     was_reachable: AtomicBool,
+}
+
+/// The state of one of the concurrent senders.
+struct SenderState {
+    next_server: usize,
+    /// One for each MQTT URL.
+    publishers: Vec<Publisher>,
 }
 
 struct LastResponse {
@@ -116,13 +128,21 @@ pub async fn run(
     options: SendOptions,
     progress: Arc<Progress>,
 ) -> Result<RunOutcome, SendError> {
-    let uris = build_uris(&options, "/api/v3/write_lp", &[("precision", "ns")])?;
+    let mqtt_urls = mqtt::parse_urls(&options)?;
+    let uris: Vec<Uri> = match mqtt_urls.is_empty() {
+        true => build_uris(&options, "/api/v3/write_lp", &[("precision", "ns")])?,
+        false => mqtt_urls
+            .iter()
+            .map(mqtt::to_uri)
+            .collect::<Result<_, _>>()?,
+    };
     let connections = options.connections.max(1);
     let (batches, queue) = mpsc::channel::<Batch>(connections * 2);
     let started = Instant::now();
     let run = Arc::new(RunState {
         client: build_client(&options),
         uris,
+        mqtt_urls,
         ledger: Mutex::new(Ledger::default()),
         progress,
         first_rejection: Mutex::new(None),
@@ -251,12 +271,15 @@ impl RunState {
         queue: &AsyncMutex<mpsc::Receiver<Batch>>,
     ) -> (LatencyHistogram, Result<(), SendError>) {
         let mut latencies = LatencyHistogram::default();
-        let mut next_server = sender_index;
+        let mut sender = SenderState {
+            next_server: sender_index,
+            publishers: self.mqtt_urls.iter().cloned().map(Publisher::new).collect(),
+        };
         loop {
             let Some(batch) = queue.lock().await.recv().await else {
                 return (latencies, Ok(()));
             };
-            if let Err(error) = self.send(&batch, &mut next_server, &mut latencies).await {
+            if let Err(error) = self.send(&batch, &mut sender, &mut latencies).await {
                 return (latencies, Err(error));
             }
         }
@@ -266,7 +289,7 @@ impl RunState {
     async fn send(
         &self,
         batch: &Batch,
-        next_server: &mut usize,
+        sender: &mut SenderState,
         latencies: &mut LatencyHistogram,
     ) -> Result<(), SendError> {
         let body = if self.options.gzip {
@@ -283,38 +306,22 @@ impl RunState {
         let mut maybe_stored = false;
         let mut attempts = 0;
         loop {
-            let uri = &self.uris[*next_server % self.uris.len()];
-            *next_server += 1;
+            let server = sender.next_server % self.uris.len();
+            let uri = &self.uris[server];
+            sender.next_server += 1;
             attempts += 1;
             let sent_at = Instant::now();
-            let result = self.post(uri, body.clone()).await;
-            self.was_reachable.fetch_or(
-                result
-                    .as_ref()
-                    .map_or_else(RequestFailure::was_connected, |_| true),
-                Relaxed,
-            );
-            let (failure, retry_after) = match result {
-                Ok((status, retry_after, response_body)) => {
-                    match self.handle_response(status, &response_body, batch, maybe_stored) {
-                        ResponseAction::Done => {
-                            latencies.record(sent_at.elapsed().as_micros() as u64);
-                            return Ok(());
-                        }
-                        ResponseAction::Retry => (
-                            RequestFailure {
-                                reason: format!(
-                                    "{status}: {}",
-                                    String::from_utf8_lossy(&response_body)
-                                ),
-                                stage: FailureStage::Response,
-                            },
-                            retry_after,
-                        ),
-                    }
-                }
-                Err(failure) => (failure, None),
+            let result = match sender.publishers.get_mut(server) {
+                Some(publisher) => self.try_publish(publisher, batch, maybe_stored).await,
+                None => self.try_post(uri, body.clone(), batch, maybe_stored).await,
             };
+            let Err((failure, retry_after)) = result else {
+                self.was_reachable.store(true, Relaxed);
+                latencies.record(sent_at.elapsed().as_micros() as u64);
+                return Ok(());
+            };
+            self.was_reachable
+                .fetch_or(failure.was_connected(), Relaxed);
             tracing::debug!(%uri, reason = failure.reason, "retrying batch");
             maybe_stored |= failure.was_connected();
             let stalled_for = self
@@ -334,6 +341,56 @@ impl RunState {
             let backoff = delays.next().expect("the backoff has no attempt limit");
             tokio::time::sleep(retry_after.unwrap_or(backoff).min(MAX_RETRY_AFTER)).await;
         }
+    }
+
+    /// Sends a batch over HTTP once, and records the response if it is definitive.
+    async fn try_post(
+        &self,
+        uri: &Uri,
+        body: Bytes,
+        batch: &Batch,
+        maybe_stored: bool,
+    ) -> Result<(), (RequestFailure, Option<Duration>)> {
+        let response = self.post(uri, body).await;
+        let (status, retry_after, body) = response.map_err(|failure| (failure, None))?;
+        match self.handle_response(status, &body, batch, maybe_stored) {
+            ResponseAction::Done => Ok(()),
+            ResponseAction::Retry => {
+                let failure = RequestFailure {
+                    reason: format!("{status}: {}", String::from_utf8_lossy(&body)),
+                    stage: FailureStage::Response,
+                };
+                Err((failure, retry_after))
+            }
+        }
+    }
+
+    /// Publishes a batch once, and records the acknowledgement if one arrives.
+    async fn try_publish(
+        &self,
+        publisher: &mut Publisher,
+        batch: &Batch,
+        maybe_stored: bool,
+    ) -> Result<(), (RequestFailure, Option<Duration>)> {
+        let lines = (batch.end - batch.start) as u64;
+        let response = publisher.publish(&self.options, batch.body.clone()).await;
+        match response.map_err(|failure| (failure, None))? {
+            None => {
+                self.record_outcome(batch.start, batch.end, WriteOutcome::Acknowledged);
+                self.progress.acknowledged.fetch_add(lines, Relaxed);
+            }
+            Some(Rejection { reason, is_partial }) => {
+                self.record_rejection("MQTT", reason.as_bytes());
+                // The acknowledgement does not list the rejected lines, so the batch stays unknown.
+                let is_unknown = maybe_stored || (is_partial && lines > 1);
+                if !is_unknown {
+                    self.record_outcome(batch.start, batch.end, WriteOutcome::Rejected);
+                    self.progress.rejected.fetch_add(lines, Relaxed);
+                }
+            }
+        }
+        self.record_completion(lines);
+        Ok(())
     }
 
     async fn post(
@@ -410,11 +467,15 @@ impl RunState {
                 self.progress.rejected.fetch_add(lines, Relaxed);
             }
         }
+        self.record_completion(lines);
+        ResponseAction::Done
+    }
+
+    fn record_completion(&self, lines: u64) {
         self.progress.completed.fetch_add(lines, Relaxed);
         let mut last = self.last_response.lock().expect("no sender panicked");
         last.longest_gap = last.longest_gap.max(last.at.elapsed());
         last.at = Instant::now();
-        ResponseAction::Done
     }
 
     /// Records the listed lines as rejected and the others as acknowledged. If the list is
@@ -456,7 +517,7 @@ impl RunState {
             .set_outcome(start, end, outcome);
     }
 
-    fn record_rejection(&self, status: StatusCode, body: &[u8]) {
+    fn record_rejection(&self, status: impl Display, body: &[u8]) {
         let mut text = String::from_utf8_lossy(body).into_owned();
         text.truncate(text.floor_char_boundary(400));
         self.first_rejection

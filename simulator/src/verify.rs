@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::devices::DeviceKind;
 use crate::error::{FailureStage, RequestFailure, SendError};
 use crate::ledger::{Ledger, VerificationResult, Verifier};
+use crate::mqtt::with_http_urls;
 use crate::report::Progress;
 use crate::row_decoder::check_line;
 use crate::sender::{HttpClient, SendOptions, build_client, build_uris};
@@ -29,6 +30,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns the total number of rows in the fleet's tables. A table that cannot be queried, for
 /// example because it does not exist, counts as empty.
 pub async fn count_rows(options: &SendOptions, kinds: &[DeviceKind]) -> Result<u64, SendError> {
+    let options = &with_http_urls(options).await?;
     let mut servers = FailoverClient {
         was_reachable: false,
         ..FailoverClient::new(options, IDLE_TIMEOUT)?
@@ -74,6 +76,7 @@ pub async fn verify(
     ledger: &mut Ledger,
     progress: &Progress,
 ) -> Result<VerificationResult, SendError> {
+    let options = &with_http_urls(options).await?;
     compare(
         FailoverClient::new(options, IDLE_TIMEOUT)?,
         kinds,

@@ -88,7 +88,8 @@ pub(crate) struct SimulateArgs {
     #[arg(long, value_name = "PCT", default_value_t = 0.0, value_parser = parse_percent)]
     offline: f64,
 
-    /// Server URLs, used round-robin
+    /// Server URLs, used round-robin. With mqtt:// or mqtts:// URLs, each batch is one QoS 1
+    /// message, and any HTTP URLs in the list are used only by --verify
     #[arg(
         long,
         env = "ALLUVIUM_URL",
@@ -226,6 +227,15 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         // Run on a blocking thread so that Ctrl-C is still handled.
         return tokio::task::spawn_blocking(move || writer.write(fleet, &out)).await?;
     }
+    if args.gzip
+        && args
+            .url
+            .iter()
+            .any(|url| client::MqttUrl::has_mqtt_scheme(url))
+    {
+        let reason = "MQTT messages cannot be compressed: remove --gzip".to_owned();
+        return Err(ExitError::Usage(reason).into());
+    }
     let send_options = SendOptions {
         urls: args.url.clone(),
         database: args.db.clone(),
@@ -359,12 +369,14 @@ async fn count_existing_rows(send_options: &SendOptions, kinds: &[DeviceKind]) -
     .ok()
 }
 
-/// Returns the TLS client configuration if any URL uses HTTPS.
+/// Returns the TLS client configuration if any URL uses TLS.
 pub(crate) fn tls_config_for(
     urls: &[String],
     ca_file: Option<&Path>,
 ) -> anyhow::Result<Option<Arc<rustls::ClientConfig>>> {
-    let uses_tls = urls.iter().any(|url| url.starts_with("https:"));
+    let uses_tls = urls
+        .iter()
+        .any(|url| url.starts_with("https:") || url.starts_with("mqtts:"));
     Ok(uses_tls
         .then(|| client::load_tls_config(ca_file))
         .transpose()?)
