@@ -12,6 +12,7 @@ mod inspect;
 mod serve;
 mod simulate;
 mod sql;
+mod subscribe;
 mod token;
 mod write;
 
@@ -38,7 +39,7 @@ Examples:
   alluvium demo                         explore a simulated fleet in the web console
   curl '127.0.0.1:2558/write?db=home' -d 'phone,device_id=p1 battery=71.5'
   alluvium sql --db home 'SELECT * FROM phone'
-  alluvium write --db home points.lp    write a line protocol file
+  alluvium write --db home points.lp    import line protocol, CSV, JSON or Parquet
   alluvium simulate --points 1000000 --verify
   alluvium cluster dev                  run 3 ingest, 3 storage and 3 query nodes locally
 
@@ -61,8 +62,10 @@ enum Command {
     Demo(demo::DemoArgs),
     /// Run a SQL query, or open the interactive shell
     Sql(sql::SqlArgs),
-    /// Write line protocol from files or standard input
+    /// Import line protocol, InfluxDB exports, CSV, JSON or Parquet
     Write(write::WriteArgs),
+    /// Store the messages of an existing MQTT broker
+    Subscribe(subscribe::SubscribeArgs),
     /// Generate load from simulated devices and optionally verify the stored data
     Simulate(simulate::SimulateArgs),
     /// Run a local development cluster, or manage a running cluster
@@ -116,6 +119,7 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
             runtime.shutdown_background();
             result
         }),
+        Command::Subscribe(args) => client_runtime().and_then(|r| r.block_on(subscribe::run(args))),
         Command::Simulate(args) => client_runtime().and_then(|runtime| {
             let result = runtime.block_on(simulate::run(args));
             // Do not wait for the blocking task that may still be generating lines for `--out`.

@@ -2,11 +2,12 @@
 
 use super::*;
 
-const COMMANDS: [&str; 11] = [
+const COMMANDS: [&str; 12] = [
     "serve",
     "demo",
     "sql",
     "write",
+    "subscribe",
     "simulate",
     "cluster",
     "inspect",

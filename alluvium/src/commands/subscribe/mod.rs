@@ -1,0 +1,238 @@
+//! `alluvium subscribe`: stores the messages of an existing MQTT broker.
+//!
+//! It subscribes with QoS 1 in a persistent MQTT 3.1.1 session, and acknowledges a message only
+//! after the server has stored or rejected it. The broker delivers the others again, so the command
+//! has no state of its own and may be killed at any time.
+
+mod writer;
+
+use std::io;
+use std::time::Duration;
+
+use anyhow::bail;
+use clap::Args;
+use client::{CertificateProblem, MqttUrl, root_cause};
+use rumqttc::{
+    AsyncClient, ConnectReturnCode, ConnectionError, Event, EventLoop, MqttOptions, Packet,
+    Publish, QoS, SubscribeFilter, SubscribeReasonCode, TlsConfiguration, Transport,
+};
+use server::topic::TopicTemplate;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+
+use self::writer::Writer;
+use super::connection::ConnectionArgs;
+use super::{ShutdownSignals, print_line};
+use crate::exit::ExitError;
+use crate::output::table::escape_control_chars;
+
+/// The largest packet that MQTT can encode. A message that the client refused to read would be
+/// delivered again for ever, whereas one that the server rejects is acknowledged.
+const MAX_PACKET_BYTES: usize = (1 << 28) - 1;
+/// Limits of the messages that are received but not yet stored.
+const MAX_QUEUED_MESSAGES: usize = 10_000;
+const MAX_QUEUED_BYTES: usize = 64 << 20;
+/// Maximum number of messages that are written together.
+const MAX_BATCH_MESSAGES: usize = 1_000;
+/// Room for the acknowledgements of all packet ids and a subscription, so that queuing one never
+/// waits for the event loop.
+const MAX_QUEUED_REQUESTS: usize = (1 << 16) + 1;
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  \
+    alluvium subscribe mqtt://broker --topic 'tele/{device_id}/SENSOR=home.tasmota'\n  \
+    alluvium subscribe mqtts://me@broker --topic 'zigbee2mqtt/{device_id}=home.zigbee'")]
+pub(crate) struct SubscribeArgs {
+    /// URL of the broker: `mqtt://[USER@]HOST[:PORT]`, or `mqtts://` for TLS
+    #[arg(value_name = "BROKER")]
+    broker: MqttUrl,
+
+    /// Topics to subscribe to, and their table; each name in braces becomes a tag. Can be repeated
+    #[arg(long, value_name = "TEMPLATE=DB.TABLE", required = true)]
+    topic: Vec<TopicTemplate>,
+
+    /// Client id, under which the broker keeps the session [default: derived from --topic]
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    client_id: Option<String>,
+
+    /// Password of the user in the broker's URL
+    #[arg(
+        long,
+        env = "ALLUVIUM_BROKER_PASSWORD",
+        value_name = "PASSWORD",
+        hide_env_values = true
+    )]
+    broker_password: Option<String>,
+
+    /// CA certificates for verifying the broker, in PEM format [default: --ca-file]
+    #[arg(long, value_name = "FILE")]
+    broker_ca_file: Option<std::path::PathBuf>,
+
+    #[command(flatten)]
+    server: ConnectionArgs,
+}
+
+/// A received message and its share of [`MAX_QUEUED_BYTES`].
+type QueuedMessage<'a> = (Publish, SemaphorePermit<'a>);
+
+/// Runs until SIGINT or SIGTERM, which is its normal end.
+pub(crate) async fn run(args: SubscribeArgs) -> anyhow::Result<()> {
+    let mut signals = ShutdownSignals::install()?;
+    tokio::select! {
+        result = subscribe(&args) => result,
+        _ = signals.next() => Ok(()),
+    }
+}
+
+async fn subscribe(args: &SubscribeArgs) -> anyhow::Result<()> {
+    let writer = Writer::new(args.server.client()?, &args.topic);
+    let options = broker_options(args)?;
+    let mut has_subscribed = false;
+    loop {
+        // An acknowledgement is valid only on the connection that delivered its message, so each
+        // connection has its own client and queue.
+        let (client, mut events) = AsyncClient::new(options.clone(), MAX_QUEUED_REQUESTS);
+        events.network_options.set_tcp_nodelay(true);
+        let queued_bytes = Semaphore::new(MAX_QUEUED_BYTES);
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
+        let (error, ()) = tokio::try_join!(
+            receive_messages(
+                args,
+                &client,
+                events,
+                &mut has_subscribed,
+                sender,
+                &queued_bytes
+            ),
+            store_messages(&writer, &client, receiver),
+        )?;
+        let reason = format!(
+            "connection to {} failed: {}",
+            args.broker,
+            root_cause(&error)
+        );
+        if let Some(hint) = permanent_error_hint(&error).filter(|_| !has_subscribed) {
+            return Err(ExitError::Unreachable(format!("{reason}\n  hint: {hint}")).into());
+        }
+        report(&format!("{reason}; retrying"));
+        tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+fn broker_options(args: &SubscribeArgs) -> anyhow::Result<MqttOptions> {
+    let broker = &args.broker;
+    let client_id = args.client_id.clone();
+    let client_id = client_id.unwrap_or_else(|| default_client_id(&args.topic));
+    let mut options = MqttOptions::new(client_id, broker.host.as_str(), broker.port);
+    options
+        .set_clean_session(false)
+        .set_manual_acks(true)
+        .set_max_packet_size(MAX_PACKET_BYTES, MAX_PACKET_BYTES);
+    if !broker.username.is_empty() {
+        let password = args.broker_password.as_ref().unwrap_or(&broker.password);
+        options.set_credentials(broker.username.as_str(), password.as_str());
+    }
+    if broker.uses_tls {
+        let ca_file = args.broker_ca_file.as_deref();
+        let tls = client::load_tls_config(ca_file.or(args.server.ca_file.as_deref()))?;
+        options.set_transport(Transport::Tls(TlsConfiguration::Rustls(tls)));
+    }
+    Ok(options)
+}
+
+/// Returns an id that is the same after a restart, and differs between subscribers to different
+/// topics. Every broker must accept ids of up to 23 letters and digits.
+fn default_client_id(templates: &[TopicTemplate]) -> String {
+    let mut templates: Vec<String> = templates.iter().map(ToString::to_string).collect();
+    templates.sort();
+    let hash = xxhash_rust::xxh3::xxh3_64(templates.join("\n").as_bytes());
+    format!("alluvium{:015x}", hash >> 4)
+}
+
+/// Returns the remedy for a failure that reconnecting does not cure.
+fn permanent_error_hint(error: &ConnectionError) -> Option<&'static str> {
+    match error {
+        ConnectionError::ConnectionRefused(ConnectReturnCode::ServiceUnavailable) => None,
+        ConnectionError::ConnectionRefused(_) => {
+            Some("check the user in the URL, ALLUVIUM_BROKER_PASSWORD and --client-id")
+        }
+        _ => CertificateProblem::of(error)
+            .map(|_| "check the host name, and pass the broker's CA with --broker-ca-file FILE"),
+    }
+}
+
+/// Connects, subscribes and queues messages. Returns the error that ends the connection.
+async fn receive_messages<'a>(
+    args: &SubscribeArgs,
+    client: &AsyncClient,
+    mut events: EventLoop,
+    has_subscribed: &mut bool,
+    queue: mpsc::Sender<QueuedMessage<'a>>,
+    queued_bytes: &'a Semaphore,
+) -> anyhow::Result<ConnectionError> {
+    loop {
+        let packet = match events.poll().await {
+            Ok(Event::Incoming(packet)) => packet,
+            Ok(Event::Outgoing(_)) => continue,
+            Err(error) => return Ok(error),
+        };
+        match packet {
+            // Subscribing again would deliver the retained messages again.
+            Packet::ConnAck(ack) if ack.session_present && *has_subscribed => {
+                report(&format!("reconnected to {}", args.broker));
+            }
+            Packet::ConnAck(_) => {
+                let filters = args.topic.iter().map(TopicTemplate::filter);
+                let filters = filters.map(|filter| SubscribeFilter::new(filter, QoS::AtLeastOnce));
+                client.subscribe_many(filters).await?;
+            }
+            Packet::SubAck(ack) => {
+                for (template, code) in args.topic.iter().zip(ack.return_codes) {
+                    let filter = template.filter();
+                    match code {
+                        SubscribeReasonCode::Failure => bail!(
+                            "the broker refused the subscription to '{filter}': check its access \
+                             control list"
+                        ),
+                        SubscribeReasonCode::Success(qos) => report(&format!(
+                            "subscribed to '{filter}' on {} with QoS {}",
+                            args.broker, qos as u8
+                        )),
+                    }
+                }
+                *has_subscribed = true;
+            }
+            Packet::Publish(message) => {
+                let bytes = message.size().min(MAX_QUEUED_BYTES);
+                let permit = queued_bytes.acquire_many(bytes as u32).await?;
+                // The receiver is dropped only together with this future.
+                let _ = queue.send((message, permit)).await;
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Writes and acknowledges the queued messages in order, until the queue is closed and empty.
+async fn store_messages(
+    writer: &Writer<'_>,
+    client: &AsyncClient,
+    mut queue: mpsc::Receiver<QueuedMessage<'_>>,
+) -> anyhow::Result<()> {
+    let mut batch = Vec::new();
+    while queue.recv_many(&mut batch, MAX_BATCH_MESSAGES).await > 0 {
+        let messages: Vec<&Publish> = batch.iter().map(|(message, _)| message).collect();
+        writer.write_all(&messages).await?;
+        for (message, _permit) in batch.drain(..) {
+            // This fails if the connection is lost. The broker then delivers the message again.
+            let _ = client.ack(&message).await;
+        }
+    }
+    Ok(())
+}
+
+/// Prints a status line, which may quote a topic or a payload.
+fn report(line: &str) {
+    // Messages are stored even if stderr is closed.
+    let _ = print_line(io::stderr(), &escape_control_chars(line));
+}

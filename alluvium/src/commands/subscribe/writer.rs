@@ -1,0 +1,130 @@
+//! Writes received messages to the server's JSON endpoint, and retries until each is stored or
+//! rejected.
+
+use std::time::Duration;
+
+use backon::{BackoffBuilder, ExponentialBuilder};
+use bytes::Bytes;
+use client::{Client, Error, ErrorResponse, RejectedLines};
+use futures::{StreamExt, TryStreamExt};
+use http::{Method, StatusCode};
+use rumqttc::Publish;
+use server::topic::{Bodies, TopicTemplate, group_by_topic, wrap_bare_value};
+
+use super::report;
+
+/// Maximum number of topics that are written at the same time.
+const MAX_CONCURRENT_REQUESTS: usize = 64;
+const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(100))
+    .with_max_delay(Duration::from_secs(2))
+    .without_max_times();
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Maps messages to tables and writes them.
+pub(super) struct Writer<'a> {
+    client: Client,
+    templates: &'a [TopicTemplate],
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(client: Client, templates: &'a [TopicTemplate]) -> Writer<'a> {
+        Writer { client, templates }
+    }
+
+    /// Returns once every message is durable, or rejected and reported.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the token, the database or the URL is wrong. No message may be acknowledged then.
+    pub(super) async fn write_all(&self, messages: &[&Publish]) -> Result<(), Error> {
+        let topics: Vec<&str> = messages.iter().map(|m| m.topic.as_str()).collect();
+        let writes = group_by_topic(&topics).into_iter().map(|group| {
+            let payloads = group.iter().map(|&i| wrap_bare_value(&messages[i].payload));
+            self.write_topic(topics[group[0]], payloads.collect())
+        });
+        let results = futures::stream::iter(writes).buffer_unordered(MAX_CONCURRENT_REQUESTS);
+        results.try_collect::<()>().await
+    }
+
+    async fn write_topic(&self, topic: &str, payloads: Vec<Bytes>) -> Result<(), Error> {
+        let mut templates = self.templates.iter();
+        let Some((template, tags)) = templates.find_map(|t| Some((t, t.extract_tags(topic)?)))
+        else {
+            // The session may still hold the subscriptions of an earlier run.
+            let count = payloads.len();
+            report(&format!(
+                "skipped {count} messages on '{topic}': no --topic matches"
+            ));
+            return Ok(());
+        };
+        let tags: Vec<String> = tags
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        let mut bodies = Bodies::new(payloads);
+        while let Some((messages, body)) = bodies.next_body() {
+            let is_single = messages.len() == 1;
+            let mut parameters = vec![
+                ("db", template.database.as_str()),
+                ("table", template.table.as_str()),
+                ("precision", "auto"),
+                ("accept_partial", if is_single { "true" } else { "false" }),
+            ];
+            parameters.extend(tags.iter().map(|tag| ("tag", tag.as_str())));
+            match self.write_body(&parameters, body).await? {
+                None => {}
+                Some(reason) if is_single => {
+                    report(&format!("rejected a message on '{topic}': {reason}"));
+                }
+                Some(_) => bodies.split(messages),
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends `body` until the response is definitive. Returns the reason if it is rejected.
+    async fn write_body(
+        &self,
+        parameters: &[(&str, &str)],
+        body: Bytes,
+    ) -> Result<Option<String>, Error> {
+        let (path, headers) = ("/api/v1/write/json", [("content-type", "application/json")]);
+        let mut delays = RETRY_BACKOFF.build();
+        loop {
+            let request = self
+                .client
+                .send(Method::POST, path, parameters, &headers, body.clone());
+            let failure = match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
+                Ok(Ok(response)) if response.status() == StatusCode::NO_CONTENT => return Ok(None),
+                Ok(Ok(response)) => {
+                    return Err(Error::UnexpectedResponse {
+                        url: self.client.url().to_owned(),
+                        status: response.status(),
+                    });
+                }
+                Ok(Err(Error::Rejected(response))) => match response.status.as_u16() {
+                    400 | 413 | 414 | 422 | 431 => return Ok(Some(rejection_reason(response))),
+                    408 | 429 | 500.. => response.to_string(),
+                    _ => return Err(Error::Rejected(response)),
+                },
+                // The URL was checked at startup, so the topic has made it too long.
+                Ok(Err(Error::InvalidUrl { reason, .. })) => return Ok(Some(reason)),
+                Ok(Err(error @ Error::UntrustedCertificate { .. })) => return Err(error),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => format!("no response within {REQUEST_TIMEOUT:?}"),
+            };
+            report(&format!("write failed: {failure}; retrying"));
+            let delay = delays.next().expect("the backoff has no attempt limit");
+            tokio::time::sleep(delay).await;
+        }
+    }
+}
+
+fn rejection_reason(response: ErrorResponse) -> String {
+    let rejected = RejectedLines::parse(&response.body);
+    let first = rejected.and_then(|rejected| rejected.listed.into_iter().next());
+    first.map_or(response.message, |record| {
+        format!("record {}: {}", record.line_number, record.error_message)
+    })
+}
