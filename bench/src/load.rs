@@ -1,7 +1,8 @@
 //! Load generator: sends pre-built requests over keep-alive connections with minimal overhead.
 //!
-//! It implements just enough HTTP/1.1 to send a body and read a 204, which leaves the CPU to the
-//! server. All connections of a load share one thread.
+//! It implements just enough HTTP/1.1 to send a body and read a 204, and enough MQTT 3.1.1 to
+//! publish with QoS 1, which leaves the CPU to the server. All connections of a load share one
+//! thread.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -13,8 +14,17 @@ use simulator::{Fleet, FleetOptions, LatencyHistogram};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Pre-serialized HTTP requests, each with its headers and body in one contiguous range.
+/// CONNECT with a clean session, no keep-alive and no client id.
+pub(crate) const MQTT_CONNECT: &[u8] = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00";
+pub(crate) const MQTT_CONNACK: [u8; 4] = [0x20, 2, 0, 0];
+/// The topic and the packet id of each PUBLISH.
+const MQTT_PUBLISH_HEADER: &[u8] = b"\x00\x0ealluvium/bench\x00\x01";
+const MQTT_PUBACK: [u8; 4] = [0x40, 2, 0, 1];
+
+/// Pre-serialized requests, each with its headers and body in one contiguous range.
 pub(crate) struct Bodies {
+    /// Whether the requests are MQTT packets instead of HTTP requests.
+    is_mqtt: bool,
     bytes: Vec<u8>,
     requests: Vec<Range<usize>>,
     lines: u64,
@@ -26,6 +36,7 @@ impl Bodies {
     pub(crate) fn generate(fleet: FleetOptions, lines_per_request: usize) -> Bodies {
         let mut fleet = Fleet::new(fleet);
         let mut bodies = Bodies {
+            is_mqtt: false,
             bytes: Vec::new(),
             requests: Vec::new(),
             lines: 0,
@@ -54,6 +65,33 @@ impl Bodies {
             bodies.requests.push(start..bodies.bytes.len());
             bodies.lines += lines as u64;
             bodies.text_bytes += text.len() as u64;
+        }
+    }
+
+    /// Returns the bodies of these HTTP requests as QoS 1 messages.
+    pub(crate) fn to_mqtt(&self) -> Bodies {
+        let (mut bytes, mut requests) = (Vec::new(), Vec::new());
+        for range in &self.requests {
+            let request = &self.bytes[range.clone()];
+            let headers_end = request.windows(4).position(|w| w == b"\r\n\r\n");
+            let body = &request[headers_end.expect("a request has headers") + 4..];
+            let start = bytes.len();
+            bytes.push(0x32);
+            let mut length = MQTT_PUBLISH_HEADER.len() + body.len();
+            while length >= 0x80 {
+                bytes.push(length as u8 | 0x80);
+                length >>= 7;
+            }
+            bytes.push(length as u8);
+            bytes.extend_from_slice(MQTT_PUBLISH_HEADER);
+            bytes.extend_from_slice(body);
+            requests.push(start..bytes.len());
+        }
+        Bodies {
+            is_mqtt: true,
+            bytes,
+            requests,
+            ..*self
         }
     }
 
@@ -141,6 +179,12 @@ impl<R: Requests> Load<R> {
                     .await
                     .with_context(|| format!("could not connect to {address}"))?;
                 stream.set_nodelay(true)?;
+                if slice.bodies.is_mqtt {
+                    stream.write_all(MQTT_CONNECT).await?;
+                    if read_mqtt_response(&mut stream).await? != MQTT_CONNACK {
+                        bail!("the server refused the MQTT connection");
+                    }
+                }
                 let mut response = Vec::with_capacity(4096);
                 loop {
                     let index = next.get();
@@ -152,7 +196,11 @@ impl<R: Requests> Load<R> {
                     stream
                         .write_all(&slice.bodies.bytes[request.clone()])
                         .await?;
-                    if read_response(&mut stream, &mut response).await? != 204 {
+                    let is_acknowledged = match slice.bodies.is_mqtt {
+                        true => read_mqtt_response(&mut stream).await? == MQTT_PUBACK,
+                        false => read_response(&mut stream, &mut response).await? == 204,
+                    };
+                    if !is_acknowledged {
                         failed.set(failed.get() + 1);
                     }
                     latencies
@@ -171,6 +219,19 @@ impl<R: Requests> Load<R> {
             failed: failed.get(),
         })
     }
+}
+
+/// Reads a CONNACK or a PUBACK.
+async fn read_mqtt_response(stream: &mut TcpStream) -> Result<[u8; 4]> {
+    // The spare byte makes the read short, which tells tokio that the socket is drained. That
+    // saves a system call, as it does for HTTP.
+    let mut response: Vec<u8> = Vec::with_capacity(5);
+    while response.len() < 4 {
+        if stream.read_buf(&mut response).await? == 0 {
+            bail!("the server closed the connection");
+        }
+    }
+    Ok(<[u8; 4]>::try_from(response.as_slice())?)
 }
 
 /// Reads one response and returns its status code.

@@ -91,6 +91,19 @@ impl Server {
         &self.address
     }
 
+    /// Returns the address of the MQTT port, which must be enabled.
+    pub(crate) fn mqtt_address(&self) -> Result<String> {
+        let text = std::fs::read(self.dir.join("node.json"))?;
+        let node: serde_json::Value = serde_json::from_slice(&text)?;
+        let address = node["mqtt"].as_str().context("no MQTT port in node.json")?;
+        Ok(address.to_owned())
+    }
+
+    /// Returns the resident memory of the process in MiB.
+    pub(crate) fn rss_mb(&self) -> Result<f64> {
+        rss_mb(self.child.id()).context("could not read the server's memory use")
+    }
+
     pub(crate) fn usage(&self) -> Result<ResourceUsage> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
         let fields: Vec<&str> = stat
