@@ -71,6 +71,12 @@ class Server:
         address = json.loads((self.data_dir / "node.json").read_text())["pg"]
         return int(address.rpartition(":")[2])
 
+    @property
+    def mqtt_port(self):
+        """The MQTT port of a server that was started with --mqtt-listen."""
+        address = json.loads((self.data_dir / "node.json").read_text())["mqtt"]
+        return int(address.rpartition(":")[2])
+
     def pin_port(self):
         """Makes restarts reuse the current port, for clients configured with one address."""
         self.command[self.command.index("--listen") + 1] = f"127.0.0.1:{self.port}"

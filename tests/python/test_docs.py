@@ -15,6 +15,7 @@ import os
 import pathlib
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 
@@ -38,6 +39,8 @@ FOOTER = re.compile(r"^\d+ rows? · .*", re.MULTILINE)
 DOCUMENTED_URL = "http://127.0.0.1:2558"
 DOCUMENTED_FLIGHT_URL = "grpc://127.0.0.1:2558"
 DOCUMENTED_PG_ADDRESS = "127.0.0.1:2560"
+DOCUMENTED_MQTT_PORT = re.compile(r"(?<=-p )1883|(?<=127.0.0.1:)1883")
+DOCUMENTED_MQTT_TOPICS = "tele/{device_id}/SENSOR=home.tasmota,sensors/{room}/temp=home.temperature"
 EXAMPLE_PAGES = [
     str(page.relative_to(ROOT))
     for pattern in ("README.md", "docs/tutorial.md", "docs/guides/*.md", "docs/reference/*.md")
@@ -132,7 +135,8 @@ def run_example(command, url, directory):
 
 @pytest.fixture
 def server(tmp_path):
-    server = Server(tmp_path / "data", "--shards", 2, "--pg-listen", "127.0.0.1:0")
+    mqtt = ["--mqtt-listen", "127.0.0.1:0", "--mqtt-topic", DOCUMENTED_MQTT_TOPICS]
+    server = Server(tmp_path / "data", "--shards", 2, "--pg-listen", "127.0.0.1:0", *mqtt)
     yield server
     assert server.stop() == 0, "".join(server.output)
 
@@ -141,11 +145,15 @@ def server(tmp_path):
 def test_examples_produce_the_documented_output(page, server, tmp_path):
     examples = list(parse_examples((ROOT / page).read_text()))
     assert examples, "every page needs a runnable example"
+    if any("mosquitto_pub" in command for command, _ in examples):
+        if not shutil.which("mosquitto_pub"):
+            pytest.skip("needs mosquitto_pub (Debian's package mosquitto-clients)")
     # curl shows a progress meter when its output is not a terminal.
     (tmp_path / ".curlrc").write_text("silent\nshow-error\n")
     for command, expected in examples:
         command = command.replace(DOCUMENTED_FLIGHT_URL, f"grpc://127.0.0.1:{server.port}")
         command = command.replace(DOCUMENTED_PG_ADDRESS, f"127.0.0.1:{server.pg_port}")
+        command = DOCUMENTED_MQTT_PORT.sub(str(server.mqtt_port), command)
         result = run_example(command, server.url, tmp_path)
         report = f"$ {command}\nexpected:\n{expected}\nactual:\n{result.stdout}"
         pattern = ".*".join(map(re.escape, expected.strip().split("...")))

@@ -1,0 +1,259 @@
+"""Tests the MQTT port with mosquitto_pub, paho-mqtt, the simulator and hand-built packets."""
+
+import contextlib
+import json
+import pathlib
+import re
+import subprocess
+
+import pytest
+
+from conftest import TIMEOUT_S, Server
+from dev_cluster import DevCluster
+from mqtt_clients import V3, V5, Publisher, connect_packet, exchange, needs_mosquitto, packet
+from mqtt_clients import publish_packet, text, wait_until
+
+TLS = pathlib.Path(__file__).resolve().parents[2] / "server/tests/tls"
+LISTEN = ["--shards", 2, "--mqtt-listen", "127.0.0.1:0"]
+CONNACK = b"\x20\x02\x00\x00"
+STORED = (0, "")
+START = 1_767_225_600
+
+
+@contextlib.contextmanager
+def running(directory, *flags):
+    server = Server(directory / "data", *LISTEN, *flags)
+    try:
+        yield server
+    finally:
+        server.kill()
+    assert "panicked" not in "".join(server.output)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    templates = ["tele/{device_id}/SENSOR=home.tasmota", "{room}/+/state/#=home.switch"]
+    flags = [f"--mqtt-topic={template}" for template in templates]
+    with running(tmp_path_factory.mktemp("mqtt"), *flags) as server:
+        yield server
+
+
+def column(server, sql, db="home"):
+    return [next(iter(row.values())) for row in server.sql(sql, db=db)]
+
+
+def metric(server, name):
+    metrics = server.request("/metrics")[2].decode()
+    return int(re.search(rf"^alluvium_{name} (\d+)", metrics, re.MULTILINE)[1])
+
+
+def rejections(server, pattern):
+    sql = f"SELECT error_message FROM system.rejected_lines WHERE request_id LIKE '{pattern}'"
+    return column(server, sql, db="default")
+
+
+@needs_mosquitto
+@pytest.mark.parametrize("version", ["mqttv31", "mqttv311", "mqttv5"])
+def test_mosquitto_pub_writes_with_every_qos(node, version):
+    for qos in range(3):
+        lines = "".join(f"{version},device_id=q{qos} v={n}i {START + n}\n" for n in range(50))
+        flags = ["-h", "127.0.0.1", "-p", str(node.mqtt_port), "-V", version, "-q", str(qos)]
+        command = ["mosquitto_pub", *flags, "-t", "alluvium/home", "-s"]
+        subprocess.run(command, input=lines, text=True, check=True, timeout=TIMEOUT_S)
+    sql = f"SELECT sum(v) FROM {version} WHERE time < '2026-01-02' GROUP BY device_id"
+    wait_until("QoS 0 is stored too", lambda: column(node, sql) == [sum(range(50))] * 3)
+
+
+def test_topics_select_the_table_and_the_tags(node):
+    messages = [
+        ("alluvium/home/meter/m1", '{\n"watts": 1.5,\n"time": "2026-01-01T00:00:00Z"\n}'),
+        ("alluvium/home/meter/m2", '[{"watts": 2.5}, {"watts": 3.5}]'),
+        ("tele/plug 1/SENSOR", '{"ENERGY": {"Power": 41.5}}'),
+        ("hall/lamp/state/1", "ON"),
+    ]
+    with Publisher(node.mqtt_port) as publisher:
+        assert publisher.publish(messages, qos=2) == [STORED] * 4
+    rows = node.sql("SELECT device_id, watts FROM meter ORDER BY time", db="home")
+    assert [tuple(row.values()) for row in rows] == [("m1", 1.5), ("m2", 2.5), ("m2", 3.5)]
+    rows = node.sql('SELECT device_id, "ENERGY_Power" AS w FROM tasmota', db="home")
+    assert rows == [{"device_id": "plug 1", "w": 41.5}]
+    rows = node.sql("SELECT room, value FROM switch", db="home")
+    assert rows == [{"room": "hall", "value": "ON"}]
+
+
+def test_pipelined_messages_keep_their_order_around_invalid_ones(node):
+    payloads = ['{"n": "' if n % 40 == 7 else json.dumps({"n": n}) for n in range(120)]
+    topic = "alluvium/home/ordered/d"
+    packets = [publish_packet(topic, payload, n + 1) for n, payload in enumerate(payloads)]
+    acks = [packet(0x40, bytes([0, n + 1])) for n in range(120)]
+    received = exchange(node.mqtt_port, connect_packet() + b"".join(packets))
+    assert received == CONNACK + b"".join(acks)
+    expected = [n for n in range(120) if n % 40 != 7]
+    assert column(node, "SELECT n FROM ordered ORDER BY time") == expected
+    assert len(rejections(node, f"%{topic}")) == 3
+
+
+@pytest.mark.parametrize("version, codes", [(V3, [0, 0, 0, 0]), (V5, [0x99, 0x99, 0x90, 0])])
+def test_invalid_messages_are_acknowledged_and_recorded(node, version, codes):
+    db = f"invalid{int(version)}"
+    before = metric(node, "mqtt_rejected_messages_total")
+    messages = [
+        (f"alluvium/{db}", "m v=1 1\nm v=\nm v=2 2"),
+        (f"alluvium/{db}/m/d", "[" * 10_000),
+        (f"unmapped/{db}", "1"),
+        (f"alluvium/{db}", "m v=3 3"),
+    ]
+    with Publisher(node.mqtt_port, version) as publisher:
+        acks = publisher.publish(messages)
+    assert [code for code, _ in acks] == codes
+    assert ("record 2" in acks[0][1]) == (version == V5)
+    assert column(node, "SELECT v FROM m ORDER BY time", db=db) == [1, 2, 3]
+    assert len(rejections(node, f"mqtt %{db}%")) == 3
+    assert metric(node, "mqtt_rejected_messages_total") == before + 3
+
+
+def test_qos_2_message_is_stored_once_until_it_is_released(node):
+    def message(dup):
+        return publish_packet("alluvium/home", "once v=1", 7, qos=2, dup=dup)
+
+    login = connect_packet("once")
+    received, release, complete = (packet(kind, b"\0\x07") for kind in (0x50, 0x62, 0x70))
+    assert exchange(node.mqtt_port, login + message(False) * 2) == CONNACK + received * 2
+    response = exchange(node.mqtt_port, login + message(True) + release)
+    assert response == CONNACK + received + complete
+    assert column(node, "SELECT count(*) FROM once") == [1]
+    exchange(node.mqtt_port, login + message(True))
+    assert column(node, "SELECT count(*) FROM once") == [2]
+
+
+def test_subscription_is_refused_and_the_connection_stays_open(node):
+    subscribe = packet(0x82, b"\0\x01" + text("cmnd/#") + b"\x01")
+    received = exchange(node.mqtt_port, connect_packet() + subscribe + packet(0xC0))
+    assert received == CONNACK + packet(0x90, b"\0\x01\x80") + packet(0xD0)
+
+
+def test_bad_packet_closes_the_connection_with_a_reason(node):
+    port = node.mqtt_port
+    assert exchange(port, b"GET / HTTP/1.1\r\n\r\n", half_close=False) == b""
+    assert exchange(port, connect_packet(level=9), half_close=False) == b"\x20\x02\x00\x01"
+    for data, reason in [
+        (b"\x30\xff\xff\xff\xff\x01", 0x81),
+        (packet(0x32, b"\0\x09short"), 0x81),
+        (connect_packet(level=5), 0x82),
+        (b"\x30\xff\xff\xff\x7f", 0x95),
+    ]:
+        received = exchange(port, connect_packet("broken", level=5) + data, half_close=False)
+        disconnect = received[2 + received[1] :]
+        length_bytes = 2 if disconnect[1] & 0x80 else 1
+        assert (disconnect[0], disconnect[1 + length_bytes]) == (0xE0, reason), data
+    assert len(rejections(node, "mqtt client=broken %")) == 4
+    valid = publish_packet("alluvium/home", "before_garbage v=1", 1)
+    received = exchange(port, connect_packet() + valid + b"\0\0", half_close=False)
+    assert received == CONNACK + packet(0x40, b"\0\x01")
+
+
+@pytest.mark.slow
+def test_silent_client_is_disconnected_after_its_keep_alive(node):
+    assert exchange(node.mqtt_port, connect_packet(keep_alive=1), half_close=False) == CONNACK
+
+
+def test_simulator_verifies_what_it_published(node):
+    flags = ["--db", "fleet", "--points", 500, "--batch", 20, "--connections", 4, "--verify"]
+    result = node.run("simulate", "--url", f"mqtt://127.0.0.1:{node.mqtt_port}", *flags)
+    assert result.returncode == 0, result.stderr
+    assert "acknowledged 500 " in result.stdout and "lost 0 " in result.stdout
+    sql = "SELECT count(*) FROM phone UNION ALL SELECT count(*) FROM watch"
+    assert sum(column(node, sql, db="fleet")) == 500
+
+
+def test_token_is_the_password_and_tls_is_required(tmp_path, monkeypatch):
+    monkeypatch.setattr("conftest.READY_PATTERN", re.compile(r"ready.*?(https://\S+:([0-9]+))"))
+    admin, ca_file = "admin-token-of-the-mqtt-tests", TLS / "authority.pem"
+    flags = ["--tls-cert", TLS / "node.pem", "--tls-key", TLS / "node.key", "--admin-token", admin]
+    with running(tmp_path, *flags) as server:
+
+        def run(*command):
+            connection = ["--url", server.url, "--token", admin, "--ca-file", ca_file]
+            result = server.run(*command, *connection)
+            assert result.returncode == 0, result.stderr
+            return result.stdout.strip()
+
+        def connect(version, password):
+            return Publisher(server.mqtt_port, version, password, ca_file)
+
+        run("sql", "CREATE DATABASE home")
+        token = run("token", "create", "device", "--permissions", "write", "--db", "home")
+        allowed, forbidden = [("alluvium/home", "m v=1")], [("alluvium/other", "m v=1")]
+        assert not exchange(server.mqtt_port, connect_packet()).startswith(b"\x20")
+        for version, password in [(V3, None), (V5, "wrong")]:
+            with connect(version, password) as publisher:
+                assert publisher.connack == 0x86
+        with connect(V3, token) as publisher:
+            assert publisher.publish(allowed) == [STORED]
+            assert publisher.publish(forbidden) == [None]
+        with connect(V5, token) as publisher:
+            assert [code for code, _ in publisher.publish(forbidden + allowed)] == [0x87, 0]
+            run("token", "revoke", "device")
+            assert publisher.publish(allowed) == [None]
+        count = run("sql", "--db", "home", "--format", "csv", "SELECT count(*) AS n FROM m")
+        assert count == "n\n2"
+
+
+def test_port_stays_on_loopback_without_a_token(node, tmp_path):
+    flags = ["--listen", "127.0.0.1:0", "--mqtt-listen", "0.0.0.0:0"]
+    result = node.run("serve", "--data-dir", tmp_path / "data", *flags)
+    assert result.returncode == 2 and "without an access token" in result.stderr
+
+
+def test_overload_delays_messages_and_limits_apply(tmp_path):
+    flags = ["--max-in-flight-bytes", "1KiB", "--mqtt-max-connections", 3]
+    with running(tmp_path, *flags) as server, contextlib.ExitStack() as stack:
+        publishers = [stack.enter_context(Publisher(server.mqtt_port)) for _ in range(4)]
+        assert [publisher.connack for publisher in publishers] == [0, 0, 0, 0x89]
+        assert metric(server, "mqtt_connections") == 3
+        for d, publisher in enumerate(publishers[:3]):
+            note = "x" * (50_000 if d == 0 else 1_000)
+            lines = [f'm,device_id=d{d} note="{note}" {START + n}' for n in range(20)]
+            publisher.send([("alluvium/home", line) for line in lines])
+        for publisher in publishers[:3]:
+            wait_until("all messages are acknowledged", lambda: len(publisher.acks) == 20)
+            assert set(publisher.acks.values()) == {STORED}
+        assert column(server, "SELECT count(*) FROM m") == [60]
+        assert metric(server, "ingest_overloaded_requests_total") > 0
+        assert server.stop() == 0
+        assert "drain timeout" not in "".join(server.output)
+
+
+def test_kill_loses_no_acknowledged_message(tmp_path):
+    with running(tmp_path) as server, contextlib.ExitStack() as stack:
+        publishers = [stack.enter_context(Publisher(server.mqtt_port, V3)) for _ in range(2)]
+        sent = [{}, {}]
+        while sum(len(publisher.acks) for publisher in publishers) < 400:
+            for d, publisher in enumerate(publishers):
+                numbers = range(len(sent[d]), len(sent[d]) + 100)
+                lines = [f"m,device_id=d{d} n={n}i {START + n}" for n in numbers]
+                sent[d].update(zip(publisher.send(("alluvium/home", x) for x in lines), numbers))
+            # Keep messages in flight, without running out of message ids.
+            wait_until("it catches up", lambda: len(sent[1]) - len(publishers[1].acks) <= 200)
+        server.kill()
+        assert all(publisher.is_closed.wait(TIMEOUT_S) for publisher in publishers)
+        server.start()
+        for d, publisher in enumerate(publishers):
+            stored = set(column(server, f"SELECT n FROM m WHERE device_id = 'd{d}'"))
+            assert {sent[d][mid] for mid in publisher.acks} <= stored <= set(sent[d].values())
+
+
+@pytest.mark.slow
+def test_ingest_node_of_a_cluster_accepts_messages(tmp_path):
+    (tmp_path / "c").mkdir()
+    (tmp_path / "c/alluvium.toml").write_text('mqtt_listen = "127.0.0.1:0"\n')
+    cluster = DevCluster(tmp_path / "c", "--ingest", 1, "--storage", 3, "--query", 1)
+    try:
+        cluster.request_until(lambda r: r[0] == 204, "ingest-1", "/write?db=default", "m v=0 1")
+        address = json.loads((tmp_path / "c/ingest-1/node.json").read_text())["mqtt"]
+        messages = [(f"alluvium/default/m/d{n}", json.dumps({"v": n})) for n in range(50)]
+        with Publisher(int(address.rpartition(":")[2])) as publisher:
+            assert publisher.publish(messages) == [STORED] * 50
+        assert cluster.count() == 51
+    finally:
+        cluster.terminate()

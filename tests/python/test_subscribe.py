@@ -1,0 +1,154 @@
+"""Tests `alluvium subscribe` against a real Mosquitto broker."""
+
+import json
+import pathlib
+import re
+import shlex
+import socket
+import subprocess
+
+import pytest
+
+from conftest import BINARY, TIMEOUT_S, Server
+from mqtt_clients import V3, Publisher, needs_mosquitto, wait_until
+
+pytestmark = needs_mosquitto
+
+GUIDE = pathlib.Path(__file__).resolve().parents[2] / "docs/guides/mqtt.md"
+START = 1_767_225_600
+
+
+class Process:
+    """A background process whose output goes to a file. It can be killed and restarted."""
+
+    def __init__(self, command, log, ready_text):
+        self.command, self.log, self.ready_text = command, log, ready_text
+        self.start()
+
+    def start(self):
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen(self.command, stdout=log, stderr=log)
+        self.wait_for(self.ready_text)
+
+    def wait_for(self, text):
+        wait_until(
+            f"{self.log} contains {text!r}",
+            lambda: text in self.log.read_text() or self.process.poll() is not None,
+        )
+        assert text in self.log.read_text()
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait(TIMEOUT_S)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    server = Server(tmp_path_factory.mktemp("subscribe") / "data")
+    server.pin_port()
+    yield server
+    server.kill()
+
+
+@pytest.fixture
+def broker(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    config = tmp_path / "mosquitto.conf"
+    settings = ["allow_anonymous true", "max_queued_messages 0", "set_tcp_nodelay true"]
+    config.write_text("\n".join([f"listener {port} 127.0.0.1", *settings, ""]))
+    broker = Process(["mosquitto", "-c", config], tmp_path / "broker.log", " running")
+    broker.port = port
+    yield broker
+    broker.kill()
+
+
+@pytest.fixture
+def subscribe(node, broker, tmp_path):
+    """Starts the guide's command, with another table."""
+    started = []
+
+    def start(table):
+        command = re.search(r"^alluvium (subscribe .*)", GUIDE.read_text(), re.MULTILINE)[1]
+        command = command.replace(":1883", f":{broker.port}").replace("tasmota", table)
+        command = [BINARY, *shlex.split(command), "--url", node.url]
+        started.append(Process(command, tmp_path / "subscriber.log", "subscribed to"))
+        return started[-1]
+
+    yield start
+    for subscriber in started:
+        subscriber.kill()
+
+
+def readings(numbers):
+    return [(f"tele/d{n % 3}/SENSOR", json.dumps({"n": n, "time": START + n})) for n in numbers]
+
+
+def select(node, sql):
+    """Returns the first column of a query, or nothing while its table does not exist."""
+    status, _, body = node.request("/sql", sql, db="home", format="json")
+    return [next(iter(row.values())) for row in json.loads(body)] if status == 200 else []
+
+
+def test_messages_are_stored_and_invalid_ones_reported(node, broker, subscribe):
+    subscriber = subscribe("plugs")
+    payloads = ["1.5", '{"value": ', '{"value": 2.5}', "3.5"]
+    with Publisher(broker.port, V3) as publisher:
+        publisher.publish([("tele/a=b&c/SENSOR", payload) for payload in payloads])
+    sql = "SELECT value FROM plugs WHERE device_id = 'a=b&c' ORDER BY time"
+    wait_until("they are stored", lambda: select(node, sql) == [1.5, 2.5, 3.5])
+    subscriber.wait_for("rejected a message on 'tele/a=b&c/SENSOR'")
+    assert select(node, "SELECT count(*) FROM system.rejected_lines") == [1]
+    subscriber.process.terminate()
+    assert subscriber.process.wait(TIMEOUT_S) == 0
+
+
+@pytest.mark.parametrize("victim", ["subscriber", "server"])
+def test_kill_loses_no_message(node, broker, subscribe, victim):
+    subscriber = subscribe(victim)
+    sql = f"SELECT n FROM {victim} ORDER BY n"
+    with Publisher(broker.port, V3) as publisher:
+        publisher.send(readings(range(600)))
+        wait_until("some are stored", lambda: select(node, sql))
+        (subscriber if victim == "subscriber" else node).kill()
+        assert None not in publisher.publish(readings(range(600, 700)))
+    if victim == "server":
+        # The subscriber now holds messages that it must not have acknowledged.
+        subscriber.wait_for("write failed")
+        subscriber.kill()
+        node.start()
+    subscriber.start()
+    wait_until("all are stored", lambda: select(node, sql) == list(range(700)))
+
+
+@pytest.mark.slow
+def test_subscriber_outlasts_restarts_of_the_broker_and_the_server(node, broker, subscribe):
+    subscriber = subscribe("restarts")
+    broker.kill()
+    node.kill()
+    broker.start()
+    wait_until("it resubscribes", lambda: subscriber.log.read_text().count("subscribed to") == 2)
+    with Publisher(broker.port, V3) as publisher:
+        publisher.publish(readings(range(50)))
+    subscriber.wait_for("write failed")
+    node.start()
+    wait_until("all are stored", lambda: select(node, "SELECT count(*) FROM restarts") == [50])
+
+
+@pytest.mark.slow
+def test_wrong_token_leaves_the_messages_with_the_broker(node, broker, subscribe, tmp_path):
+    token = "admin-token-of-the-subscribe-tests"
+    secured = Server(tmp_path / "data", "--admin-token", token)
+    try:
+        subscriber = subscribe("secured")
+        subscriber.kill()
+        subscriber.command[subscriber.command.index("--url") + 1] = secured.url
+        subscriber.start()
+        with Publisher(broker.port, V3) as publisher:
+            publisher.publish(readings(range(5)))
+        assert subscriber.process.wait(TIMEOUT_S) == 1
+        assert "--token" in subscriber.log.read_text()
+    finally:
+        secured.kill()
+    subscribe("secured")
+    wait_until("all are stored", lambda: select(node, "SELECT count(*) FROM secured") == [5])
