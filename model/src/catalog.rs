@@ -20,8 +20,39 @@ pub struct DatabaseSchema {
     pub routing_tag: Arc<str>,
     /// Retention period in nanoseconds; `None` retains rows indefinitely.
     pub retention_ns: Option<i64>,
+    /// The rules for accepting points.
+    #[serde(default)]
+    pub options: DatabaseOptions,
     /// Tables by name.
     pub tables: BTreeMap<Arc<str>, Arc<TableSchema>>,
+}
+
+/// The options of a database that decide which points it accepts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseOptions {
+    /// Whether every schema conflict rejects its line, instead of being resolved where possible.
+    pub strict_schema: bool,
+    /// Maximum lead of a timestamp over the arrival time, in nanoseconds; `None` for no limit.
+    pub future_limit_ns: Option<i64>,
+}
+
+/// A new value for one of the [`DatabaseOptions`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DatabaseOption {
+    /// See [`DatabaseOptions::strict_schema`].
+    StrictSchema(bool),
+    /// See [`DatabaseOptions::future_limit_ns`].
+    FutureLimit(Option<i64>),
+}
+
+impl DatabaseOptions {
+    /// Sets one option.
+    pub fn set(&mut self, option: DatabaseOption) {
+        match option {
+            DatabaseOption::StrictSchema(is_strict) => self.strict_schema = is_strict,
+            DatabaseOption::FutureLimit(limit) => self.future_limit_ns = limit,
+        }
+    }
 }
 
 /// All databases as of one index of the metadata Raft log.
@@ -129,6 +160,7 @@ mod tests {
                 name: name.into(),
                 routing_tag: DEFAULT_ROUTING_TAG.into(),
                 retention_ns: None,
+                options: Default::default(),
                 tables,
             };
             (Arc::from(name), Arc::new(database))

@@ -1,5 +1,5 @@
-//! Table schemas and conflict resolution. The first write of a column name permanently fixes its
-//! kind and type.
+//! Table schemas and conflict resolution. The first write of a column name fixes its kind and type,
+//! except that an integer column can be widened to float (decision 0027).
 //!
 //! Table and column ids are never reused, and log records refer to them by id, so a rename or drop
 //! cannot change the meaning of existing data. Schema changes are committed by the metadata group
@@ -19,8 +19,10 @@ pub const DEFAULT_ROUTING_TAG: &str = "device_id";
 pub const DEFAULT_DATABASE: &str = "default";
 /// Database names reserved by SQL.
 const RESERVED_DATABASE_NAMES: [&str; 2] = ["system", "information_schema"];
-/// Maximum number of columns per table (the fixed limit `max_columns_per_table`).
-pub const MAX_COLUMNS_PER_TABLE: usize = 1_000;
+/// Default of the setting `max_columns_per_table`.
+pub const MAX_COLUMNS_PER_TABLE: usize = 5_000;
+/// Every integer up to this magnitude, 2^53, is exactly representable as a float.
+pub const MAX_EXACT_INTEGER: u64 = 1 << 53;
 /// Maximum number of tables per database (the fixed limit `max_tables_per_database`).
 pub const MAX_TABLES_PER_DATABASE: usize = 10_000;
 /// Maximum number of databases (the fixed limit `max_databases`).
@@ -61,6 +63,11 @@ impl ColumnType {
             ColumnType::Bool => "boolean",
             ColumnType::Str => "string",
         }
+    }
+
+    /// Returns whether this is the signed or the unsigned integer type.
+    pub fn is_integer(self) -> bool {
+        matches!(self, ColumnType::I64 | ColumnType::U64)
     }
 
     /// Returns the type for its encoded discriminant, or `None` if it is unknown.
@@ -119,6 +126,38 @@ pub struct Column {
     pub name: Arc<str>,
     /// Tag or field.
     pub kind: ColumnKind,
+    /// The first value beyond [`MAX_EXACT_INTEGER`] of an integer column. It is committed before
+    /// the value is written, and prevents widening.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub large_value: Option<i128>,
+}
+
+impl Column {
+    /// Returns whether this is an integer column without a recorded large value.
+    pub fn can_widen(&self) -> bool {
+        matches!(self.kind, ColumnKind::Field(kind) if kind.is_integer())
+            && self.large_value.is_none()
+    }
+}
+
+/// A change to an integer column. The two exclude each other: the first to be committed is final.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Alteration {
+    /// Changes the type to float. Stored integers are converted when they are read.
+    WidenToFloat,
+    /// Sets [`Column::large_value`].
+    RecordLargeValue(i128),
+}
+
+/// A request to alter an existing column.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ColumnChange {
+    /// Table name.
+    pub table: Arc<str>,
+    /// Column name.
+    pub column: Arc<str>,
+    /// The change.
+    pub alteration: Alteration,
 }
 
 /// A request to add a column, before the schema change is committed and an id is assigned.
@@ -146,9 +185,7 @@ pub enum SchemaError {
         requested: String,
     },
     /// The table has reached its column limit.
-    #[error(
-        "table '{table}' would have more than {limit} columns (limit max_columns_per_table, fixed)"
-    )]
+    #[error("table '{table}' would have more than {limit} columns (setting max_columns_per_table)")]
     TooManyColumns {
         /// Table name.
         table: Arc<str>,
@@ -205,6 +242,9 @@ pub struct TableSchema {
     pub name: Arc<str>,
     /// Incremented on every change.
     pub version: u32,
+    /// For a table from `CREATE TABLE`, the number of columns that were declared before `time`. The
+    /// others were declared in the order of [`columns`](TableSchema::columns).
+    pub declared_time_position: Option<u16>,
     columns: Vec<Column>,
     by_name: HashMap<Arc<str>, usize>,
     next_column: u16,
@@ -217,6 +257,8 @@ struct SerializedTableSchema {
     database: DatabaseId,
     name: Arc<str>,
     version: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    declared_time_position: Option<u16>,
     columns: Vec<Column>,
     next_column: u16,
     next_tag: u16,
@@ -235,6 +277,7 @@ impl From<SerializedTableSchema> for TableSchema {
             database: p.database,
             name: p.name,
             version: p.version,
+            declared_time_position: p.declared_time_position,
             columns: p.columns,
             by_name,
             next_column: p.next_column,
@@ -250,6 +293,7 @@ impl From<TableSchema> for SerializedTableSchema {
             database: t.database,
             name: t.name,
             version: t.version,
+            declared_time_position: t.declared_time_position,
             columns: t.columns,
             next_column: t.next_column,
             next_tag: t.next_tag,
@@ -265,6 +309,7 @@ impl TableSchema {
             database,
             name,
             version: 1,
+            declared_time_position: None,
             columns: Vec::new(),
             by_name: HashMap::new(),
             next_column: 1,
@@ -366,9 +411,28 @@ impl TableSchema {
             id,
             name: new.name.clone(),
             kind,
+            large_value: None,
         });
         self.version += 1;
         Ok(true)
+    }
+
+    /// Alters the column called `name` if it [can be widened](Column::can_widen). Returns whether
+    /// it did.
+    pub fn alter(&mut self, name: &str, alteration: Alteration) -> bool {
+        let Some(&index) = self.by_name.get(name) else {
+            return false;
+        };
+        let column = &mut self.columns[index];
+        if !column.can_widen() {
+            return false;
+        }
+        match alteration {
+            Alteration::WidenToFloat => column.kind = ColumnKind::Field(ColumnType::F64),
+            Alteration::RecordLargeValue(value) => column.large_value = Some(value),
+        }
+        self.version += 1;
+        true
     }
 
     /// Skips the column ids that may have been assigned to columns lost from this schema, assuming
@@ -381,8 +445,8 @@ impl TableSchema {
         let max_lost = limit.saturating_sub(self.columns.len()) as u16;
         self.next_column = self.next_column.saturating_add(max_lost);
         // Ensure that rows written with the lost columns do not have a newer schema version than
-        // the table.
-        self.version += u32::from(max_lost);
+        // the table. Each column may also have been altered once.
+        self.version += u32::from(max_lost) + limit as u32;
     }
 
     /// Returns the error for requesting an existing column with a different kind or type.
@@ -441,6 +505,22 @@ fn invalid_name(object_kind: &str, name: &str, reason: String) -> SchemaError {
 /// Returns whether `name` is empty or names the default retention policy of InfluxDB 1.
 pub fn is_default_policy(name: &str) -> bool {
     matches!(name, "autogen" | "default" | "")
+}
+
+/// Returns the database that holds the InfluxDB 1 retention policy `policy` of `database`.
+pub fn policy_database(database: &str, policy: &str) -> String {
+    match is_default_policy(policy) {
+        true => database.to_owned(),
+        false => format!("{database}/{policy}"),
+    }
+}
+
+/// Returns the database of an InfluxDB 2 bucket. InfluxDB 1 names its buckets `database/policy`.
+pub fn bucket_database(bucket: &str) -> &str {
+    match bucket.rsplit_once('/') {
+        Some((database, policy)) if !database.is_empty() && is_default_policy(policy) => database,
+        _ => bucket,
+    }
 }
 
 #[cfg(test)]

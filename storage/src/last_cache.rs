@@ -12,14 +12,14 @@ use std::sync::Arc;
 
 use arrow::array::{AsArray, RecordBatch, UInt32Array, new_null_array};
 use arrow::compute::{concat_batches, take_record_batch};
-use arrow::datatypes::TimestampNanosecondType;
-use model::{TableId, TableSchema};
+use arrow::datatypes::{DataType, TimestampNanosecondType};
+use model::{ColumnId, TableId, TableSchema};
 
 use crate::Result;
 use crate::batch_size::{VALUE_BYTES, compact_batch, copy_strings, rows_per_batch};
 use crate::merge::SeriesRuns;
 use crate::scan_request::{
-    BatchIter, KeyFilter, ScanColumn, ScanRequest, full_layout, projected_schema,
+    BatchIter, KeyFilter, ScanColumn, ScanRequest, full_layout, projected_schema, widen_to,
 };
 use crate::series_keys::KeyColumns;
 
@@ -120,6 +120,16 @@ impl TableLastCache {
     /// Returns the projected rows that match the request's tag filters and are not before its start
     /// time. The end time is ignored.
     pub(crate) fn read(&self, request: &ScanRequest) -> BatchIter {
+        let has_floats = |id: ColumnId| {
+            let index = self
+                .columns
+                .iter()
+                .position(|c| *c == ScanColumn::Column(id));
+            index.is_some_and(|i| *self.rows.schema_ref().field(i).data_type() == DataType::Float64)
+        };
+        if let Err(error) = request.ensure_not_widened(has_floats) {
+            return Box::new(std::iter::once(Err(error)));
+        }
         let (filter, start) = (KeyFilter::new(request), *request.times.start());
         let times = self
             .rows
@@ -158,11 +168,11 @@ impl TableLastCache {
                 .iter()
                 .zip(schema.fields())
                 .map(|(index, field)| match index {
-                    Some(i) => rows.column(*i).slice(start, len),
+                    Some(i) => widen_to(rows.column(*i).slice(start, len), field.data_type()),
                     None => new_null_array(field.data_type(), len),
                 });
             Ok(RecordBatch::try_new(schema.clone(), columns.collect())
-                .expect("a table's columns keep their types"))
+                .expect("the columns have the requested types"))
         }))
     }
 }

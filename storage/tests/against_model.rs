@@ -92,6 +92,7 @@ fn initial_catalog() -> Catalog {
         name: "fleet".into(),
         routing_tag: "device_id".into(),
         retention_ns: None,
+        options: Default::default(),
         tables: BTreeMap::new(),
     };
     // One table begins without the routing tag.

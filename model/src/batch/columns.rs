@@ -260,8 +260,11 @@ impl Values {
         }
     }
 
-    /// Appends the rows `start..end` of `from`, which must have the same type. Returns their size
-    /// in bytes, counting one byte per boolean.
+    /// Appends the rows `start..end` of `from`. Returns their size in bytes, counting one byte per
+    /// boolean.
+    ///
+    /// Both must have the same type, or one must hold floats and the other integers. The result
+    /// then holds floats. That case arises around the widening of a column, in either order.
     pub fn extend_range(&mut self, from: &Values, start: usize, end: usize) -> usize {
         match (self, from) {
             (Values::F64(to), Values::F64(from)) => append(to, &from[start..end]),
@@ -283,7 +286,34 @@ impl Values {
                 size_of_val(bytes) + size_of_val(ends)
             }
             (Values::Str(_), Values::Str(_)) => 0,
-            _ => unreachable!("column types must match"),
+            (to, from) => to.extend_as_floats(from, start, end),
+        }
+    }
+
+    #[cold]
+    fn extend_as_floats(&mut self, from: &Values, start: usize, end: usize) -> usize {
+        if self.kind().is_integer() {
+            *self = Values::F64((0..self.len()).map(|row| self.float(row)).collect());
+        }
+        let Values::F64(floats) = self else {
+            unreachable!("column types must match")
+        };
+        floats.extend((start..end).map(|row| from.float(row)));
+        (end - start) * size_of::<f64>()
+    }
+
+    /// Returns the number in row `row` as a float.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the column does not hold numbers.
+    #[inline]
+    pub fn float(&self, row: usize) -> f64 {
+        match self {
+            Values::F64(v) => v[row],
+            Values::I64(v) => v[row] as f64,
+            Values::U64(v) => v[row] as f64,
+            Values::Bool(_) | Values::Str(_) => unreachable!("column types must match"),
         }
     }
 

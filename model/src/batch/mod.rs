@@ -31,7 +31,7 @@ pub use self::columns::{Bitmap, FieldColumn, Numbers, Strings, Values};
 use crate::error::DecodeError;
 use crate::ids::TableId;
 use crate::point::KeyTags;
-use crate::schema::{ColumnKind, TableSchema};
+use crate::schema::{ColumnKind, ColumnType, TableSchema};
 
 /// Maximum number of rows in one batch. A larger request is split into several batches.
 pub const MAX_ROWS: usize = 1 << 24;
@@ -106,16 +106,25 @@ impl PointBatch {
     /// # Errors
     ///
     /// Returns [`DecodeError`] if a series key is malformed or a column's type differs from the
-    /// schema.
+    /// schema. Integers match floats, because either side may not know of a widening yet.
     pub fn validate(&self, table: &TableSchema) -> Result<(), DecodeError> {
         for series in 0..self.series() {
             KeyTags::new(self.key(series)).try_for_each(|tag| tag.map(|_| ()))?;
         }
         let matches_schema = |column: &FieldColumn| {
-            // A column that is missing from the schema is newer than the schema.
-            table
-                .column_by_id(column.id)
-                .is_none_or(|existing| existing.kind == ColumnKind::Field(column.values.kind()))
+            let actual = column.values.kind();
+            match table.column_by_id(column.id).map(|existing| existing.kind) {
+                // A column that is missing from the schema is newer than the schema.
+                None => true,
+                Some(ColumnKind::Tag { .. }) => false,
+                Some(ColumnKind::Field(expected)) if self.schema_version < table.version => {
+                    actual == expected || (actual.is_integer() && expected == ColumnType::F64)
+                }
+                Some(ColumnKind::Field(expected)) if self.schema_version > table.version => {
+                    actual == expected || (actual == ColumnType::F64 && expected.is_integer())
+                }
+                Some(ColumnKind::Field(expected)) => actual == expected,
+            }
         };
         match self.columns.iter().all(matches_schema) {
             true => Ok(()),

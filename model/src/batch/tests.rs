@@ -173,5 +173,9 @@ fn validation_rejects_bad_keys_and_column_types() {
     truncated.key_ends = vec![truncated.keys.len() as u32].into();
     assert!(truncated.validate(&table).is_err());
     batch.columns[0].values = Values::I64([1].into_iter().collect());
+    batch.schema_version = table.version;
     assert!(batch.validate(&table).is_err());
+    // The column may have been widened since the batch was parsed.
+    batch.schema_version = table.version - 1;
+    assert_eq!(batch.validate(&table), Ok(()));
 }

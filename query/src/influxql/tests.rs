@@ -43,6 +43,7 @@ fn catalog() -> Catalog {
         name: "d".into(),
         routing_tag: "device_id".into(),
         retention_ns: None,
+        options: Default::default(),
         tables: [(table.name.clone(), Arc::new(table))].into(),
     };
     Catalog {

@@ -44,6 +44,9 @@ pub(crate) struct ScanSpec {
     schema_version: u32,
     /// Number of tags in the planner's schema. The tags determine the row order.
     tag_columns: usize,
+    /// The projected columns that are integers in the planner's schema.
+    #[serde(default)]
+    integer_columns: Vec<ColumnId>,
     latest: bool,
     at_least_latest: bool,
     /// An older node ignores this and returns all rows, which is correct too.
@@ -64,6 +67,10 @@ pub(crate) struct ScanSpec {
     newest_first: Option<bool>,
 }
 
+fn is_integer(column: &model::Column) -> bool {
+    matches!(column.kind, ColumnKind::Field(kind) if kind.is_integer())
+}
+
 impl ScanSpec {
     pub(crate) fn from_config(scan_config: &ScanConfig) -> ScanSpec {
         let request = &scan_config.request;
@@ -72,6 +79,15 @@ impl ScanSpec {
             table: request.table.id,
             schema_version: request.table.version,
             tag_columns: request.table.tags().len(),
+            integer_columns: request
+                .table
+                .fields()
+                .filter(|column| {
+                    is_integer(column)
+                        && request.projection.contains(&ScanColumn::Column(column.id))
+                })
+                .map(|column| column.id)
+                .collect(),
             latest: scan_config.kind == ScanKind::Latest,
             at_least_latest: scan_config.kind == ScanKind::LatestIfCached,
             latest_if_complete: scan_config.kind == ScanKind::LatestIfComplete,
@@ -156,6 +172,14 @@ impl ScanSpec {
                 "but the reading node has version {}, with additional tags",
                 table.version
             )));
+        }
+        let is_widened = |id: &ColumnId| {
+            table
+                .column_by_id(*id)
+                .is_some_and(|column| !is_integer(column))
+        };
+        if self.integer_columns.iter().any(is_widened) {
+            return Err(stale_schema("but a column has since been widened to float"));
         }
         // A field that only this node knows is not projected. The shard itself checks that no row
         // has it.

@@ -538,6 +538,7 @@ mod tests {
             name: "home".into(),
             routing_tag: "device_id".into(),
             retention_ns: None,
+            options: Default::default(),
             tables: Default::default(),
         };
         let map = ShardMap::even(8);

@@ -66,6 +66,7 @@ pub(crate) fn catalog() -> Catalog {
         name: "default".into(),
         routing_tag: "device_id".into(),
         retention_ns: None,
+        options: Default::default(),
         tables: [(table.name.clone(), table)].into(),
     };
     Catalog {

@@ -43,7 +43,8 @@ impl RowAddress {
 }
 
 /// Rows in columnar form. A column may be shorter than the chunk, in which case the remaining rows
-/// are null.
+/// are null. A widened field holds floats in the chunks that have received one, and integers in the
+/// others.
 #[derive(Clone, Debug)]
 pub(super) struct Chunk {
     series: Vec<u32>,
@@ -203,7 +204,7 @@ impl Chunk {
         self.bytes
     }
 
-    fn column(&self, id: ColumnId) -> Option<&FieldColumn> {
+    pub(super) fn column(&self, id: ColumnId) -> Option<&FieldColumn> {
         self.columns.iter().find(|c| c.id == id)
     }
 

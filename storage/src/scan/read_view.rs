@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arrow::record_batch::RecordBatch;
-use model::{ColumnKind, ColumnType, Epoch, LogIndex, TableId, Timestamp};
+use model::{ColumnId, ColumnKind, ColumnType, Epoch, LogIndex, TableId, Timestamp};
 
 use super::sources::{
     MERGE_INPUT_BATCHES, ScanSource, SourceData, coalesce_batches, group_overlapping,
@@ -235,6 +235,19 @@ impl ReadView {
             )),
         });
         batches.collect::<Result<_>>().map(Some)
+    }
+
+    /// Returns a stored integer of `column` beyond 2^53, if there is one. It may belong to a row
+    /// that was overwritten or has expired. Blocks while it reads the footers of the table's files.
+    pub fn large_integer(&self, table: TableId, column: ColumnId) -> Result<Option<i128>> {
+        for file in self.files.get(&table).into_iter().flatten() {
+            if let Some(value) = self.parquet.open(file)?.large_integer(column) {
+                return Ok(Some(value));
+            }
+        }
+        Ok(self
+            .memtable_rows(table)
+            .find_map(|rows| rows.large_integer(column)))
     }
 
     /// Returns whether the table is in the last-value cache or has no files, so that its latest

@@ -8,12 +8,14 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use arrow::array::ArrayRef;
+use arrow::compute::cast;
 use arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit};
 use arrow::record_batch::RecordBatch;
 use model::{ColumnId, ColumnKind, ColumnType, TableSchema};
 
 pub(crate) use self::key_filter::KeyFilter;
-use crate::Result;
+use crate::{Error, Result};
 
 /// An output column of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -62,6 +64,30 @@ impl ScanRequest {
             tags: Vec::new(),
             batch_rows,
             cancelled: Arc::default(),
+        }
+    }
+
+    /// Checks that a source does not have floats where the request expects integers. `has_floats`
+    /// returns whether it stores a column as floats. The opposite case is handled by [`widen_to`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::StaleSchema`] if a projected column was widened after the request was planned.
+    pub(crate) fn ensure_not_widened(&self, has_floats: impl Fn(ColumnId) -> bool) -> Result<()> {
+        let is_widened = |column: &ScanColumn| match *column {
+            ScanColumn::Time => false,
+            ScanColumn::Column(id) => {
+                let kind = self.table.column_by_id(id).map(|column| column.kind);
+                matches!(kind, Some(ColumnKind::Field(kind)) if kind.is_integer()) && has_floats(id)
+            }
+        };
+        match self.projection.iter().any(is_widened) {
+            false => Ok(()),
+            true => Err(Error::StaleSchema {
+                table: self.table.name.clone(),
+                planned: self.table.version,
+                newest: Some(self.table.version + 1),
+            }),
         }
     }
 
@@ -114,6 +140,14 @@ pub(crate) fn chain_streams(
         }
         None
     }))
+}
+
+/// Converts `stored` to floats if it was written before its column was widened.
+pub(crate) fn widen_to(stored: ArrayRef, requested: &DataType) -> ArrayRef {
+    match stored.data_type().is_integer() && *requested == DataType::Float64 {
+        true => cast(&stored, requested).expect("integers can be cast to floats"),
+        false => stored,
+    }
 }
 
 /// Returns the columns that merge sources must have: `time`, all tags in key order, then `fields`.

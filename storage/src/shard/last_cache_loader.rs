@@ -296,6 +296,7 @@ mod tests {
             name: "fleet".into(),
             routing_tag: "device_id".into(),
             retention_ns: None,
+            options: Default::default(),
             tables,
         };
         let catalog = Catalog {

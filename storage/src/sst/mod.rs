@@ -3,7 +3,8 @@
 //! A file holds the rows of one table for one day or, under `late/`, for several days with few
 //! rows. Rows are sorted by (series key, time) and deduplicated. Any Parquet reader can read the
 //! files: columns have their SQL names, time is `TIMESTAMP(NANOS)` without a time zone, strings are
-//! plain `STRING`, and a column has the same type in all files. The layout is documented in
+//! plain `STRING`, and a column has the same type in all files, except that files written before it
+//! was widened hold integers. The layout is documented in
 //! `writer`, [`path`](mod@path) and `page_checksums`. The manifest, not this module, determines
 //! which files are live.
 

@@ -21,6 +21,7 @@ use arrow::datatypes::{DataType, Schema, SchemaRef, TimestampNanosecondType};
 use arrow::error::ArrowError;
 use bytes::Bytes;
 use model::ColumnId;
+use model::schema::MAX_EXACT_INTEGER;
 use parking_lot::Mutex;
 use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
 use parquet::arrow::ProjectionMask;
@@ -31,6 +32,7 @@ use parquet::arrow::arrow_reader::{
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
 use parquet::file::reader::{ChunkReader, Length};
+use parquet::file::statistics::Statistics;
 use rustix::io::Errno;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -41,7 +43,7 @@ use crate::batch_size::{VALUE_BYTES, compact_batch, rows_per_batch};
 use crate::fs::{FileSystem, ReadAt};
 use crate::manifest::FileMeta;
 use crate::scan_request::{
-    BatchIter, ScanColumn, ScanRequest, TagFilter, chain_streams, projected_schema,
+    BatchIter, ScanColumn, ScanRequest, TagFilter, chain_streams, projected_schema, widen_to,
 };
 use crate::{Error, Result};
 
@@ -315,6 +317,27 @@ impl ParquetFile {
             .filter_map(move |(leaf, column)| column.filter(|_| !is_empty(leaf)))
     }
 
+    /// Returns an integer of `column` beyond [`MAX_EXACT_INTEGER`], if there is one. Reads only the
+    /// statistics.
+    pub(crate) fn large_integer(&self, column: ColumnId) -> Option<i128> {
+        let leaf = self.leaf_index(ScanColumn::Column(column))?;
+        let is_unsigned = *self.arrow.schema().field(leaf).data_type() == DataType::UInt64;
+        let groups = self.arrow.metadata().row_groups().iter();
+        groups
+            .flat_map(|group| match group.column(leaf).statistics() {
+                Some(Statistics::Int64(bounds)) => {
+                    [bounds.min_opt().copied(), bounds.max_opt().copied()]
+                }
+                _ => [None, None],
+            })
+            .flatten()
+            .map(|bits| match is_unsigned {
+                true => i128::from(bits.cast_unsigned()),
+                false => i128::from(bits),
+            })
+            .find(|value| value.unsigned_abs() > u128::from(MAX_EXACT_INTEGER))
+    }
+
     /// Returns the number of rows.
     pub fn rows(&self) -> u64 {
         self.arrow.metadata().file_metadata().num_rows() as u64
@@ -409,6 +432,11 @@ impl ParquetFile {
     /// For large rows, batches are smaller than requested, so that each takes at most about 4 MiB
     /// plus one page per column.
     pub fn scan(self: &Arc<Self>, request: &ScanRequest) -> Result<BatchIter> {
+        request.ensure_not_widened(|id| {
+            self.leaf_index(ScanColumn::Column(id)).is_some_and(|leaf| {
+                *self.arrow.schema().field(leaf).data_type() == DataType::Float64
+            })
+        })?;
         let metadata = self.arrow.metadata();
         let Some(predicate) = self.pruning_predicate(request)? else {
             return Ok(Box::new(std::iter::empty()));
@@ -735,7 +763,7 @@ impl FileRows {
         let rows = decoded.num_rows();
         let columns: Vec<ArrayRef> = (self.sources.iter().zip(self.schema.fields()))
             .map(|(source, field)| match source {
-                Some(i) => decoded.column(*i).clone(),
+                Some(i) => widen_to(decoded.column(*i).clone(), field.data_type()),
                 None => new_null_array(field.data_type(), rows),
             })
             .collect();

@@ -13,3 +13,4 @@ mod scans;
 mod snapshots;
 mod split;
 mod support;
+mod widening;

@@ -47,6 +47,7 @@ pub(crate) fn catalog() -> Catalog {
         name: "fleet".into(),
         routing_tag: "device_id".into(),
         retention_ns: None,
+        options: Default::default(),
         tables: BTreeMap::new(),
     };
     for id in TABLES {

@@ -24,6 +24,9 @@ use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, projected_schema};
 impl SortedRows {
     /// Returns the rows as record batches with the request's projection.
     pub(crate) fn read(self, request: &ScanRequest) -> BatchIter {
+        if let Err(error) = request.ensure_not_widened(|id| self.table.has_floats(id)) {
+            return Box::new(std::iter::once(Err(error)));
+        }
         let schema = projected_schema(&request.table, &request.projection);
         let columns: Vec<ColumnSource> = request
             .projection
@@ -247,7 +250,14 @@ impl SortedBatchIter {
         } else {
             validity(&chunk_columns, rows)
         };
+        let has_integers = || {
+            chunk_columns
+                .iter()
+                .flatten()
+                .any(|c| c.values.kind().is_integer())
+        };
         match kind {
+            ColumnType::F64 if has_integers() => widened_array(&chunk_columns, rows, nulls),
             ColumnType::F64 => {
                 primitive_array::<Float64Type>(&chunk_columns, selection, nulls, |v| match v {
                     Values::F64(v) => v,
@@ -307,6 +317,20 @@ fn validity(chunk_columns: &[Option<&FieldColumn>], rows: &[RowAddress]) -> Opti
         has_value(chunk_columns, rows[i])
     }));
     (nulls.null_count() > 0).then_some(nulls)
+}
+
+/// Builds a float column from chunks of which some were written before it was widened.
+fn widened_array(
+    chunk_columns: &[Option<&FieldColumn>],
+    rows: &[RowAddress],
+    nulls: Option<NullBuffer>,
+) -> ArrayRef {
+    let float = |row: &RowAddress| match chunk_columns[row.chunk()] {
+        Some(column) if row.row() < column.values.len() => column.values.float(row.row()),
+        _ => 0.0,
+    };
+    let values: Vec<f64> = rows.iter().map(float).collect();
+    Arc::new(PrimitiveArray::<Float64Type>::new(values.into(), nulls))
 }
 
 fn primitive_array<T: ArrowPrimitiveType>(
