@@ -35,6 +35,8 @@ pub struct ClusterOptions {
     pub last_cache_bytes: usize,
     /// Maximum bytes of pending writes per shard.
     pub max_queued_bytes: usize,
+    /// Maximum number of columns of a table to which this node adds columns.
+    pub max_columns_per_table: usize,
     /// The latest cluster version that this node accepts, normally [`ClusterVersion::LATEST`].
     pub max_cluster_version: ClusterVersion,
     /// Peer discovery and RPC options; `None` for a standalone node.
@@ -56,6 +58,7 @@ impl ClusterOptions {
             memtable_bytes: u64::MAX,
             last_cache_bytes: 1 << 20,
             max_queued_bytes: 64 << 20,
+            max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             max_cluster_version: ClusterVersion::LATEST,
             peers: None,
         }

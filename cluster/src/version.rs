@@ -24,8 +24,10 @@ impl ClusterVersion {
     pub const OLDEST: ClusterVersion = ClusterVersion(5);
     /// Adds zones, and lets a replaced node return with its old disk.
     pub(crate) const V6: ClusterVersion = ClusterVersion(6);
+    /// Adds the widening of integer columns, database options and a configurable column limit.
+    pub(crate) const V7: ClusterVersion = ClusterVersion(7);
     /// The latest version that this binary supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::V6;
+    pub const LATEST: ClusterVersion = ClusterVersion::V7;
 
     /// Returns the version's number.
     pub fn get(self) -> u32 {

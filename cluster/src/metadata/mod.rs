@@ -238,6 +238,7 @@ impl MetadataClient {
         self: &Arc<MetadataClient>,
         database: &Arc<str>,
         missing: Vec<(Arc<str>, Vec<NewColumn>)>,
+        column_limit: Option<usize>,
     ) -> Result<Vec<CommandResult>> {
         let mut results = Vec::new();
         for tables in split_columns(missing) {
@@ -245,6 +246,7 @@ impl MetadataClient {
                 self.propose(Command::AddColumns {
                     database: database.clone(),
                     tables,
+                    column_limit,
                 })
                 .await?,
             );

@@ -273,6 +273,7 @@ mod tests {
                     .collect();
                 Command::AddColumns {
                     database,
+                    column_limit: None,
                     tables: vec![(name(rng, "t"), columns)],
                 }
             }
@@ -342,6 +343,7 @@ mod tests {
             let tables = vec![(format!("t{index}").into(), columns)];
             let command = Command::AddColumns {
                 database: "d".into(),
+                column_limit: None,
                 tables,
             };
             state.apply(&command);

@@ -16,6 +16,7 @@
 //! raft/GROUP/METHOD/REPLICA                        the same, for one specific replica
 //! shards/N/{write, propose, leader}                routing
 //! shards/N/{flush, compact}                        service::maintenance
+//! shards/N/large-integer                           service::widening
 //! shards/N/{fetch, snapshot, file}                 replica::file_transfer
 //! shards/N/recover                                 recovery::shard
 //! clock                                            the node's time (controller::retention)
@@ -234,6 +235,10 @@ async fn route_shard(
         "leader" => json_response(&services.replicas.local_replica_status(shard).await?),
         "flush" => ok_response(run_job(MaintenanceJob::Flush).await?),
         "compact" => ok_response(run_job(MaintenanceJob::Compact).await?),
+        "large-integer" => {
+            let target = serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;
+            json_response(&services.catalog.search_local_replica(shard, target).await?)
+        }
         "fetch" => {
             let (replica, peers) = (replica()?, handlers.peers());
             ok_response(file_transfer::handle_fetch_files(&replica, peers, peer.node, &body).await?)

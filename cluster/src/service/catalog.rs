@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use model::schema::{NewColumn, SchemaError};
-use model::{Catalog, DatabaseSchema, TableId};
+use model::{Catalog, DatabaseOption, DatabaseSchema, TableId, TableSchema};
 use storage::log_entry::Entry;
 
 use crate::context::NodeContext;
@@ -15,9 +15,9 @@ use crate::controller::retention::RetentionController;
 use crate::metadata::MetadataClient;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
-use crate::state::command::{Command, CommandResult};
+use crate::state::command::{Command, CommandResult, FIXED_COLUMN_LIMIT};
 use crate::state::missing_columns;
-use crate::{Error, Result};
+use crate::{ClusterVersion, Error, Result};
 
 /// The result of a request to add columns.
 #[derive(Clone, Debug)]
@@ -35,6 +35,8 @@ pub struct CatalogService {
     pub(crate) replicas: Arc<ReplicaManager>,
     pub(crate) router: Arc<ShardRouter>,
     pub(crate) retention: Arc<RetentionController>,
+    /// Held while a column is altered, because many writes request the same change at once.
+    pub(crate) alter_lock: tokio::sync::Mutex<()>,
 }
 
 impl CatalogService {
@@ -98,7 +100,11 @@ impl CatalogService {
             });
         }
         let mut rejected = Vec::new();
-        for result in self.metadata.add_columns(&schema.name, missing).await? {
+        for result in self
+            .metadata
+            .add_columns(&schema.name, missing, self.configured_column_limit())
+            .await?
+        {
             match result {
                 CommandResult::ColumnsAdded { rejected: errors } => rejected.extend(errors),
                 other => other.into_result(database, None)?,
@@ -108,6 +114,103 @@ impl CatalogService {
             catalog: self.metadata.catalog(),
             rejected,
         })
+    }
+
+    /// Creates a table. Returns `false`, and changes nothing, if a table of that name exists.
+    ///
+    /// `columns` excludes `time`, which was declared after `time_position` of them. That order is
+    /// recorded from cluster version 7 on.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::DatabaseNotFound`] if the database is missing, and [`Error::Schema`] if a
+    /// name is invalid, two columns conflict or a limit is exceeded.
+    pub async fn create_table(
+        &self,
+        database: &str,
+        table: &str,
+        columns: Vec<NewColumn>,
+        time_position: u16,
+    ) -> Result<bool> {
+        self.metadata.refresh().await?;
+        let catalog = self.metadata.catalog();
+        let schema = catalog
+            .database(database)
+            .ok_or_else(|| Error::DatabaseNotFound {
+                name: database.to_owned(),
+            })?;
+        if schema.tables.contains_key(table) {
+            return Ok(false);
+        }
+        if columns.is_empty() {
+            return Err(Error::InvalidRequest(format!(
+                "table '{table}' has no columns: add a tag or a field"
+            )));
+        }
+        // Validate first, because `add_columns` commits the valid columns of an invalid list.
+        let mut draft = TableSchema::new(TableId(0), schema.id, table.into());
+        for column in &columns {
+            draft
+                .add(column, &schema.routing_tag, self.column_limit())
+                .map_err(Error::Schema)?;
+        }
+        let added = self
+            .add_columns(database, vec![(table.into(), columns)])
+            .await?;
+        if let Some(error) = added.rejected.into_iter().next() {
+            return Err(Error::Schema(error));
+        }
+        if self.metadata.version() >= ClusterVersion::V7 {
+            let command = Command::DeclareColumnOrder {
+                database: database.into(),
+                table: table.into(),
+                time_position,
+            };
+            let result = self.metadata.propose(command).await?;
+            result.into_result(database, None)?;
+            // A node without the order would assign the values of an `INSERT` to other columns.
+            self.metadata.wait_for_propagation().await;
+        }
+        Ok(true)
+    }
+
+    /// Returns the maximum number of columns per table.
+    pub fn column_limit(&self) -> usize {
+        let before_upgrade = FIXED_COLUMN_LIMIT.min(self.context.options.max_columns_per_table);
+        self.configured_column_limit().unwrap_or(before_upgrade)
+    }
+
+    /// Returns this node's setting, if the cluster version lets a command carry it.
+    fn configured_column_limit(&self) -> Option<usize> {
+        (self.metadata.version() >= ClusterVersion::V7)
+            .then_some(self.context.options.max_columns_per_table)
+    }
+
+    /// Sets the listed options of a database and leaves the others.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::DatabaseNotFound`] if the database is missing, and
+    /// [`Error::UpgradeIncomplete`] while older nodes are in the cluster.
+    pub async fn set_database_options(
+        &self,
+        database: &str,
+        options: &[DatabaseOption],
+    ) -> Result<()> {
+        if options.is_empty() {
+            return Ok(());
+        }
+        let command = Command::SetDatabaseOptions {
+            database: database.into(),
+            options: options.to_vec(),
+        };
+        self.metadata
+            .propose(command)
+            .await?
+            .into_result(database, None)?;
+        // A node with the old options would accept points that the new ones reject.
+        self.metadata.wait_for_propagation().await;
+        Ok(())
     }
 
     /// Drops a database and removes the rows of its tables from all shards.

@@ -6,6 +6,7 @@ pub(crate) mod placement;
 pub(crate) mod replication;
 pub(crate) mod status;
 pub(crate) mod tokens;
+mod widening;
 
 use std::sync::Arc;
 

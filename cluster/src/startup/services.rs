@@ -78,6 +78,7 @@ pub(super) fn build(
             replicas: replicas.clone(),
             router: router.clone(),
             retention: retention.clone(),
+            alter_lock: tokio::sync::Mutex::default(),
         },
         maintenance: MaintenanceService {
             context: context.clone(),

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::schema::{NewColumn, SchemaError};
-use model::{DatabaseId, DecodeError, Epoch, NodeId, ShardId, TableId, Timestamp};
+use model::schema::{ColumnChange, NewColumn, SchemaError};
+use model::{DatabaseId, DatabaseOption, DecodeError, Epoch, NodeId, ShardId, TableId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterVersion;
@@ -23,6 +23,8 @@ const FORMAT: u8 = 2;
 pub(crate) const MAX_ENTRY_NAME_BYTES: usize = 128 << 10;
 /// Approximate encoded size of a command or column, excluding its names.
 pub(crate) const OVERHEAD_BYTES: usize = 64;
+/// Maximum number of columns per table before cluster version 7.
+pub(crate) const FIXED_COLUMN_LIMIT: usize = 1_000;
 
 /// A change to the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +111,25 @@ pub(crate) enum Command {
     AddColumns {
         database: Arc<str>,
         tables: Vec<(Arc<str>, Vec<NewColumn>)>,
+        /// The proposer's limit on columns per table. `None` selects [`FIXED_COLUMN_LIMIT`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        column_limit: Option<usize>,
+    },
+    /// Alters an integer column. Has no effect if it is missing or has already been altered.
+    AlterColumn {
+        database: Arc<str>,
+        change: ColumnChange,
+    },
+    /// Sets [`declared_time_position`](model::TableSchema::declared_time_position) of a new table.
+    DeclareColumnOrder {
+        database: Arc<str>,
+        table: Arc<str>,
+        time_position: u16,
+    },
+    /// Sets options of a database.
+    SetDatabaseOptions {
+        database: Arc<str>,
+        options: Vec<DatabaseOption>,
     },
     /// Drops a database.
     DropDatabase {
@@ -210,6 +231,13 @@ impl Command {
     pub(crate) fn required_version(&self) -> ClusterVersion {
         match self {
             Command::Register(node) if node.zone.is_some() => ClusterVersion::V6,
+            Command::AddColumns {
+                column_limit: Some(_),
+                ..
+            }
+            | Command::AlterColumn { .. }
+            | Command::DeclareColumnOrder { .. }
+            | Command::SetDatabaseOptions { .. } => ClusterVersion::V7,
             // The proposer has checked that every node supports the new version.
             Command::Bootstrap { .. } | Command::SetVersion { .. } => ClusterVersion::OLDEST,
             Command::Register(_)
@@ -271,6 +299,7 @@ pub(crate) fn estimated_size(command: &Command) -> usize {
                             .sum::<usize>()
                 })
                 .sum(),
+            Command::AlterColumn { change, .. } => change.table.len() + change.column.len(),
             _ => 0,
         }
 }
@@ -320,6 +349,7 @@ mod tests {
         for list in &lists {
             let command = Command::AddColumns {
                 database: "d".into(),
+                column_limit: None,
                 tables: list.clone(),
             };
             assert!(estimated_size(&command) <= MAX_ENTRY_NAME_BYTES);

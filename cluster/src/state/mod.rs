@@ -17,14 +17,14 @@ use model::{Catalog, DatabaseId, NodeId, ShardId, TableId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use self::schema::database_size;
-pub(crate) use self::schema::missing_columns;
+pub(crate) use self::schema::{alterable_column, missing_columns};
 pub(crate) use self::shards::{PendingSplit, Placement};
 use crate::ClusterVersion;
 use crate::auth::{MAX_TOKENS, Token};
 use crate::node_info::{NodeInfo, NodeState};
 use crate::shard_map::ShardMap;
 use crate::state::operations::{OperationHistory, OperationKind, OperationState};
-use command::{Command, CommandResult};
+use command::{Command, CommandResult, FIXED_COLUMN_LIMIT};
 
 /// Number of database and table ids to skip in recovery, when the last allocated id is unknown.
 /// Fewer shard ids are skipped, because operators type them and splits happen at most a few times
@@ -317,7 +317,20 @@ impl ClusterState {
                 routing_tag,
                 retention_ns,
             } => self.create_database(name, routing_tag.as_ref(), *retention_ns),
-            Command::AddColumns { database, tables } => self.add_columns(database, tables),
+            Command::AddColumns {
+                database,
+                tables,
+                column_limit,
+            } => self.add_columns(database, tables, column_limit.unwrap_or(FIXED_COLUMN_LIMIT)),
+            Command::AlterColumn { database, change } => self.alter_column(database, change),
+            Command::DeclareColumnOrder {
+                database,
+                table,
+                time_position,
+            } => self.declare_column_order(database, table, *time_position),
+            Command::SetDatabaseOptions { database, options } => {
+                self.set_database_options(database, options)
+            }
             Command::DropDatabase { request_id, .. } | Command::DropTable { request_id, .. }
                 if self.previous_drop(*request_id).is_some() =>
             {
@@ -374,7 +387,9 @@ impl ClusterState {
         catalog.next_table = next_table;
         for database in catalog.databases.values_mut() {
             for table in Arc::make_mut(database).tables.values_mut() {
-                Arc::make_mut(table).skip_lost_column_ids(MAX_COLUMNS_PER_TABLE);
+                // The limit that other nodes were configured with is unknown.
+                let limit = MAX_COLUMNS_PER_TABLE.max(table.columns().len() + FIXED_COLUMN_LIMIT);
+                Arc::make_mut(table).skip_lost_column_ids(limit);
             }
         }
         for &node in lost {

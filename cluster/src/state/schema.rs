@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use model::catalog::TableIndex;
 use model::schema::{
-    DEFAULT_ROUTING_TAG, MAX_COLUMNS_PER_TABLE, MAX_DATABASES, MAX_SCHEMA_BYTES,
+    Alteration, ColumnChange, DEFAULT_ROUTING_TAG, MAX_DATABASES, MAX_SCHEMA_BYTES,
     MAX_TABLES_PER_DATABASE, NewColumn, SchemaError, TIME_COLUMN, validate_database_name,
     validate_name,
 };
-use model::{Catalog, DatabaseId, DatabaseSchema, TableId, TableSchema};
+use model::{Catalog, ColumnId, DatabaseId, DatabaseOption, DatabaseSchema, TableId, TableSchema};
 
 use super::ClusterState;
 use crate::state::command::{CommandResult, OVERHEAD_BYTES};
@@ -61,6 +61,7 @@ impl ClusterState {
             name: name.clone(),
             routing_tag,
             retention_ns,
+            options: Default::default(),
             tables: BTreeMap::new(),
         };
         self.catalog_mut()
@@ -73,6 +74,7 @@ impl ClusterState {
         &mut self,
         database: &Arc<str>,
         tables: &[(Arc<str>, Vec<NewColumn>)],
+        column_limit: usize,
     ) -> CommandResult {
         let Some(current) = self.catalog.databases.get(database) else {
             return CommandResult::DatabaseNotFound;
@@ -110,7 +112,7 @@ impl ClusterState {
             );
             let (mut changed, mut conflicts) = (false, false);
             for column in columns {
-                match table.add(column, &routing_tag, MAX_COLUMNS_PER_TABLE) {
+                match table.add(column, &routing_tag, column_limit) {
                     Ok(added) => changed |= added,
                     Err(error) => {
                         conflicts |= matches!(error, SchemaError::Conflict { .. });
@@ -135,6 +137,48 @@ impl ClusterState {
         (self.next_table, self.schema_bytes) = (next_table, schema_bytes);
         self.catalog_mut().next_table = next_table;
         CommandResult::ColumnsAdded { rejected }
+    }
+
+    pub(super) fn alter_column(&mut self, database: &str, change: &ColumnChange) -> CommandResult {
+        let Some(current) = self.catalog.databases.get(database) else {
+            return CommandResult::DatabaseNotFound;
+        };
+        if alterable_column(current, change).is_some()
+            && let Some(table) = self.database_mut(database).tables.get_mut(&change.table)
+        {
+            Arc::make_mut(table).alter(&change.column, change.alteration);
+        }
+        CommandResult::Done
+    }
+
+    pub(super) fn declare_column_order(
+        &mut self,
+        database: &str,
+        table: &str,
+        time_position: u16,
+    ) -> CommandResult {
+        if !self.catalog.databases.contains_key(database) {
+            return CommandResult::DatabaseNotFound;
+        }
+        if let Some(table) = self.database_mut(database).tables.get_mut(table) {
+            let table = Arc::make_mut(table);
+            table.declared_time_position = Some(time_position);
+            table.version += 1;
+        }
+        CommandResult::Done
+    }
+
+    pub(super) fn set_database_options(
+        &mut self,
+        database: &str,
+        options: &[DatabaseOption],
+    ) -> CommandResult {
+        if !self.catalog.databases.contains_key(database) {
+            return CommandResult::DatabaseNotFound;
+        }
+        let current = &mut self.database_mut(database).options;
+        options.iter().for_each(|option| current.set(*option));
+        CommandResult::Done
     }
 
     pub(super) fn drop_database(&mut self, name: &str, request_id: u128) -> CommandResult {
@@ -262,6 +306,18 @@ pub(crate) fn missing_columns(
         }
     }
     missing
+}
+
+/// Returns the ids of the column that `change` would alter, or `None` if it would have no effect.
+pub(crate) fn alterable_column(
+    database: &DatabaseSchema,
+    change: &ColumnChange,
+) -> Option<(TableId, ColumnId)> {
+    let table = database.tables.get(&change.table)?;
+    let column = table.column(&change.column)?;
+    let is_forbidden =
+        database.options.strict_schema && change.alteration == Alteration::WidenToFloat;
+    (column.can_widen() && !is_forbidden).then_some((table.id, column.id))
 }
 
 fn check_routing_tag(name: &str) -> Result<(), SchemaError> {

@@ -39,6 +39,7 @@ fn add(
         .collect();
     state.apply(&Command::AddColumns {
         database: "d".into(),
+        column_limit: None,
         tables: vec![(table.into(), columns)],
     })
 }
@@ -192,6 +193,7 @@ fn table_limit_is_enforced() {
         .collect();
     let many = state.apply(&Command::AddColumns {
         database: "d".into(),
+        column_limit: None,
         tables,
     });
     let rejected = rejected(many);
@@ -208,7 +210,7 @@ fn schema_size_limit_is_enforced() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
     for name in ["", &"\"".repeat(251)] {
-        let names: Vec<String> = (0..MAX_COLUMNS_PER_TABLE)
+        let names: Vec<String> = (0..command::FIXED_COLUMN_LIMIT)
             .map(|i| format!("{i:04}{name}"))
             .collect();
         let columns: Vec<(&str, Option<ColumnType>)> =
@@ -558,6 +560,7 @@ fn commands_and_state_round_trip() {
         },
         Command::AddColumns {
             database: "d".into(),
+            column_limit: None,
             tables: vec![(
                 "t".into(),
                 vec![NewColumn {

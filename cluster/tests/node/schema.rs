@@ -463,3 +463,44 @@ async fn creating_a_database_advances_only_its_own_retention_cutoff() {
     assert!(node.metadata().retention_cutoff(&second) > Some(before));
     assert_eq!(node.metadata().retention_cutoff(&first), Some(before));
 }
+
+#[tokio::test]
+async fn first_alteration_of_a_column_is_final_and_durable() {
+    use model::schema::{Alteration, ColumnChange};
+
+    let disk = FaultInjectionFileSystem::new(47);
+    let (node, _) = start_with_table(&disk).await;
+    let service = node.catalog_service();
+    let columns = vec![field("a", ColumnType::I64), field("b", ColumnType::U64)];
+    service
+        .add_columns(DATABASE, vec![(TABLE.into(), columns)])
+        .await
+        .unwrap();
+    let large = Alteration::RecordLargeValue(u64::MAX.into());
+    for (column, alteration) in [
+        ("a", Alteration::WidenToFloat),
+        ("a", large),
+        ("b", large),
+        ("b", Alteration::WidenToFloat),
+    ] {
+        let change = ColumnChange {
+            table: TABLE.into(),
+            column: column.into(),
+            alteration,
+        };
+        service.alter_columns(DATABASE, &[change]).await.unwrap();
+    }
+    let killed = disk.kill();
+    drop(node);
+    let table = table(&*start(&killed).await);
+    let state = |name: &str| {
+        table
+            .column(name)
+            .map(|column| (column.kind, column.large_value))
+    };
+    assert_eq!(state("a"), Some((ColumnKind::Field(ColumnType::F64), None)));
+    assert_eq!(
+        state("b"),
+        Some((ColumnKind::Field(ColumnType::U64), Some(u64::MAX.into())))
+    );
+}

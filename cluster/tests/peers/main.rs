@@ -198,6 +198,7 @@ impl TestCluster {
             memtable_bytes: u64::MAX,
             last_cache_bytes: 1 << 20,
             max_queued_bytes: 16 << 20,
+            max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             max_cluster_version: cluster::ClusterVersion::LATEST,
             peers: Some(PeerOptions {
                 roles: host.roles,
