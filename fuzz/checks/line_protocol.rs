@@ -31,34 +31,24 @@ struct TestDatabase {
 
 impl TestDatabase {
     fn parse(&mut self, parser: &mut Parser, body: &[u8]) -> ParsedBody {
-        let first = self.parse_once(parser, body);
-        if first.schema_changes.is_empty() {
-            return first;
+        let mut parsed = self.parse_once(parser, body);
+        while parsed.needs_schema_change() {
+            assert!(parsed.batches.is_empty() && parsed.rows == 0);
+            self.apply_schema_changes(&parsed.schema_changes);
+            let schema = Arc::make_mut(self.schema.as_mut().expect("the database was created"));
+            for change in &parsed.column_changes {
+                let table = schema
+                    .tables
+                    .get_mut(&change.table)
+                    .expect("the table exists");
+                assert!(
+                    Arc::make_mut(table).alter(&change.column, change.alteration),
+                    "only effective changes are requested"
+                );
+            }
+            parsed = self.parse_once(parser, body);
         }
-        assert!(first.batches.is_empty() && first.rows == 0);
-        self.apply_schema_changes(&first.schema_changes);
-        let second = self.parse_once(parser, body);
-        assert_eq!(
-            second.schema_changes,
-            [],
-            "the schema has the columns that the first pass required"
-        );
-        let rejected_line_numbers = |parsed: &ParsedBody| {
-            parsed
-                .rejected
-                .iter()
-                .map(|r| r.line_number)
-                .collect::<Vec<_>>()
-        };
-        assert!(second.rejected_count >= first.rejected_count);
-        if second.rejected_count == first.rejected_count {
-            assert_eq!(
-                rejected_line_numbers(&second),
-                rejected_line_numbers(&first),
-                "both passes reject the same lines"
-            );
-        }
-        second
+        parsed
     }
 
     fn parse_once(&self, parser: &mut Parser, body: &[u8]) -> ParsedBody {
@@ -86,6 +76,7 @@ impl TestDatabase {
             name: "d".into(),
             routing_tag: "d".into(),
             retention_ns: None,
+            options: Default::default(),
             tables: BTreeMap::new(),
         });
         for (name, columns) in changes {
@@ -120,6 +111,7 @@ pub(crate) fn check(data: &[u8]) {
             columns_per_table: 4,
             tables_per_database: 3,
             is_schema_full: false,
+            can_alter_columns: true,
         }
     };
     let mut database = TestDatabase {
@@ -177,6 +169,7 @@ fn check_coalesced(database: &TestDatabase, parser: &mut Parser, bodies: &[u8]) 
         .split(|&b| b == 0xfe)
         .map(|text| BodyInput {
             text,
+            decoder: &ingest::LineProtocolDecoder::Influx,
             precision: options.precision,
             arrival: options.arrival,
         })
@@ -247,6 +240,12 @@ fn compare_with_reference(line: &[u8]) {
         .collect();
     assert_eq!(batch.columns.len(), last.len());
     for (name, value) in last {
+        let renamed = name == "time" || table.tags().iter().any(|tag| *tag.name == *name);
+        let name = if renamed {
+            format!("{name}_field")
+        } else {
+            name
+        };
         let id = table.column(&name).expect("every field has a column").id;
         let column = batch
             .columns

@@ -64,6 +64,7 @@ fn schema(parser: &mut Parser, bodies: &[Vec<u8>]) -> Arc<DatabaseSchema> {
         name: "default".into(),
         routing_tag: "device_id".into(),
         retention_ns: None,
+        options: Default::default(),
         tables: BTreeMap::new(),
     };
     for body in bodies {

@@ -68,6 +68,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
     let ingest = Ingest::new(cluster.clone(), options);
     let request = WriteRequest {
         database: "bench",
+        decoder: ingest::LineProtocolDecoder::Influx.shared(),
         precision: Precision::Nanosecond,
         accept_partial: true,
         idempotency_key: None,

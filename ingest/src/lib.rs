@@ -1,10 +1,11 @@
-//! The write path: parses line protocol, routes points to shards and acknowledges them once they
-//! are durable.
+//! The write path: decodes line protocol, JSON and Arrow, routes points to shards and acknowledges
+//! them once they are durable.
 //!
 //! | Module | Purpose |
 //! |---|---|
 //! | [`mod@write`] | the [`Ingest`] service and the stages of a write |
-//! | [`line_protocol`] | parses text into batches and reports rejected lines |
+//! | [`line_protocol`] | parses text into batches and reports rejected lines; the [`Decoder`] interface |
+//! | [`json`], [`arrow_stream`] | the decoders of the other formats |
 //! | [`body`] | reads and decompresses a body within its size limit and admission permit |
 //! | [`admission`] | limits the bytes in flight and rejects the excess immediately |
 //! | [`timestamps`] | assigns timestamps to points that have none |
@@ -14,14 +15,21 @@
 //! This crate does not depend on HTTP, the file layout or the query engine.
 
 pub mod admission;
+pub mod arrow_stream;
 pub mod body;
 pub mod error;
+pub mod json;
 pub mod line_protocol;
 pub mod metrics;
 pub mod rejected_lines;
+mod time_text;
 pub mod timestamps;
 pub mod write;
 
+pub use crate::arrow_stream::ArrowDecoder;
 pub use crate::error::Error;
+pub use crate::json::JsonDecoder;
+pub use crate::line_protocol::{Decoder, LineProtocolDecoder};
 pub use crate::metrics::Metrics;
+pub use crate::time_text::parse_timestamp;
 pub use crate::write::{Ingest, IngestOptions, WriteRequest, WriteSummary};

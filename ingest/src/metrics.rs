@@ -18,7 +18,7 @@ pub struct Metrics {
     pub(crate) lines: Counter,
     /// Lines rejected because of their content.
     pub(crate) rejected_lines: Counter,
-    /// Bytes of line protocol received, after decompression.
+    /// Bytes of write bodies received, after decompression.
     pub(crate) bytes: Counter,
     /// Requests rejected because of backpressure.
     pub(crate) overloaded: Counter,
@@ -47,7 +47,7 @@ impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         registry.register(
             "alluvium_ingest_lines",
-            "Lines of line protocol received, excluding blank lines and comments",
+            "Lines and records received, excluding blank lines and comments",
             self.lines.clone(),
         );
         registry.register(
@@ -57,7 +57,7 @@ impl Metrics {
         );
         registry.register_with_unit(
             "alluvium_ingest",
-            "Bytes of line protocol received, after decompression",
+            "Bytes of write bodies received, after decompression",
             Unit::Bytes,
             self.bytes.clone(),
         );

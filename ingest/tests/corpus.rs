@@ -4,6 +4,8 @@ use std::path::Path;
 
 #[path = "../../fuzz/checks/http_body.rs"]
 mod http_body;
+#[path = "../../fuzz/checks/json.rs"]
+mod json;
 #[path = "../../fuzz/checks/line_protocol.rs"]
 mod line_protocol;
 
@@ -33,4 +35,9 @@ fn line_protocol_corpus_passes() {
 #[test]
 fn http_body_corpus_passes() {
     replay("http_body", http_body::check);
+}
+
+#[test]
+fn json_corpus_passes() {
+    replay("json", json::check);
 }

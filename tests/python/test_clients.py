@@ -55,7 +55,7 @@ def test_influxdb_1_client_reports_a_type_conflict_and_valid_lines_are_stored(se
     client.write(["phone,device_id=p v=1.5 1"], {"db": "home"}, protocol="line")
     with pytest.raises(InfluxDBClientError) as rejection:
         client.write(
-            ["phone,device_id=p v=2i 2", "phone,device_id=p v=2.5 3"],
+            ["phone,device_id=p v=true 2", "phone,device_id=p v=2.5 3"],
             {"db": "home"},
             protocol="line",
         )

@@ -15,10 +15,24 @@ const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OP
 
 /// One request on the database `home` for each route and method that operates on it, as `(method,
 /// path, query, body, required permission)`.
-const REQUESTS: [(&str, &str, &str, &str, &str); 29] = [
+const REQUESTS: [(&str, &str, &str, &str, &str); 31] = [
     ("POST", "/write", "db=home", "m v=1", "write"),
     ("POST", "/api/v2/write", "bucket=home", "m v=1", "write"),
     ("POST", "/api/v3/write_lp", "db=home", "m v=1", "write"),
+    (
+        "POST",
+        "/api/v1/write/json",
+        "db=home&table=m",
+        r#"{"v":1}"#,
+        "write",
+    ),
+    (
+        "POST",
+        "/api/v1/write/arrow",
+        "db=home&table=m",
+        "not a stream",
+        "write",
+    ),
     (
         "GET",
         "/api/v3/query_sql",

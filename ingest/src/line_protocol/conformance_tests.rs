@@ -21,7 +21,9 @@
 //! | CRLF | rejected | the CR is part of the line ending |
 //! | blanks after the fields of a line without a timestamp | rejected | ignored |
 //! | `i64::MAX` as the timestamp | accepted | rejected: no half-open range can contain it |
-//! | a tag and a field with the same name, the name `time`, control characters in names | accepted | rejected |
+//! | a tag and a field with the same name, a field named `time` | accepted | stored under a generated name |
+//! | a tag named `time`, control characters in names | accepted | rejected |
+//! | `.5`, `5.`, paired quotes inside a string | rejected | accepted, as in InfluxDB 1 |
 
 use proptest::prelude::*;
 
@@ -94,8 +96,16 @@ fn documented_differences_hold() {
         ("m,t=a,t=b f=1 1", Some("m,t=a,t=b f=1.0 1"), None),
         ("m f=1e999 1", Some("m f=inf 1"), None),
         ("m f=1 1\r", None, Some("m f=1.0 1")),
-        ("m,t=a t=1 1", Some("m,t=a t=1.0 1"), None),
-        ("m time=1 1", Some("m time=1.0 1"), None),
+        (
+            "m,t=a t=1 1",
+            Some("m,t=a t=1.0 1"),
+            Some("m,t=a t_field=1.0 1"),
+        ),
+        (
+            "m time=1 1",
+            Some("m time=1.0 1"),
+            Some("m time_field=1.0 1"),
+        ),
         ("m f=1 ", None, Some("m f=1.0 1700000000000000001")),
         (
             "m f=1 9223372036854775807",

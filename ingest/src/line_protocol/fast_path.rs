@@ -11,14 +11,14 @@
 
 use model::batch::MAX_ROWS;
 use model::point::write_key_component;
-use model::schema::ColumnType;
+use model::schema::{ColumnType, MAX_EXACT_INTEGER};
 use model::{ColumnKind, routing_hash};
 
 use super::column_builder::RawCell;
 use super::numbers::{self, load_word, low_bytes_mask};
 use super::parser::is_blank;
 use super::series_cache::LookaheadLine;
-use super::table_cache::CachedTable;
+use super::table_cache::{CachedTable, FieldMatcher};
 use super::{MAX_SERIES_KEY_BYTES, ParseOptions, Parser, Timestamp};
 
 /// Number of lines whose series are looked up together.
@@ -95,7 +95,8 @@ impl Parser {
             Some(time) => time,
             None => self.generate_timestamp(line_number, options),
         };
-        if options.cutoff.is_some_and(|cutoff| time < cutoff) {
+        if options.cutoff.is_some_and(|cutoff| time < cutoff) || options.exceeds_future_limit(time)
+        {
             return None;
         }
         self.available_cells = self.available_cells.checked_sub(cells)?;
@@ -262,7 +263,7 @@ fn scan_fields(
                 &table.matchers[column as usize]
             }
         };
-        let (bits, end) = scan_value(bytes, at + usize::from(matcher.len), matcher.kind)?;
+        let (bits, end) = scan_value(bytes, at + usize::from(matcher.len), matcher)?;
         cells.push(RawCell { column, bits });
         if bytes.get(end) != Some(&b',') {
             return Some(end);
@@ -294,22 +295,23 @@ fn look_up_field(
     Some(column)
 }
 
-/// Parses the value at `at` if it is a simple literal of type `kind`. Returns its bits and end
-/// offset.
+/// Parses the value at `at` if it is a simple literal that `field` takes as it is. Returns its bits
+/// and end offset.
 #[inline]
-fn scan_value(bytes: &[u8], at: usize, kind: ColumnType) -> Option<(u64, usize)> {
-    match kind {
+fn scan_value(bytes: &[u8], at: usize, field: &FieldMatcher) -> Option<(u64, usize)> {
+    let is_allowed = |magnitude: u64| magnitude <= MAX_EXACT_INTEGER || !field.can_widen;
+    match field.kind {
         ColumnType::F64 => {
             let (value, end) = numbers::scan_float(bytes, at)?;
             Some((value.to_bits(), end))
         }
         ColumnType::I64 => {
             let (value, end) = numbers::scan_integer(bytes, at)?;
-            Some((value as u64, end))
+            is_allowed(value.unsigned_abs()).then_some((value as u64, end))
         }
         ColumnType::U64 => {
             let (count, value) = numbers::scan_digits(bytes, at, 0);
-            ((1..=19).contains(&count) && bytes.get(at + count) == Some(&b'u'))
+            ((1..=19).contains(&count) && bytes.get(at + count) == Some(&b'u') && is_allowed(value))
                 .then_some((value, at + count + 1))
         }
         ColumnType::Bool => {

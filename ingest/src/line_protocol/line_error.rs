@@ -8,7 +8,8 @@ pub const MAX_ORIGINAL_LINE_BYTES: usize = 1_024;
 /// A line that was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RejectedLine {
-    /// The 1-based line number. Newlines inside strings are counted.
+    /// The 1-based line number, counting newlines inside strings. For JSON and Arrow, the number of
+    /// the record.
     pub line_number: usize,
     /// The text of the line, truncated to [`MAX_ORIGINAL_LINE_BYTES`] bytes, with invalid UTF-8
     /// replaced.
@@ -22,7 +23,7 @@ pub struct RejectedLine {
 /// The category of a line error. It selects the wording of the error response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejectionKind {
-    /// The line is not valid line protocol.
+    /// The line or record is malformed.
     Parse,
     /// A column already exists with a different kind or type.
     TypeConflict,
@@ -33,7 +34,7 @@ pub enum RejectionKind {
 }
 
 /// The reason why a line is rejected.
-pub(super) struct LineError {
+pub(crate) struct LineError {
     pub(super) kind: RejectionKind,
     pub(super) reason: String,
     /// Whether a newer schema might accept the line.
@@ -41,7 +42,7 @@ pub(super) struct LineError {
 }
 
 impl LineError {
-    pub(super) fn limit(reason: String) -> LineError {
+    pub(crate) fn limit(reason: String) -> LineError {
         LineError {
             kind: RejectionKind::Limit,
             reason,
@@ -49,7 +50,13 @@ impl LineError {
         }
     }
 
-    pub(super) fn parse(reason: String) -> LineError {
+    pub(crate) fn record_too_long(limit: usize) -> LineError {
+        LineError::limit(format!(
+            "record is longer than {limit} bytes (setting max_line_bytes)"
+        ))
+    }
+
+    pub(crate) fn parse(reason: String) -> LineError {
         LineError {
             kind: RejectionKind::Parse,
             reason,
@@ -90,4 +97,13 @@ pub(super) fn validate_name(object_kind: &str, name: &str) -> Result<(), LineErr
             depends_on_schema: false,
         }
     })
+}
+
+/// Returns `raw` as it is reported: truncated, and with invalid UTF-8 replaced.
+pub(crate) fn reported_text(raw: &[u8]) -> String {
+    let mut len = raw.len().min(MAX_ORIGINAL_LINE_BYTES);
+    while len < raw.len() && len > 0 && raw[len] & 0xc0 == 0x80 {
+        len -= 1;
+    }
+    String::from_utf8_lossy(&raw[..len]).into_owned()
 }

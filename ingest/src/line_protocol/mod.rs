@@ -1,4 +1,5 @@
-//! Parses a line protocol body into [`PointBatch`]es and a list of rejected lines.
+//! Parses a body into [`PointBatch`]es and a list of rejected lines. The format is line protocol,
+//! unless a [`Decoder`] supplies the lines of another format as records.
 //!
 //! [`Parser::parse`] guarantees that each line is a row of exactly one batch, is rejected with its
 //! line number and a reason, or is blank or a comment. If the schema must be extended first,
@@ -7,7 +8,8 @@
 //!
 //! There are two code paths, which agree on every input. `fast_path` handles lines that resemble
 //! earlier ones, in place and without parsing their tags. `parser` implements the full grammar and
-//! passes all other lines to `row_builder`. The grammar is specified in
+//! turns all other lines into records, as the other decoders do. `binding` and `conflicts` resolve
+//! the names of a record, and `row_builder` appends it. The grammar is specified in
 //! `docs/reference/line-protocol.md`.
 //!
 //! `multi_body` parses several small bodies together, which is cheaper.
@@ -15,32 +17,39 @@
 //! The parser reads no clock, performs no I/O and commits no schema changes. Those are left to the
 //! caller.
 
+mod binding;
 mod column_builder;
 #[cfg(test)]
+mod conflict_tests;
+mod conflicts;
+#[cfg(test)]
 mod conformance_tests;
+mod decoder;
 mod fast_path;
 #[cfg(test)]
 mod fast_path_tests;
-mod line_error;
+pub(crate) mod line_error;
 mod multi_body;
-mod numbers;
+pub(crate) mod numbers;
 mod parser;
 pub(crate) mod pool;
 mod precision;
+pub(crate) mod record;
 mod row_builder;
 mod schema_changes;
 mod series_cache;
 mod table_cache;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use cluster::ShardMap;
-use model::schema::NewColumn;
+use model::schema::{ColumnChange, NewColumn};
 use model::{DatabaseSchema, PointBatch, Timestamp};
 
+pub use self::decoder::{Decoder, LineProtocolDecoder, RecordSink};
 pub use self::line_error::{MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
 pub use self::multi_body::{AcceptedBody, BodyInput, ParsedBodies};
 pub use self::precision::Precision;
@@ -51,8 +60,9 @@ use crate::timestamps::TimestampAllocator;
 
 use self::column_builder::RawCell;
 use self::fast_path::Lookahead;
-use self::line_error::LineError;
-use self::parser::{ParsedLine, consumed_lines_note, is_blank, line_end};
+use self::line_error::{LineError, reported_text};
+use self::parser::{Syntax, consumed_lines_note, is_blank};
+use self::record::{Record, Span, Value};
 use self::schema_changes::SchemaChanges;
 use self::series_cache::SeriesCache;
 use self::table_cache::TableCache;
@@ -92,13 +102,15 @@ pub const MAX_LINE_BYTES: usize = 1 << 20;
 pub struct LineLimits {
     /// Maximum line length in bytes (setting `max_line_bytes`).
     pub line_bytes: usize,
-    /// Maximum number of columns per table (limit `max_columns_per_table`).
+    /// Maximum number of columns per table (setting `max_columns_per_table`).
     pub columns_per_table: usize,
     /// Maximum number of tables per database (limit `max_tables_per_database`).
     pub tables_per_database: usize,
     /// Whether the catalog is full, so that no tables or columns can be added (limit
     /// `max_schema_bytes`).
     pub is_schema_full: bool,
+    /// Whether the cluster version permits widening a column and recording a large value.
+    pub can_alter_columns: bool,
 }
 
 impl Default for LineLimits {
@@ -108,6 +120,7 @@ impl Default for LineLimits {
             columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             tables_per_database: model::schema::MAX_TABLES_PER_DATABASE,
             is_schema_full: false,
+            can_alter_columns: true,
         }
     }
 }
@@ -142,13 +155,22 @@ impl ParseOptions<'_> {
     fn shard_index(&self, hash: u64) -> u32 {
         self.map.map_or(0, |map| map.position(hash) as u32)
     }
+
+    /// Returns whether `time` is further ahead of the arrival than the database allows.
+    #[inline]
+    fn exceeds_future_limit(&self, time: Timestamp) -> bool {
+        let limit = self
+            .schema
+            .and_then(|schema| schema.options.future_limit_ns);
+        limit.is_some_and(|limit| time.0 > self.arrival.0.saturating_add(limit))
+    }
 }
 
 /// The result of parsing one body.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ParsedBody {
     /// One batch per table and shard, or several in order if a single one would have too many nulls
-    /// or rows. Empty if `schema_changes` is not.
+    /// or rows. Empty if the schema must change first.
     pub batches: Vec<ParsedBatch>,
     /// Total number of rows in `batches`.
     pub rows: usize,
@@ -163,6 +185,15 @@ pub struct ParsedBody {
     /// Tables and columns that valid lines use but the schema does not have. If there are any, the
     /// caller must commit them and parse the body again with the new schema.
     pub schema_changes: Vec<(Arc<str>, Vec<NewColumn>)>,
+    /// Changes to columns that valid lines need, to be committed after `schema_changes`.
+    pub column_changes: Vec<ColumnChange>,
+}
+
+impl ParsedBody {
+    /// Returns whether the caller must commit changes and parse the body again.
+    pub fn needs_schema_change(&self) -> bool {
+        !self.schema_changes.is_empty() || !self.column_changes.is_empty()
+    }
 }
 
 /// The rows of one table for one shard.
@@ -183,17 +214,18 @@ pub struct Parser {
     tables: TableCache,
     series: SeriesCache,
     schema_changes: SchemaChanges,
-    line: ParsedLine,
+    /// The current line or record.
+    record: Record,
     /// Incremented for each new set of batches. Distinguishes current series slots from stale ones.
     batch_epoch: u64,
     /// Incremented for each line, across bodies. Used to detect duplicate tags.
     line_serial: u64,
     /// Tables that have rows in the current body, in order of first appearance.
     touched_tables: Vec<u32>,
-    /// Fields of the current line, as (column index in the table, field index in the line).
-    bound_fields: Vec<(u32, u32)>,
-    /// Tags of the current line, as (position in the series key, tag index in the line).
-    tags: Vec<(u16, u32)>,
+    /// Fields of the current line, as (column index in the table, value of the column's type).
+    bound_fields: Vec<(u32, Value)>,
+    /// Tags of the current line, as (position in the series key, value).
+    tags: Vec<(u16, Span)>,
     key: Vec<u8>,
     /// Number of cells, including nulls, that are reserved and still unused.
     available_cells: usize,
@@ -232,32 +264,50 @@ impl Parser {
         }
     }
 
-    /// Parses a body.
+    /// Parses a body of InfluxDB's line protocol. See [`decode`](Parser::decode).
+    pub fn parse(&mut self, body: &[u8], options: &ParseOptions<'_>) -> Result<ParsedBody, Error> {
+        self.decode(&LineProtocolDecoder::Influx, body, options)
+    }
+
+    /// Parses a body in the format of `decoder`.
     ///
     /// # Errors
     ///
-    /// Fails if the parsed values exceed the cell budget of the body or the admission limit, or if
-    /// a point without a timestamp would fall before the retention cutoff. Invalid lines are not
-    /// errors and are reported in the result.
+    /// Fails if the decoder does, if the parsed values exceed the cell budget of the body or the
+    /// admission limit, or if a point without a timestamp would fall before the retention cutoff.
+    /// Invalid lines are not errors and are reported in the result.
     ///
     /// # Panics
     ///
     /// Panics if the body is larger than [`MAX_BODY_BYTES`].
-    pub fn parse(&mut self, body: &[u8], options: &ParseOptions<'_>) -> Result<ParsedBody, Error> {
+    pub fn decode(
+        &mut self,
+        decoder: &dyn Decoder,
+        body: &[u8],
+        options: &ParseOptions<'_>,
+    ) -> Result<ParsedBody, Error> {
         assert!(
             body.len() <= MAX_BODY_BYTES,
             "a body of {} bytes should have been rejected by the HTTP layer",
             body.len()
         );
         self.begin(body.len(), options);
+        let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
+        let decoded = decoder.decode(body, &mut RecordSink::new(self, options, None));
+        let parsed = self.finish();
+        self.body_error.take().map_or(decoded, Err).map(|()| parsed)
+    }
+
+    fn parse_lines(
+        &mut self,
+        body: &[u8],
+        dialect: LineProtocolDecoder,
+        options: &ParseOptions<'_>,
+    ) {
+        let syntax = Syntax::new(dialect, body);
         let text = std::str::from_utf8(body).ok();
-        let fast_path_text = text.filter(|_| !self.general_only);
-        let mut at = if body.starts_with(BYTE_ORDER_MARK) {
-            BYTE_ORDER_MARK.len()
-        } else {
-            0
-        };
-        let mut line_number = 1;
+        let fast_path_text = text.filter(|_| !self.general_only && !syntax.has_questdb_escapes);
+        let (mut at, mut line_number) = (0, 1);
         while at < body.len() && self.body_error.is_none() {
             if let Some(text) = fast_path_text
                 && let Some(end) = self.try_fast_path(text, at, line_number, options)
@@ -266,13 +316,11 @@ impl Parser {
                 at = end + 1;
                 continue;
             }
-            let end = line_end(body, at);
-            self.parse_general(body, text, at, end, line_number, options);
+            let end = syntax.line_end(body, at);
+            self.parse_general(body, text, at..end, syntax, line_number, options);
             line_number += 1 + memchr::memchr_iter(b'\n', &body[at..end]).count();
             at = end + 1;
         }
-        let parsed = self.finish();
-        self.body_error.take().map_or(Ok(parsed), Err)
     }
 
     fn begin(&mut self, body_bytes: usize, options: &ParseOptions<'_>) {
@@ -296,8 +344,8 @@ impl Parser {
         self.series.enforce_limits();
         self.tables.enforce_limits();
         let mut parsed = std::mem::take(&mut self.parsed);
-        parsed.schema_changes = self.schema_changes.take();
-        if !parsed.schema_changes.is_empty() {
+        self.schema_changes.drain_into(&mut parsed);
+        if parsed.needs_schema_change() {
             parsed.batches.clear();
             parsed.rows = 0;
         }
@@ -332,8 +380,8 @@ impl Parser {
         &mut self,
         body: &[u8],
         text: Option<&str>,
-        start: usize,
-        end: usize,
+        Range { start, end }: Range<usize>,
+        syntax: Syntax,
         line_number: usize,
         options: &ParseOptions<'_>,
     ) -> bool {
@@ -357,43 +405,55 @@ impl Parser {
                 || std::str::from_utf8(&body[trimmed.clone()]),
                 |text| Ok(&text[trimmed.clone()]),
             ) {
-                Ok(line) => self.parse_and_append(line, blanks, line_number, options),
+                Ok(line) => self.parse_and_append(line, blanks, syntax, line_number, options),
                 Err(error) => Err(LineError::parse(format!(
                     "invalid UTF-8 at column {}",
                     blanks + error.valid_up_to() + 1
                 ))),
             }
         };
-        if let Err(line_error) = result {
-            self.reject_line(raw, line_number, line_error);
+        if let Err(mut error) = result {
+            // A string without its closing quote ends at the next quote, which may be many lines
+            // later.
+            let consumed_note = consumed_lines_note(raw);
+            if error.kind == RejectionKind::Parse && !error.reason.contains(&consumed_note) {
+                error.reason.push_str(&consumed_note);
+            }
+            self.reject_line(raw, line_number, error);
         }
         true
     }
 
-    fn reject_line(&mut self, raw: &[u8], line_number: usize, line_error: LineError) {
+    /// Parses one trimmed line and appends its row. `column` is the number of leading bytes that
+    /// were trimmed, for error positions.
+    fn parse_and_append(
+        &mut self,
+        line: &str,
+        column: usize,
+        syntax: Syntax,
+        line_number: usize,
+        options: &ParseOptions<'_>,
+    ) -> Result<(), LineError> {
+        let series_len = self
+            .record
+            .parse_line(line, syntax, options.precision)
+            .map_err(|f| {
+                LineError::parse(format!("{} at column {}", f.reason, column + f.offset + 1))
+            })?;
+        let series_text = (!syntax.has_questdb_escapes).then(|| &line.as_bytes()[..=series_len]);
+        self.append_record(line, series_text, line_number, options)
+    }
+
+    fn reject_line(&mut self, raw: &[u8], line_number: usize, error: LineError) {
         self.parsed.rejected_count += 1;
-        self.parsed.has_schema_rejections |= line_error.depends_on_schema;
-        if self.parsed.rejected.len() == MAX_REPORTED_REJECTIONS {
-            return;
+        self.parsed.has_schema_rejections |= error.depends_on_schema;
+        if self.parsed.rejected.len() < MAX_REPORTED_REJECTIONS {
+            self.parsed.rejected.push(RejectedLine {
+                line_number,
+                original_line: reported_text(raw),
+                reason: error.reason,
+                kind: error.kind,
+            });
         }
-        let mut truncated_len = raw.len().min(MAX_ORIGINAL_LINE_BYTES);
-        while truncated_len < raw.len() && truncated_len > 0 && raw[truncated_len] & 0xc0 == 0x80 {
-            truncated_len -= 1;
-        }
-        let original_line = String::from_utf8_lossy(&raw[..truncated_len]).into_owned();
-        let LineError {
-            kind, mut reason, ..
-        } = line_error;
-        // A string without its closing quote ends at the next quote, which may be many lines later.
-        let consumed_note = consumed_lines_note(raw);
-        if kind == RejectionKind::Parse && !reason.contains(&consumed_note) {
-            reason.push_str(&consumed_note);
-        }
-        self.parsed.rejected.push(RejectedLine {
-            line_number,
-            original_line,
-            reason,
-            kind,
-        });
     }
 }

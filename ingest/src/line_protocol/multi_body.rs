@@ -11,8 +11,11 @@ use std::ops::Range;
 
 use model::Timestamp;
 
-use super::parser::line_end;
-use super::{BYTE_ORDER_MARK, MAX_BODY_BYTES, ParseOptions, ParsedBatch, Parser, Precision};
+use super::parser::Syntax;
+use super::{
+    BYTE_ORDER_MARK, Decoder, LineProtocolDecoder, MAX_BODY_BYTES, ParseOptions, ParsedBatch,
+    ParsedBody, Parser, Precision, RecordSink,
+};
 
 /// Maximum number of cells, including nulls, in the combined batches (1 MiB). The fields of one
 /// body widen the rows of all others.
@@ -22,8 +25,10 @@ const MAX_COMBINED_CELLS: usize = 1 << 17;
 /// [`ParseOptions`].
 #[derive(Clone, Copy, Debug)]
 pub struct BodyInput<'a> {
-    /// The line protocol text.
+    /// The body. It is not accepted unless it is UTF-8.
     pub text: &'a [u8],
+    /// The decoder of its format.
+    pub decoder: &'a dyn Decoder,
     /// The unit of its timestamps.
     pub precision: Precision,
     /// Its arrival time.
@@ -83,14 +88,19 @@ impl Parser {
                     arrival: body.arrival,
                     ..*options
                 };
-                let outcome =
-                    self.parse_one_body(&text, range.clone(), &options, &mut shard_indexes);
+                let outcome = self.parse_one_body(
+                    body.decoder,
+                    &text,
+                    range.clone(),
+                    &options,
+                    &mut shard_indexes,
+                );
                 if outcome.is_none() {
                     *range = 0..0;
                 }
                 accepted.push(outcome);
             }
-            self.schema_changes.take();
+            self.schema_changes.drain_into(&mut ParsedBody::default());
             let parsed = self.finish();
             if self.body_error.take().is_some() {
                 return ParsedBodies {
@@ -118,19 +128,47 @@ impl Parser {
     /// a row.
     fn parse_one_body(
         &mut self,
+        decoder: &dyn Decoder,
         text: &str,
         range: Range<usize>,
         options: &ParseOptions<'_>,
         shard_indexes: &mut Vec<u32>,
     ) -> Option<AcceptedBody> {
         (self.body_bytes, self.parsed.base_timestamp) = (range.len(), None);
+        let first_row = shard_indexes.len();
+        match decoder.as_line_protocol() {
+            Some(dialect) => self.parse_one_text(dialect, text, range, options, shard_indexes)?,
+            None => {
+                let mut sink = RecordSink::new(self, options, Some(&mut *shard_indexes));
+                decoder.decode(&text.as_bytes()[range], &mut sink).ok()?;
+                if sink.has_skipped() {
+                    return None;
+                }
+            }
+        }
+        (shard_indexes.len() > first_row).then_some(AcceptedBody {
+            rows: first_row..shard_indexes.len(),
+            base_timestamp: self.parsed.base_timestamp,
+        })
+    }
+
+    /// Like [`parse_one_body`](Parser::parse_one_body), for line protocol.
+    fn parse_one_text(
+        &mut self,
+        dialect: LineProtocolDecoder,
+        text: &str,
+        range: Range<usize>,
+        options: &ParseOptions<'_>,
+        shard_indexes: &mut Vec<u32>,
+    ) -> Option<()> {
         // The fast path never reads past a newline, but the general parser does in an unterminated
         // string. Hide the later bodies from it.
         let bytes = &text.as_bytes()[..range.end];
-        let (first_row, mut at, mut line_number) = (shard_indexes.len(), range.start, 1);
+        let syntax = Syntax::new(dialect, &bytes[range.start..]);
+        let (mut at, mut line_number) = (range.start, 1);
         while at < range.end && self.body_error.is_none() {
             self.last_shard_index = None;
-            let fast_path_end = if self.general_only {
+            let fast_path_end = if self.general_only || syntax.has_questdb_escapes {
                 None
             } else {
                 self.try_fast_path(text, at, line_number, options)
@@ -138,9 +176,15 @@ impl Parser {
             let (end, is_point) = match fast_path_end {
                 Some(end) => (end, true),
                 None => {
-                    let end = line_end(bytes, at);
-                    let is_point =
-                        self.parse_general(bytes, Some(text), at, end, line_number, options);
+                    let end = syntax.line_end(bytes, at);
+                    let is_point = self.parse_general(
+                        bytes,
+                        Some(text),
+                        at..end,
+                        syntax,
+                        line_number,
+                        options,
+                    );
                     line_number += memchr::memchr_iter(b'\n', &bytes[at..end]).count();
                     (end, is_point)
                 }
@@ -150,10 +194,7 @@ impl Parser {
             }
             (at, line_number) = (end + 1, line_number + 1);
         }
-        (shard_indexes.len() > first_row).then_some(AcceptedBody {
-            rows: first_row..shard_indexes.len(),
-            base_timestamp: self.parsed.base_timestamp,
-        })
+        Some(())
     }
 }
 
@@ -191,6 +232,7 @@ mod tests {
         assert_eq!(database.parse(&mut parser, text.as_bytes()).rows, 1_000);
         let body = BodyInput {
             text: text.as_bytes(),
+            decoder: &LineProtocolDecoder::Influx,
             precision: Precision::Nanosecond,
             arrival: Timestamp(0),
         };

@@ -7,13 +7,14 @@
 //! time     = [-] digits                                     -2^63 .. 2^63 - 1, then scaled
 //! ```
 //!
-//! A leading `+`, `.5`, `5.`, hexadecimal, `inf` and `nan` are not accepted. Floats are correctly
+//! The digits on one side of the decimal point may be missing, as in InfluxDB 1. A leading `+`,
+//! hexadecimal, `inf` and `nan` are not accepted. Floats are correctly
 //! rounded. A small mantissa is divided by a power of ten, which involves two exact doubles and a
 //! single rounding. All other floats are parsed by `fast-float2`.
 
 /// The reason why a token is not a number of the expected type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NumberError {
+pub(crate) enum NumberError {
     /// The syntax is invalid.
     Malformed,
     /// The value does not fit the type.
@@ -28,20 +29,17 @@ const POWERS: [f64; 23] = [
 ];
 
 /// Parses a float. Floats have no type suffix.
-pub(super) fn parse_float(token: &[u8]) -> Result<f64, NumberError> {
+pub(crate) fn parse_float(token: &[u8]) -> Result<f64, NumberError> {
     let (negative, digits) = split_sign(token);
     let integer_digits = digits.iter().take_while(|b| b.is_ascii_digit()).count();
     let mut rest = &digits[integer_digits..];
-    if integer_digits == 0 {
-        return Err(Malformed);
-    }
     let mut fraction: &[u8] = &[];
     if let [b'.', after @ ..] = rest {
         let n = after.iter().take_while(|b| b.is_ascii_digit()).count();
-        if n == 0 {
-            return Err(Malformed);
-        }
         (fraction, rest) = after.split_at(n);
+    }
+    if integer_digits + fraction.len() == 0 {
+        return Err(Malformed);
     }
     if let [b'e' | b'E', after @ ..] = rest {
         let after = match after {
@@ -72,7 +70,7 @@ pub(super) fn parse_float(token: &[u8]) -> Result<f64, NumberError> {
 }
 
 /// Parses a timestamp, or an integer without its `i` suffix.
-pub(super) fn parse_integer(token: &[u8]) -> Result<i64, NumberError> {
+pub(crate) fn parse_integer(token: &[u8]) -> Result<i64, NumberError> {
     let (negative, digits) = split_sign(token);
     let value = parse_unsigned(digits)?;
     if negative {
@@ -83,7 +81,7 @@ pub(super) fn parse_integer(token: &[u8]) -> Result<i64, NumberError> {
 }
 
 /// Parses an unsigned integer without its `u` suffix.
-pub(super) fn parse_unsigned(digits: &[u8]) -> Result<u64, NumberError> {
+pub(crate) fn parse_unsigned(digits: &[u8]) -> Result<u64, NumberError> {
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return Err(Malformed);
     }
@@ -208,7 +206,7 @@ fn scan_wide_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
     if bytes.get(end) == Some(&b'.') {
         (fraction, mantissa) = scan_digits(bytes, end + 1, mantissa);
         if fraction == 0 {
-            return None;
+            return scan_long_float(bytes, at);
         }
         end += 1 + fraction;
     }
@@ -295,6 +293,10 @@ mod tests {
             ("179769313486231570000000000000000000000e270", f64::MAX),
             ("123456789012345678901234567890", 1.2345678901234568e29),
             ("0.1", 0.1),
+            (".5", 0.5),
+            ("-.5", -0.5),
+            ("5.", 5.0),
+            ("1.e3", 1e3),
             ("9007199254740993", 9007199254740992.0),
             ("999999999999999", 999999999999999.0),
         ] {
@@ -302,8 +304,8 @@ mod tests {
         }
         assert!(parse_float(b"-0").unwrap().is_sign_negative());
         for text in [
-            "", "-", "+1", ".5", "5.", "-.5", "1.e3", "1e", "1e+", "1e1.5", "--1", "1-", "0x10",
-            "1_000", "nan", "NaN", "inf", "-inf", "Infinity", "1f", "1,5", "1 ", "١",
+            "", "-", "+1", ".", "-.", ".e3", "1e", "1e+", "1e1.5", "--1", "1-", "0x10", "1_000",
+            "nan", "NaN", "inf", "-inf", "Infinity", "1f", "1,5", "1 ", "١",
         ] {
             assert_eq!(parse_float(text.as_bytes()), Err(Malformed), "{text}");
         }

@@ -1,6 +1,6 @@
 //! The general parser, which implements the full line protocol grammar one line at a time.
 //!
-//! [`line_end`] finds the end of a line, whether valid or not. [`ParsedLine::parse`] splits one
+//! [`Syntax::line_end`] finds the end of a line, valid or not. [`Record::parse_line`] splits one
 //! line into spans of its text. This module is independent of the schema. It is the reference for
 //! `fast_path`, which must never produce a different result.
 //!
@@ -13,10 +13,79 @@
 //! In names and tag values, `\,`, `\=` and `\ ` are escapes (in a table name only `\,` and `\ `).
 //! Any other backslash is literal. Outside a string a newline always ends the line, even after a
 //! backslash.
-
-use hashbrown::HashSet;
+//!
+//! QuestDB's dialect also has the escapes `\\` and backslash before CR or LF, everywhere, and `\=`
+//! in a table name. Its timestamp fields, `integer "t"`, are integers.
 
 use super::numbers::{self, NumberError};
+use super::record::{Record, Span, Value};
+use super::{LineProtocolDecoder, Precision};
+
+/// The variant of the grammar for one body.
+#[derive(Clone, Copy)]
+pub(super) struct Syntax {
+    has_timestamp_fields: bool,
+    /// Whether the body has an escape that only QuestDB defines. The same series text then means
+    /// something else than in other bodies, so it must not be cached or looked up.
+    pub(super) has_questdb_escapes: bool,
+}
+
+impl Syntax {
+    pub(super) fn new(dialect: LineProtocolDecoder, body: &[u8]) -> Syntax {
+        let is_questdb = dialect == LineProtocolDecoder::QuestDb;
+        let is_escape = |at: usize| matches!(body.get(at + 1), Some(b'\\' | b'\n' | b'\r' | b'='));
+        Syntax {
+            has_timestamp_fields: is_questdb,
+            has_questdb_escapes: is_questdb && memchr::memchr_iter(b'\\', body).any(is_escape),
+        }
+    }
+
+    /// Returns the end of the line that starts at `start`: the offset of its newline, or the end of
+    /// the body.
+    pub(super) fn line_end(self, body: &[u8], start: usize) -> usize {
+        match self.has_questdb_escapes {
+            true => questdb_line_end(body, start),
+            false => line_end(body, start),
+        }
+    }
+
+    /// Returns whether a backslash before `next` is an escape in a name or tag value.
+    fn escapes_in_name(self, next: u8, kind: NameKind) -> bool {
+        match next {
+            b',' | b' ' => true,
+            b'=' => kind != NameKind::Table || self.has_questdb_escapes,
+            b'\\' | b'\n' | b'\r' => self.has_questdb_escapes,
+            _ => false,
+        }
+    }
+
+    fn escapes_in_string(self, next: u8) -> bool {
+        matches!(next, b'"' | b'\\') || (self.has_questdb_escapes && matches!(next, b'\n' | b'\r'))
+    }
+}
+
+/// Like [`line_end`], except that a backslash escapes any byte, including a newline.
+fn questdb_line_end(body: &[u8], start: usize) -> usize {
+    let mut at = start + body[start..].iter().take_while(|b| is_blank(**b)).count();
+    if body.get(at) == Some(&b'#') {
+        return line_end(body, start);
+    }
+    let (mut is_in_fields, mut follows_equals) = (false, false);
+    while let Some(&byte) = body.get(at) {
+        match byte {
+            b'\n' => return at,
+            b'\\' => at += 1,
+            b' ' => is_in_fields = true,
+            b'"' if is_in_fields && follows_equals => {
+                at = string_end(body, at + 1).unwrap_or(body.len())
+            }
+            _ => {}
+        }
+        follows_equals = byte == b'=';
+        at += 1;
+    }
+    body.len()
+}
 
 /// Returns the end of the line that starts at `start`: the offset of its newline, or the end of the
 /// body.
@@ -24,7 +93,7 @@ use super::numbers::{self, NumberError};
 /// Newlines inside a string do not end a line. A string starts at a quote that directly follows an
 /// unescaped `=` after the first unescaped space. An unterminated string extends to the end of the
 /// body. A comment ends at its first newline.
-pub(super) fn line_end(body: &[u8], start: usize) -> usize {
+fn line_end(body: &[u8], start: usize) -> usize {
     let rest = &body[start..];
     let first_newline =
         |from: usize| memchr::memchr(b'\n', &rest[from..]).map_or(rest.len(), |p| from + p);
@@ -82,35 +151,24 @@ fn string_end(bytes: &[u8], mut at: usize) -> Option<usize> {
     }
 }
 
+/// Returns the last quote of a string that seems to end at `quote` but has unescaped quotes in it,
+/// such as `"{"on":"yes"}"`. Like InfluxDB 1, this requires that they come in pairs with no
+/// separator between them.
+fn last_quote(bytes: &[u8], mut quote: usize) -> Option<usize> {
+    while !matches!(bytes.get(quote + 1), None | Some(b',' | b' ')) {
+        let is_special = |b: &u8| matches!(b, b'"' | b',' | b' ' | b'=' | b'\\');
+        let next = quote + 1 + bytes[quote + 1..].iter().position(is_special)?;
+        if bytes[next] != b'"' {
+            return None;
+        }
+        quote = string_end(bytes, next + 1)?;
+    }
+    Some(quote)
+}
+
 /// Returns whether `byte` is whitespace that may precede or follow a line.
 pub(super) fn is_blank(byte: u8) -> bool {
     byte == b' ' || byte == b'\t'
-}
-
-/// A byte range in the line or, if `unescaped` is set, in the unescape buffer.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Span {
-    start: u32,
-    end: u32,
-    unescaped: bool,
-}
-
-impl Span {
-    /// Returns the text of the span. `copied` is the unescape buffer.
-    fn text<'a>(self, line: &'a str, copied: &'a str) -> &'a str {
-        let from = if self.unescaped { copied } else { line };
-        &from[self.start as usize..self.end as usize]
-    }
-}
-
-/// A parsed field value.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Value {
-    F64(f64),
-    I64(i64),
-    U64(u64),
-    Bool(bool),
-    Str(Span),
 }
 
 /// A syntax error in a line.
@@ -129,18 +187,6 @@ fn syntax_error<T>(offset: usize, reason: impl Into<String>) -> Result<T, Syntax
     })
 }
 
-/// The components of one line. The buffers are reused across lines.
-#[derive(Default)]
-pub(super) struct ParsedLine {
-    pub(super) table: Span,
-    pub(super) tags: Vec<(Span, Span)>,
-    pub(super) fields: Vec<(Span, Value)>,
-    pub(super) time: Option<i64>,
-    /// Length in bytes of the table and tags, excluding the space that follows them.
-    pub(super) series_len: usize,
-    unescape_buffer: String,
-}
-
 /// The syntactic role of a name or tag value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NameKind {
@@ -150,55 +196,41 @@ enum NameKind {
     FieldName,
 }
 
-impl ParsedLine {
-    /// Returns the text of `span`. `line` must be the most recently parsed line.
-    pub(super) fn text<'a>(&'a self, line: &'a str, span: Span) -> &'a str {
-        span.text(line, &self.unescape_buffer)
-    }
-
-    /// Removes every field that is overridden by a later field of the same name. Returns whether
-    /// any was removed.
-    pub(super) fn remove_overridden_fields(&mut self, line: &str) -> bool {
-        let (fields, copied) = (&mut self.fields, self.unescape_buffer.as_str());
-        let before = fields.len();
-        let mut later = HashSet::with_capacity(before);
-        fields.reverse();
-        fields.retain(|(name, _)| later.insert(name.text(line, copied)));
-        fields.reverse();
-        fields.len() < before
-    }
-
-    /// Parses `line`, which must have no surrounding blanks and no line terminator.
-    pub(super) fn parse(&mut self, line: &str) -> Result<(), SyntaxError> {
-        self.tags.clear();
-        self.fields.clear();
-        self.unescape_buffer.clear();
-        self.time = None;
+impl Record {
+    /// Parses `line`, which must have no surrounding blanks and no line terminator. Returns the
+    /// length in bytes of its table and tags.
+    pub(super) fn parse_line(
+        &mut self,
+        line: &str,
+        syntax: Syntax,
+        precision: Precision,
+    ) -> Result<usize, SyntaxError> {
+        self.clear();
         let bytes = line.as_bytes();
 
-        let (table, mut at) = self.parse_name(line, 0, NameKind::Table)?;
+        let (table, mut at) = self.parse_name(line, 0, NameKind::Table, syntax)?;
         self.table = table;
         while bytes.get(at) == Some(&b',') {
-            let (name, end) = self.parse_name(line, at + 1, NameKind::TagName)?;
-            let (value, end) = self.parse_name(line, end + 1, NameKind::TagValue)?;
+            let (name, end) = self.parse_name(line, at + 1, NameKind::TagName, syntax)?;
+            let (value, end) = self.parse_name(line, end + 1, NameKind::TagValue, syntax)?;
             self.tags.push((name, value));
             at = end;
         }
-        self.series_len = at;
+        let series_len = at;
 
         at = skip_spaces(bytes, at);
         if at == bytes.len() {
             return syntax_error(at, "no field: expected ' field=value'");
         }
         loop {
-            let (name, end) = self.parse_name(line, at, NameKind::FieldName)?;
-            let (value, end) = self.parse_value(line, end + 1)?;
+            let (name, end) = self.parse_name(line, at, NameKind::FieldName, syntax)?;
+            let (value, end) = self.parse_value(line, end + 1, syntax)?;
             self.fields.push((name, value));
             at = end;
             match bytes.get(at) {
                 Some(b',') => at += 1,
                 Some(b' ') => break,
-                None => return Ok(()),
+                None => return Ok(series_len),
                 Some(_) => {
                     return syntax_error(
                         at,
@@ -210,14 +242,14 @@ impl ParsedLine {
 
         at = skip_spaces(bytes, at);
         if at == bytes.len() {
-            return Ok(());
+            return Ok(series_len);
         }
         let end = bytes[at..]
             .iter()
             .position(|&b| b == b' ')
             .map_or(bytes.len(), |p| at + p);
         match numbers::parse_integer(&bytes[at..end]) {
-            Ok(time) => self.time = Some(time),
+            Ok(time) => self.time = Some((time, precision)),
             Err(NumberError::Malformed) => {
                 return syntax_error(
                     at,
@@ -238,7 +270,7 @@ impl ParsedLine {
         if after < bytes.len() {
             return syntax_error(after, "unexpected text after the time");
         }
-        Ok(())
+        Ok(series_len)
     }
 
     /// Parses a name or tag value from `start` up to its delimiter. Returns its span and end
@@ -248,6 +280,7 @@ impl ParsedLine {
         line: &str,
         start: usize,
         kind: NameKind,
+        syntax: Syntax,
     ) -> Result<(Span, usize), SyntaxError> {
         let bytes = line.as_bytes();
         let mut at = start;
@@ -263,18 +296,16 @@ impl ParsedLine {
                             "unfinished escape: the line ends with a backslash",
                         );
                     }
-                    Some(&next)
-                        if next == b','
-                            || next == b' '
-                            || (next == b'=' && kind != NameKind::Table) =>
-                    {
-                        copied.get_or_insert(self.unescape_buffer.len());
-                        self.unescape_buffer.push_str(&line[from..at]);
+                    Some(&next) if syntax.escapes_in_name(next, kind) => {
+                        copied.get_or_insert(self.buffer.len());
+                        self.buffer.push_str(&line[from..at]);
                         from = at + 1;
                         at += 2;
                     }
                     Some(_) => at += 1,
                 },
+                // InfluxDB 1 takes the first byte of a tag value literally.
+                Some(b'=') if kind == NameKind::TagValue && at == start => at += 1,
                 Some(&delimiter)
                     if delimiter == b','
                         || delimiter == b' '
@@ -320,30 +351,27 @@ impl ParsedLine {
     }
 
     /// Returns the span that ends at `end`. It refers to the line itself if there were no escapes.
-    /// Otherwise it is the unescape buffer from `copied`, extended with `line[from..end]`.
+    /// Otherwise it is the buffer from `copied`, extended with `line[from..end]`.
     fn finish_span(&mut self, line: &str, copied: Option<usize>, from: usize, end: usize) -> Span {
         match copied {
-            None => Span {
-                start: from as u32,
-                end: end as u32,
-                unescaped: false,
-            },
+            None => Span::new(from, end),
             Some(start) => {
-                self.unescape_buffer.push_str(&line[from..end]);
-                Span {
-                    start: start as u32,
-                    end: self.unescape_buffer.len() as u32,
-                    unescaped: true,
-                }
+                self.buffer.push_str(&line[from..end]);
+                self.copied_since(start)
             }
         }
     }
 
     /// Parses the field value at `start`. Returns the value and its end offset.
-    fn parse_value(&mut self, line: &str, start: usize) -> Result<(Value, usize), SyntaxError> {
+    fn parse_value(
+        &mut self,
+        line: &str,
+        start: usize,
+        syntax: Syntax,
+    ) -> Result<(Value, usize), SyntaxError> {
         let bytes = line.as_bytes();
         if bytes.get(start) == Some(&b'"') {
-            return self.parse_string(line, start + 1);
+            return self.parse_string(line, start + 1, syntax);
         }
         let end = bytes[start..]
             .iter()
@@ -359,6 +387,11 @@ impl ParsedLine {
             ),
             b"t" | b"T" | b"true" | b"True" | b"TRUE" => ("", Ok(Value::Bool(true))),
             b"f" | b"F" | b"false" | b"False" | b"FALSE" => ("", Ok(Value::Bool(false))),
+            [digits @ .., b't']
+                if syntax.has_timestamp_fields && matches!(digits, [b'-' | b'0'..=b'9', ..]) =>
+            {
+                ("timestamp", numbers::parse_integer(digits).map(Value::I64))
+            }
             [b'-' | b'.' | b'+' | b'0'..=b'9', ..] => {
                 ("float", numbers::parse_float(token).map(Value::F64))
             }
@@ -387,37 +420,38 @@ impl ParsedLine {
 
     /// Parses a string whose contents start at `start`. Returns the value and the offset after its
     /// closing quote.
-    fn parse_string(&mut self, line: &str, start: usize) -> Result<(Value, usize), SyntaxError> {
+    fn parse_string(
+        &mut self,
+        line: &str,
+        start: usize,
+        syntax: Syntax,
+    ) -> Result<(Value, usize), SyntaxError> {
         let bytes = line.as_bytes();
-        let mut copied = None;
-        let mut from = start;
-        let mut at = start;
-        loop {
-            match memchr::memchr2(b'"', b'\\', &bytes[at..]) {
-                None => {
-                    return syntax_error(
-                        start - 1,
-                        format!(
-                            "unterminated string{}: no closing quote",
-                            consumed_lines_note(&bytes[start..])
-                        ),
-                    );
-                }
-                Some(p) => at += p,
-            }
-            if bytes[at] == b'"' {
-                return Ok((Value::Str(self.finish_span(line, copied, from, at)), at + 1));
-            }
-            match bytes.get(at + 1) {
-                Some(b'"' | b'\\') => {
-                    copied.get_or_insert(self.unescape_buffer.len());
-                    self.unescape_buffer.push_str(&line[from..at]);
-                    from = at + 1;
-                    at += 2;
-                }
-                _ => at += 1,
+        let Some(quote) = string_end(bytes, start) else {
+            let note = consumed_lines_note(&bytes[start..]);
+            return syntax_error(
+                start - 1,
+                format!("unterminated string{note}: no closing quote"),
+            );
+        };
+        let end = last_quote(bytes, quote).unwrap_or(quote);
+        let (mut copied, mut from, mut at) = (None, start, start);
+        while let Some(offset) = bytes
+            .get(at..end)
+            .and_then(|rest| memchr::memchr(b'\\', rest))
+        {
+            at += offset + 1;
+            if syntax.escapes_in_string(bytes[at]) {
+                copied.get_or_insert(self.buffer.len());
+                self.buffer.push_str(&line[from..at - 1]);
+                from = at;
+                at += 1;
             }
         }
+        Ok((
+            Value::Str(self.finish_span(line, copied, from, end)),
+            end + 1,
+        ))
     }
 }
 
@@ -437,8 +471,13 @@ pub(super) fn consumed_lines_note(text: &[u8]) -> String {
     }
 }
 
+/// Skips the separator that starts with the space at `at`. Like InfluxDB 1, this includes tabs and
+/// NULs.
 fn skip_spaces(bytes: &[u8], at: usize) -> usize {
-    at + bytes[at..].iter().take_while(|&&b| b == b' ').count()
+    at + bytes[at..]
+        .iter()
+        .take_while(|&&b| is_blank(b) || b == 0)
+        .count()
 }
 
 /// Truncates `text` to 64 bytes for use in an error message.

@@ -42,8 +42,16 @@ impl Precision {
     ///
     /// `i64::MAX` is rejected too, because all time ranges are half-open and none could contain it.
     #[inline]
-    pub(super) fn to_timestamp(self, raw: i64) -> Option<Timestamp> {
-        let unit = match self {
+    pub(crate) fn to_timestamp(self, raw: i64) -> Option<Timestamp> {
+        raw.checked_mul(self.unit_ns(raw))
+            .filter(|&ns| ns != i64::MAX)
+            .map(Timestamp)
+    }
+
+    /// Returns the unit of the timestamp `raw` in nanoseconds.
+    #[inline]
+    pub(crate) fn unit_ns(self, raw: i64) -> i64 {
+        match self {
             Precision::Nanosecond => 1,
             Precision::Microsecond => 1_000,
             Precision::Millisecond => 1_000_000,
@@ -56,10 +64,7 @@ impl Precision {
                 5_000_000_000_000..5_000_000_000_000_000 => 1_000,
                 _ => 1,
             },
-        };
-        raw.checked_mul(unit)
-            .filter(|&ns| ns != i64::MAX)
-            .map(Timestamp)
+        }
     }
 }
 

@@ -1,59 +1,27 @@
-//! Pending schema changes: tables and columns that valid lines of a body use but the schema does
-//! not have yet.
+//! Pending schema changes: what the valid records of a body need and the schema does not have yet.
 //!
-//! Later lines treat a pending column like an existing one, so the first type wins. If a line is
-//! rejected, the changes that only it introduced are rolled back.
+//! Changes are applied to a draft of their table. Later records are checked against the draft, so
+//! they are treated as if the changes had been committed.
 
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use model::ColumnType;
-use model::schema::NewColumn;
+use model::schema::{Alteration, ColumnChange, NewColumn};
+use model::{ColumnKind, DatabaseId, TableId, TableSchema};
 
-/// A column to be created.
-pub(super) struct PendingColumn {
-    pub(super) column: NewColumn,
-    /// Serial number of the last line that used this column.
-    pub(super) last_line: u64,
-}
+use super::ParsedBody;
 
-/// The columns to be added to one table.
-pub(super) struct PendingTable {
-    pub(super) name: Arc<str>,
-    columns: Vec<PendingColumn>,
-    by_name: HashMap<Arc<str>, u32>,
-    /// Whether the table itself must be created.
-    pub(super) is_new: bool,
-}
-
-impl PendingTable {
-    /// Returns the pending column called `name`.
-    pub(super) fn column(&mut self, name: &str) -> Option<&mut PendingColumn> {
-        let i = *self.by_name.get(name)?;
-        Some(&mut self.columns[i as usize])
-    }
-
-    /// Returns the number of pending columns.
-    pub(super) fn len(&self) -> usize {
-        self.columns.len()
-    }
-
-    /// Adds a pending column.
-    pub(super) fn add(&mut self, name: &str, field: Option<ColumnType>, last_line: u64) {
-        let name: Arc<str> = name.into();
-        self.by_name.insert(name.clone(), self.columns.len() as u32);
-        self.columns.push(PendingColumn {
-            column: NewColumn { name, field },
-            last_line,
-        });
-    }
+struct DraftTable {
+    /// `None` if the table must be created.
+    committed: Option<Arc<TableSchema>>,
+    schema: TableSchema,
 }
 
 /// The pending schema changes of one database.
 #[derive(Default)]
 pub(super) struct SchemaChanges {
-    tables: Vec<PendingTable>,
-    by_name: HashMap<Arc<str>, u32>,
+    tables: Vec<DraftTable>,
+    by_name: HashMap<Arc<str>, usize>,
     new_tables: usize,
 }
 
@@ -63,56 +31,71 @@ impl SchemaChanges {
         self.new_tables
     }
 
-    /// Returns the index of the table called `name`, if it has pending changes.
-    pub(super) fn find(&self, name: &str) -> Option<usize> {
-        self.by_name.get(name).map(|&i| i as usize)
+    /// Returns the draft of the table called `name`, if it has pending changes.
+    pub(super) fn draft(&self, name: &str) -> Option<&TableSchema> {
+        self.by_name.get(name).map(|&i| &self.tables[i].schema)
     }
 
-    /// Adds an entry for a table and returns its index.
-    pub(super) fn add(&mut self, name: &str, is_new: bool) -> usize {
-        let name: Arc<str> = name.into();
-        self.by_name.insert(name.clone(), self.tables.len() as u32);
-        self.tables.push(PendingTable {
-            name,
-            columns: Vec::new(),
-            by_name: HashMap::new(),
-            is_new,
-        });
-        self.new_tables += usize::from(is_new);
-        self.tables.len() - 1
-    }
-
-    /// Returns the table with index `i`.
-    pub(super) fn get(&mut self, i: usize) -> &mut PendingTable {
-        &mut self.tables[i]
-    }
-
-    /// Truncates table `i` to its first `len` pending columns, and removes the table if none
-    /// remain.
-    pub(super) fn roll_back(&mut self, i: usize, len: usize) {
-        let table = &mut self.tables[i];
-        for column in table.columns.drain(len..) {
-            table.by_name.remove(&column.column.name);
+    /// Returns the draft of a table for changing. A new draft starts as a copy of `committed`.
+    pub(super) fn draft_mut(
+        &mut self,
+        name: &str,
+        committed: Option<&Arc<TableSchema>>,
+    ) -> &mut TableSchema {
+        if !self.by_name.contains_key(name) {
+            let schema = match committed {
+                Some(committed) => TableSchema::clone(committed),
+                None => TableSchema::new(TableId(0), DatabaseId(0), name.into()),
+            };
+            self.by_name.insert(schema.name.clone(), self.tables.len());
+            self.new_tables += usize::from(committed.is_none());
+            self.tables.push(DraftTable {
+                committed: committed.cloned(),
+                schema,
+            });
         }
-        if len == 0 {
-            debug_assert_eq!(
-                i + 1,
-                self.tables.len(),
-                "only the current line added columns to this table"
-            );
-            let table = self.tables.pop().expect("the table is the last entry");
-            self.by_name.remove(&table.name);
-            self.new_tables -= usize::from(table.is_new);
-        }
+        let index = self.by_name[name];
+        &mut self.tables[index].schema
     }
 
-    /// Removes and returns all changes, in the order in which lines introduced them.
-    pub(super) fn take(&mut self) -> Vec<(Arc<str>, Vec<NewColumn>)> {
+    /// Moves all changes into `parsed`, in the order in which records introduced them.
+    pub(super) fn drain_into(&mut self, parsed: &mut ParsedBody) {
         self.by_name.clear();
         self.new_tables = 0;
-        self.tables
-            .drain(..)
-            .map(|t| (t.name, t.columns.into_iter().map(|c| c.column).collect()))
-            .collect()
+        for DraftTable { committed, schema } in self.tables.drain(..) {
+            let committed = committed.as_ref().map_or(&[][..], |table| table.columns());
+            let mut new_columns = Vec::new();
+            for (index, column) in schema.columns().iter().enumerate() {
+                let before = committed.get(index);
+                if before == Some(column) {
+                    continue;
+                }
+                if before.is_none() {
+                    let field = match column.kind {
+                        ColumnKind::Tag { .. } => None,
+                        ColumnKind::Field(kind) => Some(kind),
+                    };
+                    new_columns.push(NewColumn {
+                        name: column.name.clone(),
+                        field,
+                    });
+                }
+                let alteration = match column.large_value {
+                    Some(value) => Alteration::RecordLargeValue(value),
+                    None if before.is_some() => Alteration::WidenToFloat,
+                    None => continue,
+                };
+                parsed.column_changes.push(ColumnChange {
+                    table: schema.name.clone(),
+                    column: column.name.clone(),
+                    alteration,
+                });
+            }
+            if !new_columns.is_empty() {
+                parsed
+                    .schema_changes
+                    .push((schema.name.clone(), new_columns));
+            }
+        }
     }
 }

@@ -92,9 +92,11 @@ impl SeriesCache {
 
     /// Enforces the size limits. Called between bodies.
     pub(super) fn enforce_limits(&mut self) {
-        if self.by_text.len() > 2 * MAX_TEXTS || self.bytes.len() > 2 * MAX_BYTES {
+        // The series of formats other than line protocol have no text.
+        let count = self.by_text.len().max(self.entries.len());
+        if count > 2 * MAX_TEXTS || self.bytes.len() > 2 * MAX_BYTES {
             self.clear();
-        } else if self.by_text.len() > MAX_TEXTS || self.bytes.len() > MAX_BYTES {
+        } else if count > MAX_TEXTS || self.bytes.len() > MAX_BYTES {
             // Keep the allocations, because a fleet larger than the cache refills them immediately.
             self.entries.clear();
             self.bytes.clear();
@@ -167,38 +169,9 @@ impl SeriesCache {
         key: &[u8],
         routing_hash: u64,
     ) -> usize {
-        let key_hash = keyed_hash(key);
-        let existing = self.by_key.find(key_hash, |&i| {
-            let entry = &self.entries[i as usize];
-            entry.key_hash == key_hash && entry.table == table as u32 && self.key(i as usize) == key
-        });
-        let existing = existing.copied();
         let start = self.bytes.len() as u32;
         self.bytes.extend_from_slice(text);
-        let series = existing.unwrap_or_else(|| {
-            let series = self.entries.len() as u32;
-            let (key_start, key_len, table) =
-                (self.bytes.len() as u32, key.len() as u32, table as u32);
-            self.bytes.extend_from_slice(key);
-            self.entries.push(SeriesEntry {
-                key_start,
-                key_len,
-                table,
-                buffer: 0,
-                series_index: 0,
-                batch_epoch: 0,
-                routing_hash,
-                key_hash,
-            });
-            let entries = &self.entries;
-            self.by_key
-                .insert_unique(key_hash, series, |&i| entries[i as usize].key_hash);
-            series
-        });
-        assert!(
-            u32::try_from(self.bytes.len()).is_ok(),
-            "the texts and keys of one body fit in 4 GiB"
-        );
+        let series = self.find_or_add_key(table, key, || routing_hash) as u32;
         self.by_text.insert_unique(
             hash,
             TextEntry {
@@ -207,6 +180,44 @@ impl SeriesCache {
                 series,
             },
             |t| t.hash,
+        );
+        series as usize
+    }
+
+    /// Returns the index of the series with this key, and inserts it if it is not cached.
+    #[inline]
+    pub(super) fn find_or_add_key(
+        &mut self,
+        table: usize,
+        key: &[u8],
+        routing_hash: impl FnOnce() -> u64,
+    ) -> usize {
+        let key_hash = keyed_hash(key);
+        let existing = self.by_key.find(key_hash, |&i| {
+            let entry = &self.entries[i as usize];
+            entry.key_hash == key_hash && entry.table == table as u32 && self.key(i as usize) == key
+        });
+        let series = existing.copied().unwrap_or_else(|| {
+            let series = self.entries.len() as u32;
+            self.entries.push(SeriesEntry {
+                key_start: self.bytes.len() as u32,
+                key_len: key.len() as u32,
+                table: table as u32,
+                buffer: 0,
+                series_index: 0,
+                batch_epoch: 0,
+                routing_hash: routing_hash(),
+                key_hash,
+            });
+            self.bytes.extend_from_slice(key);
+            let entries = &self.entries;
+            self.by_key
+                .insert_unique(key_hash, series, |&i| entries[i as usize].key_hash);
+            series
+        });
+        assert!(
+            u32::try_from(self.bytes.len()).is_ok(),
+            "the texts and keys of one body fit in 4 GiB"
         );
         series as usize
     }

@@ -30,6 +30,8 @@ pub(super) struct CachedColumn {
     pub(super) kind: ColumnKind,
     /// Serial number of the last line that used this column. Detects duplicate tags.
     pub(super) last_line: u64,
+    /// See [`model::Column::can_widen`].
+    pub(super) can_widen: bool,
 }
 
 /// Fast-path matcher for a field: the bytes `name=` and a prediction of the next field.
@@ -42,6 +44,8 @@ pub(super) struct FieldMatcher {
     pub(super) len: u8,
     /// The field type.
     pub(super) kind: ColumnType,
+    /// Whether an integer beyond 2^53 needs a schema change.
+    pub(super) can_widen: bool,
     /// Column index of the field that followed this one most recently.
     pub(super) next: u32,
 }
@@ -73,6 +77,7 @@ impl FieldMatcher {
             masks,
             len,
             kind,
+            can_widen: column.can_widen(),
             next,
         }
     }
@@ -194,6 +199,7 @@ impl CachedTable {
                 id,
                 kind,
                 last_line: 0,
+                can_widen: column.can_widen(),
             });
         }
     }
@@ -290,13 +296,15 @@ pub(super) struct TableCache {
 
 impl TableCache {
     /// Switches to `schema`. Returns `false` if this invalidates cached series and table indexes:
-    /// the database is different, a table was dropped, or the schema is an older one with fewer
-    /// columns.
+    /// the database is different, its options differ, a table was dropped, a column was altered, or
+    /// the schema is an older one with fewer columns.
     pub(super) fn switch_schema(&mut self, schema: Option<&Arc<DatabaseSchema>>) -> bool {
         let is_compatible = match (&self.schema, schema) {
             (Some(old), Some(new)) if Arc::ptr_eq(old, new) => return true,
             (Some(old), Some(new))
-                if old.id == new.id && self.tables.len() <= MAX_CACHED_TABLES =>
+                if old.id == new.id
+                    && old.options == new.options
+                    && self.tables.len() <= MAX_CACHED_TABLES =>
             {
                 self.tables
                     .iter_mut()

@@ -15,9 +15,9 @@ use crate::admission::AdmissionController;
 const ARRIVAL: Timestamp = Timestamp(1_700_000_000_000_000_000);
 
 /// A test database that accepts every schema change.
-pub(super) struct TestDatabase {
+pub(crate) struct TestDatabase {
     pub(super) schema: Option<Arc<DatabaseSchema>>,
-    pub(super) precision: Precision,
+    pub(crate) precision: Precision,
     pub(super) cutoff: Option<Timestamp>,
     pub(super) limits: LineLimits,
     pub(super) map: Option<ShardMap>,
@@ -36,7 +36,7 @@ impl Default for TestDatabase {
 }
 
 impl TestDatabase {
-    pub(super) fn options(&self) -> ParseOptions<'_> {
+    pub(crate) fn options(&self) -> ParseOptions<'_> {
         ParseOptions {
             precision: self.precision,
             arrival: ARRIVAL,
@@ -55,6 +55,7 @@ impl TestDatabase {
             name: "d".into(),
             routing_tag: "device_id".into(),
             retention_ns: None,
+            options: Default::default(),
             tables: BTreeMap::new(),
         });
         for (name, columns) in changes {
@@ -76,40 +77,69 @@ impl TestDatabase {
         self.schema = Some(Arc::new(schema));
     }
 
-    /// Parses `body` like the write path does: applies any schema changes and then parses again.
-    pub(super) fn parse(&mut self, parser: &mut Parser, body: &[u8]) -> ParsedBody {
-        let first = parser.parse(body, &self.options()).unwrap();
-        if first.schema_changes.is_empty() {
-            return first;
+    pub(crate) fn set_options(&mut self, options: model::DatabaseOptions) {
+        self.apply_schema_changes(&[]);
+        Arc::make_mut(self.schema.as_mut().expect("just created")).options = options;
+    }
+
+    pub(crate) fn parse(&mut self, parser: &mut Parser, body: &[u8]) -> ParsedBody {
+        self.decode(parser, &LineProtocolDecoder::Influx, body)
+    }
+
+    /// Decodes `body` like the write path does: applies any schema changes and then decodes again.
+    pub(crate) fn decode(
+        &mut self,
+        parser: &mut Parser,
+        decoder: &dyn Decoder,
+        body: &[u8],
+    ) -> ParsedBody {
+        let mut parsed = parser.decode(decoder, body, &self.options()).unwrap();
+        while parsed.needs_schema_change() {
+            assert!(parsed.batches.is_empty() && parsed.rows == 0);
+            self.apply_schema_changes(&parsed.schema_changes);
+            let schema = Arc::make_mut(self.schema.as_mut().expect("just created"));
+            for change in &parsed.column_changes {
+                let table = schema
+                    .tables
+                    .get_mut(&change.table)
+                    .expect("the table exists");
+                assert!(
+                    Arc::make_mut(table).alter(&change.column, change.alteration),
+                    "{change:?}"
+                );
+            }
+            let next = parser.decode(decoder, body, &self.options()).unwrap();
+            // A widened column may accept a line that an earlier pass rejected.
+            assert!(next.rejected_count <= parsed.rejected_count);
+            assert!(
+                next.rejected_count < parsed.rejected_count || !next.needs_schema_change(),
+                "a pass must report all schema changes of the lines that it accepts"
+            );
+            parsed = next;
         }
-        assert!(first.batches.is_empty() && first.rows == 0);
-        self.apply_schema_changes(&first.schema_changes);
-        let second = parser.parse(body, &self.options()).unwrap();
-        assert_eq!(
-            second.schema_changes,
-            [],
-            "the first pass must report all schema changes"
-        );
-        // The reasons may differ, because a later line may have defined the type of a column that
-        // an earlier, rejected line used.
-        let line_numbers = |parsed: &ParsedBody| {
-            parsed
-                .rejected
-                .iter()
-                .map(|r| r.line_number)
-                .collect::<Vec<_>>()
+        parsed
+    }
+
+    /// Decodes `body` with a new parser. Returns the rows, and the number and reason of each
+    /// rejected record.
+    pub(crate) fn write(
+        &mut self,
+        decoder: &dyn Decoder,
+        body: impl AsRef<[u8]>,
+    ) -> (Vec<String>, Vec<(usize, String)>) {
+        let parsed = self.decode(&mut Parser::new(), decoder, body.as_ref());
+        let rows = if parsed.rows == 0 {
+            Vec::new()
+        } else {
+            self.rows(&parsed)
         };
-        assert_eq!(
-            line_numbers(&second),
-            line_numbers(&first),
-            "both passes must reject the same lines"
-        );
-        second
+        let rejected = parsed.rejected.into_iter();
+        (rows, rejected.map(|r| (r.line_number, r.reason)).collect())
     }
 
     /// Formats all rows as `table,tag=value field=value,… time`, in batch and row order, with tags
     /// and fields sorted by name.
-    pub(super) fn rows(&self, parsed: &ParsedBody) -> Vec<String> {
+    pub(crate) fn rows(&self, parsed: &ParsedBody) -> Vec<String> {
         let schema = self.schema.as_deref().expect("the database exists");
         let mut rows = Vec::new();
         for ParsedBatch { batch, shard_index } in &parsed.batches {
@@ -187,21 +217,7 @@ fn value_text(values: &Values, row: usize) -> String {
 /// Parses `body` against an empty database. Returns the rows, and the line number and reason of
 /// each rejected line.
 fn parse_fresh(body: impl AsRef<[u8]>) -> (Vec<String>, Vec<(usize, String)>) {
-    let mut database = TestDatabase::default();
-    let parsed = database.parse(&mut Parser::new(), body.as_ref());
-    let rows = if parsed.rows == 0 {
-        Vec::new()
-    } else {
-        database.rows(&parsed)
-    };
-    (
-        rows,
-        parsed
-            .rejected
-            .into_iter()
-            .map(|r| (r.line_number, r.reason))
-            .collect(),
-    )
+    TestDatabase::default().write(&LineProtocolDecoder::Influx, body)
 }
 
 #[track_caller]
@@ -334,8 +350,8 @@ fn numbers_have_four_types() {
         &["m a=9223372036854775807i,b=-9223372036854775808i,c=18446744073709551615u 1"],
     );
     for bad in [
-        "nan", "NaN", "inf", "-inf", "Infinity", "0x10", "+1", ".5", "5.", "1e", "1.2.3", "1_000",
-        "12x", "--1", "-", "1e999",
+        "nan", "NaN", "inf", "-inf", "Infinity", "0x10", "+1", ".", "1e", "1.2.3", "1_000", "12x",
+        "--1", "-", "1e999",
     ] {
         let (rows, rejected) = parse_fresh(format!("m f={bad} 1"));
         assert_eq!((rows.len(), rejected.len()), (0, 1), "{bad}");
@@ -401,15 +417,7 @@ fn invalid_lines_are_rejected_with_exact_reason() {
         ("m,t=a,t=b f=1", "duplicate tag 't'"),
         ("m,t=a,t=a f=1", "duplicate tag 't'"),
         (
-            "m,t=a t=1",
-            "column 't' of table 'm' is type tag, not float",
-        ),
-        (
             "m,time=a f=1",
-            "'time' is reserved for the timestamp and cannot be a tag or field",
-        ),
-        (
-            "m time=1",
             "'time' is reserved for the timestamp and cannot be a tag or field",
         ),
         (
@@ -521,49 +529,57 @@ fn last_duplicate_field_determines_the_type() {
         r#"m a\,b=1i,g=t,a\,b="x",g=5,a\,b=2.5 1"#,
         &["m a,b=2.5,g=5.0 1"],
     );
-    let (rows, rejected) =
-        parse_fresh("m v=2.5 1\nm v=1i,v=3.5 2\nm v=4.5,v=1i 3\nm,t=x t=1,v=5,t=2 4\nm v=6.5 5\n");
-    assert_eq!(rows, ["m v=2.5 1", "m v=3.5 2", "m v=6.5 5"]);
-    let reason = |column: &str, existing: &str, requested: &str| {
-        format!("column '{column}' of table 'm' is type {existing}, not {requested}")
-    };
-    assert_eq!(
-        rejected,
-        [
-            (3, reason("v", "float", "integer")),
-            (4, reason("t", "tag", "float"))
-        ]
+    assert_accepted(
+        "m v=1i 1\nm v=2.5,v=2i 2\nm v=t,v=3i 3",
+        &["m v=1i 1", "m v=2i 2", "m v=3i 3"],
     );
 }
 
 #[test]
-fn first_kind_and_type_win_table_wide() {
-    let (rows, rejected) = parse_fresh(
-        "m f=1 1\nm f=2i 2\nm,f=x g=1 3\nn f=2i 4\nm,g=x f=1 5\nm,t=y f=3 6\nm t=1,f=2 7\n",
-    );
-    assert_eq!(
-        rows,
-        ["m f=1.0 1", "m,g=x f=1.0 5", "m,t=y f=3.0 6", "n f=2i 4"]
-    );
-    let reason = |column: &str, existing: &str, requested: &str| {
-        format!("column '{column}' of table 'm' is type {existing}, not {requested}")
-    };
-    assert_eq!(
-        rejected,
-        [
-            (2, reason("f", "float", "integer")),
-            (3, reason("f", "float", "tag")),
-            (7, reason("t", "tag", "float"))
-        ]
+fn rejected_line_changes_no_schema() {
+    let (rows, rejected) =
+        parse_fresh("m s=t,v=1i 1\nm,t=x a=1,v=1.5,s=3 2\nm a=t,t=5i 3\nn,time=x c=1 4\nn c=t 5");
+    assert_eq!(rows, ["m s=true,v=1i 1", "m a=true,t=5i 3", "n c=true 5"]);
+    assert_eq!(rejected.iter().map(|r| r.0).collect::<Vec<_>>(), [2, 4]);
+}
+
+#[test]
+fn irregular_syntax_that_influxdb_1_stores_is_accepted() {
+    assert_accepted("m a=.5,b=5.,c=-1.e3 1", &["m a=0.5,b=5.0,c=-1000.0 1"]);
+    assert_accepted("m,t==a \tf=1 \t5", &["m,t==a f=1.0 5"]);
+    assert_accepted(
+        r#"m f="{"on":"yes"}",g=1 1"#,
+        &[r#"m f="{\"on\":\"yes\"}",g=1.0 1"#],
     );
 }
 
 #[test]
-fn rejected_line_adds_no_columns() {
-    let (rows, rejected) =
-        parse_fresh("m,t=x a=1,b=2,t=3 1\nm b=5i 2\nn,time=x c=1 3\nn c=t 4\nm,a=x a=1 5\nm a=t 6");
-    assert_eq!(rows, ["m b=5i 2", "m a=true 6", "n c=true 4"]);
-    assert_eq!(rejected.iter().map(|r| r.0).collect::<Vec<_>>(), [1, 3, 5]);
+fn questdb_escapes_and_timestamp_fields_apply_to_its_dialect_only() {
+    let (mut database, mut parser) = (TestDatabase::default(), Parser::new());
+    let mut rows = |dialect: LineProtocolDecoder, body: &str| {
+        let parsed = database.decode(&mut parser, &dialect, body.as_bytes());
+        assert_eq!(parsed.rejected, []);
+        database.rows(&parsed)
+    };
+    // The parser must not take the cached series of one dialect for the other.
+    for _ in 0..2 {
+        let line = r"m,t=a\\b f=1 1";
+        assert_eq!(
+            rows(LineProtocolDecoder::Influx, line),
+            [r"m,t=a\\b f=1.0 1"]
+        );
+        assert_eq!(
+            rows(LineProtocolDecoder::QuestDb, line),
+            [r"m,t=a\b f=1.0 1"]
+        );
+    }
+    assert_eq!(
+        rows(
+            LineProtocolDecoder::QuestDb,
+            "m,t=a\\\nb\\\\ s=\"c\\\nd\",at=1780000000000007t 1\nm f=2 2"
+        ),
+        ["m,t=a\nb\\ at=1780000000000007i,s=\"c\\nd\" 1", "m f=2.0 2"]
+    );
 }
 
 #[test]
@@ -676,7 +692,7 @@ fn limit_errors_name_their_setting() {
             line_bytes: 40,
             columns_per_table: 3,
             tables_per_database: 2,
-            is_schema_full: false,
+            ..LineLimits::default()
         },
         ..TestDatabase::default()
     };
@@ -702,7 +718,7 @@ fn limit_errors_name_their_setting() {
             (
                 3,
                 RejectionKind::Limit,
-                "table 'm' would have more than 3 columns (limit max_columns_per_table, fixed)"
+                "table 'm' would have more than 3 columns (setting max_columns_per_table)"
             ),
             (
                 6,

@@ -27,7 +27,7 @@ use super::service::Ingest;
 use super::target::StaleRanges;
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
-use crate::line_protocol::{AcceptedBody, BodyInput, ParsedBodies, Precision};
+use crate::line_protocol::{AcceptedBody, BodyInput, Decoder, ParsedBodies, Precision};
 
 /// Maximum size of a body that is coalesced. A larger one amortizes its own shard writes.
 const MAX_COALESCED_BODY_BYTES: usize = 16 << 10;
@@ -54,6 +54,7 @@ struct WriteGroup {
 
 struct PendingBody {
     text: Bytes,
+    decoder: Arc<dyn Decoder>,
     precision: Precision,
     arrival: Timestamp,
     /// Returned with the response, so that the rows of a cancelled request stay charged while they
@@ -120,6 +121,7 @@ impl Ingest {
             request.database,
             PendingBody {
                 text,
+                decoder: request.decoder.clone(),
                 precision: request.precision,
                 arrival,
                 permit: request_permit.take(),
@@ -232,6 +234,7 @@ impl Ingest {
             .iter()
             .map(|body| BodyInput {
                 text: &body.text,
+                decoder: &*body.decoder,
                 precision: body.precision,
                 arrival: body.arrival,
             })

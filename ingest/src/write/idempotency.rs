@@ -73,7 +73,10 @@ impl IdempotencyTracker {
 /// this id, and a shard created by a split inherits the idempotency table of its parent.
 fn keyed_producer_id(request: &WriteRequest<'_>, key: &str, body: &[u8]) -> u128 {
     let mut hash = Xxh3::new();
-    for text in [request.database, key] {
+    for text in [request.database, key]
+        .into_iter()
+        .chain(request.decoder.settings())
+    {
         hash.update(&(text.len() as u64).to_le_bytes());
         hash.update(text.as_bytes());
     }
@@ -93,6 +96,7 @@ mod tests {
 
     fn tracker(idempotency_key: Option<&str>) -> IdempotencyTracker {
         let request = WriteRequest {
+            decoder: crate::LineProtocolDecoder::Influx.shared(),
             database: "d",
             precision: Precision::Auto,
             accept_partial: true,

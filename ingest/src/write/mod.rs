@@ -26,6 +26,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use arrow::array::RecordBatch;
 use bytes::Bytes;
 use model::Timestamp;
 
@@ -36,7 +37,9 @@ pub use self::request::{WriteRequest, WriteSummary};
 pub use self::service::{Ingest, IngestOptions};
 use self::target::WriteTarget;
 use crate::admission::AdmissionPermit;
+use crate::arrow_stream::{self, ArrowDecoder};
 use crate::error::Error;
+use crate::line_protocol::{Decoder, Precision};
 
 /// Delay after a body that was parsed but stored nothing.
 ///
@@ -101,6 +104,41 @@ impl Ingest {
         self.metrics.observe_write_duration(started.elapsed());
         self.metrics.lines.inc_by(summary.lines);
         Ok(summary)
+    }
+
+    /// Admits and writes a batch that was produced in this process. Integer timestamps are
+    /// nanoseconds.
+    ///
+    /// # Errors
+    ///
+    /// As for [`write`](Ingest::write). The encoded batch must not exceed the body size limit.
+    pub async fn write_batch(
+        self: &Arc<Self>,
+        database: &str,
+        decoder: ArrowDecoder,
+        batch: &RecordBatch,
+        accept_partial: bool,
+    ) -> Result<WriteSummary, Error> {
+        self.ensure_not_draining()?;
+        let body = arrow_stream::encode(batch)?;
+        let (bytes, limit) = (body.len() as u64, self.max_body_bytes());
+        if bytes > limit {
+            return Err(Error::BodyTooLarge {
+                limit,
+                stage: "as sent",
+            });
+        }
+        let mut permit = self.admission.admit(bytes)?;
+        permit.reserve(bytes)?;
+        let decoder: Arc<dyn Decoder> = Arc::new(decoder);
+        let request = WriteRequest {
+            database,
+            decoder: &decoder,
+            precision: Precision::Nanosecond,
+            accept_partial,
+            idempotency_key: None,
+        };
+        self.write(&request, body, &mut permit).await
     }
 
     /// Writes a body without coalescing: either all of its rows, or those that a coalesced attempt

@@ -11,7 +11,7 @@ use super::request::WriteRequest;
 use super::service::Ingest;
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
-use crate::line_protocol::{LineLimits, ParseOptions, ParsedBody, Precision};
+use crate::line_protocol::{Decoder, LineLimits, ParseOptions, ParsedBody, Precision};
 
 /// Bodies larger than this are parsed on the blocking thread pool.
 const LARGE_BODY_BYTES: usize = 4 << 20;
@@ -41,10 +41,10 @@ impl Ingest {
         database: &Arc<DatabaseSchema>,
         map: &Arc<ShardMap>,
     ) -> Result<ParsedBody, Error> {
-        let precision = write.request.precision;
+        let format = (&**write.request.decoder, write.request.precision);
         let parsed = match write.body.len() {
             ..=LARGE_BODY_BYTES => self.parse_inline(
-                precision,
+                format,
                 database,
                 map,
                 write.body,
@@ -67,12 +67,19 @@ impl Ingest {
         let (ingest, database, map) = (self.clone(), database.clone(), map.clone());
         let (precision, body, arrival) =
             (write.request.precision, write.body.clone(), write.arrival);
+        let decoder = write.request.decoder.clone();
         // Move the permit into the task, so that it is held until parsing ends even if the request
         // is cancelled.
         let task_permit = write.permit.take();
         let parsing = tokio::task::spawn_blocking(move || {
-            let parsed =
-                ingest.parse_inline(precision, &database, &map, &body, arrival, &task_permit);
+            let parsed = ingest.parse_inline(
+                (&*decoder, precision),
+                &database,
+                &map,
+                &body,
+                arrival,
+                &task_permit,
+            );
             (parsed, task_permit)
         });
         let (parsed, task_permit) = parsing.await.expect("the parser does not panic");
@@ -82,7 +89,7 @@ impl Ingest {
 
     fn parse_inline(
         &self,
-        precision: Precision,
+        (decoder, precision): (&dyn Decoder, Precision),
         database: &Arc<DatabaseSchema>,
         map: &ShardMap,
         body: &[u8],
@@ -94,7 +101,7 @@ impl Ingest {
             ..self.parse_options(precision, database, map, arrival)
         };
         let mut parser = self.parsers.acquire(database.id);
-        let parsed = parser.parse(body, &options);
+        let parsed = parser.decode(decoder, body, &options);
         self.parsers.release(database.id, parser);
         parsed
     }
@@ -115,6 +122,8 @@ impl Ingest {
             cutoff: self.cluster.metadata().retention_cutoff(database),
             limits: LineLimits {
                 line_bytes: self.options.max_line_bytes,
+                columns_per_table: self.cluster.catalog_service().column_limit(),
+                can_alter_columns: self.cluster.catalog_service().can_alter_columns(),
                 is_schema_full: self.cluster.metadata().has_full_schema(),
                 ..LineLimits::default()
             },

@@ -1,15 +1,19 @@
 //! The parameters and the outcome of a write.
 
+use std::sync::Arc;
+
 use model::Timestamp;
 
-use crate::line_protocol::{ParsedBody, Precision, RejectedLine};
+use crate::line_protocol::{Decoder, ParsedBody, Precision, RejectedLine};
 
 /// The parameters of a write, independent of the protocol that delivered it.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteRequest<'a> {
     /// The target database. Its name must be valid, but it may not exist.
     pub database: &'a str,
-    /// The unit of timestamps.
+    /// The decoder for the format of the body.
+    pub decoder: &'a Arc<dyn Decoder>,
+    /// The unit of numeric timestamps.
     pub precision: Precision,
     /// Whether valid lines are stored when others are rejected.
     pub accept_partial: bool,
@@ -22,7 +26,7 @@ pub struct WriteRequest<'a> {
 pub struct WriteSummary {
     /// Arrival time of the body, which is also the basis for points without a timestamp.
     pub arrived_at: Timestamp,
-    /// Number of lines, excluding blank lines and comments.
+    /// Number of lines or records, excluding blank lines and comments.
     pub lines: u64,
     /// Number of lines rejected because of their content.
     pub rejected_count: u64,

@@ -1,4 +1,4 @@
-//! The schema stage of a direct write: creates the database, and commits new tables and columns.
+//! The schema stage of a direct write: creates the database, and adds and alters columns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::line_protocol::ParsedBody;
 
 /// Maximum number of attempts to add columns. The request fails if concurrent changes to the same
 /// tables outlast them.
-const MAX_SCHEMA_UPDATE_ATTEMPTS: usize = 4;
+const MAX_SCHEMA_UPDATE_ATTEMPTS: usize = 6;
 
 /// Placeholder id for a database that does not exist. Real ids start at 1.
 const NO_DATABASE: DatabaseId = DatabaseId(0);
@@ -49,21 +49,14 @@ impl Ingest {
         }
         for _ in 0..MAX_SCHEMA_UPDATE_ATTEMPTS {
             let is_rejected = parsed.rejected_count > 0 && !write.request.accept_partial;
-            if parsed.schema_changes.is_empty() || is_rejected {
+            if !parsed.needs_schema_change() || is_rejected {
                 return Ok(parsed);
             }
-            // Columns that cannot be added are rejected line by line in the next parse, when the
+            // Changes that cannot be made are rejected line by line in the next parse, when the
             // catalog shows the conflict.
-            let committed = match self
-                .cluster
-                .catalog_service()
-                .add_columns(
-                    &target.database().name,
-                    std::mem::take(&mut parsed.schema_changes),
-                )
-                .await
-            {
-                Ok(committed) => committed.catalog.database(&target.database().name).cloned(),
+            let name = &target.database().name;
+            let committed = match Box::pin(self.commit_schema_changes(name, parsed)).await {
+                Ok(()) => self.cluster.catalog().database(name).cloned(),
                 // The database was dropped in the meantime. Re-create it if allowed, as for writes
                 // to existing columns.
                 Err(cluster::Error::DatabaseNotFound { .. }) => None,
@@ -84,6 +77,21 @@ impl Ingest {
         })
     }
 
+    async fn commit_schema_changes(
+        &self,
+        database: &str,
+        parsed: ParsedBody,
+    ) -> cluster::Result<()> {
+        let catalog = self.cluster.catalog_service();
+        catalog.add_columns(database, parsed.schema_changes).await?;
+        if !parsed.column_changes.is_empty() {
+            catalog
+                .alter_columns(database, &parsed.column_changes)
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Parses a body for a database that does not exist yet. Returns a summary if nothing would be
     /// stored, in which case the database must not be created.
     pub(super) async fn validate_before_auto_create(
@@ -99,6 +107,7 @@ impl Ingest {
             name: request.database.into(),
             routing_tag: DEFAULT_ROUTING_TAG.into(),
             retention_ns: None,
+            options: Default::default(),
             tables: BTreeMap::new(),
         };
         if self.cluster.metadata().has_full_schema() {
@@ -109,8 +118,8 @@ impl Ingest {
         let parsed = self
             .parse(write, &Arc::new(empty), &self.cluster.shard_map())
             .await?;
-        let is_rejected = parsed.rejected_count > 0
-            && (parsed.schema_changes.is_empty() || !request.accept_partial);
+        let is_rejected =
+            parsed.rejected_count > 0 && (!parsed.needs_schema_change() || !request.accept_partial);
         Ok(is_rejected.then(|| WriteSummary::new(write.arrival.at, &parsed)))
     }
 
@@ -190,6 +199,7 @@ mod tests {
                 name,
                 routing_tag,
                 retention_ns: None,
+                options: Default::default(),
                 tables: BTreeMap::new(),
             })
         };

@@ -10,7 +10,9 @@ use super::coalesce::WriteCoalescer;
 use super::request::WriteSummary;
 use crate::admission::AdmissionController;
 use crate::error::Error;
+use crate::line_protocol::line_error::reported_text;
 use crate::line_protocol::pool::ParserPool;
+use crate::line_protocol::{RejectedLine, RejectionKind};
 use crate::metrics::Metrics;
 use crate::rejected_lines::{RejectedLineLog, RejectedLineRecord};
 use crate::timestamps::TimestampAllocator;
@@ -115,6 +117,32 @@ impl Ingest {
             })
         });
         rows
+    }
+
+    /// Records a body that is rejected as a whole, for a protocol that cannot report the reason to
+    /// its sender.
+    pub fn record_rejected_body(
+        &self,
+        database: &str,
+        body: &[u8],
+        reason: &str,
+        request_id: &str,
+    ) {
+        let line = RejectedLine {
+            line_number: 1,
+            original_line: reported_text(body),
+            reason: reason.to_owned(),
+            kind: RejectionKind::Parse,
+        };
+        let summary = WriteSummary {
+            arrived_at: self.now(),
+            lines: 1,
+            rejected_count: 1,
+            rejected: vec![line],
+            stored: false,
+        };
+        self.metrics.lines.inc();
+        self.record_rejected_lines(database, &summary, request_id);
     }
 
     /// Counts the rejected lines of a write and adds them to

@@ -164,6 +164,7 @@ mod tests {
             name: "d".into(),
             routing_tag: DEFAULT_ROUTING_TAG.into(),
             retention_ns: None,
+            options: Default::default(),
             tables: BTreeMap::new(),
         })
     }

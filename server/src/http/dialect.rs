@@ -1,5 +1,10 @@
 //! The client APIs that the write endpoints are compatible with.
 
+/// The write endpoint for JSON.
+pub(super) const JSON_PATH: &str = "/api/v1/write/json";
+/// The write endpoint for Arrow IPC streams.
+pub(super) const ARROW_PATH: &str = "/api/v1/write/arrow";
+
 /// The write API that a request uses. It determines defaults and error wording, but not how points
 /// are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,7 +15,7 @@ pub(super) enum Dialect {
     QuestDb,
     /// `/api/v2/write`.
     InfluxV2,
-    /// `/api/v3/write_lp`.
+    /// `/api/v3/write_lp`, and the endpoints for JSON and Arrow.
     InfluxV3,
 }
 
@@ -23,7 +28,7 @@ impl Dialect {
             }
             "/write" => Some(Dialect::QuestDb),
             "/api/v2/write" => Some(Dialect::InfluxV2),
-            "/api/v3/write_lp" => Some(Dialect::InfluxV3),
+            "/api/v3/write_lp" | JSON_PATH | ARROW_PATH => Some(Dialect::InfluxV3),
             _ => None,
         }
     }

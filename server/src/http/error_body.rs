@@ -206,9 +206,8 @@ fn influx_v1_error(summary: &WriteSummary, first: &RejectedLine) -> String {
     };
     let (reason, dropped) = (&first.reason, summary.rejected_count);
     match first.kind {
-        RejectionKind::TypeConflict => {
-            format!("{prefix}field type conflict: {reason} dropped={dropped}")
-        }
+        // The reason starts with "field type conflict".
+        RejectionKind::TypeConflict => format!("{prefix}{reason} dropped={dropped}"),
         RejectionKind::Parse | RejectionKind::Limit => {
             // If this phrase appears anywhere in the error, Telegraf creates the database and
             // resends the whole batch.

@@ -1,4 +1,4 @@
-//! Handlers for the three write endpoints.
+//! Handlers for the write endpoints.
 //!
 //! The handlers only translate: a request becomes a call to [`Ingest::write`], and its result
 //! becomes a status and a body (see `http::error_body`). A 204 is returned only once the points are
@@ -26,12 +26,12 @@ use http::{HeaderMap, HeaderName, Method, StatusCode, Version, header};
 use http_body_util::Full;
 use hyper::body::Body as HttpBody;
 use ingest::body::{self, Encoding};
-use ingest::{Ingest, WriteRequest, WriteSummary};
+use ingest::{Ingest, LineProtocolDecoder, WriteRequest, WriteSummary};
 
 use self::content_check::{check_body_format, check_content_type};
 use self::params::WriteParams;
 use super::api_error::{ApiError, api_error_response};
-use super::dialect::Dialect;
+use super::dialect::{ARROW_PATH, Dialect, JSON_PATH};
 use super::error_body::{json_response, rejected_lines_body, set_error_header};
 use super::request::{access_of, header_str};
 use super::request_body::{BodyChunks, discard, parse_encoding};
@@ -46,12 +46,18 @@ pub(super) fn router(ingest: Arc<Ingest>) -> Router {
         .route("/write", post(write_route))
         .route("/api/v2/write", post(write_route))
         .route("/api/v3/write_lp", post(write_route))
+        .route(JSON_PATH, post(write_route))
+        .route(ARROW_PATH, post(write_route))
         .with_state(ingest)
 }
 
 /// Returns whether [`write()`] handles requests with this method and path.
 pub(super) fn is_write(method: &Method, path: &str) -> bool {
-    *method == Method::POST && matches!(path, "/write" | "/api/v2/write" | "/api/v3/write_lp")
+    *method == Method::POST
+        && matches!(
+            path,
+            "/write" | "/api/v2/write" | "/api/v3/write_lp" | JSON_PATH | ARROW_PATH
+        )
 }
 
 async fn write_route(
@@ -100,12 +106,13 @@ where
         .get()
         .copied()
         .map_or_else(|| DrainPermit::acquire(ingest), Ok);
-    let result = match drain_permit.and_then(|_| WriteHeaders::from_headers(&parts.headers)) {
-        Ok(write_headers) => {
-            execute_write(ingest, &params, &write_headers, &mut body, &mut started, id).await
-        }
-        Err(error) => Err(error),
-    };
+    let result =
+        match drain_permit.and_then(|_| WriteHeaders::from_headers(&parts.headers, &params)) {
+            Ok(write_headers) => {
+                execute_write(ingest, &params, &write_headers, &mut body, &mut started, id).await
+            }
+            Err(error) => Err(error),
+        };
     result.unwrap_or_else(|error| {
         if !body.is_end_stream() {
             discard(body, &parts.headers, started);
@@ -146,8 +153,8 @@ impl PreparedWrite {
             ..params
         };
         Some(PreparedWrite {
+            write_headers: WriteHeaders::from_headers(request.headers(), &params).ok()?,
             params,
-            write_headers: WriteHeaders::from_headers(request.headers()).ok()?,
         })
     }
 
@@ -187,8 +194,13 @@ struct WriteHeaders {
 }
 
 impl WriteHeaders {
-    fn from_headers(headers: &HeaderMap) -> Result<WriteHeaders, ApiError> {
-        check_content_type(headers)?;
+    fn from_headers(
+        headers: &HeaderMap,
+        params: &WriteParams<'_>,
+    ) -> Result<WriteHeaders, ApiError> {
+        if params.decoder.is_none() {
+            check_content_type(headers)?;
+        }
         let encoding = parse_encoding(header_str(headers, &header::CONTENT_ENCODING))?;
         Ok(WriteHeaders {
             encoding,
@@ -239,9 +251,17 @@ where
         // InfluxDB 2 and 3 reject an empty body. InfluxDB 1 and QuestDB accept it.
         return Err(ApiError::EmptyBody);
     }
-    check_body_format(&text)?;
+    if params.decoder.is_none() {
+        check_body_format(&text)?;
+    }
+    let decoder = match (&params.decoder, params.dialect) {
+        (Some(decoder), _) => decoder,
+        (None, Dialect::QuestDb) => LineProtocolDecoder::QuestDb.shared(),
+        (None, _) => LineProtocolDecoder::Influx.shared(),
+    };
     let request = WriteRequest {
         database: &params.database,
+        decoder,
         precision: params.precision,
         accept_partial: params.accept_partial,
         idempotency_key: write_headers.key.as_deref(),

@@ -1,4 +1,5 @@
-//! Parses the path and query string of a write request into its dialect, database and precision.
+//! Parses the path and query string of a write request into its dialect, database, format and
+//! precision.
 //!
 //! The path determines the dialect, except on `/write`, where InfluxDB 1 clients always send `db`
 //! and QuestDB clients never do. Empty parameters count as absent. Unknown ones are ignored,
@@ -6,21 +7,28 @@
 //! are never read from the body.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use ingest::line_protocol::Precision;
-use model::schema::{DEFAULT_DATABASE, is_default_policy, validate_database_name};
+use ingest::{ArrowDecoder, Decoder, JsonDecoder};
+use model::schema::{
+    DEFAULT_DATABASE, TIME_COLUMN, bucket_database, is_default_policy, validate_database_name,
+    validate_name,
+};
 
 use crate::http::api_error::ApiError;
-use crate::http::dialect::Dialect;
+use crate::http::dialect::{ARROW_PATH, Dialect, JSON_PATH};
 use crate::http::request::check_encoding;
 
 /// The validated parameters of a write request.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) struct WriteParams<'a> {
     /// The write API that the client uses.
     pub(super) dialect: Dialect,
     /// The target database, which may not exist.
     pub(super) database: Cow<'a, str>,
+    /// The decoder for the body; `None` for line protocol.
+    pub(super) decoder: Option<Arc<dyn Decoder>>,
     /// The unit of timestamps.
     pub(super) precision: Precision,
     /// Whether valid lines are stored when others are rejected.
@@ -51,13 +59,20 @@ impl<'a> WriteParams<'a> {
                 "bucket" if dialect == Dialect::InfluxV2 => raw.database = Some(value),
                 "rp" if path == "/write" => raw.retention_policy = Some(value),
                 "precision" => raw.precision = Some(value),
+                "table" => raw.table = Some(value),
+                "tags" => raw.tags = Some(value),
+                "tag" => raw.constant_tags.push(value),
+                "time_key" => raw.time_key = Some(value),
                 "accept_partial" if dialect == Dialect::InfluxV3 => {
                     raw.accept_partial = Some(value)
                 }
                 _ => {}
             }
         }
-        Some(raw.validate(dialect).map_err(|error| (dialect, error)))
+        Some(
+            raw.validate(path, dialect)
+                .map_err(|error| (dialect, error)),
+        )
     }
 }
 
@@ -67,10 +82,63 @@ struct RawWriteParams<'a> {
     retention_policy: Option<Cow<'a, str>>,
     precision: Option<Cow<'a, str>>,
     accept_partial: Option<Cow<'a, str>>,
+    table: Option<Cow<'a, str>>,
+    tags: Option<Cow<'a, str>>,
+    /// Each is `NAME=VALUE`.
+    constant_tags: Vec<Cow<'a, str>>,
+    time_key: Option<Cow<'a, str>>,
 }
 
 impl<'a> RawWriteParams<'a> {
-    fn validate(self, dialect: Dialect) -> Result<WriteParams<'a>, ApiError> {
+    /// Returns the decoder for an endpoint whose records do not name their table and tags.
+    fn decoder(&self, path: &str) -> Result<Option<Arc<dyn Decoder>>, ApiError> {
+        if !matches!(path, JSON_PATH | ARROW_PATH) {
+            return Ok(None);
+        }
+        let table = self.table.as_deref().unwrap_or_default().to_owned();
+        if validate_name("table", &table).is_err() {
+            let hint =
+                "name the table for the records, in 1 to 255 bytes without control characters";
+            return Err(ApiError::invalid_parameter("table", &table, hint));
+        }
+        let mut constant_tags = Vec::new();
+        for tag in &self.constant_tags {
+            let pair = tag.split_once('=').filter(|_| path == JSON_PATH);
+            let (name, value) = pair.ok_or_else(|| {
+                ApiError::invalid_parameter("tag", tag, "use NAME=VALUE, with JSON only")
+            })?;
+            constant_tags.push((name.to_owned(), value.to_owned()));
+        }
+        let tags = self
+            .tags
+            .as_deref()
+            .unwrap_or_default()
+            .split(',')
+            .map(str::trim);
+        let tags: Vec<String> = tags
+            .filter(|tag| !tag.is_empty())
+            .map(str::to_owned)
+            .collect();
+        let time = self.time_key.as_deref().unwrap_or(TIME_COLUMN).to_owned();
+        let decoder: Arc<dyn Decoder> = if path == JSON_PATH {
+            Arc::new(JsonDecoder {
+                table,
+                tag_keys: tags,
+                time_key: time,
+                constant_tags,
+            })
+        } else {
+            Arc::new(ArrowDecoder {
+                table,
+                tag_columns: tags,
+                time_column: time,
+            })
+        };
+        Ok(Some(decoder))
+    }
+
+    fn validate(self, path: &str, dialect: Dialect) -> Result<WriteParams<'a>, ApiError> {
+        let decoder = self.decoder(path)?;
         let precision = match self.precision.as_deref() {
             None if dialect == Dialect::InfluxV3 => Precision::Auto,
             None => Precision::Nanosecond,
@@ -89,18 +157,14 @@ impl<'a> RawWriteParams<'a> {
             database = format!("{database}/{policy}").into();
         }
         // InfluxDB 1's v2 compatibility API names buckets `database/policy`.
-        if dialect == Dialect::InfluxV2
-            && let Some((base_name, policy)) = database.rsplit_once('/')
-            && !base_name.is_empty()
-            && is_default_policy(policy)
-        {
-            let len = base_name.len();
-            database.to_mut().truncate(len);
+        if dialect == Dialect::InfluxV2 && bucket_database(&database).len() < database.len() {
+            database = bucket_database(&database).to_owned().into();
         }
         validate_database_name(&database).map_err(ApiError::InvalidDatabaseName)?;
         Ok(WriteParams {
             dialect,
             database,
+            decoder,
             precision,
             accept_partial,
         })
@@ -151,13 +215,15 @@ mod tests {
     #[test]
     fn empty_parameters_count_as_absent() {
         let request = parse("/write", "db=&rp=&precision=&consistency=&u=&p=");
-        let absent = WriteParams {
-            dialect: Dialect::InfluxV1,
-            database: "default".into(),
-            precision: Precision::Nanosecond,
-            accept_partial: true,
-        };
-        assert_eq!(request, absent);
+        assert_eq!(
+            (
+                request.dialect,
+                &*request.database,
+                request.precision,
+                request.accept_partial
+            ),
+            (Dialect::InfluxV1, "default", Precision::Nanosecond, true)
+        );
         assert_eq!(
             parse("/api/v2/write", "org=&bucket=&precision=").database,
             "default"

@@ -105,7 +105,12 @@ async fn fast_path_response_matches_hyper() {
         ("/write?db=d", "", b"cpu v=1 1", "204"),
         ("/write?db=d", "", b"cpu v=1 1\ncpu v=1 1000", "204"),
         ("/write?db=d", "", b"", "204"),
-        ("/write?db=d", "", b"cpu v=1 1\ncpu v=1i 2\nnonsense", "400"),
+        (
+            "/write?db=d",
+            "",
+            b"cpu v=1 1\ncpu v=true 2\nnonsense",
+            "400",
+        ),
         ("/write", "", b"nonsense", "400"),
         ("/api/v2/write?bucket=d", "", b"", "400"),
         ("/api/v2/write?bucket=d", "", b"{}", "415"),

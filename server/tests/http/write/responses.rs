@@ -227,18 +227,14 @@ async fn influxdb_1_errors_are_repeated_in_a_header() {
 async fn type_conflict_uses_influxdb_1_partial_write_message() {
     let node = TestNode::start().await;
     node.write_ok("/write?db=d", "cpu v=1 1").await;
-    let response = node.write("/write?db=d", "cpu v=2i 2").await;
+    let response = node.write("/write?db=d", "cpu v=true 2").await;
     assert_eq!(response.status, 400);
     let error = response.error();
-    assert_eq!(
-        error["error"],
-        "partial write: field type conflict: column 'v' of table 'cpu' is type float, not \
-         integer dropped=1"
-    );
-    assert_eq!(
-        error["data"][0]["error_message"],
-        "column 'v' of table 'cpu' is type float, not integer"
-    );
+    let reason = "field type conflict: input field \"v\" on measurement \"cpu\" is type boolean, \
+                  already exists as type float; to accept such values, run ALTER TABLE cpu RENAME \
+                  COLUMN v TO v_float";
+    assert_eq!(error["error"], format!("partial write: {reason} dropped=1"));
+    assert_eq!(error["data"][0]["error_message"], reason);
     assert_eq!(
         node.rows("d", "cpu").await,
         ["1970-01-01T00:00:00.000000001 1.0"]
@@ -288,7 +284,7 @@ async fn accept_partial_false_is_decided_before_anything_is_stored() {
     let response = node
         .write(
             "/api/v3/write_lp?db=d&accept_partial=false&precision=ns",
-            "cpu v=5 5\ncpu v=2i 2",
+            "cpu v=5 5\ncpu v=true 2",
         )
         .await;
     assert_eq!(

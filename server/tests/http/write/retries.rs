@@ -128,7 +128,7 @@ async fn retry_returns_the_same_rejection() {
 async fn retry_fails_if_previously_rejected_lines_are_now_valid() {
     let node = TestNode::start().await;
     node.write_ok("/write?db=d", "cpu,device_id=a v=1 1").await;
-    let body = "cpu,device_id=a v=3i 3\nmemory,device_id=a v=1i 4";
+    let body = "cpu,device_id=a v=true 3\nmemory,device_id=a v=1i 4";
     let response = node
         .send("POST /write?db=d", &["Idempotency-Key: k"], body.as_bytes())
         .await;

@@ -25,7 +25,7 @@ async fn line_is_stored_after_conflicting_table_is_dropped() {
         .unwrap();
     nodes
         .ingest
-        .write_ok("/write?db=d", &lines(1, "v=1i"))
+        .write_ok("/write?db=d", &lines(1, "v=\"on\""))
         .await;
     nodes.pause_metadata_updates().await;
     nodes

@@ -27,6 +27,7 @@ pub(crate) const NOW: i64 = 1_700_000_000_000_000_000;
 pub(crate) fn write_request(database: &str, precision: Precision) -> WriteRequest<'_> {
     WriteRequest {
         database,
+        decoder: ingest::LineProtocolDecoder::Influx.shared(),
         precision,
         accept_partial: true,
         idempotency_key: None,

@@ -1,0 +1,249 @@
+//! The Arrow decoder: each row of an IPC stream is one point of a fixed table.
+//!
+//! `ipc` reads the stream and `cells` casts its columns. Names are resolved once per body. The
+//! mapping of types is specified in `docs/reference/json.md`.
+
+mod cells;
+mod ipc;
+#[cfg(test)]
+mod tests;
+
+use arrow::array::{Array, RecordBatch};
+use arrow::datatypes::{DataType, Schema};
+use hashbrown::HashSet;
+use model::schema::TIME_COLUMN;
+
+use self::cells::Cells;
+pub(crate) use self::ipc::encode;
+use self::ipc::invalid;
+use crate::error::Error;
+use crate::line_protocol::line_error::LineError;
+use crate::line_protocol::record::{Record, Span, Value};
+use crate::line_protocol::{Decoder, MAX_ORIGINAL_LINE_BYTES, Precision, RecordSink};
+use crate::time_text::parse_time;
+
+/// Decodes an Arrow IPC stream without buffer compression.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ArrowDecoder {
+    /// The table of all rows.
+    pub table: String,
+    /// The columns that are tags, in addition to the routing tag and the table's tags.
+    pub tag_columns: Vec<String>,
+    /// The column with the timestamps. Rows without one get the arrival time.
+    pub time_column: String,
+}
+
+impl ArrowDecoder {
+    /// Creates a decoder for `table` with no declared tags and the time column `time`.
+    pub fn new(table: &str) -> ArrowDecoder {
+        ArrowDecoder {
+            table: table.to_owned(),
+            tag_columns: Vec::new(),
+            time_column: TIME_COLUMN.to_owned(),
+        }
+    }
+}
+
+impl Decoder for ArrowDecoder {
+    fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
+        let mut reader = ipc::open(body)?;
+        let layout = Layout::new(self, &reader.schema(), sink)?;
+        let mut rows = 0;
+        while !sink.is_done()
+            && let Some(batch) = ipc::next_batch(&mut reader)?
+        {
+            // The parser allocates one generated timestamp per byte of the body.
+            if batch.num_rows() > body.len() - rows {
+                return Err(invalid(
+                    "the stream has more rows than bytes: add a time column",
+                ));
+            }
+            layout.append_batch(&batch, rows, sink)?;
+            rows += batch.num_rows();
+        }
+        Ok(())
+    }
+
+    fn settings(&self) -> Vec<&str> {
+        let mut settings = vec!["arrow", self.table.as_str(), self.time_column.as_str()];
+        settings.extend(self.tag_columns.iter().map(String::as_str));
+        settings
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Role {
+    /// The timestamp, with the unit of its numbers.
+    Time(Precision),
+    Tag,
+    Field,
+}
+
+/// A column of one batch.
+struct BatchColumn {
+    name: Span,
+    role: Role,
+    cells: Cells,
+}
+
+/// The names and roles of the columns of a stream.
+struct Layout {
+    /// The table name and all column names. It is the source text of every record.
+    names: String,
+    table: Span,
+    columns: Vec<(Span, Role)>,
+}
+
+impl Layout {
+    fn new(
+        decoder: &ArrowDecoder,
+        schema: &Schema,
+        sink: &mut RecordSink<'_>,
+    ) -> Result<Layout, Error> {
+        let mut tags: HashSet<&str> = sink.implied_tags(&decoder.table).into_iter().collect();
+        tags.extend(decoder.tag_columns.iter().map(String::as_str));
+        let (mut names, mut columns) = (decoder.table.clone(), Vec::new());
+        let mut seen: HashSet<&str> = HashSet::new();
+        for field in schema.fields().iter() {
+            let (name, data_type) = (field.name().as_str(), field.data_type());
+            if !cells::is_supported(data_type) {
+                return Err(invalid(format!(
+                    "column '{name:.255}' has the unsupported type {data_type}: cast it \
+                     to a number or a string, or leave it out"
+                )));
+            }
+            if !seen.insert(name) {
+                return Err(invalid(format!(
+                    "column '{name:.255}' occurs twice: rename one of them"
+                )));
+            }
+            let role = if name == decoder.time_column {
+                Role::Time(sink.options().precision)
+            } else if tags.contains(name) {
+                Role::Tag
+            } else {
+                Role::Field
+            };
+            let mut span = Span::new(names.len(), names.len() + name.len());
+            span.column = sink.column_index(&decoder.table, name);
+            names.push_str(name);
+            columns.push((span, role));
+        }
+        Ok(Layout {
+            names,
+            table: Span::new(0, decoder.table.len()),
+            columns,
+        })
+    }
+
+    /// Appends the rows of `batch`, which follows `preceding_rows` rows in the stream.
+    fn append_batch(
+        &self,
+        batch: &RecordBatch,
+        preceding_rows: usize,
+        sink: &mut RecordSink<'_>,
+    ) -> Result<(), Error> {
+        let columns = self.cast_columns(batch)?;
+        let max_bytes = sink.options().limits.line_bytes;
+        for row in 0..batch.num_rows() {
+            let number = preceding_rows + row + 1;
+            let filled = self.fill(sink.begin_record(), &columns, row, max_bytes);
+            if let Err(error) = filled.and_then(|()| sink.append(&self.names, number)) {
+                let original = match sink.reports_rejections() {
+                    true => self.describe(&columns, row),
+                    false => String::new(),
+                };
+                sink.reject(original.as_bytes(), number, error);
+            }
+            if sink.is_done() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn cast_columns(&self, batch: &RecordBatch) -> Result<Vec<BatchColumn>, Error> {
+        let mut columns = Vec::with_capacity(self.columns.len());
+        for (&(name, role), array) in self.columns.iter().zip(batch.columns()) {
+            if *array.data_type() == DataType::Null || array.null_count() == array.len() {
+                continue;
+            }
+            let cast = match role {
+                Role::Time(default) => {
+                    Cells::time(array, default).map(|(cells, unit)| (cells, Role::Time(unit)))
+                }
+                Role::Tag => Cells::text(array).map(|cells| (cells, role)),
+                Role::Field => Cells::field(array).map(|cells| (cells, role)),
+            };
+            let (cells, role) = cast
+                .map_err(|error| invalid(format!("column '{:.255}': {error}", self.name(name))))?;
+            columns.push(BatchColumn { name, role, cells });
+        }
+        Ok(columns)
+    }
+
+    /// Fills an empty record with one row.
+    #[inline]
+    fn fill(
+        &self,
+        record: &mut Record,
+        columns: &[BatchColumn],
+        row: usize,
+        max_bytes: usize,
+    ) -> Result<(), LineError> {
+        record.table = self.table;
+        for BatchColumn { name, role, cells } in columns {
+            if cells.is_null(row) {
+                continue;
+            }
+            let value = match cells {
+                Cells::F64(array) if array.value(row).is_finite() => Value::F64(array.value(row)),
+                Cells::F64(array) => {
+                    return Err(LineError::parse(format!(
+                        "field '{:.255}' is {}: only finite numbers are stored; use NULL",
+                        self.name(*name),
+                        array.value(row)
+                    )));
+                }
+                Cells::I64(array) => Value::I64(array.value(row)),
+                Cells::U64(array) => Value::U64(array.value(row)),
+                Cells::Bool(array) => Value::Bool(array.value(row)),
+                Cells::Str(array) if record.copied_bytes() + array.value(row).len() > max_bytes => {
+                    return Err(LineError::record_too_long(max_bytes));
+                }
+                Cells::Str(array) => Value::Str(record.copy(array.value(row))),
+            };
+            match (*role, value) {
+                (Role::Field, _) => record.fields.push((*name, value)),
+                (Role::Tag | Role::Time(_), Value::Str(text)) if text.bytes() == 0 => {}
+                (Role::Tag, Value::Str(text)) => record.tags.push((*name, text)),
+                (Role::Time(unit), Value::Str(text)) => {
+                    record.time = Some(parse_time(record.text(&self.names, text), unit)?)
+                }
+                (Role::Time(unit), Value::I64(raw)) => record.time = Some((raw, unit)),
+                _ => unreachable!("tags are cast to text, and times to text or integers"),
+            }
+        }
+        Ok(())
+    }
+
+    fn name(&self, span: Span) -> &str {
+        span.text(&self.names, "")
+    }
+
+    /// Formats a row as `name=value,…` for the report of a rejection.
+    fn describe(&self, columns: &[BatchColumn], row: usize) -> String {
+        let present = columns.iter().filter(|column| !column.cells.is_null(row));
+        let pairs: Vec<String> = present
+            .take(MAX_ORIGINAL_LINE_BYTES / 4)
+            .map(|column| {
+                format!(
+                    "{:.255}={}",
+                    self.name(column.name),
+                    column.cells.describe(row)
+                )
+            })
+            .collect();
+        pairs.join(",")
+    }
+}

@@ -1,0 +1,166 @@
+//! Binds the names of the current record to the columns of its table.
+//!
+//! A record leaves no schema change behind unless all of it is valid.
+
+use model::schema::{MAX_SCHEMA_BYTES, SchemaError};
+use model::{ColumnKind, TableSchema};
+
+use super::conflicts::{ConflictRules, Resolution};
+use super::line_error::{LineError, validate_name};
+use super::{ParseOptions, Parser};
+
+impl Parser {
+    /// Fills `tags` and `bound_fields` from the current record, and returns the index of its table.
+    /// Returns `None` if the record is valid but needs a schema change, which is then recorded.
+    #[inline]
+    pub(super) fn bind(
+        &mut self,
+        source: &str,
+        options: &ParseOptions<'_>,
+    ) -> Result<Option<usize>, LineError> {
+        let rules = ConflictRules {
+            is_strict: options
+                .schema
+                .is_some_and(|schema| schema.options.strict_schema),
+            has_untyped_numbers: self.record.has_untyped_numbers,
+            can_alter_columns: options.limits.can_alter_columns,
+        };
+        let table = self
+            .tables
+            .find(self.record.text(source, self.record.table));
+        if let Some(bound) = table.and_then(|table| self.bind_existing(source, table, rules)) {
+            return Ok(Some(bound));
+        }
+        self.resolve_conflicts(source, table, rules, options)?;
+        let bound = table.and_then(|table| self.bind_existing(source, table, rules));
+        debug_assert!(
+            bound.is_some()
+                || self
+                    .schema_changes
+                    .draft(self.record.text(source, self.record.table))
+                    .is_some(),
+            "a valid record is bound or waits for a schema change"
+        );
+        Ok(bound)
+    }
+
+    /// Binds the record if every name is a committed column that takes its value as it is. Returns
+    /// `table_index` in that case.
+    fn bind_existing(
+        &mut self,
+        source: &str,
+        table_index: usize,
+        rules: ConflictRules,
+    ) -> Option<usize> {
+        self.line_serial += 1;
+        self.tags.clear();
+        self.bound_fields.clear();
+        let (table, record) = (self.tables.get(table_index), &self.record);
+        for &(name, value) in &record.tags {
+            let index = name
+                .column
+                .map(usize::from)
+                .or_else(|| table.column(record.text(source, name)))?;
+            let column = &mut table.columns[index];
+            let ColumnKind::Tag { position } = column.kind else {
+                return None;
+            };
+            if std::mem::replace(&mut column.last_line, self.line_serial) == self.line_serial {
+                return None;
+            }
+            self.tags.push((position, value));
+        }
+        for &(name, value) in &record.fields {
+            let index = name
+                .column
+                .map(usize::from)
+                .or_else(|| table.column(record.text(source, name)))?;
+            let column = &table.columns[index];
+            let ColumnKind::Field(kind) = column.kind else {
+                return None;
+            };
+            let value = rules.convert(value, kind)?;
+            if column.can_widen && rules.large_value_record(value).is_some() {
+                return None;
+            }
+            self.bound_fields.push((index as u32, value));
+        }
+        Some(table_index)
+    }
+
+    /// Renames the conflicting columns of the record, and records the schema changes that it needs.
+    #[inline(never)]
+    fn resolve_conflicts(
+        &mut self,
+        source: &str,
+        table: Option<usize>,
+        rules: ConflictRules,
+        options: &ParseOptions<'_>,
+    ) -> Result<(), LineError> {
+        // If a field appears twice, only the type of the last value matters.
+        self.record.remove_overridden_fields(source);
+        let committed = table.map(|table| self.tables.get(table).schema.clone());
+        let name = self.record.text(source, self.record.table);
+        let current = self.schema_changes.draft(name).or(committed.as_deref());
+        let Resolution {
+            renames,
+            new_columns,
+            alterations,
+        } = rules.resolve(&self.record, source, current)?;
+        if !new_columns.is_empty() {
+            self.check_schema_limits(name, current, new_columns.len(), options)?;
+        }
+        if !new_columns.is_empty() || !alterations.is_empty() {
+            let draft = self.schema_changes.draft_mut(name, committed.as_ref());
+            for column in &new_columns {
+                // The ids and tag positions of a draft are not used.
+                draft.add(column, "", options.limits.columns_per_table)?;
+            }
+            for (column, alteration) in &alterations {
+                draft.alter(column, *alteration);
+            }
+        }
+        for (index, generated) in renames {
+            let span = self.record.copy(&generated);
+            match index.checked_sub(self.record.tags.len()) {
+                None => self.record.tags[index].0 = span,
+                Some(index) => self.record.fields[index].0 = span,
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that `new_columns` columns can be added to the table `name`, whose schema is `None`
+    /// if it must be created.
+    fn check_schema_limits(
+        &self,
+        name: &str,
+        table: Option<&TableSchema>,
+        new_columns: usize,
+        options: &ParseOptions<'_>,
+    ) -> Result<(), LineError> {
+        if options.limits.is_schema_full {
+            return Err(SchemaError::SchemaTooLarge {
+                limit: MAX_SCHEMA_BYTES,
+            }
+            .into());
+        }
+        if table.is_none() {
+            validate_name("table", name)?;
+            let limit = options.limits.tables_per_database;
+            if self.tables.schema_table_count() + self.schema_changes.new_tables() >= limit {
+                let database = options.schema.map_or_else(|| "".into(), |s| s.name.clone());
+                return Err(SchemaError::TooManyTables { database, limit }.into());
+            }
+        }
+        let limit = options.limits.columns_per_table;
+        match table.map_or(0, |table| table.columns().len()) + new_columns <= limit {
+            true => Ok(()),
+            false => Err(SchemaError::TooManyColumns {
+                table: name.into(),
+                limit,
+            }
+            .into()),
+        }
+    }
+}

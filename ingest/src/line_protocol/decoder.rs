@@ -1,0 +1,173 @@
+//! The interface between a wire format and the write path.
+//!
+//! A decoder only splits a body into records. The [`RecordSink`] does the rest in the same way for
+//! every format: timestamps, limits, schema conflicts, partitioning by shard and rejections.
+
+use std::fmt::Debug;
+use std::sync::{Arc, LazyLock};
+
+use model::schema::DEFAULT_ROUTING_TAG;
+
+use super::line_error::LineError;
+use super::record::Record;
+use super::{CELL_BYTES, MAX_REPORTED_REJECTIONS, ParseOptions, Parser};
+use crate::error::Error;
+
+/// Splits the bodies of one format into records.
+pub trait Decoder: Debug + Send + Sync + 'static {
+    /// Passes every record of `body` to `sink`, to be appended or rejected. The result must depend
+    /// only on the arguments, because a body is decoded again after a schema change.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body cannot be split into records. None of them is stored in that case.
+    fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error>;
+
+    /// Returns the settings that affect the rows of a body. They are part of its idempotency key.
+    fn settings(&self) -> Vec<&str>;
+
+    /// Returns the dialect if the format is line protocol, which is parsed across coalesced bodies.
+    fn as_line_protocol(&self) -> Option<LineProtocolDecoder> {
+        None
+    }
+}
+
+/// The decoder for line protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LineProtocolDecoder {
+    /// The syntax of InfluxDB.
+    Influx,
+    /// The syntax of QuestDB, which adds escapes and timestamp fields.
+    QuestDb,
+}
+
+impl LineProtocolDecoder {
+    /// Returns the instance for a [`WriteRequest`](crate::WriteRequest).
+    pub fn shared(self) -> &'static Arc<dyn Decoder> {
+        static INFLUX: LazyLock<Arc<dyn Decoder>> =
+            LazyLock::new(|| Arc::new(LineProtocolDecoder::Influx));
+        static QUESTDB: LazyLock<Arc<dyn Decoder>> =
+            LazyLock::new(|| Arc::new(LineProtocolDecoder::QuestDb));
+        match self {
+            LineProtocolDecoder::Influx => LazyLock::force(&INFLUX),
+            LineProtocolDecoder::QuestDb => LazyLock::force(&QUESTDB),
+        }
+    }
+}
+
+impl Decoder for LineProtocolDecoder {
+    fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
+        sink.parser.parse_lines(body, *self, sink.options);
+        Ok(())
+    }
+
+    fn settings(&self) -> Vec<&str> {
+        Vec::new()
+    }
+
+    fn as_line_protocol(&self) -> Option<LineProtocolDecoder> {
+        Some(*self)
+    }
+}
+
+/// Receives the records of one body.
+pub struct RecordSink<'a> {
+    parser: &'a mut Parser,
+    options: &'a ParseOptions<'a>,
+    /// In a coalesced parse, receives the shard map index of each row.
+    shard_indexes: Option<&'a mut Vec<u32>>,
+    /// Whether some record did not become a row.
+    has_skipped: bool,
+}
+
+impl<'a> RecordSink<'a> {
+    pub(super) fn new(
+        parser: &'a mut Parser,
+        options: &'a ParseOptions<'a>,
+        shard_indexes: Option<&'a mut Vec<u32>>,
+    ) -> RecordSink<'a> {
+        RecordSink {
+            parser,
+            options,
+            shard_indexes,
+            has_skipped: false,
+        }
+    }
+
+    pub(super) fn has_skipped(&self) -> bool {
+        self.has_skipped
+    }
+
+    pub(crate) fn options(&self) -> &'a ParseOptions<'a> {
+        self.options
+    }
+
+    /// Returns whether the decoder should stop, because no further record can change the outcome.
+    #[inline]
+    pub(crate) fn is_done(&self) -> bool {
+        self.parser.body_error.is_some() || (self.has_skipped && self.shard_indexes.is_some())
+    }
+
+    /// Returns the names that are tags of `table` without being declared: the routing tag, and the
+    /// tags that the table already has.
+    pub(crate) fn implied_tags(&self, table: &str) -> Vec<&'a str> {
+        let Some(database) = self.options.schema else {
+            return vec![DEFAULT_ROUTING_TAG];
+        };
+        let tags = database
+            .tables
+            .get(table)
+            .map(|table| table.tags())
+            .unwrap_or_default();
+        let names = tags.into_iter().map(|tag| &*tag.name);
+        names.chain([&*database.routing_tag]).collect()
+    }
+
+    /// Looks up the value for [`Span::column`](super::record::Span::column).
+    pub(crate) fn column_index(&mut self, table: &str, column: &str) -> Option<u16> {
+        let table = self.parser.tables.find(table)?;
+        u16::try_from(self.parser.tables.get(table).column(column)?).ok()
+    }
+
+    /// Starts a record, which the decoder fills in.
+    #[inline]
+    pub(crate) fn begin_record(&mut self) -> &mut Record {
+        self.parser.record.clear();
+        &mut self.parser.record
+    }
+
+    /// Appends the current record, whose spans refer to `source`. `number` is its 1-based position
+    /// in the body. The decoder passes an error on to [`reject`](Self::reject).
+    #[inline]
+    pub(crate) fn append(&mut self, source: &str, number: usize) -> Result<(), LineError> {
+        if self.parser.record.fields.is_empty() {
+            return Err(LineError::parse(
+                "no field: a record needs a value that is not a tag, the time or null".to_owned(),
+            ));
+        }
+        // A dictionary or a repeated prefix expands to much more text than it takes in the body.
+        let cells = self.parser.record.copied_bytes() / CELL_BYTES;
+        self.parser.last_shard_index = None;
+        if self.parser.consume_cells(cells, self.options) {
+            self.parser
+                .append_record(source, None, number, self.options)?;
+        }
+        match (self.parser.last_shard_index, &mut self.shard_indexes) {
+            (None, _) => self.has_skipped = true,
+            (Some(index), Some(indexes)) => indexes.push(index),
+            (Some(_), None) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns whether the text of the next rejected record would be reported.
+    pub(crate) fn reports_rejections(&self) -> bool {
+        self.parser.parsed.rejected.len() < MAX_REPORTED_REJECTIONS
+    }
+
+    /// Rejects record `number`, whose text is `original`.
+    pub(crate) fn reject(&mut self, original: &[u8], number: usize, error: LineError) {
+        self.has_skipped = true;
+        self.parser.reject_line(original, number, error);
+    }
+}
