@@ -34,6 +34,22 @@ pub(crate) struct Bodies {
 impl Bodies {
     /// Generates requests until the simulated fleet is exhausted.
     pub(crate) fn generate(fleet: FleetOptions, lines_per_request: usize) -> Bodies {
+        Bodies::generate_as(
+            fleet,
+            lines_per_request,
+            "/api/v2/write?bucket=bench&precision=ns",
+            |_| {},
+        )
+    }
+
+    /// Like [`generate`](Bodies::generate), for the route `target`. `convert` rewrites the line
+    /// protocol of each body.
+    pub(crate) fn generate_as(
+        fleet: FleetOptions,
+        lines_per_request: usize,
+        target: &str,
+        convert: impl Fn(&mut Vec<u8>),
+    ) -> Bodies {
         let mut fleet = Fleet::new(fleet);
         let mut bodies = Bodies {
             is_mqtt: false,
@@ -52,9 +68,10 @@ impl Bodies {
             if lines == 0 {
                 return bodies;
             }
+            convert(&mut text);
             let start = bodies.bytes.len();
             let headers = format!(
-                "POST /api/v2/write?bucket=bench&precision=ns HTTP/1.1\r\n\
+                "POST {target} HTTP/1.1\r\n\
                  Host: 127.0.0.1\r\n\
                  Content-Length: {}\r\n\
                  \r\n",

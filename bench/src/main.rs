@@ -11,6 +11,7 @@ mod disk_baseline;
 mod import;
 mod load;
 mod mqtt;
+mod ndjson;
 mod null_server;
 mod python_case;
 mod server;
@@ -34,11 +35,12 @@ use crate::server::Server;
   bench --case all --server target/release/alluvium
   bench --case asof                          ASOF JOIN against DuckDB, which $PYTHON must provide
   bench --case protocols                     Flight, PostgreSQL and InfluxQL against HTTP SQL
+  bench --case ndjson                        NDJSON against line protocol
   bench --case import                        Parquet files against line protocol
   bench --case mqtt                          MQTT against HTTP, and idle MQTT connections
   bench --case ten --against /tmp/before     compare speed with another binary")]
 struct Arguments {
-    /// Workload to run: bulk, one, ten, hundred, all (of these), import, mqtt, asof or protocols
+    /// Workload to run: bulk, one, ten, hundred, all (of these), ndjson, import, mqtt, asof or protocols
     #[arg(long, default_value = "all")]
     case: String,
     /// Number of rows in the bulk case; the other cases use fewer
@@ -79,6 +81,13 @@ fn main() -> Result<()> {
     if let case @ ("asof" | "protocols") = arguments.case.as_str() {
         let result = python_case::run(case, &server_binary(&arguments)?, &dir)?;
         println!("{:#}", json!({ case: result }));
+        return Ok(());
+    }
+    if arguments.case == "ndjson" {
+        let options = || fleet(&arguments, arguments.rows / 5);
+        let binary = server_binary(&arguments)?;
+        let result = ndjson::run(options, &binary, &dir, &arguments.serve_flag)?;
+        println!("{:#}", json!({ "ndjson": result }));
         return Ok(());
     }
     if arguments.case == "import" {
@@ -126,7 +135,7 @@ fn main() -> Result<()> {
     .collect();
     anyhow::ensure!(
         !cases.is_empty(),
-        "unknown case '{}': use bulk, one, ten, hundred, all, import, mqtt, asof or protocols",
+        "unknown case '{}': use bulk, one, ten, hundred, all, ndjson, import, mqtt, asof or protocols",
         arguments.case
     );
     let mut results = serde_json::Map::new();
