@@ -38,7 +38,7 @@ const HELP: &str = "  SELECT …;          run a statement (must end with ;)\n  
      \\l                 list databases\n  \
      \\c NAME            switch to another database\n  \
      \\x [on|off]        toggle expanded display (one line per column)\n  \
-     \\format FORMAT     set the output format: table, chart, csv, json, jsonl\n  \
+     \\format FORMAT     set the output format: table, chart, csv, json, jsonl, lp\n  \
      \\timing [on|off]   toggle the timing footer\n  \
      \\watch SECONDS     repeat the last query until Ctrl-C\n  \
      \\q                 quit (or Ctrl-D)";
@@ -224,7 +224,7 @@ impl Shell<'_> {
                 }
                 Ok(format) => self.display.format = format,
                 Err(_) => {
-                    anyhow::bail!("unknown format; expected table, chart, csv, json or jsonl")
+                    anyhow::bail!("unknown format; expected table, chart, csv, json, jsonl or lp")
                 }
             },
             ("watch", seconds) => self.watch(seconds)?,
