@@ -126,7 +126,9 @@ impl SqlParams {
             return Format::from_name(name).ok_or_else(|| {
                 RequestError(
                     StatusCode::BAD_REQUEST,
-                    format!("unknown format {name}: use json, jsonl, csv, parquet, arrow, lp or table"),
+                    format!(
+                        "unknown format {name}: use json, jsonl, csv, parquet, arrow, lp or table"
+                    ),
                 )
             });
         }
