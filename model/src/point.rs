@@ -5,10 +5,11 @@
 //! field that it contains, and other fields keep their older values. The order comes from the
 //! shard's log, never from a clock.
 
+use std::borrow::Borrow;
 use std::fmt;
 
 use chrono::{DateTime, SecondsFormat};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::DecodeError;
@@ -78,6 +79,27 @@ impl SeriesKey {
     /// Returns the encoded bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
+    }
+}
+
+impl Borrow<[u8]> for SeriesKey {
+    fn borrow(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// Serializes the key as the list of its tag values.
+impl Serialize for SeriesKey {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let tags = KeyTags::new(&self.0).map(|tag| tag.expect("a SeriesKey is well-formed"));
+        to.collect_seq(tags)
+    }
+}
+
+impl<'de> Deserialize<'de> for SeriesKey {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<SeriesKey, D::Error> {
+        let tags = Vec::<Option<String>>::deserialize(from)?;
+        Ok(SeriesKey::new(tags.iter().map(|tag| tag.as_deref())))
     }
 }
 

@@ -63,6 +63,7 @@ fn run_compaction(
         &fleet::table(),
         Timestamp(i64::MIN),
         HashRange::default(),
+        &[],
     )
     .expect("compact")
 }

@@ -22,6 +22,7 @@ use crate::scan_request::{
     BatchIter, KeyFilter, ScanColumn, ScanRequest, full_layout, projected_schema, widen_to,
 };
 use crate::series_keys::KeyColumns;
+use crate::tombstone::Condition;
 
 /// The last-value cache of one shard, by table. Clones are copy-on-write.
 #[derive(Clone, Debug, Default)]
@@ -96,6 +97,26 @@ impl TableLastCache {
     /// Returns the number of series.
     pub(crate) fn len(&self) -> usize {
         self.keys.len()
+    }
+
+    /// Returns whether any cached row meets `condition`.
+    pub(crate) fn has_match(&self, condition: &Condition) -> bool {
+        /// Number of series that are ruled out together by their key range.
+        const BLOCK_SERIES: usize = 1024;
+        let times = self
+            .rows
+            .column(0)
+            .as_primitive::<TimestampNanosecondType>()
+            .values();
+        let (bounds, keys) = (condition.time_bounds(), &self.keys);
+        let is_match = |i: usize| {
+            bounds.contains(&times[i]) && condition.times(keys.key(i)).contains(times[i])
+        };
+        (0..keys.len()).step_by(BLOCK_SERIES).any(|start| {
+            let end = keys.len().min(start + BLOCK_SERIES);
+            condition.may_match_keys(keys.key(start), keys.key(end - 1))
+                && (start..end).any(is_match)
+        })
     }
 
     /// Returns whether the series with this key is cached.

@@ -13,8 +13,11 @@
 //! | `last_cache` | The latest flushed row of each series |
 //! | [`flush`] | Writing memtables to files |
 //! | [`sst`] | Reading and writing Parquet files |
+//! | [`tier`] | Files in an object store, and their local cache |
 //! | [`manifest`] | The set of live files |
 //! | [`compaction`] | Merging files into fewer files |
+//! | [`tombstone`] | Deletes, and the hiding of their rows until compaction removes them |
+//! | [`materialized`] | The stored state of materialized views |
 //! | [`snapshot`] | The state at the flushed index, for replica catch-up |
 //! | [`scan`], [`merge`] | Consistent, sorted and merged reads of memtables and files |
 //! | `scan_request` | Scan parameters and output schemas |
@@ -22,6 +25,7 @@
 //! | `codec` | Checksummed frames and binary decoding |
 //! | `series_keys` | Series keys from tag columns |
 //! | `batch_size` | Size estimates and limits for record batches |
+//! | [`schema_fence`] | Rejection of requests that predate an `ALTER TABLE` |
 //! | [`idempotency`] | Deduplication of retried writes |
 //! | [`thread_priority`] | Scheduling priority of threads |
 //! | [`error`] | The error type |
@@ -37,17 +41,21 @@ pub mod idempotency;
 mod last_cache;
 pub mod log_entry;
 pub mod manifest;
+pub mod materialized;
 mod memtable;
 pub mod merge;
 #[cfg(feature = "planted-bugs")]
 pub mod planted_bugs;
 pub mod scan;
 mod scan_request;
+pub mod schema_fence;
 mod series_keys;
 pub mod shard;
 pub mod snapshot;
 pub mod sst;
 pub mod thread_priority;
+pub mod tier;
+pub mod tombstone;
 pub mod wal;
 
 pub use batch_size::compact_batch;
@@ -61,6 +69,7 @@ pub use shard::{
 };
 pub use snapshot::Snapshot;
 pub use sst::is_catching_decode_panics;
+pub use tombstone::{Condition, Delete, DeletePredicate};
 
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;

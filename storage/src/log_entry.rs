@@ -1,13 +1,13 @@
 //! Shard log entries and their encoding.
 //!
-//! Applying the same entries in the same order produces the same state on every replica. The kinds
-//! for delete and erase entries are reserved so that older versions cannot misinterpret them.
+//! Applying the same entries in the same order produces the same state on every replica.
 //!
 //! ```text
 //! entry       = | format u8 = 1 | kind u8 | body |               all integers little-endian
 //! kind          1 write, 2 seal, 3 manifest, 4 retention, 5 drop table, 8 split, 9 split done,
-//!               10 range, 11 compressed manifest, 12 chunk, 13 drop tables;
-//!               reserved: 6 delete, 7 erase
+//!               10 range, 11 compressed manifest, 12 chunk, 13 drop tables,
+//!               14 table retention, 15 schema fence;
+//!               6 delete; 7 is unused
 //! write       = | count u32 | shard_write … |
 //! chunk       = | index u32 | count u32 | shard_write |          see WriteChunk
 //! shard_write = | producer_id u128 | sequence u64 | arrived_at i64 | range_version u64 |
@@ -17,6 +17,9 @@
 //! manifest    = | ManifestEdit as JSON |                         up to 8 MiB of JSON
 //! compressed  = | JSON length u32 | zstd-compressed JSON |       above 8 MiB
 //! retention   = | database u32 | cutoff i64 |
+//! table retention = | count u32 | (database u32 | table u32, or 2^32 - 1 | cutoff i64) … |
+//! schema fence = | table u32 | version u32 |
+//! delete      = | Delete as JSON |                               see tombstone
 //! drop table  = | table u32 |
 //! drop tables = | count u32 | table u32 … |
 //! split       = | child u32 | start u64 | at u64 | last u64 | version u64 |   see hash_range
@@ -29,11 +32,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::schema::MAX_TABLES_PER_DATABASE;
-use model::{DatabaseId, DecodeError, Epoch, PointBatch, ShardId, TableId, Timestamp};
+use model::{Cutoffs, DatabaseId, DecodeError, Epoch, PointBatch, ShardId, TableId, Timestamp};
 
 use crate::codec::reader::ByteReader;
 use crate::hash_range::{HashRange, Split};
 use crate::manifest::ManifestEdit;
+use crate::tombstone::Delete;
 
 /// Maximum encoded size of a write entry in bytes. Larger writes are split into chunks.
 pub const MAX_ENTRY_BYTES: usize = 1 << 20;
@@ -56,6 +60,18 @@ pub enum Entry {
         /// The oldest timestamp that is retained.
         cutoff: Timestamp,
     },
+    /// Like [`Entry::Retention`], for a database in which some tables have their own cutoffs.
+    TableRetention(Cutoffs),
+    /// Rejects later writes to a table, and reads of it, that use an older schema version.
+    SchemaFence {
+        /// The table.
+        table: TableId,
+        /// The oldest valid version.
+        version: u32,
+    },
+    /// Deletes the matching rows that were written before this entry. Seals the active memtable on
+    /// every replica.
+    Delete(Delete),
     /// Drops all rows of these tables written before this entry. [`Entry::drop_tables`] limits the
     /// number of tables per entry.
     DropTables(Vec<TableId>),
@@ -136,9 +152,10 @@ pub enum ApplyOutcome {
         /// The shard's current range version.
         current: Epoch,
     },
-    /// Nothing was stored because the write refers to a table that has been dropped.
+    /// Nothing was stored because the write refers to a table that has been dropped, or to its
+    /// schema from before an `ALTER TABLE`.
     TableDropped,
-    /// The entry took effect (seal, manifest, retention, drop, split), or the chunk was buffered.
+    /// The entry took effect (seal, manifest, retention, delete, drop, split), or the chunk was buffered.
     Applied,
     /// The entry had no effect: a stale manifest edit (it does not start at the flushed index, or
     /// an input is no longer live), a split of a range that has since changed, or a chunk out of
@@ -152,12 +169,17 @@ const SEAL: u8 = 2;
 const MANIFEST: u8 = 3;
 const RETENTION: u8 = 4;
 const DROP_TABLE: u8 = 5;
+const DELETE: u8 = 6;
 const SPLIT: u8 = 8;
 const SPLIT_DONE: u8 = 9;
 const RANGE: u8 = 10;
 const COMPRESSED_MANIFEST: u8 = 11;
 const CHUNK: u8 = 12;
 const DROP_TABLES: u8 = 13;
+const TABLE_RETENTION: u8 = 14;
+const SCHEMA_FENCE: u8 = 15;
+/// The table id of a cutoff that belongs to a whole database.
+const NO_TABLE: u32 = u32::MAX;
 
 /// Maximum number of tables dropped by one entry: an entire database, in 40 KB.
 const MAX_TABLES_PER_DROP: usize = MAX_TABLES_PER_DATABASE;
@@ -213,6 +235,11 @@ impl Entry {
                 encode_shard_write(&chunk.write, out);
             }
             Entry::Seal => out.push(SEAL),
+            Entry::Delete(delete) => {
+                out.push(DELETE);
+                serde_json::to_writer(&mut *out, delete)
+                    .expect("serializing to memory cannot fail");
+            }
             Entry::Manifest(edit) => {
                 let json =
                     serde_json::to_vec(edit).expect("serializing an edit to memory cannot fail");
@@ -232,6 +259,20 @@ impl Entry {
                 out.push(RETENTION);
                 out.extend_from_slice(&database.0.to_le_bytes());
                 out.extend_from_slice(&cutoff.0.to_le_bytes());
+            }
+            Entry::TableRetention(cutoffs) => {
+                out.push(TABLE_RETENTION);
+                out.extend_from_slice(&(cutoffs.iter().count() as u32).to_le_bytes());
+                for (database, table, cutoff) in cutoffs.iter() {
+                    out.extend_from_slice(&database.0.to_le_bytes());
+                    out.extend_from_slice(&table.map_or(NO_TABLE, |id| id.0).to_le_bytes());
+                    out.extend_from_slice(&cutoff.0.to_le_bytes());
+                }
+            }
+            Entry::SchemaFence { table, version } => {
+                out.push(SCHEMA_FENCE);
+                out.extend_from_slice(&table.0.to_le_bytes());
+                out.extend_from_slice(&version.to_le_bytes());
             }
             Entry::DropTables(tables) => {
                 match tables.len() {
@@ -266,12 +307,28 @@ impl Entry {
         }
     }
 
+    /// Returns the entry that applies one of [`Cutoffs::updates_for`].
+    pub fn retention(update: Cutoffs) -> Entry {
+        let first = update.iter().next();
+        match first {
+            Some((database, _, cutoff)) if !update.has_tables() => {
+                Entry::Retention { database, cutoff }
+            }
+            _ => Entry::TableRetention(update),
+        }
+    }
+
     /// Returns whether this entry discards the buffered [chunks](WriteChunk) of an incomplete
     /// write.
     pub fn aborts_chunked_write(&self) -> bool {
         matches!(
             self,
-            Entry::Seal | Entry::DropTables(_) | Entry::Split(_) | Entry::Range(_)
+            Entry::Seal
+                | Entry::Delete(_)
+                | Entry::DropTables(_)
+                | Entry::SchemaFence { .. }
+                | Entry::Split(_)
+                | Entry::Range(_)
         )
     }
 
@@ -289,6 +346,12 @@ impl Entry {
             WRITE => Entry::Write(decode_writes(&mut reader)?),
             CHUNK => Entry::Chunk(decode_chunk(&mut reader)?),
             SEAL => Entry::Seal,
+            DELETE => {
+                let (element, offset) = ("delete", reader.offset);
+                return serde_json::from_slice(&bytes[offset..])
+                    .map(Entry::Delete)
+                    .map_err(|_| DecodeError { element, offset });
+            }
             MANIFEST => return decode_edit(&bytes[reader.offset..], reader.offset),
             COMPRESSED_MANIFEST => {
                 let json = decompress_edit(&mut reader)?;
@@ -297,6 +360,11 @@ impl Entry {
             RETENTION => Entry::Retention {
                 database: DatabaseId(u32::from_le_bytes(reader.take("database")?)),
                 cutoff: Timestamp(i64::from_le_bytes(reader.take("cutoff")?)),
+            },
+            TABLE_RETENTION => Entry::TableRetention(decode_cutoffs(&mut reader)?),
+            SCHEMA_FENCE => Entry::SchemaFence {
+                table: TableId(u32::from_le_bytes(reader.take("table")?)),
+                version: u32::from_le_bytes(reader.take("schema version")?),
             },
             DROP_TABLE => Entry::DropTables(decode_tables(&mut reader, 1)?),
             DROP_TABLES => {
@@ -328,6 +396,21 @@ impl Entry {
         reader.expect_end("end of entry")?;
         Ok(entry)
     }
+}
+
+fn decode_cutoffs(reader: &mut ByteReader<'_>) -> Result<Cutoffs, DecodeError> {
+    let mut cutoffs = Cutoffs::default();
+    for _ in 0..u32::from_le_bytes(reader.take("cutoffs")?) {
+        let database = DatabaseId(u32::from_le_bytes(reader.take("database")?));
+        let table = u32::from_le_bytes(reader.take("table")?);
+        let cutoff = Timestamp(i64::from_le_bytes(reader.take("cutoff")?));
+        cutoffs.advance(
+            database,
+            (table != NO_TABLE).then_some(TableId(table)),
+            cutoff,
+        );
+    }
+    Ok(cutoffs)
 }
 
 /// Parses the JSON of a manifest edit. `offset` is its position in the entry, for errors.
@@ -556,7 +639,26 @@ mod tests {
             Entry::DropTables(vec![TableId(3), TableId(5)]),
             Entry::Split(split()),
             Entry::SplitDone { child: ShardId(9) },
+            Entry::SchemaFence {
+                table: TableId(3),
+                version: 7,
+            },
+            Entry::retention({
+                let mut cutoffs = Cutoffs::for_database(DatabaseId(1), Timestamp(5));
+                cutoffs.advance(DatabaseId(1), Some(TableId(3)), Timestamp(-2));
+                cutoffs
+            }),
             Entry::Range(split().upper()),
+            Entry::Delete(Delete {
+                id: u128::MAX,
+                arrived_at: Timestamp(-1),
+                range_version: Epoch(2),
+                predicates: vec![crate::DeletePredicate {
+                    database: DatabaseId(1),
+                    table: Some(TableId(2)),
+                    condition: crate::Condition::Time(i64::MIN..=5),
+                }],
+            }),
         ]
     }
 

@@ -7,33 +7,43 @@
 //! from a replica or a backup.
 //!
 //! ```text
-//! MANIFEST = | "ALLUMANI" | format u32 = 3 | 0 u32 | body length u64 |
+//! MANIFEST = | "ALLUMANI" | format u32 = 3 or 4 | 0 u32 | body length u64 |
 //!            | xxh3-64 of everything else u64 | body |              see codec::frame
 //! body     = the Manifest as JSON; to read it by hand: tail -c +33 MANIFEST
 //! ```
+//!
+//! A field that is added to the JSON is omitted while it is empty. Older versions would silently
+//! ignore it, so a manifest that uses one has a later format number, which they reject.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use model::{DatabaseId, Epoch, LogIndex, ReplicaId, ShardId, TableId, Term, Timestamp};
+use model::{Cutoffs, DatabaseId, Epoch, LogIndex, ReplicaId, ShardId, TableId, Term, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::frame::{self, HEADER_BYTES};
 use crate::fs::FileSystem;
 use crate::hash_range::{FIRST_VERSION, HashRange};
+use crate::materialized::{ViewRefresh, ViewSpec, Views};
+use crate::schema_fence::SchemaFences;
+use crate::tombstone::Tombstone;
 use crate::{Error, Result};
 
 /// Name of the manifest file in the shard directory.
 pub const FILE_NAME: &str = "MANIFEST";
 /// The subdirectory of the shard directory that contains the Parquet files.
 pub(crate) const PARQUET_DIR: &str = "parquet";
+/// Takes the place of [`PARQUET_DIR`] in the path of a file that is in the object store.
+pub(crate) const TIER_DIR: &str = "tier";
 /// Temporary name used until the file is complete and durable. A leftover from a crash is ignored.
 const TEMP_FILE_NAME: &str = "MANIFEST.new";
 const FRAME_KIND: frame::FrameKind = frame::FrameKind {
     magic: b"ALLUMANI",
-    format: 3,
+    format: 4,
     name: "a manifest",
 };
 
@@ -41,6 +51,7 @@ const FRAME_KIND: frame::FrameKind = frame::FrameKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileMeta {
     /// Path relative to the shard directory: `parquet/<db>/<table>/day=YYYY-MM-DD/<file>.parquet`.
+    /// A [tiered](FileMeta::is_tiered) file has `tier/` in place of `parquet/`.
     pub path: String,
     /// The database.
     pub database: DatabaseId,
@@ -88,6 +99,16 @@ pub struct FileMeta {
     /// current version, the file may contain rows of other shards, which reads filter out.
     #[serde(default = "first_version", skip_serializing_if = "is_first_version")]
     pub range_version: Epoch,
+    /// The log index up to which deleted rows were removed when the file was written. `None` if no
+    /// delete after `to` was applied. Never above the flushed index.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deletes_applied: Option<LogIndex>,
+}
+
+/// Returns the key of the object that a manifest path names, relative to
+/// [`Tier::url`](crate::tier::Tier::url), or `None` if the path is that of a local file.
+pub fn object_key(path: &str) -> Option<&str> {
+    path.strip_prefix(TIER_DIR)?.strip_prefix('/')
 }
 
 fn empty_days() -> Option<Vec<i32>> {
@@ -107,6 +128,32 @@ fn is_first_version(version: &Epoch) -> bool {
 }
 
 impl FileMeta {
+    /// Returns whether the entry uses a field that was added in format 4.
+    fn needs_format_4(&self) -> bool {
+        self.is_tiered() || self.deletes_applied.is_some()
+    }
+
+    /// Returns whether the file is in the object store instead of on the local disk.
+    pub fn is_tiered(&self) -> bool {
+        object_key(&self.path).is_some()
+    }
+
+    /// Returns the path that the file has, or would have, on the local disk.
+    pub fn local_path(&self) -> String {
+        object_key(&self.path)
+            .map_or_else(|| self.path.clone(), |key| format!("{PARQUET_DIR}/{key}"))
+    }
+
+    /// Returns the first day it has rows for.
+    pub(crate) fn first_day(&self) -> i32 {
+        Timestamp(self.min_time).day()
+    }
+
+    /// Returns the last day it has rows for.
+    pub(crate) fn last_day(&self) -> i32 {
+        Timestamp(self.max_time).day()
+    }
+
     /// Returns the sorted days it has rows for. If they were not recorded, returns every day of its
     /// time range.
     pub fn days(&self) -> Cow<'_, [i32]> {
@@ -119,9 +166,18 @@ impl FileMeta {
         }
     }
 
+    /// Returns one time range for each of its days. Together they contain all its rows.
+    pub(crate) fn time_ranges(&self) -> Vec<RangeInclusive<i64>> {
+        let within_file = |&day: &i32| {
+            let (first, last) = times_of_day(day).into_inner();
+            first.max(self.min_time)..=last.min(self.max_time)
+        };
+        self.days().iter().map(within_file).collect()
+    }
+
     /// Returns whether the file may contain rows in `times`. A `late/` file has no rows for most
     /// days of its time range.
-    pub(crate) fn may_overlap(&self, times: &std::ops::RangeInclusive<i64>) -> bool {
+    pub(crate) fn may_overlap(&self, times: &RangeInclusive<i64>) -> bool {
         let (first, last) = (*times.start(), *times.end());
         let has_day_in_range = |days: &Vec<i32>| {
             let next = days.get(days.partition_point(|&day| day < Timestamp(first).day()));
@@ -136,7 +192,7 @@ impl FileMeta {
     /// written to this path.
     pub(crate) fn has_valid_path(&self) -> bool {
         let mut components = self.path.split('/');
-        components.next() == Some(PARQUET_DIR)
+        matches!(components.next(), Some(PARQUET_DIR | TIER_DIR))
             && self.path.ends_with(".parquet")
             && components.all(|component| {
                 !component.is_empty()
@@ -145,6 +201,13 @@ impl FileMeta {
                     && !component.contains(['\\', '\0'])
             })
     }
+}
+
+/// Returns the timestamps of a UTC day, given in days since the Unix epoch.
+pub(crate) fn times_of_day(day: i32) -> RangeInclusive<i64> {
+    let midnight = |day: i32| i128::from(day) * i128::from(Timestamp::DAY);
+    let clamp = |time: i128| time.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
+    clamp(midnight(day))..=clamp(midnight(day) + midnight(1) - 1)
 }
 
 /// A change to the set of live files. It is proposed through the log and applied by every replica.
@@ -183,6 +246,11 @@ pub enum ManifestEdit {
         /// The replica that wrote the outputs.
         replica: ReplicaId,
     },
+    /// Starts tracking a materialized view. From then on, retention waits for it.
+    AddView(ViewSpec),
+    /// Replaces state files of a materialized view. Applies only if all inputs are live and no
+    /// other refresh or delete has intervened.
+    Refresh(ViewRefresh),
 }
 
 impl ManifestEdit {
@@ -190,6 +258,8 @@ impl ManifestEdit {
     pub fn files(&self) -> &[FileMeta] {
         match self {
             ManifestEdit::Flush { files, .. } => files,
+            ManifestEdit::AddView(_) => &[],
+            ManifestEdit::Refresh(refresh) => &refresh.outputs,
             ManifestEdit::Compact { outputs, .. } | ManifestEdit::Rebuild { outputs, .. } => {
                 outputs
             }
@@ -218,8 +288,11 @@ pub struct Manifest {
     /// saved by an older version, which relied on edits being idempotent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of: Option<LogIndex>,
-    /// Retention cutoffs by database.
-    pub cutoffs: BTreeMap<u32, i64>,
+    /// Retention cutoffs.
+    pub cutoffs: Cutoffs,
+    /// The oldest valid schema version of each table that was altered.
+    #[serde(default, skip_serializing_if = "SchemaFences::is_empty")]
+    pub schema_fences: SchemaFences,
     /// The log index at which each dropped table was first dropped.
     #[serde(rename = "dropped")]
     pub dropped_tables: BTreeMap<u32, u64>,
@@ -240,6 +313,12 @@ pub struct Manifest {
     /// Index of the entry that completed the last split. Replay ignores splits up to this index.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub split_done: Option<LogIndex>,
+    /// The deletes up to the flushed index whose rows may still be in a file, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tombstones: Vec<Arc<Tombstone>>,
+    /// The status of each materialized view.
+    #[serde(default, skip_serializing_if = "Views::is_empty")]
+    pub views: Views,
     /// Incremented on every save.
     pub version: u64,
 }
@@ -272,6 +351,7 @@ impl Manifest {
                     return None;
                 }
                 self.flushed = Some((*term, *end));
+                self.views.record_flush(files);
                 self.files
                     .extend(files.iter().map(|f| (f.path.clone(), f.clone())));
                 Some(Vec::new())
@@ -293,24 +373,51 @@ impl Manifest {
                 if inputs.is_empty() || !inputs.iter().all(|path| self.files.contains_key(path)) {
                     return None;
                 }
-                let child_files = self.split.as_mut().map(|split| &mut split.manifest.files);
-                if let Some(files) =
-                    child_files.filter(|files| inputs.iter().all(|path| files.contains_key(path)))
+                let child = self.split.as_mut().map(|split| &mut split.manifest);
+                if let Some(child) =
+                    child.filter(|child| inputs.iter().all(|path| child.files.contains_key(path)))
                 {
-                    replace_files(files, inputs, outputs);
+                    let lost = replace_files(&mut child.files, inputs, outputs);
+                    child.views.record_rebuild(&lost);
                 }
-                Some(replace_files(&mut self.files, inputs, outputs))
+                let lost = replace_files(&mut self.files, inputs, outputs);
+                self.views.record_rebuild(&lost);
+                Some(lost)
+            }
+            ManifestEdit::AddView(spec) => {
+                let is_dropped = self.dropped_tables.contains_key(&spec.id.0);
+                (!is_dropped && self.views.add(*spec, &self.cutoffs)).then(Vec::new)
+            }
+            ManifestEdit::Refresh(refresh) => {
+                let flushed = self.flushed.map(|(_, index)| index);
+                let mut inputs = refresh.inputs.iter();
+                let is_applied = self.split.is_none()
+                    && inputs.all(|path| self.files.contains_key(path))
+                    && self.views.record_refresh(refresh, flushed);
+                is_applied
+                    .then(|| replace_files(&mut self.files, &refresh.inputs, &refresh.outputs))
             }
         }
     }
 
     /// Removes and returns the files whose rows are all older than the retention cutoff. In files
     /// that straddle the cutoff, scans hide the expired rows and the next compaction removes them.
-    pub fn expire(&mut self, database: DatabaseId, cutoff: Timestamp) -> Vec<FileMeta> {
-        let stored_cutoff = self.cutoffs.entry(database.0).or_insert(i64::MIN);
-        *stored_cutoff = cutoff.0.max(*stored_cutoff);
-        let cutoff = *stored_cutoff;
-        self.drop_files(|file| file.database == database && file.max_time < cutoff)
+    pub fn expire(&mut self, update: &Cutoffs) -> Vec<FileMeta> {
+        self.cutoffs.merge(update);
+        let databases: BTreeSet<DatabaseId> = update.iter().map(|(id, ..)| id).collect();
+        self.drop_expired(|database| databases.contains(&database))
+    }
+
+    /// Removes and returns the expired files of the selected databases, except those that a
+    /// materialized view still needs.
+    pub(crate) fn drop_expired(
+        &mut self,
+        is_selected: impl Fn(DatabaseId) -> bool,
+    ) -> Vec<FileMeta> {
+        let cutoffs = self.views.removal_cutoffs(&Arc::new(self.cutoffs.clone()));
+        self.drop_files(|file| {
+            is_selected(file.database) && file.max_time < cutoffs.of(file.database, file.table).0
+        })
     }
 
     /// Removes and returns the files of tables dropped at log index `at`.
@@ -321,6 +428,12 @@ impl Manifest {
             // rejected.
             self.dropped_tables.entry(table.0).or_insert(at.0);
         }
+        self.cutoffs
+            .retain(|_, table| table.is_none_or(|table| !tables.contains(&table)));
+        let flushed = self.flushed.map(|(_, index)| index);
+        self.schema_fences
+            .forget_dropped(&self.dropped_tables, flushed);
+        self.views.remove(|view| tables.contains(&view));
         self.drop_files(|file| file.from <= at && tables.contains(&file.table))
     }
 
@@ -382,10 +495,41 @@ impl Manifest {
 
     /// Returns the contents of the manifest file.
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_as(FRAME_KIND)
+    }
+
+    /// Encodes the manifest in a frame of `kind`, with the oldest format that can represent it.
+    pub(crate) fn encode_as(&self, kind: frame::FrameKind) -> Vec<u8> {
+        let format = if self.needs_format_4() { 4 } else { 3 };
         frame::encode(
-            FRAME_KIND,
+            frame::FrameKind { format, ..kind },
             &serde_json::to_vec(self).expect("serializing a manifest cannot fail"),
         )
+    }
+
+    /// Returns whether the manifest uses a field that was added in format 4 (cluster version 8).
+    fn needs_format_4(&self) -> bool {
+        !self.tombstones.is_empty()
+            || self.cutoffs.has_tables()
+            || !self.views.is_empty()
+            || !self.schema_fences.is_empty()
+            || self.files.values().any(FileMeta::needs_format_4)
+            || (self.split.iter()).any(|split| split.manifest.needs_format_4())
+    }
+
+    /// Removes the tombstones that no file needs. An erasure stays while an earlier tombstone does,
+    /// because that one may contain the erased ids.
+    pub(crate) fn prune_tombstones(&mut self) {
+        let mut has_earlier = false;
+        self.tombstones.retain(|tombstone| {
+            let is_needed = (has_earlier && tombstone.is_erasure())
+                || self.files.values().any(|file| tombstone.applies_to(file));
+            has_earlier |= is_needed;
+            is_needed
+        });
+        if let Some(split) = &mut self.split {
+            split.manifest.prune_tombstones();
+        }
     }
 
     /// Decodes the contents of a manifest file. `path` is used only in errors.
@@ -591,6 +735,7 @@ pub(crate) mod tests {
             max_key: b"\x01b\xff\x00\x00".to_vec(),
             schema_version: 2,
             range_version: FIRST_VERSION,
+            deletes_applied: None,
         }
     }
 
@@ -699,20 +844,27 @@ pub(crate) mod tests {
         );
         assert!(
             manifest
-                .expire(DatabaseId(1), Timestamp(a.max_time))
+                .expire(&Cutoffs::for_database(DatabaseId(1), Timestamp(a.max_time)))
                 .is_empty()
         );
         assert!(
             manifest
-                .expire(DatabaseId(2), Timestamp(i64::MAX))
+                .expire(&Cutoffs::for_database(DatabaseId(2), Timestamp(i64::MAX)))
                 .is_empty()
         );
         assert_eq!(
-            manifest.expire(DatabaseId(1), Timestamp(a.max_time + 1)),
+            manifest.expire(&Cutoffs::for_database(
+                DatabaseId(1),
+                Timestamp(a.max_time + 1)
+            )),
             [a.clone(), b]
         );
-        assert!(manifest.expire(DatabaseId(1), Timestamp(5)).is_empty());
-        assert_eq!(manifest.cutoffs[&1], a.max_time + 1);
+        assert!(
+            manifest
+                .expire(&Cutoffs::for_database(DatabaseId(1), Timestamp(5)))
+                .is_empty()
+        );
+        assert_eq!(manifest.cutoffs.of(a.database, a.table).0, a.max_time + 1);
         // Dropped files are retained on disk, so they are not orphans.
         let paths = [
             a.path.as_str(),
@@ -779,14 +931,14 @@ pub(crate) mod tests {
     #[test]
     fn newer_format_is_rejected_with_both_versions() {
         let mut bytes = Manifest::default().encode();
-        frame::set_format(&mut bytes, 4);
+        frame::set_format(&mut bytes, 5);
         let error = Manifest::decode(Path::new("MANIFEST"), &bytes).unwrap_err();
         assert!(
             matches!(
                 error,
                 Error::NewerFormat {
-                    found: 4,
-                    supported: 3,
+                    found: 5,
+                    supported: 4,
                     ..
                 }
             ),

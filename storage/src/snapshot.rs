@@ -7,7 +7,7 @@
 //! (docs/design/guarantees.md#5).
 //!
 //! ```text
-//! snapshot = | "ALLUSNAP" | format u32 = 3 | 0 u32 | body length u64 |
+//! snapshot = | "ALLUSNAP" | format u32 = 3 or 4 | 0 u32 | body length u64 |
 //!            | xxh3-64 of everything else u64 | body |              see codec::frame
 //! body     = the Manifest as JSON, without the replica-local dropped files and with version 0
 //! ```
@@ -24,7 +24,7 @@ use crate::{Error, Result};
 
 const FRAME_KIND: frame::FrameKind = frame::FrameKind {
     magic: b"ALLUSNAP",
-    format: 3,
+    format: 4,
     name: "a snapshot",
 };
 /// Used in errors in place of a path.
@@ -62,10 +62,7 @@ impl Snapshot {
 
     /// Encodes the snapshot in the layout given in the module documentation.
     pub fn encode(&self) -> Vec<u8> {
-        frame::encode(
-            FRAME_KIND,
-            &serde_json::to_vec(&self.manifest).expect("serializing a manifest cannot fail"),
-        )
+        self.manifest.encode_as(FRAME_KIND)
     }
 
     /// Decodes a snapshot. Never panics on malformed input.
@@ -91,6 +88,31 @@ impl Snapshot {
     /// Returns the data files, sorted by path.
     pub fn files(&self) -> &[FileMeta] {
         &self.files
+    }
+
+    /// Returns a manifest from which a new Raft group can start, as after restoring a backup. All
+    /// its files are local, and it has no membership, idempotency table or pending split.
+    ///
+    /// The new log continues in term 0 after the last entry whose effect the manifest includes.
+    /// New entries at earlier indexes would be ignored as already applied.
+    pub fn to_portable(&self) -> Manifest {
+        let flushed = self.manifest.flushed.map(|(_, index)| index);
+        let last = flushed.max(self.manifest.as_of).unwrap_or_default();
+        let files = self.files.iter().map(|file| {
+            let mut local = file.clone();
+            local.path = file.local_path();
+            (local.path.clone(), local)
+        });
+        Manifest {
+            flushed: Some((Term(0), last)),
+            as_of: Some(last),
+            files: files.collect(),
+            membership: Vec::new(),
+            idempotency_table: bytes::Bytes::new(),
+            split: None,
+            split_done: None,
+            ..self.manifest.clone()
+        }
     }
 
     pub(crate) fn into_parts(self) -> (Manifest, IdempotencyTable) {
@@ -128,7 +150,7 @@ mod tests {
         for file in [file("a", 1, 0..=4), file("b", 1, 5..=9)] {
             manifest.files.insert(file.path.clone(), file);
         }
-        manifest.cutoffs.insert(1, -5);
+        manifest.cutoffs = model::Cutoffs::for_database(model::DatabaseId(1), model::Timestamp(-5));
         manifest.dropped_tables.insert(4, 11);
         manifest
             .dropped_files
@@ -147,6 +169,15 @@ mod tests {
             (Some((Term(2), LogIndex(9))), [1, 0, 255].as_slice())
         );
         assert_eq!(decoded.files(), [file("a", 1, 0..=4), file("b", 1, 5..=9)]);
+    }
+
+    #[test]
+    fn portable_manifest_continues_after_the_last_included_entry() {
+        let manifest = snapshot().to_portable();
+        assert_eq!(manifest.flushed, Some((Term(0), LogIndex(12))));
+        assert_eq!(manifest.dropped_tables, snapshot().manifest.dropped_tables);
+        let reopened = Snapshot::new(manifest, Vec::new()).unwrap();
+        assert_eq!(reopened.files(), snapshot().files());
     }
 
     #[test]
@@ -171,14 +202,14 @@ mod tests {
     #[test]
     fn newer_format_is_rejected_with_both_versions() {
         let mut bytes = snapshot().encode();
-        frame::set_format(&mut bytes, 4);
+        frame::set_format(&mut bytes, 5);
         let error = Snapshot::decode(&bytes).unwrap_err();
         assert!(
             matches!(
                 error,
                 Error::NewerFormat {
-                    found: 4,
-                    supported: 3,
+                    found: 5,
+                    supported: 4,
                     ..
                 }
             ),

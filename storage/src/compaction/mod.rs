@@ -3,9 +3,9 @@
 //!
 //! Inputs are read in write order and merged by the same function that scans use, so the last write
 //! wins field by field. Memory is bounded in bytes regardless of row size: two 4 MiB batches and
-//! one page per column for each input, and 256 MiB for the row groups of all outputs. Rows older
-//! than the retention cutoff are dropped. Outputs are verified and durable before they are
-//! returned, and a failed compaction leaves no files behind.
+//! one page per column for each input, and 256 MiB for the row groups of all outputs. Expired and
+//! deleted rows are dropped. Outputs are verified and durable before they are returned, and a
+//! failed compaction leaves no files behind.
 
 mod disk_budget;
 pub mod picker;
@@ -29,6 +29,7 @@ use crate::manifest::{FileMeta, ManifestEdit};
 use crate::merge;
 use crate::scan::{BatchIter, ScanColumn, ScanRequest, filter_by_hash_range};
 use crate::sst::{EncodingProfile, FileSpec, ParquetFiles};
+use crate::tombstone::{Tombstone, TombstoneFilter};
 
 /// Rows per merged batch: large enough to amortize per-column overhead, small enough to fit in the
 /// CPU cache.
@@ -40,10 +41,19 @@ const MAX_OPEN_DAYS: usize = 32;
 /// is not counted in the row group budget.
 const MAX_OPEN_COLUMNS: usize = 2_048;
 
+/// The criteria by which a compaction drops rows.
+#[derive(Clone, Copy)]
+struct DropCriteria<'a> {
+    cutoff: Timestamp,
+    range: HashRange,
+    tombstones: &'a [Arc<Tombstone>],
+}
+
 /// Executes a compaction plan and returns the manifest edit to propose.
 ///
 /// `database` and `table` identify the plan's table. Rows older than `cutoff` (the database's
-/// retention cutoff) or outside `range` (the shard's hash range) are dropped.
+/// retention cutoff) or outside `range` (the shard's hash range) are dropped, as are those that
+/// `tombstones`, the tombstones of the manifest, hide.
 ///
 /// # Errors
 ///
@@ -56,14 +66,27 @@ pub fn compact(
     table: &Arc<TableSchema>,
     cutoff: Timestamp,
     range: HashRange,
+    tombstones: &[Arc<Tombstone>],
 ) -> Result<ManifestEdit> {
     let start = Instant::now();
     let mut outputs = Vec::new();
-    let result = write_outputs(files, plan, database, table, (cutoff, range), &mut outputs)
+    let criteria = DropCriteria {
+        cutoff,
+        range,
+        tombstones,
+    };
+    let result = write_outputs(files, plan, database, table, criteria, &mut outputs)
         .and_then(|()| files.sync_dirs(&outputs));
     if let Err(error) = result {
         files.remove(outputs.iter().map(|f| f.path.as_str()));
         return Err(error);
+    }
+    record_deletes_applied(&mut outputs, &plan.inputs, tombstones);
+    // The mark never decreases, so a replica can recognize outputs that predate a delete.
+    let inherited = plan.inputs.iter().filter_map(|f| f.deletes_applied).max();
+    for file in &mut outputs {
+        let inherited = inherited.filter(|&index| index > file.to);
+        file.deletes_applied = file.deletes_applied.max(inherited);
     }
     let (rows, bytes) = outputs
         .iter()
@@ -86,12 +109,26 @@ pub fn compact(
     })
 }
 
+/// Records that `outputs` were written without the rows that `tombstones` hide. An output is never
+/// behind one of the `inputs` that it replaces, even if their tombstones are gone.
+pub(crate) fn record_deletes_applied(
+    outputs: &mut [FileMeta],
+    inputs: &[FileMeta],
+    tombstones: &[Arc<Tombstone>],
+) {
+    let earlier = inputs.iter().filter_map(|file| file.deletes_applied);
+    let last = earlier.chain(tombstones.last().map(|t| t.index)).max();
+    for file in outputs {
+        file.deletes_applied = last.filter(|&index| index > file.to);
+    }
+}
+
 fn write_outputs(
     files: &Arc<ParquetFiles>,
     plan: &CompactionPlan,
     database: Arc<str>,
     table: &Arc<TableSchema>,
-    bounds: (Timestamp, HashRange),
+    criteria: DropCriteria<'_>,
     outputs: &mut Vec<FileMeta>,
 ) -> Result<()> {
     let inputs_to_read = if plan.action == CompactionAction::Expire {
@@ -100,7 +137,7 @@ fn write_outputs(
         &plan.inputs[..]
     };
     let table = &file_schema_for(table, &files.columns(inputs_to_read)?);
-    let ((from, to), range_version) = (plan.log_range(), bounds.1.version);
+    let ((from, to), range_version) = (plan.log_range(), criteria.range.version);
     let new_file = FileSpec {
         database,
         table: table.clone(),
@@ -114,17 +151,17 @@ fn write_outputs(
     match &plan.action {
         CompactionAction::Expire => Ok(()),
         CompactionAction::Merge(day) => {
-            merge_into(files, plan, new_file, &[*day], &[*day], bounds, outputs)
+            merge_into(files, plan, new_file, &[*day], &[*day], criteria, outputs)
         }
         CompactionAction::RewriteLate(separate_days) => {
             let (own_file_days, shared_file_days) = picker::partition_late_days(
-                &count_rows_per_day(files, plan, table, bounds.0)?,
+                &count_rows_per_day(files, plan, table, criteria.cutoff)?,
                 separate_days,
             );
             for days in own_file_days
                 .chunks((MAX_OPEN_COLUMNS / (1 + table.columns().len())).clamp(1, MAX_OPEN_DAYS))
             {
-                merge_into(files, plan, new_file.clone(), days, days, bounds, outputs)?;
+                merge_into(files, plan, new_file.clone(), days, days, criteria, outputs)?;
             }
             if shared_file_days.is_empty() {
                 Ok(())
@@ -135,7 +172,7 @@ fn write_outputs(
                     new_file,
                     &shared_file_days,
                     &[],
-                    bounds,
+                    criteria,
                     outputs,
                 )
             }
@@ -187,9 +224,10 @@ fn merge_into(
     new_file: FileSpec,
     days: &[i32],
     separate_days: &[i32],
-    (cutoff, range): (Timestamp, HashRange),
+    criteria: DropCriteria<'_>,
     outputs: &mut Vec<FileMeta>,
 ) -> Result<()> {
+    let (cutoff, range) = (criteria.cutoff, criteria.range);
     let (first, last) = (i64::from(days[0]), i64::from(days[days.len() - 1]));
     let start = first.saturating_mul(Timestamp::DAY);
     let end = last
@@ -202,7 +240,8 @@ fn merge_into(
         ..full_scan_request(files, &table)
     };
     let sources = plan.inputs.iter().map(|meta| {
-        let rows = files.scan(meta, &request)?;
+        let deleted = TombstoneFilter::for_file(criteria.tombstones, meta);
+        let rows = deleted.apply(&table, files.scan(meta, &request)?);
         Ok(if range.is_narrower_than(meta.range_version) {
             filter_by_hash_range(range, &table, rows)
         } else {

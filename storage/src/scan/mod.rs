@@ -2,18 +2,20 @@
 //! merged record batches.
 //!
 //! Rows are sorted by (series key, time) and deduplicated field by field (guarantees 1, 2 and 9 of
-//! docs/design/guarantees.md). Only time, tags and the routing hash are filtered below the merge.
-//! The query engine evaluates field predicates.
+//! docs/design/guarantees.md). Only time, tags, the routing hash and tombstones are filtered below
+//! the merge. The query engine evaluates field predicates.
 //!
 //! A scan reads only the sources that may match, and merges only those whose key ranges overlap.
 //! Other sources are passed through in key order. For callers that do not need series order,
 //! [`ReadView::scan_by_time`] also avoids merging sources with disjoint time ranges.
 
+mod buckets;
 mod hash_range_filter;
 pub(crate) mod read_view;
 mod sources;
 mod time_ranges;
 
+pub use self::buckets::BucketScope;
 pub(crate) use self::hash_range_filter::filter_by_hash_range;
 pub use self::read_view::ReadView;
 pub use self::time_ranges::ScanDirection;

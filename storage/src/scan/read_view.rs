@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arrow::record_batch::RecordBatch;
-use model::{ColumnId, ColumnKind, ColumnType, Epoch, LogIndex, TableId, Timestamp};
+use model::{ColumnId, ColumnKind, ColumnType, Cutoffs, Epoch, LogIndex, TableId, Timestamp};
 
 use super::sources::{
     MERGE_INPUT_BATCHES, ScanSource, SourceData, coalesce_batches, group_overlapping,
@@ -19,10 +19,13 @@ use crate::batch_size::compact_batch;
 use crate::hash_range::HashRange;
 use crate::last_cache::{self, LastCache};
 use crate::manifest::FileMeta;
+use crate::materialized::Views;
 use crate::memtable::{MemtableSnapshot, TableRows};
 use crate::merge::{merge, projection_indices};
 use crate::scan_request::{KeyFilter, chain_streams};
+use crate::schema_fence::SchemaFences;
 use crate::sst::ParquetFiles;
+use crate::tombstone::{Tombstone, TombstoneFilter};
 use crate::{Error, Result};
 
 /// Maximum number of day files that a scan by time merges at once, unless a single day has more.
@@ -39,6 +42,8 @@ pub(crate) struct MemtableView {
     pub(crate) tables: MemtableSnapshot,
     /// The version of the shard's hash range under which its rows were written.
     pub(crate) range_version: Epoch,
+    /// The log index of its seal; `None` for the active memtable.
+    pub(crate) sealed_at: Option<LogIndex>,
 }
 
 /// The memtables and files of a shard as of one log index. The files stay on disk until the view is
@@ -53,9 +58,15 @@ pub struct ReadView {
     pub(crate) memtables: Vec<MemtableView>,
     /// The shard's hash range. Rows outside it belong to other shards.
     pub(crate) range: HashRange,
-    pub(crate) cutoffs: Arc<BTreeMap<u32, i64>>,
+    pub(crate) cutoffs: Arc<Cutoffs>,
+    pub(crate) views: Views,
+    /// Number of edits that `views` reflects but `files` does not.
+    pub(crate) edits_behind: u64,
     /// The log index at which each dropped table was dropped.
     pub(crate) dropped_tables: Arc<BTreeMap<u32, u64>>,
+    pub(crate) schema_fences: SchemaFences,
+    /// The pending deletes, oldest first. Those up to `flushed` are the manifest's.
+    pub(crate) tombstones: Arc<[Arc<Tombstone>]>,
     pub(crate) last_cache: LastCache,
     pub(crate) parquet: Arc<ParquetFiles>,
 }
@@ -81,6 +92,23 @@ impl ReadView {
     /// shards.
     fn hash_filter_for(&self, version: Epoch) -> Option<HashRange> {
         self.range.is_narrower_than(version).then_some(self.range)
+    }
+
+    /// Returns the deletes that may hide rows of `request` in `file`.
+    fn file_tombstones(&self, file: &FileMeta, request: &ScanRequest) -> TombstoneFilter {
+        TombstoneFilter::for_file(&self.tombstones, file).if_hiding(&request.times)
+    }
+
+    /// Returns the deletes that may hide rows of `request` in the memtable sealed at `sealed_at`.
+    pub(crate) fn memtable_tombstones(
+        &self,
+        sealed_at: Option<LogIndex>,
+        request: &ScanRequest,
+    ) -> TombstoneFilter {
+        sealed_at.map_or_else(TombstoneFilter::default, |sealed_at| {
+            TombstoneFilter::for_memtable(&self.tombstones, &request.table, sealed_at)
+                .if_hiding(&request.times)
+        })
     }
 
     /// Returns the index of the last entry reflected in the view.
@@ -208,9 +236,16 @@ impl ReadView {
                 .get(&request.table.id)
                 .filter(|rows| rows.may_match(&request))
             {
+                let tombstones = self.memtable_tombstones(memtable.sealed_at, &request);
+                // If the last row of a series is deleted, any earlier one may take its place.
+                let candidates = match tombstones.is_empty() {
+                    true => rows.last_rows(&input_request),
+                    false => rows.sorted(&input_request),
+                };
                 let source = ScanSource {
-                    data: SourceData::Memory(rows.last_rows(&input_request)),
+                    data: SourceData::Memory(candidates),
                     hash_filter: self.hash_filter_for(memtable.range_version),
+                    tombstones,
                 };
                 sources.push(source.read(&self.parquet, &input_request)?);
             }
@@ -329,9 +364,15 @@ impl ReadView {
             .get(request.table.id)
             .map_or(0, |cached| cached.len());
         let row_bytes = row_bytes(&merge_request(request));
-        let in_memory = self
-            .memtable_rows(request.table.id)
-            .map(|rows| rows.last_rows_bytes(request, row_bytes));
+        let has_unflushed_delete = self.tombstones.last().map(|last| last.index) > self.flushed;
+        let in_memory =
+            self.memtable_rows(request.table.id)
+                .map(|rows| match has_unflushed_delete {
+                    true => {
+                        rows.last_rows_bytes(request, row_bytes) + rows.sort_index_bytes(request)
+                    }
+                    false => rows.last_rows_bytes(request, row_bytes),
+                });
         request.estimate_matching_series(cached) * row_bytes + in_memory.sum::<usize>()
     }
 
@@ -339,7 +380,7 @@ impl ReadView {
     ///
     /// Fails if rows may have columns that the schema does not know. An unknown tag would merge
     /// distinct series, and an unknown field would make `SELECT *` omit acknowledged data. Also
-    /// fails if the table was dropped, because another table may now have its name.
+    /// fails if the table was dropped or altered, because its names may now have another meaning.
     pub(super) fn prepare_request(&self, request: &ScanRequest) -> Result<ScanRequest> {
         let table = &request.table;
         let in_files = self
@@ -351,7 +392,8 @@ impl ReadView {
         let in_memory = self
             .memtable_rows(table.id)
             .map(|rows| rows.schema_version());
-        let newest = in_files.chain(in_memory).max().unwrap_or(0);
+        let fence = self.schema_fences.min_version(table.id);
+        let newest = in_files.chain(in_memory).fold(fence, u32::max);
         let is_dropped = self.dropped_tables.contains_key(&table.id.0);
         if is_dropped || newest > table.version {
             let newest = (!is_dropped).then_some(newest);
@@ -362,9 +404,8 @@ impl ReadView {
             });
         }
         let mut request = request.clone();
-        if let Some(&cutoff) = self.cutoffs.get(&table.database.0) {
-            request.times = cutoff.max(*request.times.start())..=*request.times.end();
-        }
+        let cutoff = self.cutoffs.of(table.database, table.id).0;
+        request.times = cutoff.max(*request.times.start())..=*request.times.end();
         Ok(request)
     }
 
@@ -398,6 +439,7 @@ impl ReadView {
         let file = |file: &Arc<FileMeta>| ScanSource {
             data: SourceData::File(file.clone()),
             hash_filter: self.hash_filter_for(file.range_version),
+            tombstones: self.file_tombstones(file, request),
         };
         let mut sources: Vec<ScanSource> = self.matching_files(request).map(file).collect();
         for memtable in &self.memtables {
@@ -411,6 +453,7 @@ impl ReadView {
                     sources.push(ScanSource {
                         data: SourceData::Memory(sorted),
                         hash_filter: self.hash_filter_for(memtable.range_version),
+                        tombstones: self.memtable_tombstones(memtable.sealed_at, request),
                     });
                 }
             }

@@ -14,6 +14,7 @@ use crate::memtable::SortedRows;
 use crate::merge::merge;
 use crate::scan_request::{chain_streams, layout};
 use crate::sst::ParquetFiles;
+use crate::tombstone::TombstoneFilter;
 
 /// Total size of the input batches of one merge, in multiples of the requested batch size.
 pub(super) const MERGE_INPUT_BATCHES: usize = 8;
@@ -25,6 +26,8 @@ pub(super) struct ScanSource {
     pub(super) data: SourceData,
     /// Set if the source predates a split. Only rows in this range belong to the shard.
     pub(super) hash_filter: Option<HashRange>,
+    /// The deletes that may hide rows of the request.
+    pub(super) tombstones: TombstoneFilter,
 }
 
 pub(super) enum SourceData {
@@ -48,19 +51,37 @@ impl ScanSource {
         }
     }
 
-    /// Reads the source. If it predates a split, the request must use the merge layout.
+    /// Returns whether deleted rows are skipped with a deletion vector. Computing one reads the
+    /// whole file, so a request for specific devices evaluates the tombstones on its rows instead.
+    fn uses_deletion_vector(&self, request: &ScanRequest) -> bool {
+        matches!(self.data, SourceData::File(_)) && !request.selects_devices()
+    }
+
+    /// Returns whether the source is filtered by series key after it is decoded.
+    fn needs_merge_layout(&self, request: &ScanRequest) -> bool {
+        self.hash_filter.is_some()
+            || !(self.tombstones.is_empty() || self.uses_deletion_vector(request))
+    }
+
+    /// Reads the source. The request must use the merge layout if the source
+    /// [needs it](ScanSource::needs_merge_layout).
     pub(super) fn read(
         self,
         parquet: &Arc<ParquetFiles>,
         request: &ScanRequest,
     ) -> Result<BatchIter> {
+        let (by_position, by_key) = match self.uses_deletion_vector(request) {
+            true => (self.tombstones, TombstoneFilter::default()),
+            false => (TombstoneFilter::default(), self.tombstones),
+        };
         let rows: BatchIter = match self.data {
             SourceData::File(file) => {
-                let rows = parquet.scan(&file, request)?;
+                let rows = parquet.scan_except(&file, request, &by_position)?;
                 Box::new(PinnedFileScan { rows, _file: file })
             }
             SourceData::Memory(rows) => rows.read(request),
         };
+        let rows = by_key.apply(&request.table, rows);
         Ok(match self.hash_filter {
             Some(range) => filter_by_hash_range(range, &request.table, rows),
             None => rows,
@@ -162,7 +183,7 @@ fn read_group(
     parquet: &Arc<ParquetFiles>,
     request: &ScanRequest,
 ) -> Result<BatchIter> {
-    if group.len() == 1 && group[0].hash_filter.is_none() {
+    if group.len() == 1 && !group[0].needs_merge_layout(request) {
         return group.swap_remove(0).read(parquet, request);
     }
     let input_request = ScanRequest {

@@ -96,6 +96,11 @@ impl ScanRequest {
         oldest <= *self.times.end() && *self.times.start() <= newest
     }
 
+    /// Returns whether the request has a filter on the routing tag.
+    pub(crate) fn selects_devices(&self) -> bool {
+        self.estimate_matching_series(usize::MAX) < usize::MAX
+    }
+
     /// Estimates how many of `series` series match, assuming one series per routing tag value.
     /// Filters on other tags are assumed to match everything.
     pub(crate) fn estimate_matching_series(&self, series: usize) -> usize {

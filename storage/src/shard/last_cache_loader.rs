@@ -50,7 +50,17 @@ impl Shard {
             let Some((_, schema)) = catalog.table(id) else {
                 continue;
             };
-            if rows > MAX_TABLE_ROWS {
+            // The state of a materialized view has no latest rows.
+            if schema.view_source.is_some() {
+                continue;
+            }
+            // A table without local files receives no writes and is not worth a download at every
+            // start. Its next flush schedules another load, as it does after an outage.
+            let tiered = files.iter().filter(|file| file.is_tiered()).count();
+            let is_store_available = self.parquet.tier().is_some_and(|tier| tier.is_available());
+            if rows > MAX_TABLE_ROWS
+                || (tiered > 0 && (tiered == files.len() || !is_store_available))
+            {
                 continue;
             }
             let full_request = ScanRequest {
@@ -207,7 +217,7 @@ impl Shard {
         ))
     }
 
-    /// Scans a view, but stops once a flush or split has made the result obsolete.
+    /// Scans a view, but stops once a flush, split or delete has made the result obsolete.
     fn scan_until_stale(&self, view: &ReadView, request: &ScanRequest) -> Result<BatchIter> {
         let (state, captured) = (self.state.clone(), view.clone());
         Ok(Box::new(view.scan(request)?.take_while(move |_| {
@@ -229,12 +239,16 @@ impl Shard {
                 continue;
             };
             let has_foreign_series = view.range.is_narrower_than(sealed.range_version);
-            if has_foreign_series || !view.has_cached_latest(id) {
+            // Drop expired series. With high device churn they would soon fill the cache.
+            let request = unexpired_scan_request(view, schema);
+            let (oldest, newest) = rows.time_range();
+            let tombstones = view
+                .memtable_tombstones(Some(sealed.end.1), &request)
+                .if_hiding(&(oldest..=newest));
+            if has_foreign_series || !tombstones.is_empty() || !view.has_cached_latest(id) {
                 caches.insert(id, None);
                 continue;
             }
-            // Drop expired series. With high device churn they would soon fill the cache.
-            let request = unexpired_scan_request(view, schema);
             let cached = view.last_cache.get(id).map(|cached| cached.read(&request));
             let sources = cached
                 .into_iter()
@@ -310,6 +324,7 @@ mod tests {
             replica: ReplicaId(1),
             last_cache_bytes: 1 << 20,
             compaction_budget: Default::default(),
+            tier: None,
         };
         let shard = Shard::open(options).unwrap();
         let mut batch = PointBatch::new(table.id, table.version);

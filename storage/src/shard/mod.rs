@@ -20,38 +20,45 @@
 //! manifest save at a time), `rename_lock` (renaming or deleting a file), `state` (never held
 //! during disk I/O). `row_counts` is combined only with `state`, and is acquired first.
 
+mod backup;
 mod file_transfer;
 mod last_cache_loader;
 mod rebuild;
+mod rewrite;
 mod row_count;
 mod scrub;
 mod split;
 mod state;
+mod sweep;
+mod tier;
+mod views;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use model::{
-    Catalog, DatabaseId, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term, Timestamp,
-};
+use model::{Catalog, Cutoffs, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term};
 use parking_lot::Mutex;
 
 pub use self::file_transfer::{FileReceiver, FileSender};
 use self::row_count::RowCountCache;
 pub use self::scrub::Scrubber;
 use self::state::ShardState;
+pub use self::sweep::FileSweep;
+pub use self::tier::TierUpload;
 use crate::compaction::{self, CompactionBudget, CompactionConstraints, CompactionMode};
 use crate::flush::{self, FlushTable};
 use crate::fs::FileSystem;
 use crate::log_entry::{ApplyOutcome, Entry};
 use crate::manifest::{FileMeta, Manifest, ManifestEdit};
 use crate::scan::{ReadView, ScanRequest};
+use crate::schema_fence::SchemaFences;
 use crate::snapshot::Snapshot;
 use crate::sst::{DROP_GRACE_PERIOD, LOW_SPACE_DROP_GRACE_PERIOD, ParquetFiles};
+use crate::tier::Tier;
+use crate::tombstone::Tombstone;
 use crate::{Error, Result};
 
 /// Rows per batch for flushes and compactions.
@@ -79,6 +86,8 @@ pub struct ShardOptions {
     pub last_cache_bytes: usize,
     /// The compaction space budget, shared by all shards on the disk.
     pub compaction_budget: CompactionBudget,
+    /// The node's tier. Without one, no file is moved to the object store or read from it.
+    pub tier: Option<Arc<Tier>>,
 }
 
 /// Statistics for `system.shards`, metrics and the maintenance loop.
@@ -103,6 +112,8 @@ pub struct ShardStats {
     pub edits_behind: u64,
     /// Number of corrupt files that have not been replaced yet.
     pub corrupt_files: u64,
+    /// Number of deletes whose rows may still be in a memtable or file.
+    pub tombstones: u64,
 }
 
 /// The result of [`Shard::catch_up_from_snapshot`].
@@ -151,7 +162,13 @@ impl Shard {
         // durable before the log is purged based on it.
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))?;
         file_transfer::remove_partial_files(&**fs, dir)?;
-        let parquet = ParquetFiles::new(fs.clone(), dir.clone(), options.replica);
+        let tier = options.tier.clone();
+        if let Some(tier) = &tier
+            && manifest.files.values().any(FileMeta::is_tiered)
+        {
+            tier.mark_in_use();
+        }
+        let parquet = ParquetFiles::with_tier(fs.clone(), dir.clone(), options.replica, tier);
         parquet.remove_empty_dirs()?;
         let paths = parquet.list()?;
         let orphans = manifest
@@ -246,7 +263,18 @@ impl Shard {
                 outcome
             }
             Entry::Retention { database, cutoff } => {
-                self.state.lock().apply_retention(index, *database, *cutoff)
+                let update = Cutoffs::for_database(*database, *cutoff);
+                self.state.lock().apply_retention(index, &update)
+            }
+            Entry::TableRetention(update) => self.state.lock().apply_retention(index, update),
+            Entry::SchemaFence { table, version } => self
+                .state
+                .lock()
+                .apply_schema_fence(index, *table, *version),
+            Entry::Delete(delete) => {
+                let tombstone =
+                    Arc::new(Tombstone::new(index, delete.id, delete.predicates.clone()));
+                self.state.lock().apply_delete(term, delete, tombstone)
             }
             Entry::DropTables(tables) => self.state.lock().apply_drop_tables(index, tables),
             Entry::Split(split) => self.state.lock().apply_split(term, index, split),
@@ -335,12 +363,13 @@ impl Shard {
             let schema = flush::file_schema_for(schema, &rows.fields());
             let request = unexpired_scan_request(&view, &schema);
             let sorted = rows.sorted(&request);
+            let deleted = sealed.flush_filter(&schema);
             (sorted.len() > 0).then(|| {
                 Ok(FlushTable {
                     database: database.name.clone(),
                     schema,
                     days: rows.rows_per_day(),
-                    rows: sorted.read(&request),
+                    rows: deleted.apply(&request.table, sorted.read(&request)),
                 })
             })
         });
@@ -415,17 +444,26 @@ impl Shard {
             .filter(|id| table.is_none_or(|table| table == *id))
             .collect();
         round_robin.sort_unstable_by_key(|&id| (Some(id) <= *last_compacted, id));
+        let required = CompactionConstraints {
+            first_local_days: self.first_local_days(catalog),
+            rewrite: view.files_to_rewrite(mode),
+            deleted: view.deleted_files(),
+            ..CompactionConstraints::default()
+        };
         let choose = |available_bytes| {
             let obstacles = match mode {
                 CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
+                    let mut corrupt_files = self.parquet.corruption().paths();
+                    corrupt_files.extend(self.unavailable_files(&view));
                     CompactionConstraints {
-                        corrupt_files: self.parquet.corruption().paths(),
+                        corrupt_files,
                         max_input_bytes: available_bytes,
+                        ..required
                     }
                 }
                 // A full compaction reports corrupt files and insufficient space as errors instead
                 // of skipping them.
-                CompactionMode::Full { .. } => CompactionConstraints::default(),
+                CompactionMode::Full { .. } => required,
             };
             let next = |mode| {
                 let tables = round_robin
@@ -466,12 +504,7 @@ impl Shard {
         let (database, schema) = catalog
             .table(plan.table)
             .expect("only tables in the catalog were candidates");
-        let cutoff = Timestamp(
-            view.cutoffs
-                .get(&database.id.0)
-                .copied()
-                .unwrap_or(i64::MIN),
-        );
+        let cutoff = view.cutoffs.of(database.id, schema.id);
         let edit = compaction::compact(
             &self.parquet,
             &plan,
@@ -479,6 +512,7 @@ impl Shard {
             schema,
             cutoff,
             view.range,
+            view.tombstones_up_to(view.flushed),
         )?;
         self.state.lock().stage_written(edit.files());
         Ok(Some(edit))
@@ -495,13 +529,14 @@ impl Shard {
         self.view().dropped_tables.contains_key(&table.0)
     }
 
-    /// Returns the retention cutoff of each database as of the last applied entry.
-    pub fn cutoffs(&self) -> BTreeMap<DatabaseId, Timestamp> {
-        let view = self.view();
-        view.cutoffs
-            .iter()
-            .map(|(&database, &cutoff)| (DatabaseId(database), Timestamp(cutoff)))
-            .collect()
+    /// Returns the retention cutoffs as of the last applied entry.
+    pub fn cutoffs(&self) -> Arc<Cutoffs> {
+        self.view().cutoffs.clone()
+    }
+
+    /// Returns the schema fences as of the last applied entry.
+    pub fn schema_fences(&self) -> SchemaFences {
+        self.view().schema_fences.clone()
     }
 
     /// Returns a snapshot of the state at the flushed index. If this replica is behind, returns the
@@ -733,11 +768,7 @@ fn full_scan_request(table: &Arc<TableSchema>) -> ScanRequest {
 
 /// Returns a request for all rows of a table that have not expired.
 fn unexpired_scan_request(view: &ReadView, table: &Arc<TableSchema>) -> ScanRequest {
-    let cutoff = view
-        .cutoffs
-        .get(&table.database.0)
-        .copied()
-        .unwrap_or(i64::MIN);
+    let cutoff = view.cutoffs.of(table.database, table.id).0;
     ScanRequest {
         times: cutoff..=i64::MAX,
         ..full_scan_request(table)

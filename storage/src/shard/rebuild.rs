@@ -15,6 +15,7 @@ use model::{Catalog, LogIndex, TableSchema, Timestamp};
 
 use super::state::ShardState;
 use super::{Shard, full_scan_request};
+use crate::compaction::record_deletes_applied;
 use crate::flush::{DayPartitionedWriter, filter_rows};
 use crate::manifest::{FileMeta, ManifestEdit};
 use crate::scan::ReadView;
@@ -124,17 +125,25 @@ impl Shard {
             let memtables = sealed.map(|sealed| MemtableView {
                 tables: sealed.tables.clone(),
                 range_version: sealed.range_version,
+                sealed_at: Some(sealed.end.1),
             });
             let files = LiveFiles::new([(first.table, files)].into());
+            // Files reflect no delete after the flushed index, and those of the child none after
+            // the split.
+            let last_delete = splitting
+                .filter(|_| is_before_split(first))
+                .map_or(state.manifest_flushed(), |(split, _)| Some(split));
+            let captured = self.capture_files(&state);
             let view = ReadView {
                 files,
                 memtables: memtables.collect(),
                 range,
-                ..self.capture_files(&state)
+                tombstones: Arc::from(captured.tombstones_up_to(last_delete)),
+                ..captured
             };
             (lost, extent, view, splitting)
         };
-        let outputs = match catalog.table(lost[0].table) {
+        let mut outputs = match catalog.table(lost[0].table) {
             Some((database, schema)) => {
                 let level = lost.iter().map(|file| file.level).max().unwrap_or_default();
                 let spec = FileSpec {
@@ -179,6 +188,7 @@ impl Shard {
             shard = %self.options.shard, table = %lost[0].table, lost = lost.len(), written = outputs.len(),
             "rebuilt lost files from local data"
         );
+        record_deletes_applied(&mut outputs, &lost, &view.tombstones);
         self.state.lock().stage_written(&outputs);
         let (inputs, replica) = (
             lost.into_iter().map(|file| file.path).collect(),

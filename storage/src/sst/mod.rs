@@ -10,6 +10,7 @@
 
 mod batch_ranges;
 mod corruption;
+mod deletion_vector;
 pub mod encoding;
 mod file_cache;
 pub mod inspect;
@@ -19,6 +20,7 @@ mod pruning;
 mod purger;
 mod reader;
 mod tag_encoder;
+mod tiered;
 mod writer;
 
 use std::collections::BTreeSet;
@@ -31,8 +33,10 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 use crate::fs::FileSystem;
-use crate::manifest::{FileMeta, PARQUET_DIR};
+use crate::manifest::{FileMeta, PARQUET_DIR, object_key};
 use crate::scan_request::{BatchIter, ScanRequest};
+use crate::tombstone::TombstoneFilter;
+use crate::tier::Tier;
 use crate::{Error, Result};
 
 use self::corruption::CorruptionTracker;
@@ -69,11 +73,22 @@ pub struct ParquetFiles {
     /// Held while creating a directory and its first file, and while removing an empty directory.
     dir_lock: Mutex<()>,
     closing: Arc<AtomicBool>,
+    tier: Option<Arc<Tier>>,
 }
 
 impl ParquetFiles {
-    /// Creates a handle for the files under the shard directory `dir`.
+    /// Creates a handle for the files under the shard directory `dir`. It cannot read tiered files.
     pub fn new(fs: Arc<dyn FileSystem>, dir: PathBuf, replica: ReplicaId) -> Arc<ParquetFiles> {
+        ParquetFiles::with_tier(fs, dir, replica, None)
+    }
+
+    /// Like [`new`](ParquetFiles::new), with the node's tier.
+    pub(crate) fn with_tier(
+        fs: Arc<dyn FileSystem>,
+        dir: PathBuf,
+        replica: ReplicaId,
+        tier: Option<Arc<Tier>>,
+    ) -> Arc<ParquetFiles> {
         // Start at a random file number, because other replicas may know the files of an earlier
         // process by name. If the RNG fails, names are still unique locally.
         let first = fs.nonce().unwrap_or_default() & u64::from(u32::MAX);
@@ -87,6 +102,7 @@ impl ParquetFiles {
             corruption: CorruptionTracker::default(),
             dir_lock: Mutex::default(),
             closing: Arc::default(),
+            tier,
         })
     }
 
@@ -123,8 +139,8 @@ impl ParquetFiles {
         }
         // Open without holding the lock, so that a slow disk does not block scans of cached files.
         // Two scans may open the same file; the second replaces the first.
-        let mut file = ParquetFile::open(&*self.fs, self.dir.join(&meta.path), meta)?;
-        file.fs = Some(self.fs.clone());
+        let mut file = self.open_uncached(meta)?;
+        file.fs = (!meta.is_tiered()).then(|| self.fs.clone());
         let file = Arc::new(file);
         let bytes = file.memory_bytes();
         let evicted = FILE_CACHE.lock().insert(key, file.clone(), bytes);
@@ -132,6 +148,13 @@ impl ParquetFiles {
         // files would otherwise leave none for connections and WALs.
         evicted.iter().for_each(|file| file.release_handle());
         Ok(file)
+    }
+
+    fn open_uncached(&self, meta: &FileMeta) -> Result<ParquetFile> {
+        match self.object(meta)? {
+            Some(object) => ParquetFile::open_tiered(object, meta),
+            None => ParquetFile::open(self.fs(), self.dir.join(&meta.path), meta),
+        }
     }
 
     fn cache_key(&self, path: &str) -> FileCacheKey {
@@ -151,9 +174,23 @@ impl ParquetFiles {
         meta: &FileMeta,
         request: &ScanRequest,
     ) -> Result<BatchIter> {
+        self.scan_except(meta, request, &TombstoneFilter::default())
+    }
+
+    /// Like [`scan`](ParquetFiles::scan), but skips the rows that `tombstones` hides, by means of a
+    /// deletion vector. The request may have any projection.
+    pub(crate) fn scan_except(
+        self: &Arc<Self>,
+        meta: &FileMeta,
+        request: &ScanRequest,
+        tombstones: &TombstoneFilter,
+    ) -> Result<BatchIter> {
         let rows = self
             .open(meta)
-            .and_then(|file| file.scan(request))
+            .and_then(|file| {
+                let deleted = self.deletion_vector(meta, &file, tombstones, request)?;
+                file.scan_except(request, &deleted)
+            })
             .map_err(|error| self.corruption.record_error(&meta.path, error))?;
         let (files, path) = (self.clone(), meta.path.clone());
         Ok(Box::new(rows.map(move |batch| {
@@ -201,9 +238,9 @@ impl ParquetFiles {
         &*self.fs
     }
 
-    /// Checks that the length and tail of the file on disk match `meta`.
+    /// Checks that the length and tail of the file match `meta`.
     pub(crate) fn check_tail(&self, meta: &FileMeta) -> Result<()> {
-        ParquetFile::open(self.fs(), self.dir.join(&meta.path), meta).map(drop)
+        self.open_uncached(meta).map(drop)
     }
 
     /// Fully verifies the temporary file at `path` against `meta`.
@@ -237,7 +274,10 @@ impl ParquetFiles {
 
     /// Reads an entire file and verifies it against its manifest entry.
     pub fn verify(&self, meta: &FileMeta) -> Result<()> {
-        verify(&*self.fs, &self.dir, meta)
+        match meta.is_tiered() {
+            true => self.require_tier(meta)?.verify(meta),
+            false => verify(&*self.fs, &self.dir, meta),
+        }
     }
 
     /// Syncs the directories that contain `files`, each once. Must be called before a manifest
@@ -248,7 +288,7 @@ impl ParquetFiles {
             return Ok(());
         }
         let mut dirs = BTreeSet::new();
-        for file in files {
+        for file in files.into_iter().filter(|file| !file.is_tiered()) {
             let path = self.dir.join(&file.path);
             dirs.extend(
                 path.ancestors()
@@ -264,13 +304,17 @@ impl ParquetFiles {
     }
 
     /// Deletes unreferenced files and any directories that become empty. A file that cannot be
-    /// deleted is left to the orphan cleanup after the next start.
+    /// deleted is left to the orphan cleanup after the next start. A tiered file is only released.
     pub fn remove<'a>(&self, paths: impl IntoIterator<Item = &'a str>) {
         let mut dirs = BTreeSet::new();
         for relative in paths {
-            dirs.extend(Path::new(relative).parent());
             self.evict(relative);
             self.corruption.remove(relative);
+            if let Some(key) = object_key(relative) {
+                self.release_object(key);
+                continue;
+            }
+            dirs.extend(Path::new(relative).parent());
             let path = self.dir.join(relative);
             match self.fs.remove(&path) {
                 Ok(()) => {}
@@ -358,6 +402,9 @@ impl Drop for ParquetFiles {
     fn drop(&mut self) {
         let evicted = FILE_CACHE.lock().remove_owner(self.owner);
         drop(evicted);
+        if let Some(tier) = &self.tier {
+            tier.evict(self.owner, None);
+        }
     }
 }
 

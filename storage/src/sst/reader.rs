@@ -37,6 +37,7 @@ use rustix::io::Errno;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::batch_ranges;
+use super::deletion_vector::DeletionVector;
 use super::page_checksums::{self, PageChecksum};
 use super::pruning::{self, PruningPredicate};
 use crate::batch_size::{VALUE_BYTES, compact_batch, rows_per_batch};
@@ -45,6 +46,7 @@ use crate::manifest::FileMeta;
 use crate::scan_request::{
     BatchIter, ScanColumn, ScanRequest, TagFilter, chain_streams, projected_schema, widen_to,
 };
+use crate::tier::TieredFile;
 use crate::{Error, Result};
 
 /// The magic bytes at the start of every Parquet file.
@@ -60,6 +62,8 @@ pub struct ParquetFile {
     /// Used to reopen the file after its descriptor is released. If `None`, the descriptor is never
     /// released.
     pub(super) fs: Option<Arc<dyn FileSystem>>,
+    /// The object from which pages are read, if the file is tiered.
+    object: Option<Arc<TieredFile>>,
     len: u64,
     pages: Arc<[PageChecksum]>,
     arrow: ArrowReaderMetadata,
@@ -70,6 +74,8 @@ pub struct ParquetFile {
     string_bytes_per_row: Vec<u64>,
     min_time: i64,
     max_time: i64,
+    /// The deletion vector that was computed last.
+    pub(super) deletion_vector: Mutex<Arc<DeletionVector>>,
 }
 
 /// Access to the file's bytes.
@@ -106,6 +112,11 @@ pub(crate) fn read_error(
     offset: u64,
     error: io::Error,
 ) -> Error {
+    // The error of a tiered file has already been classified.
+    let error = match error.downcast::<Error>() {
+        Ok(classified) => return classified,
+        Err(error) => error,
+    };
     match Errno::from_io_error(&error) {
         Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN) => {
             corrupt(path, offset, format!("unreadable data ({error})"))
@@ -229,6 +240,17 @@ impl ParquetFile {
         let file = fs
             .open(&path)
             .map_err(|e| read_error("open", &path, 0, e))?;
+        ParquetFile::load(file, path, meta)
+    }
+
+    /// Opens a tiered file and checks its tail against `meta`.
+    pub(super) fn open_tiered(object: Arc<TieredFile>, meta: &FileMeta) -> Result<ParquetFile> {
+        let mut file = ParquetFile::load(object.clone(), object.url(), meta)?;
+        file.object = Some(object);
+        Ok(file)
+    }
+
+    fn load(file: Arc<dyn ReadAt>, path: PathBuf, meta: &FileMeta) -> Result<ParquetFile> {
         let len = file
             .len()
             .map_err(|e| Error::io("read the length of", &path, e))?;
@@ -273,6 +295,7 @@ impl ParquetFile {
             path: path.into(),
             handle: Mutex::new(FileHandle::Open(file)),
             fs: None,
+            object: None,
             len,
             pages: pages.into(),
             arrow,
@@ -280,6 +303,7 @@ impl ParquetFile {
             string_bytes_per_row,
             min_time,
             max_time,
+            deletion_vector: Mutex::default(),
         })
     }
 
@@ -421,6 +445,16 @@ impl ParquetFile {
             .filter(|page| page.len as usize == len)
     }
 
+    /// Returns the offset at which the column chunk that contains `offset` ends.
+    fn column_chunk_end(&self, offset: u64) -> u64 {
+        let groups = self.arrow.metadata().row_groups().iter();
+        groups
+            .flat_map(|group| group.columns())
+            .map(|column| column.byte_range())
+            .find(|&(start, len)| (start..start + len).contains(&offset))
+            .map_or(offset, |(start, len)| start + len)
+    }
+
     /// Returns the approximate memory use of the open file in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.arrow.metadata().memory_size() + self.pages.len() * size_of::<PageChecksum>()
@@ -432,6 +466,15 @@ impl ParquetFile {
     /// For large rows, batches are smaller than requested, so that each takes at most about 4 MiB
     /// plus one page per column.
     pub fn scan(self: &Arc<Self>, request: &ScanRequest) -> Result<BatchIter> {
+        self.scan_except(request, &DeletionVector::default())
+    }
+
+    /// Like [`scan`](ParquetFile::scan), but skips the rows in `deleted`.
+    pub(super) fn scan_except(
+        self: &Arc<Self>,
+        request: &ScanRequest,
+        deleted: &DeletionVector,
+    ) -> Result<BatchIter> {
         request.ensure_not_widened(|id| {
             self.leaf_index(ScanColumn::Column(id)).is_some_and(|leaf| {
                 *self.arrow.schema().field(leaf).data_type() == DataType::Float64
@@ -460,12 +503,16 @@ impl ParquetFile {
                     .sum::<u64>(),
             request.batch_rows,
         );
+        let select_rows = |groups: &[usize]| {
+            let pages = pruning::prune_pages(metadata, groups, &predicate);
+            deleted.exclude_from(pages, metadata, groups)
+        };
         if min_batch_rows * BATCH_SHRINK_FACTOR > rows_per_batch(fixed_bytes, request.batch_rows) {
             return self.decode(
                 request,
                 &predicate,
                 &groups,
-                pruning::prune_pages(metadata, &groups, &predicate),
+                select_rows(&groups),
                 min_batch_rows,
             );
         }
@@ -473,7 +520,7 @@ impl ParquetFile {
         for group in groups {
             let (rows, pages) = (
                 metadata.row_group(group).num_rows() as usize,
-                pruning::prune_pages(metadata, &[group], &predicate),
+                select_rows(&[group]),
             );
             for range in batch_ranges::split_row_group(
                 metadata,
@@ -566,10 +613,12 @@ impl ParquetFile {
             file: self.clone(),
             first_error: first_error.clone(),
             cancelled: request.cancelled.clone(),
+            reads_ahead: predicate.tags.is_empty(),
         };
         let parquet_schema = self.arrow.metadata().file_metadata().schema_descr();
         let needs_time_filter =
             self.min_time < *request.times.start() || self.max_time > *request.times.end();
+        let skips_rows = needs_time_filter || !predicate.tags.is_empty() || rows.is_some();
         let decoded = catch_corruption(&self.path, 0, || {
             let mut builder =
                 ParquetRecordBatchReaderBuilder::new_with_metadata(reader, self.arrow.clone())
@@ -616,7 +665,7 @@ impl ParquetFile {
         };
         // A few selected rows retain their entire page, and the decoder references the page once
         // per run, so memory accounting would count it repeatedly.
-        Ok(if needs_time_filter || !predicate.tags.is_empty() {
+        Ok(if skips_rows {
             Box::new(rows.map(|batch| batch.map(compact_batch)))
         } else {
             Box::new(rows)
@@ -693,6 +742,9 @@ struct VerifyingReader {
     /// Cancellation flag. Checked here because the library reads the filter columns while it builds
     /// the reader.
     cancelled: Arc<AtomicBool>,
+    /// Whether a request for a tiered page also fetches the rest of its column chunk. A scan with a
+    /// tag filter needs only a few pages of each.
+    reads_ahead: bool,
 }
 
 impl VerifyingReader {
@@ -733,6 +785,15 @@ impl ChunkReader for VerifyingReader {
                 format!("no page of {length} bytes starts at this offset"),
             )));
         };
+        if let Some(object) = &self.file.object {
+            let read_ahead = || match self.reads_ahead {
+                true => self.file.column_chunk_end(start),
+                false => start,
+            };
+            return object
+                .read_page(start..start + length as u64, page.checksum, read_ahead)
+                .map_err(|error| self.fail(error));
+        }
         let mut bytes = vec![0; length];
         if let Err(error) = self.file.read_at(&mut bytes, start) {
             return Err(self.fail(read_error("read", &self.file.path, start, error)));

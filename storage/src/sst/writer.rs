@@ -467,6 +467,7 @@ impl FileWriter {
             max_key: upper_bound(std::mem::take(&mut self.key_range.1), MAX_BOUND_BYTES),
             schema_version: self.spec.table.version,
             range_version: self.spec.range_version,
+            deletes_applied: None,
         };
         let verified = synced.and_then(|()| self.files.verify(&meta));
         if let Err(error) = verified {

@@ -50,6 +50,7 @@ fn compact_once(
         &table(),
         Timestamp(cutoff),
         HashRange::default(),
+        &[],
     );
     Some(edit.map(|edit| {
         let obsolete = manifest.apply_edit(&edit).expect("its inputs are live");
@@ -152,6 +153,7 @@ fn compaction_failing_at_any_io_leaves_only_its_inputs() {
                 &table(),
                 Timestamp(i64::MIN),
                 HashRange::default(),
+                &[],
             );
             disk.clear_faults();
             match edit {
@@ -209,6 +211,7 @@ fn corrupt_input_aborts_the_compaction_without_output() {
         &table(),
         Timestamp(i64::MIN),
         HashRange::default(),
+        &[],
     )
     .unwrap_err();
     assert!(
@@ -233,7 +236,8 @@ fn compaction_drops_rows_older_than_the_retention_cutoff() {
     expected.retain(|(_, time), _| *time >= cutoff);
     assert_eq!(read_all(&files, manifest.files.values()).unwrap(), expected);
     // If all rows have expired, the files are dropped without output.
-    manifest.cutoffs.insert(1, today().end() + 1);
+    manifest.cutoffs =
+        model::Cutoffs::for_database(model::DatabaseId(1), Timestamp(today().end() + 1));
     assert_eq!(
         compact_once(
             &files,

@@ -5,6 +5,7 @@ mod catalogs;
 mod chunked_write;
 mod compaction;
 mod corruption;
+mod deletes;
 mod edits;
 mod last_cache;
 mod random;

@@ -15,10 +15,12 @@
 //! (`tests::every_plan_preserves_write_order`). A corrupt file is left in place, and no compaction
 //! spans it.
 
+mod tier;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use model::{DatabaseId, LogIndex, TableId, Timestamp};
+use model::{Cutoffs, DatabaseId, LogIndex, TableId, Timestamp};
 
 use crate::hash_range::HashRange;
 use crate::manifest::FileMeta;
@@ -55,7 +57,7 @@ pub struct CompactionPlan {
 /// The action that a compaction performs on its inputs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompactionAction {
-    /// Drops the inputs without output, because all their rows are older than the retention cutoff.
+    /// Drops the inputs without output, because all their rows have expired or were deleted.
     Expire,
     /// Merges the inputs into one file for this day.
     Merge(i32),
@@ -127,10 +129,16 @@ pub enum CompactionMode {
 /// Constraints on the choice of input files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompactionConstraints {
-    /// Paths of corrupt files, which must not be read.
+    /// Paths of corrupt or unreachable files, which must not be read.
     pub corrupt_files: BTreeSet<String>,
     /// Maximum total size in bytes of the inputs of one compaction.
     pub max_input_bytes: u64,
+    /// Paths of files that must be rewritten, alone if they are not merged with others.
+    pub rewrite: BTreeSet<String>,
+    /// Paths of files whose rows are all deleted. They are dropped without being read.
+    pub deleted: BTreeSet<String>,
+    /// For each tiered database, the day before which files are prepared for the object store.
+    pub first_local_days: BTreeMap<DatabaseId, i32>,
 }
 
 impl Default for CompactionConstraints {
@@ -139,6 +147,9 @@ impl Default for CompactionConstraints {
         CompactionConstraints {
             corrupt_files: BTreeSet::new(),
             max_input_bytes: u64::MAX,
+            rewrite: BTreeSet::new(),
+            deleted: BTreeSet::new(),
+            first_local_days: BTreeMap::new(),
         }
     }
 }
@@ -147,7 +158,7 @@ impl Default for CompactionConstraints {
 /// Returns `None` if no compaction is worthwhile.
 pub fn pick_compaction<'a>(
     files: impl IntoIterator<Item = &'a FileMeta>,
-    cutoffs: &BTreeMap<u32, i64>,
+    cutoffs: &Cutoffs,
     range: &HashRange,
     table: Option<TableId>,
     mode: CompactionMode,
@@ -172,14 +183,20 @@ pub fn pick_compaction<'a>(
     let max_bytes = MAX_BYTES.min(constraints.max_input_bytes);
     tables.into_iter().find_map(|(table, mut files)| {
         files.sort_by_key(|f| (f.from, f.to));
-        let candidate =
-            pick_expired(&files, cutoffs).or_else(|| pick_unknown_days(&files, is_eligible));
+        let candidate = pick_expired(&files, cutoffs, &constraints.deleted)
+            .or_else(|| pick_unknown_days(&files, is_eligible));
         let candidate = candidate.or_else(|| pick_late(&files, mode, max_bytes, is_eligible));
         let candidate = candidate.or_else(|| pick_day_files(&files, mode, max_bytes, is_eligible));
         let candidate = candidate.or_else(|| pick_partly_expired(&files, cutoffs, is_eligible));
-        let candidate = candidate.or_else(|| pick_pre_split(&files, range, is_eligible));
+        let candidate =
+            candidate.or_else(|| pick_rewrite(&files, range, &constraints.rewrite, is_eligible));
+        let candidate = candidate.or_else(|| {
+            let first_local_day = *constraints.first_local_days.get(&files.first()?.database)?;
+            tier::pick_for_tier(&files, first_local_day, max_bytes, is_eligible)
+        });
+        let is_eligible_when_idle = |file: &FileMeta| !file.is_tiered() && is_eligible(file);
         candidate
-            .or_else(|| pick_idle(&files, mode, max_bytes, is_eligible))
+            .or_else(|| pick_idle(&files, mode, max_bytes, is_eligible_when_idle))
             .map(|(inputs, action)| CompactionPlan {
                 table,
                 inputs,
@@ -194,13 +211,17 @@ fn clone_files(files: &[&FileMeta]) -> Vec<FileMeta> {
     files.iter().map(|&f| f.clone()).collect()
 }
 
-/// Picks files that were already expired when they were flushed. Other expired files are removed by
-/// the retention log entry itself.
-fn pick_expired(files: &[&FileMeta], cutoffs: &BTreeMap<u32, i64>) -> Option<Candidate> {
+/// Picks the `deleted` files, and those that were already expired when they were flushed. Other
+/// expired files are removed by the retention log entry itself.
+fn pick_expired(
+    files: &[&FileMeta],
+    cutoffs: &Cutoffs,
+    deleted: &BTreeSet<String>,
+) -> Option<Candidate> {
     let expired: Vec<&FileMeta> = files
         .iter()
         .copied()
-        .filter(|f| f.max_time < retention_cutoff(f.database, cutoffs))
+        .filter(|f| f.max_time < cutoffs.of(f.database, f.table).0 || deleted.contains(&f.path))
         .collect();
     (!expired.is_empty()).then(|| (clone_files(&expired), CompactionAction::Expire))
 }
@@ -210,11 +231,15 @@ fn pick_expired(files: &[&FileMeta], cutoffs: &BTreeMap<u32, i64>) -> Option<Can
 /// a day, so at most once per day.
 fn pick_partly_expired(
     files: &[&FileMeta],
-    cutoffs: &BTreeMap<u32, i64>,
+    cutoffs: &Cutoffs,
     is_eligible: impl Fn(&FileMeta) -> bool,
 ) -> Option<Candidate> {
     let is_overdue = |file: &FileMeta| {
-        file.min_time < retention_cutoff(file.database, cutoffs).saturating_sub(Timestamp::DAY)
+        file.min_time
+            < cutoffs
+                .of(file.database, file.table)
+                .0
+                .saturating_sub(Timestamp::DAY)
     };
     files
         .iter()
@@ -225,10 +250,6 @@ fn pick_partly_expired(
                 CompactionAction::RewriteLate(Vec::new()),
             )
         })
-}
-
-fn retention_cutoff(database: DatabaseId, cutoffs: &BTreeMap<u32, i64>) -> i64 {
-    cutoffs.get(&database.0).copied().unwrap_or(i64::MIN)
 }
 
 /// Picks a `late/` file whose days are unknown, which would block compaction of every day.
@@ -248,17 +269,19 @@ fn pick_unknown_days(
         })
 }
 
-/// Picks a file that still contains rows of other shards after a split. Rewriting it alone reclaims
-/// their space.
-fn pick_pre_split(
+/// Picks a file that is listed in `rewrite`, or that still contains rows of other shards after a
+/// split. Rewriting it alone removes the rows that reads hide.
+fn pick_rewrite(
     files: &[&FileMeta],
     range: &HashRange,
+    rewrite: &BTreeSet<String>,
     is_eligible: impl Fn(&FileMeta) -> bool,
 ) -> Option<Candidate> {
-    let file = files
-        .iter()
-        .copied()
-        .find(|f| range.is_narrower_than(f.range_version) && is_eligible(f))?;
+    let file = files.iter().copied().find(|f| {
+        // Narrowing tiered files would download a shard's entire history after every split.
+        let has_foreign_rows = range.is_narrower_than(f.range_version) && !f.is_tiered();
+        (rewrite.contains(&f.path) || has_foreign_rows) && is_eligible(f)
+    })?;
     Some((
         clone_files(&[file]),
         file.day.map_or(

@@ -37,7 +37,7 @@ fn next_compaction(
 ) -> Option<(Vec<u64>, CompactionAction)> {
     let plan = pick_compaction(
         files,
-        &BTreeMap::new(),
+        &Cutoffs::default(),
         &HashRange::default(),
         None,
         mode,
@@ -108,7 +108,7 @@ fn idle_day_is_recompressed_but_not_rewritten_for_each_late_row() {
         live.push(flushed);
         while let Some(plan) = pick_compaction(
             &live,
-            &BTreeMap::new(),
+            &Cutoffs::default(),
             &HashRange::default(),
             None,
             mode,
@@ -314,7 +314,7 @@ fn late_file_with_unknown_days_is_rewritten_first_and_never_spanned() {
     assert_eq!(
         pick_compaction(
             &files,
-            &BTreeMap::new(),
+            &Cutoffs::default(),
             &HashRange::default(),
             None,
             CompactionMode::Incremental,
@@ -342,7 +342,7 @@ fn oversized_compaction_does_not_block_a_smaller_one() {
         Some(
             pick_compaction(
                 &files,
-                &BTreeMap::new(),
+                &Cutoffs::default(),
                 &HashRange::default(),
                 None,
                 CompactionMode::Incremental,
@@ -371,7 +371,7 @@ fn corrupt_file_is_neither_read_nor_spanned() {
         };
         let plan = pick_compaction(
             files,
-            &BTreeMap::new(),
+            &Cutoffs::default(),
             &HashRange::default(),
             None,
             CompactionMode::Incremental,
@@ -404,7 +404,9 @@ fn corrupt_file_is_neither_read_nor_spanned() {
 #[test]
 fn expired_files_are_picked_first_by_their_database_cutoff() {
     let files = [file("a", 1, 0..=9), file("b", 3, 10..=19)];
-    let cutoffs = |database: u32| BTreeMap::from([(database, 2 * Timestamp::DAY)]);
+    let cutoffs = |database: u32| {
+        Cutoffs::for_database(model::DatabaseId(database), Timestamp(2 * Timestamp::DAY))
+    };
     let plan_with = |cutoffs| {
         pick_compaction(
             &files,
@@ -431,7 +433,7 @@ fn late_file_is_rewritten_once_its_rows_have_been_expired_for_a_day() {
         ..late_file("a", &[1, 900], 0..=9, 2)
     }];
     let action = |cutoff| {
-        let cutoffs = BTreeMap::from([(files[0].database.0, cutoff)]);
+        let cutoffs = Cutoffs::for_database(files[0].database, Timestamp(cutoff));
         pick_compaction(
             &files,
             &cutoffs,
@@ -492,7 +494,7 @@ fn only_the_requested_table_is_considered() {
     let plan_for_table = |table| {
         pick_compaction(
             &files,
-            &BTreeMap::new(),
+            &Cutoffs::default(),
             &HashRange::default(),
             Some(TableId(table)),
             CompactionMode::Incremental,
@@ -552,7 +554,7 @@ fn rows_spread_over_many_days_do_not_create_a_file_per_day() {
         }
         while let Some(plan) = pick_compaction(
             &live,
-            &BTreeMap::new(),
+            &Cutoffs::default(),
             &HashRange::default(),
             None,
             mode,
@@ -595,7 +597,7 @@ proptest! {
             let since = LogIndex((i as u64 * 10).saturating_sub(idle_window));
             let mode = if last && full_at_end { FULL } else { CompactionMode::IncludeIdleDays { since } };
             let mut steps = 0;
-            while let Some(plan) = pick_compaction(&live, &BTreeMap::new(), &HashRange::default(), None, mode, &CompactionConstraints::default()) {
+            while let Some(plan) = pick_compaction(&live, &Cutoffs::default(), &HashRange::default(), None, mode, &CompactionConstraints::default()) {
                 steps += 1;
                 prop_assert!(steps < 1_000, "compaction terminates");
                 id += 1;
@@ -628,7 +630,7 @@ proptest! {
         for i in 0..flushes {
             let rows = if i % many_every == 0 { many } else { few };
             live.push(sized(&format!("f{i}"), 1, i as u64 * 10..=i as u64 * 10 + 9, rows));
-            while let Some(plan) = pick_compaction(&live, &BTreeMap::new(), &HashRange::default(), None, CompactionMode::Incremental, &CompactionConstraints::default()) {
+            while let Some(plan) = pick_compaction(&live, &Cutoffs::default(), &HashRange::default(), None, CompactionMode::Incremental, &CompactionConstraints::default()) {
                 let new = simulate_outputs(&plan, i);
                 live.retain(|f| plan.inputs.iter().all(|input| input.path != f.path));
                 live.extend(new);
@@ -644,7 +646,7 @@ proptest! {
         for i in 0..flushes {
             live.push(sized(&format!("f{i}"), 1, i as u64 * 10..=i as u64 * 10 + 9, M));
             written += M;
-            while let Some(plan) = pick_compaction(&live, &BTreeMap::new(), &HashRange::default(), None, CompactionMode::Incremental, &CompactionConstraints::default()) {
+            while let Some(plan) = pick_compaction(&live, &Cutoffs::default(), &HashRange::default(), None, CompactionMode::Incremental, &CompactionConstraints::default()) {
                 rewritten += plan.inputs.iter().map(|f| f.rows).sum::<u64>();
                 let new = simulate_outputs(&plan, i);
                 live.retain(|f| plan.inputs.iter().all(|input| input.path != f.path));

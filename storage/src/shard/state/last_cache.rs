@@ -23,10 +23,27 @@ impl ShardState {
         std::mem::take(&mut self.pending_cache_loads)
     }
 
-    /// Returns whether the flushed index and range version are still those of `view`.
+    /// Returns whether no flush, split or delete was applied since `view` was captured.
     pub(in crate::shard) fn has_same_flushed_state(&self, view: &ReadView) -> bool {
         self.local_manifest().flushed.map(|(_, index)| index) == view.flushed
-            && self.range.version == view.range.version
+            && self.has_same_visible_rows(view)
+    }
+
+    /// Returns whether no split or delete has hidden rows since `view` was captured.
+    fn has_same_visible_rows(&self, view: &ReadView) -> bool {
+        self.range.version == view.range.version && self.last_delete <= view.applied
+    }
+
+    /// Empties the cache and schedules the load of every table that is not excluded.
+    pub(super) fn reset_last_cache(&mut self) {
+        self.last_cache = LastCache::default();
+        self.pending_flush = None;
+        self.pending_cache_loads = self
+            .live
+            .keys()
+            .filter(|table| !self.uncached_tables.contains_key(table))
+            .map(|&table| (table, 0))
+            .collect();
     }
 
     /// Installs a table's cache loaded from the files of `view`. `rows` is `None` if it was too
@@ -55,6 +72,9 @@ impl ShardState {
         }
         if self.has_same_flushed_state(view) {
             self.cache_table(table, rows, max_bytes);
+        } else if self.last_delete > flushed {
+            // Every delete causes a flush. A burst of them does not mean that the load is too slow.
+            self.pending_cache_loads.insert(table, stale_loads);
         } else if stale_loads + 1 < MAX_STALE_LOADS {
             // A flush or split intervened, so retry later.
             self.pending_cache_loads.insert(table, stale_loads + 1);
@@ -71,8 +91,8 @@ impl ShardState {
         last_cache: HashMap<TableId, Option<Arc<TableLastCache>>>,
         max_bytes: usize,
     ) {
-        // If a split intervened, the rows include both halves.
-        self.pending_flush = (view.range.version == self.range.version).then_some(PendingFlush {
+        // If a split or delete intervened, the rows include some that are now hidden.
+        self.pending_flush = self.has_same_visible_rows(view).then_some(PendingFlush {
             end,
             last_cache,
             max_bytes,

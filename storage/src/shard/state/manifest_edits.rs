@@ -90,7 +90,7 @@ impl ShardState {
     }
 
     /// Returns those of `files` that are not present. Unverified
-    /// [orphans](ShardState::matching_orphans) count as missing.
+    /// [orphans](ShardState::matching_orphans) count as missing, and tiered files as present.
     pub(in crate::shard) fn missing<'a>(
         &self,
         files: impl IntoIterator<Item = &'a FileMeta>,
@@ -103,6 +103,7 @@ impl ShardState {
             .collect();
         files
             .into_iter()
+            .filter(|file| !file.is_tiered())
             .filter(|file| !live.contains(file.path.as_str()) && !self.is_staged(file))
             .cloned()
             .collect()
@@ -144,17 +145,17 @@ impl ShardState {
         });
         let sealed = match edit {
             ManifestEdit::Flush { end, .. } => self.sealed.iter().position(|s| s.end.1 == *end),
-            ManifestEdit::Compact { .. } | ManifestEdit::Rebuild { .. } => None,
+            _ => None,
         };
         let is_applicable = match edit {
             ManifestEdit::Flush { .. } => sealed.is_some(),
             // Reject compactions from the split entry on, even before it is flushed, because the
             // child starts with all files live at that point.
-            ManifestEdit::Compact { .. } => !self.is_splitting(),
-            ManifestEdit::Rebuild { .. } => true,
+            ManifestEdit::Compact { .. } | ManifestEdit::Refresh(_) => !self.is_splitting(),
+            ManifestEdit::Rebuild { .. } | ManifestEdit::AddView(_) => true,
         };
-        let has_missing_files =
-            self.behind.is_some() || !edit.files().iter().all(|file| self.is_staged(file));
+        let is_present = |file: &FileMeta| file.is_tiered() || self.is_staged(file);
+        let has_missing_files = self.behind.is_some() || !edit.files().iter().all(is_present);
         let local_manifest =
             (has_missing_files && self.behind.is_none()).then(|| self.manifest_as_of(before));
         let should_apply = is_applicable && !self.is_in_manifest(index);
@@ -165,9 +166,12 @@ impl ShardState {
             self.discard_staged(edit);
             return ApplyOutcome::Ignored;
         };
-        let dropped = sealed
-            .map(|position| self.advance_manifest(position))
-            .unwrap_or_default();
+        let dropped = match (sealed, edit) {
+            (Some(position), _) => self.advance_manifest(position),
+            // The view may have been holding back retention.
+            (None, ManifestEdit::Refresh(_)) => self.manifest.drop_expired(|_| true),
+            (None, _) => Vec::new(),
+        };
         if let Some(local_manifest) = local_manifest {
             self.behind = Some(Box::new(BehindState {
                 local_manifest,
@@ -199,6 +203,7 @@ impl ShardState {
             }
         }
         self.retire_files(&dropped, FilePurger::add_dropped);
+        self.refresh_tombstones();
         ApplyOutcome::Applied
     }
 
@@ -208,6 +213,10 @@ impl ShardState {
         let sealed = self.sealed[position].clone();
         let manifest = &mut self.manifest;
         manifest.range = sealed.range;
+        manifest.tombstones.extend(sealed.tombstone.clone());
+        if let Some(tombstone) = &sealed.tombstone {
+            manifest.views.record_delete(tombstone);
+        }
         manifest.membership.clone_from(&sealed.membership);
         manifest
             .idempotency_table
@@ -267,6 +276,19 @@ impl ShardState {
     /// Returns all files in the manifest, whether or not they are present.
     pub(in crate::shard) fn manifest_files(&self) -> impl Iterator<Item = &FileMeta> {
         self.manifest.files.values()
+    }
+
+    /// Returns the path of every file that a read, the saved manifest or the child of a split may
+    /// need, possibly several times.
+    pub(in crate::shard) fn referenced_paths(&self) -> impl Iterator<Item = &str> {
+        let child = self.manifest.split.as_ref().map(|split| &split.manifest);
+        let listed = [&self.manifest, self.local_manifest()]
+            .into_iter()
+            .chain(child)
+            .flat_map(|manifest| manifest.files.keys().chain(&manifest.dropped_files));
+        let live = self.live.values().flatten().map(|file| &file.path);
+        let paths = listed.chain(live).chain(self.purger.paths());
+        paths.map(String::as_str)
     }
 
     /// Returns the files of a table that reads use.
@@ -368,6 +390,7 @@ impl ShardState {
         self.last_cache = LastCache::default();
         self.pending_flush = None;
         self.add_live(files);
+        self.refresh_tombstones();
     }
 
     /// Marks the staged files of an ignored edit as obsolete, unless an earlier edit references
@@ -451,6 +474,23 @@ impl ShardState {
         obsolete
     }
 
+    /// Lets the dropped files among `paths` be deleted at once.
+    pub(in crate::shard) fn end_grace_period(&mut self, paths: &BTreeSet<String>) {
+        self.purger.end_grace_period(|path| paths.contains(path));
+    }
+
+    /// Returns the files that await deletion, and those in `on_disk` that no edit has made or can
+    /// make live.
+    pub(in crate::shard) fn unused_paths(&self, mut on_disk: BTreeSet<String>) -> BTreeSet<String> {
+        let staged = self.staged.values().map(|staged| &staged.file);
+        let needed = staged.filter(|file| self.may_be_referenced(file));
+        for file in self.live.values().flatten().chain(needed) {
+            on_disk.remove(&file.path);
+        }
+        on_disk.extend(self.purger.paths().cloned());
+        on_disk
+    }
+
     /// Collects orphans and staged files that can be deleted. Requires that the saved manifest is
     /// current and its files are present.
     fn collect_unreferenced(&mut self, now: Instant, obsolete: &mut Vec<String>) {
@@ -491,7 +531,9 @@ impl ShardState {
         // Levels saturate at the maximum.
         let inputs = live
             .iter()
-            .filter(|input| input.level < file.level || input.level == u8::MAX);
+            .filter(|input| input.level < file.level || input.level == u8::MAX)
+            // A file that was rewritten for a later delete is not an input either.
+            .filter(|input| input.deletes_applied <= file.deletes_applied.max(Some(file.to)));
         let replaces_live_inputs = || {
             inputs.clone().any(|input| input.from == file.from)
                 && inputs.clone().any(|input| input.to == file.to)
@@ -500,5 +542,6 @@ impl ShardState {
             .flushed
             .is_none_or(|(_, flushed)| file.to > flushed)
             || replaces_live_inputs()
+            || (self.manifest.views.get(file.table)).is_some_and(|view| view.may_adopt(file))
     }
 }

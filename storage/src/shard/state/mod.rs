@@ -6,6 +6,7 @@
 //! until every file in the manifest is present.
 
 mod chunked_write;
+mod delete;
 mod last_cache;
 mod manifest_edits;
 mod split;
@@ -17,9 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use model::{
-    DatabaseId, DecodeError, Epoch, LogIndex, PointBatch, ShardId, TableId, Term, Timestamp,
-};
+use model::{Cutoffs, DecodeError, Epoch, LogIndex, PointBatch, ShardId, TableId, Term};
 
 use self::last_cache::PendingFlush;
 use super::ShardStats;
@@ -32,6 +31,7 @@ use crate::memtable::{Memtable, MemtableSnapshot};
 use crate::scan::ReadView;
 use crate::scan::read_view::{LiveFiles, MemtableView};
 use crate::sst::{FilePurger, ParquetFiles};
+use crate::tombstone::Tombstone;
 
 /// Time for which orphan files are retained after the log is replayed. A leader that was notified
 /// that this replica has a file references it within minutes, or checks again.
@@ -70,6 +70,8 @@ pub(super) struct SealedMemtable {
     range: HashRange,
     /// The split that sealed it, if any.
     split: Option<Split>,
+    /// The delete that sealed it, if any.
+    tombstone: Option<Arc<Tombstone>>,
     membership: Vec<u8>,
     idempotency: IdempotencySnapshot,
     encoded_idempotency: OnceLock<Bytes>,
@@ -119,11 +121,15 @@ pub(super) struct ShardState {
     live: LiveFiles,
     /// Files that were written or received but are not live, by path.
     staged: HashMap<String, StagedFile>,
-    cutoffs: Arc<BTreeMap<u32, i64>>,
+    cutoffs: Arc<Cutoffs>,
     /// A copy of the manifest's dropped tables, shared with read views.
     dropped_tables: Arc<BTreeMap<u32, u64>>,
     membership: Vec<u8>,
     idempotency: IdempotencyTable,
+    /// The tombstones of the local manifest and of the sealed memtables, shared with read views.
+    tombstones: Arc<[Arc<Tombstone>]>,
+    /// The index of the last delete that this process has applied.
+    last_delete: Option<LogIndex>,
     last_cache: LastCache,
     /// Tables whose last-value cache must be loaded from files, with the number of loads that were
     /// stale on completion.
@@ -179,6 +185,8 @@ impl ShardState {
             dropped_tables: Arc::new(manifest.dropped_tables.clone()),
             membership: manifest.membership.clone(),
             idempotency: IdempotencyTable::decode(&manifest.idempotency_table)?,
+            tombstones: manifest.tombstones.iter().cloned().collect(),
+            last_delete: None,
             last_cache: LastCache::default(),
             pending_cache_loads: BTreeMap::new(),
             uncached_tables: BTreeMap::new(),
@@ -301,7 +309,7 @@ impl ShardState {
     }
 
     /// Returns the outcome of a write that must not be stored: a duplicate, a misrouted write, or a
-    /// write to a dropped table.
+    /// write to a table that was dropped or altered.
     fn check_write(&mut self, index: LogIndex, write: &ShardWrite) -> Option<ApplyOutcome> {
         let wrong_range = ApplyOutcome::WrongRange {
             current: self.range.version,
@@ -330,7 +338,12 @@ impl ShardState {
         };
         let has_dropped = !self.manifest.dropped_tables.is_empty()
             && write.batches.iter().any(|batch| is_dropped(batch.table));
-        has_dropped.then_some(ApplyOutcome::TableDropped)
+        let fences = &self.manifest.schema_fences;
+        let is_fenced = write
+            .batches
+            .iter()
+            .any(|batch| fences.rejects(batch, index));
+        (has_dropped || is_fenced).then_some(ApplyOutcome::TableDropped)
     }
 
     /// Records a stored write in the idempotency table.
@@ -364,6 +377,7 @@ impl ShardState {
             bytes: memtable.bytes(),
             range: self.range,
             split,
+            tombstone: None,
             membership: self.membership.clone(),
             idempotency: self.idempotency.snapshot(),
             encoded_idempotency: OnceLock::new(),
@@ -378,23 +392,35 @@ impl ShardState {
         }
     }
 
-    pub(super) fn apply_retention(
-        &mut self,
-        index: LogIndex,
-        database: DatabaseId,
-        cutoff: Timestamp,
-    ) -> ApplyOutcome {
+    pub(super) fn apply_retention(&mut self, index: LogIndex, update: &Cutoffs) -> ApplyOutcome {
         self.advance_applied(index);
         if self.is_in_manifest(index) {
             return ApplyOutcome::Applied;
         }
-        let removed = self.manifest.expire(database, cutoff);
+        let removed = self.manifest.expire(update);
         self.cutoffs = Arc::new(self.manifest.cutoffs.clone());
         // Cutoffs advance constantly and replay restores them, so a cutoff alone does not trigger a
         // manifest save.
         if !removed.is_empty() {
             self.retire_files(&removed, FilePurger::add_dropped);
+            self.refresh_tombstones();
             self.mark_dirty();
+        }
+        ApplyOutcome::Applied
+    }
+
+    pub(super) fn apply_schema_fence(
+        &mut self,
+        index: LogIndex,
+        table: TableId,
+        version: u32,
+    ) -> ApplyOutcome {
+        self.advance_applied(index);
+        self.chunks.clear();
+        if !self.is_in_manifest(index) {
+            let flushed = self.manifest.flushed.map(|(_, index)| index);
+            let fences = &mut self.manifest.schema_fences;
+            fences.raise(table, version, index, flushed);
         }
         ApplyOutcome::Applied
     }
@@ -428,6 +454,7 @@ impl ShardState {
                 }
             }
         }
+        self.refresh_tombstones();
         self.mark_dirty();
         ApplyOutcome::Applied
     }
@@ -463,20 +490,30 @@ impl ShardState {
     pub(super) fn capture(&self, parquet: Arc<ParquetFiles>) -> ReadView {
         ReadView {
             memtables: self.memtables().collect(),
-            ..self.capture_files(parquet)
+            ..self.capture_with(self.cutoffs.clone(), parquet)
         }
     }
 
     /// Captures a view of the files only, for long-running readers that must not retain memtables.
+    /// It is for maintenance, and so includes the expired rows that materialized views still need.
     pub(super) fn capture_files(&self, parquet: Arc<ParquetFiles>) -> ReadView {
+        let cutoffs = self.manifest.views.removal_cutoffs(&self.cutoffs);
+        self.capture_with(cutoffs, parquet)
+    }
+
+    fn capture_with(&self, cutoffs: Arc<Cutoffs>, parquet: Arc<ParquetFiles>) -> ReadView {
         ReadView {
             applied: self.applied,
             flushed: self.local_manifest().flushed.map(|(_, index)| index),
             files: self.live.clone(),
             memtables: Vec::new(),
             range: self.range,
-            cutoffs: self.cutoffs.clone(),
+            cutoffs,
+            views: self.manifest.views.clone(),
+            edits_behind: self.edits_behind(),
             dropped_tables: self.dropped_tables.clone(),
+            schema_fences: self.manifest.schema_fences.clone(),
+            tombstones: self.tombstones.clone(),
             last_cache: self.last_cache.clone(),
             parquet,
         }
@@ -486,10 +523,12 @@ impl ShardState {
         let sealed = self.sealed.iter().map(|s| MemtableView {
             tables: s.tables.clone(),
             range_version: s.range_version,
+            sealed_at: Some(s.end.1),
         });
         sealed.chain([MemtableView {
             tables: self.active.snapshot(),
             range_version: self.range.version,
+            sealed_at: None,
         }])
     }
 
@@ -619,6 +658,7 @@ impl ShardState {
             file_rows: self.file_rows,
             edits_behind: self.edits_behind(),
             corrupt_files: 0,
+            tombstones: self.tombstones.len() as u64,
         }
     }
 }

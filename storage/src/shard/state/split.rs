@@ -49,14 +49,7 @@ impl ShardState {
         self.range = range;
         self.seal_memtable(term, index, old_version, split);
         // The last-value cache may contain series of the other half.
-        self.last_cache = LastCache::default();
-        self.pending_flush = None;
-        self.pending_cache_loads = self
-            .live
-            .keys()
-            .filter(|table| !self.uncached_tables.contains_key(table))
-            .map(|&table| (table, 0))
-            .collect();
+        self.reset_last_cache();
     }
 
     /// Records the child's initial state once the manifest is flushed up to the split.
@@ -74,6 +67,7 @@ impl ShardState {
                 .iter()
                 .map(|(&table, &at)| (table, at.min(index.0)))
                 .collect(),
+            schema_fences: manifest.schema_fences.continued_after(index),
             range: split.upper(),
             dropped_files: BTreeSet::new(),
             dropped_hours: BTreeMap::new(),

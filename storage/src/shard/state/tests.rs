@@ -1,6 +1,6 @@
 use std::path::PathBuf;
 
-use model::{ReplicaId, SeriesKey, TableSchema};
+use model::{DatabaseId, ReplicaId, SeriesKey, TableSchema};
 
 use super::last_cache::MAX_STALE_LOADS;
 use super::*;
@@ -210,11 +210,14 @@ fn table_with_repeated_stale_loads_is_excluded_from_cache() {
 fn cutoff_that_drops_no_file_does_not_trigger_a_save() {
     let (mut state, file) = state_with_one_file();
     let retain = |state: &mut ShardState, index, cutoff| {
-        state.apply_retention(LogIndex(index), file.database, Timestamp(cutoff))
+        state.apply_retention(
+            LogIndex(index),
+            &Cutoffs::for_database(file.database, model::Timestamp(cutoff)),
+        )
     };
     retain(&mut state, 5, file.max_time);
     assert!(state.begin_save().is_none());
-    assert_eq!(state.cutoffs[&file.database.0], file.max_time);
+    assert_eq!(state.cutoffs.of(file.database, file.table).0, file.max_time);
     retain(&mut state, 6, file.max_time + 1);
     save(&mut state);
 }

@@ -1,0 +1,192 @@
+//! Scans of a materialized view: stored state for its clean buckets, and state that is computed from
+//! source rows for the others. Both come from one read view, so the result is exact.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use model::TableSchema;
+use model::view::MaterializedView;
+
+use super::ReadView;
+use super::sources::{coalesce_batches, merge_request};
+use crate::materialized::{ViewProgress, aggregate_buckets, source_request};
+use crate::merge::{merge, projection_indices};
+use crate::scan_request::{BatchIter, ScanRequest, chain_streams};
+use crate::tombstone::TimeSet;
+use crate::{Error, Result};
+
+/// Maximum number of time ranges that a scan reads from source rows, apart from the two partial
+/// buckets at its ends. Each sorts the memtables once.
+const MAX_COMPUTED_RANGES: usize = 8;
+
+/// The rows that a scan of a view summarizes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BucketScope {
+    /// Exactly the unexpired source rows in the time range, which may begin and end inside a bucket.
+    /// For a query on the source table.
+    Rows,
+    /// The buckets that overlap the time range, including frozen ones. For a query on the view.
+    History,
+}
+
+/// The two parts of a scan of a view.
+struct BucketPlan {
+    /// The read view, with the expired source rows that views retain.
+    view: ReadView,
+    /// The request for stored state, in the merge layout.
+    state: ScanRequest,
+    source: ScanRequest,
+    /// The times to read from state files, and those to compute from source rows.
+    stored: TimeSet,
+    computed: TimeSet,
+}
+
+impl ReadView {
+    /// Reads the state table `request.table`. Rows are in no particular order, and a series may have
+    /// several rows for one bucket, which the caller must combine.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::StaleSchema`] if the view was dropped or its source has a newer schema.
+    /// [`Error::ValidationFailed`] if frozen buckets are requested and this replica is missing files.
+    pub fn scan_buckets(&self, request: &ScanRequest, scope: BucketScope) -> Result<BatchIter> {
+        let plan = self.plan_buckets(request, scope)?;
+        let (_, view) = definition_of(request)?;
+        let view = view.clone();
+        let output = projection_indices(&plan.state.projection, &request.projection);
+        let stored = plan.stored.ranges().iter().map(|t| (t.clone(), true));
+        let computed = plan.computed.ranges().iter().map(|t| (t.clone(), false));
+        let parts: Vec<(RangeInclusive<i64>, bool)> = stored.chain(computed).collect();
+        let rows = chain_streams(parts.into_iter().map(move |(times, is_stored)| {
+            if is_stored {
+                return plan.view.scan_by_time(&with_times(&plan.state, times));
+            }
+            let rows = plan.view.scan_by_time(&with_times(&plan.source, times))?;
+            let input = &plan.source.projection;
+            Ok(aggregate_buckets(rows, input, &plan.state, &view))
+        }));
+        let rows = rows.map(move |batch| {
+            batch.map(|batch| batch.project(&output).expect("the layout has every column"))
+        });
+        Ok(coalesce_batches(Box::new(rows), request.batch_rows))
+    }
+
+    /// Estimates the memory in bytes that [`scan_buckets`](ReadView::scan_buckets) uses. Returns 0
+    /// for a request that it would reject.
+    pub fn estimate_bucket_scan_bytes(&self, request: &ScanRequest, scope: BucketScope) -> usize {
+        let Ok(plan) = self.plan_buckets(request, scope) else {
+            return 0;
+        };
+        let bytes = |request: &ScanRequest, times: &TimeSet| {
+            let request = |times| with_times(request, times);
+            let requests = times.ranges().iter().cloned().map(request);
+            requests.map(|r| plan.view.estimate_scan_bytes(&r)).max()
+        };
+        let (stored, computed) = (
+            bytes(&plan.state, &plan.stored),
+            bytes(&plan.source, &plan.computed),
+        );
+        stored.max(computed).unwrap_or(0)
+    }
+
+    fn plan_buckets(&self, request: &ScanRequest, scope: BucketScope) -> Result<BucketPlan> {
+        let (source, view) = definition_of(request)?;
+        let (state, width) = (merge_request(request), view.definition.width_ns);
+        let source_rows = source_request(&state, source, view);
+        self.prepare_request(&state)?;
+        self.prepare_request(&source_rows)?;
+
+        let cutoff = self.cutoffs.of(source.database, source.id).0;
+        let progress = self.views.get(view.id);
+        let requested = TimeSet::from_iter([request.times.clone()]);
+        let (times, first_source_row) = match scope {
+            BucketScope::Rows => (requested.within(cutoff..=i64::MAX), cutoff),
+            BucketScope::History => (
+                requested.overlapping_buckets(width),
+                progress.map_or(cutoff, |progress| progress.frozen_before),
+            ),
+        };
+        let stored = match progress {
+            Some(progress) if self.edits_behind == 0 => {
+                let dirty = [progress.dirty(), self.unflushed_buckets(progress)];
+                let dirty = TimeSet::union(dirty.into_iter()).within(times.hull());
+                let dirty = dirty.joined_to(MAX_COMPUTED_RANGES);
+                times.whole_buckets(width).without(&dirty)
+            }
+            // The state files here may be older than the manifest, and frozen buckets have no
+            // other source.
+            Some(progress)
+                if scope == BucketScope::History && progress.frozen_before > i64::MIN =>
+            {
+                return Err(rejection(
+                    request,
+                    "this replica is missing files; retry shortly",
+                ));
+            }
+            _ => TimeSet::default(),
+        };
+        Ok(BucketPlan {
+            view: ReadView {
+                cutoffs: self.views.removal_cutoffs(&self.cutoffs),
+                ..self.clone()
+            },
+            state,
+            source: source_rows,
+            computed: times.without(&stored).within(first_source_row..=i64::MAX),
+            stored,
+        })
+    }
+
+    /// Returns the buckets that writes and deletes after the flushed index have changed.
+    pub(crate) fn unflushed_buckets(&self, progress: &ViewProgress) -> TimeSet {
+        let writes = self.memtable_rows(progress.spec.source);
+        let writes = writes.map(|rows| TimeSet::from_iter(rows.time_range_per_day()));
+        let deletes = self.tombstones.iter();
+        let deletes = deletes
+            .filter(|tombstone| Some(tombstone.index) > self.flushed)
+            .map(|tombstone| progress.spec.times_changed_by(tombstone));
+        progress.live_buckets(&TimeSet::union(writes.chain(deletes)))
+    }
+
+    /// Reads the state of `request.times`, sorted by series and bucket. The buckets in `outdated`
+    /// are computed from source rows. `request` must have all columns of the state table.
+    pub(crate) fn scan_refreshed(
+        &self,
+        request: &ScanRequest,
+        progress: &ViewProgress,
+        outdated: RangeInclusive<i64>,
+    ) -> Result<BatchIter> {
+        let (source, view) = definition_of(request)?;
+        let source = source_request(request, source, view);
+        let times = progress.frozen_before.max(*outdated.start())..=*outdated.end();
+        let rows = self.scan(&with_times(&source, times))?;
+        let mut parts = vec![aggregate_buckets(rows, &source.projection, request, view)];
+        let all = TimeSet::from_iter([request.times.clone()]);
+        for times in all.without(&TimeSet::from_iter([outdated])).ranges() {
+            parts.push(self.scan(&with_times(request, times.clone()))?);
+        }
+        let (layout, rows) = (&request.projection, request.batch_rows);
+        let merged = merge(&request.table, layout, layout, parts, rows);
+        Ok(coalesce_batches(merged, rows))
+    }
+}
+
+/// Returns the source table and the view of a request for a state table.
+fn definition_of(request: &ScanRequest) -> Result<(&Arc<TableSchema>, &Arc<MaterializedView>)> {
+    let definition = request.table.as_view();
+    definition.ok_or_else(|| rejection(request, "the table is not a materialized view"))
+}
+
+fn rejection(request: &ScanRequest, reason: &str) -> Error {
+    Error::ValidationFailed {
+        resource: format!("the scan of {}", request.table.name),
+        reason: reason.to_owned(),
+    }
+}
+
+fn with_times(request: &ScanRequest, times: RangeInclusive<i64>) -> ScanRequest {
+    ScanRequest {
+        times,
+        ..request.clone()
+    }
+}

@@ -1,0 +1,71 @@
+//! Pending tombstones, and the policy that decides when their files are rewritten.
+//!
+//! Most files contain every device, so one delete can require rewriting a table's entire history.
+//! Tombstones therefore wait for an hour or two, and one rewrite then applies all of them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use model::LogIndex;
+
+use super::Shard;
+use crate::compaction::CompactionMode;
+use crate::manifest::FileMeta;
+use crate::scan::ReadView;
+use crate::tombstone::{MAX_PENDING_TOMBSTONE_BYTES, MAX_PENDING_TOMBSTONES, Tombstone};
+
+impl Shard {
+    /// Returns the deletes whose rows may still be in a memtable or live file of this replica,
+    /// oldest first.
+    pub fn pending_tombstones(&self) -> Vec<Arc<Tombstone>> {
+        self.state.lock().tombstones().to_vec()
+    }
+
+    /// Returns whether the delete `id` is among the [pending ones](Shard::pending_tombstones). That
+    /// is also false before this replica has applied it.
+    pub fn has_tombstone(&self, id: u128) -> bool {
+        let state = self.state.lock();
+        state.tombstones().iter().any(|pending| pending.id == id)
+    }
+}
+
+impl ReadView {
+    /// Returns the tombstones up to log index `last`.
+    pub(super) fn tombstones_up_to(&self, last: Option<LogIndex>) -> &[Arc<Tombstone>] {
+        let count = self.tombstones.partition_point(|t| Some(t.index) <= last);
+        &self.tombstones[..count]
+    }
+
+    /// Returns the paths of the files that compaction must rewrite even if it has nothing to merge
+    /// them with.
+    pub(super) fn files_to_rewrite(&self, mode: CompactionMode) -> BTreeSet<String> {
+        let due = self.tombstones_up_to(last_due(&self.tombstones, mode).min(self.flushed));
+        self.paths_where(|file| due.iter().any(|tombstone| tombstone.applies_to(file)))
+    }
+
+    /// Returns the paths of the files whose rows are all deleted.
+    pub(super) fn deleted_files(&self) -> BTreeSet<String> {
+        let flushed = self.tombstones_up_to(self.flushed);
+        self.paths_where(|file| flushed.iter().any(|tombstone| tombstone.covers(file)))
+    }
+
+    fn paths_where(&self, is_selected: impl Fn(&FileMeta) -> bool) -> BTreeSet<String> {
+        let files = self.files.values().flatten();
+        let selected = files.filter(|file| is_selected(file));
+        selected.map(|file| file.path.clone()).collect()
+    }
+}
+
+/// Returns the log index up to which tombstones must be applied now.
+fn last_due(pending: &[Arc<Tombstone>], mode: CompactionMode) -> Option<LogIndex> {
+    let bytes: usize = pending.iter().map(|tombstone| tombstone.bytes()).sum();
+    let is_near_limit =
+        pending.len() >= MAX_PENDING_TOMBSTONES / 2 || bytes >= MAX_PENDING_TOMBSTONE_BYTES / 2;
+    let urgent = pending.iter().rfind(|t| is_near_limit || t.is_erasure());
+    let by_mode = match mode {
+        CompactionMode::Incremental => None,
+        CompactionMode::IncludeIdleDays { since } => Some(since),
+        CompactionMode::Full { up_to } => Some(up_to),
+    };
+    urgent.map(|tombstone| tombstone.index).max(by_mode)
+}

@@ -1,0 +1,95 @@
+//! Applies deletes, and maintains the list of tombstones that reads must honor.
+//!
+//! A tombstone belongs to the memtable that it sealed until that is flushed, and to the manifest
+//! from then on. Like the hash range, it is thus state as of the flushed index, which replay,
+//! snapshots and split children restore without special cases.
+
+use super::*;
+use crate::tombstone::{Delete, TombstoneFilter};
+
+/// The sequence number under which a delete is in the idempotency table. No write has it, so a
+/// write and a delete with the same `Idempotency-Key` are distinct.
+const DELETE_SEQUENCE: u64 = u64::MAX;
+
+impl ShardState {
+    /// Applies `delete` at the index of `tombstone`, which the caller has built outside the lock.
+    pub(in crate::shard) fn apply_delete(
+        &mut self,
+        term: Term,
+        delete: &Delete,
+        tombstone: Arc<Tombstone>,
+    ) -> ApplyOutcome {
+        let index = tombstone.index;
+        self.advance_applied(index);
+        // Check the range first: after a split, only this half may have applied the request.
+        if delete.range_version != self.range.version {
+            return ApplyOutcome::WrongRange {
+                current: self.range.version,
+            };
+        }
+        let record = ShardWrite {
+            producer_id: delete.id,
+            sequence: DELETE_SEQUENCE,
+            arrived_at: delete.arrived_at,
+            range_version: delete.range_version,
+            retry_window: RetryWindow::Day,
+            batches: Vec::new(),
+        };
+        if self.idempotency.lookup(&record).is_some() {
+            return ApplyOutcome::Applied;
+        }
+        self.idempotency.insert(&record, 0);
+        self.seal_memtable(term, index, self.range.version, None);
+        let sealed = self.sealed.back_mut().expect("a memtable was just sealed");
+        Arc::make_mut(sealed).tombstone = Some(tombstone.clone());
+        self.refresh_tombstones();
+        self.invalidate_last_cache(&tombstone);
+        ApplyOutcome::Applied
+    }
+
+    /// Removes the cached tables whose latest rows `tombstone` may hide, and schedules their load.
+    /// Loads and flushes that are in progress no longer update the cache.
+    fn invalidate_last_cache(&mut self, tombstone: &Tombstone) {
+        self.last_delete = Some(tombstone.index);
+        self.pending_flush = None;
+        for predicate in &tombstone.predicates {
+            let Some(table) = predicate.table else {
+                return self.reset_last_cache();
+            };
+            let cached = self.last_cache.get(table);
+            if cached.is_some_and(|cached| cached.has_match(&predicate.condition)) {
+                self.last_cache.remove(table);
+                self.pending_cache_loads.insert(table, 0);
+            }
+        }
+    }
+
+    /// Discards the tombstones that no file needs, and lists those that reads need. Must be called
+    /// whenever files leave the manifest or sealed memtables come or go.
+    pub(super) fn refresh_tombstones(&mut self) {
+        self.manifest.prune_tombstones();
+        // A replica that is behind reads the files of its local manifest and retains the memtables
+        // that were flushed since, along with their tombstones.
+        let flushed = self.local_manifest().tombstones.iter();
+        let unflushed = self.sealed.iter().flat_map(|sealed| &sealed.tombstone);
+        self.tombstones = flushed.chain(unflushed).cloned().collect();
+    }
+
+    /// Returns the tombstones that reads need, oldest first.
+    pub(in crate::shard) fn tombstones(&self) -> &[Arc<Tombstone>] {
+        &self.tombstones
+    }
+
+    /// Returns the flushed index of the logical manifest.
+    pub(in crate::shard) fn manifest_flushed(&self) -> Option<LogIndex> {
+        self.manifest.flushed.map(|(_, index)| index)
+    }
+}
+
+impl SealedMemtable {
+    /// Returns the filter for the flush of `table`. Only the delete that sealed the memtable is
+    /// applied, so that files never reflect an entry after the flushed index.
+    pub(in crate::shard) fn flush_filter(&self, table: &model::TableSchema) -> TombstoneFilter {
+        TombstoneFilter::for_memtable(self.tombstone.as_slice(), table, self.end.1)
+    }
+}

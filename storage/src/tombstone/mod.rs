@@ -1,0 +1,195 @@
+//! Deletes and the tombstones that they leave until compaction has removed their rows (decision
+//! 0031).
+//!
+//! A [`Delete`] entry seals the memtable, so every memtable and file is entirely before or entirely
+//! after it in the write order. Its [`Tombstone`] hides the matching rows of the earlier ones, like
+//! a range tombstone in RocksDB. The flush of the sealed memtable omits those rows and moves the
+//! tombstone into the manifest. Compaction removes the rows from older files and records that in
+//! [`FileMeta::deletes_applied`]. A tombstone is discarded once no file needs it.
+
+mod condition;
+mod filter;
+mod time_set;
+
+use model::view::MaterializedView;
+use model::{DatabaseId, Epoch, LogIndex, TableId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use self::condition::TimeBounds;
+pub use self::condition::{Condition, TagPattern, device_hash};
+pub(crate) use self::filter::TombstoneFilter;
+pub use self::time_set::TimeSet;
+use crate::hash_range::HashRange;
+use crate::manifest::FileMeta;
+
+/// Number of pending tombstones at which a shard refuses deletes.
+pub const MAX_PENDING_TOMBSTONES: usize = 1_000;
+/// Total encoded size of the pending tombstones, in bytes, at which a shard refuses deletes.
+pub const MAX_PENDING_TOMBSTONE_BYTES: usize = 16 << 20;
+/// Maximum encoded size of the predicates of one delete, in bytes.
+const MAX_DELETE_BYTES: usize = 8 << 20;
+/// Maximum nesting of a condition. Each level takes two of the 128 that the JSON parser accepts.
+const MAX_CONDITION_DEPTH: usize = 32;
+
+/// The rows to delete from one table, or from all tables of a database.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletePredicate {
+    /// The database.
+    pub database: DatabaseId,
+    /// The table, or `None` for every table of the database.
+    pub table: Option<TableId>,
+    /// The condition that the rows meet.
+    pub condition: Condition,
+}
+
+impl DeletePredicate {
+    /// Returns whether the predicate refers to this table.
+    pub fn targets(&self, database: DatabaseId, table: TableId) -> bool {
+        self.database == database && self.table.is_none_or(|target| target == table)
+    }
+
+    /// Returns the predicate that applies this one to the state of a materialized view of its table.
+    /// It removes only whole buckets. Returns `None` for a list of single rows, which contains none.
+    pub fn for_view(&self, view: &MaterializedView) -> Option<DeletePredicate> {
+        (!matches!(self.condition, Condition::Rows(_))).then(|| DeletePredicate {
+            database: self.database,
+            table: Some(view.id),
+            condition: Condition::WholeBuckets {
+                width: view.definition.width_ns,
+                condition: Box::new(self.condition.clone()),
+            },
+        })
+    }
+
+    /// Returns the part of the predicate for the shard with `range`, or `None` if no row of that
+    /// shard can match.
+    pub fn for_range(&self, range: HashRange) -> Option<DeletePredicate> {
+        Some(DeletePredicate {
+            database: self.database,
+            table: self.table,
+            condition: self.condition.restrict(self.database, range)?,
+        })
+    }
+}
+
+/// The part of a delete request that belongs to one shard, as an entry of its log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delete {
+    /// Identifies the request. A repeat within 24 hours has no effect, so that it does not remove
+    /// rows that were written in between.
+    pub id: u128,
+    /// Arrival time of the request by the leader's clock. Determines when `id` is forgotten.
+    pub arrived_at: Timestamp,
+    /// The version of the shard's hash range that was used to route the request.
+    pub range_version: Epoch,
+    /// A row is deleted if it matches any of these.
+    pub predicates: Vec<DeletePredicate>,
+}
+
+impl Delete {
+    /// Checks that every replica will be able to store and decode the entry.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the client if the predicates are too large or too deeply nested.
+    pub fn validate(&self) -> Result<(), String> {
+        let mut depths = self.predicates.iter().map(|p| p.condition.depth());
+        if depths.any(|depth| depth > MAX_CONDITION_DEPTH) {
+            return Err(format!(
+                "delete condition is nested more than {MAX_CONDITION_DEPTH} levels deep; simplify it"
+            ));
+        }
+        match encoded_bytes(&self.predicates) {
+            ..=MAX_DELETE_BYTES => Ok(()),
+            bytes => Err(format!(
+                "delete is too large: its list of series and rows takes {bytes} bytes on one shard \
+                 (limit {MAX_DELETE_BYTES}); delete fewer rows at once, or select them by tags and \
+                 time"
+            )),
+        }
+    }
+}
+
+fn encoded_bytes(predicates: &[DeletePredicate]) -> usize {
+    let json = serde_json::to_vec(predicates).expect("serializing to memory cannot fail");
+    json.len()
+}
+
+/// An applied delete whose rows may still be in a memtable or file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredTombstone")]
+pub struct Tombstone {
+    /// The log index of the delete. Rows that were written later are unaffected.
+    pub index: LogIndex,
+    /// The id of the delete.
+    pub id: u128,
+    /// A row is deleted if it matches any of these.
+    pub predicates: Vec<DeletePredicate>,
+    /// The time bounds of each predicate.
+    #[serde(skip_serializing)]
+    bounds: Vec<TimeBounds>,
+    #[serde(skip_serializing)]
+    bytes: usize,
+}
+
+/// The fields of a [`Tombstone`] that are not derived from others.
+#[derive(Deserialize)]
+struct StoredTombstone {
+    index: LogIndex,
+    id: u128,
+    predicates: Vec<DeletePredicate>,
+}
+
+impl From<StoredTombstone> for Tombstone {
+    fn from(stored: StoredTombstone) -> Tombstone {
+        Tombstone::new(stored.index, stored.id, stored.predicates)
+    }
+}
+
+impl Tombstone {
+    /// Creates the tombstone of the delete `id` at log index `index`.
+    pub fn new(index: LogIndex, id: u128, predicates: Vec<DeletePredicate>) -> Tombstone {
+        Tombstone {
+            index,
+            id,
+            bounds: predicates.iter().map(|p| p.condition.bounds()).collect(),
+            bytes: encoded_bytes(&predicates),
+            predicates,
+        }
+    }
+
+    /// Returns the encoded size of the predicates in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns whether the tombstone erases devices, so that its rows must be removed at once.
+    pub fn is_erasure(&self) -> bool {
+        let mut conditions = self.predicates.iter().map(|p| &p.condition);
+        conditions.any(|condition| matches!(condition, Condition::DeviceHashes { .. }))
+    }
+
+    /// Returns whether `file` may contain rows that this tombstone hides.
+    pub fn applies_to(&self, file: &FileMeta) -> bool {
+        self.predicates_for(file).next().is_some()
+    }
+
+    /// Returns whether this tombstone is known to hide every row of `file`.
+    pub(crate) fn covers(&self, file: &FileMeta) -> bool {
+        let times = file.min_time..=file.max_time;
+        self.predicates_for(file)
+            .any(|position| self.bounds[position].certain.covers(&times))
+    }
+
+    /// Returns the positions of the predicates that may hide rows of `file`.
+    fn predicates_for(&self, file: &FileMeta) -> impl Iterator<Item = usize> {
+        let is_older = file.to < self.index && file.deletes_applied < Some(self.index);
+        let candidates = if is_older { self.predicates.len() } else { 0 };
+        (0..candidates).filter(move |&position| {
+            let (predicate, times) = (&self.predicates[position], file.min_time..=file.max_time);
+            predicate.targets(file.database, file.table)
+                && self.bounds[position].possible.overlaps(&times)
+                && (predicate.condition).may_match_keys(&file.min_key, &file.max_key)
+        })
+    }
+}

@@ -1,0 +1,149 @@
+//! Deletes on replicas that are behind, rebuild lost files, install a snapshot or restart. The model
+//! test covers a single replica.
+
+use std::sync::Arc;
+
+use model::{Epoch, TableId, Timestamp};
+use storage::compaction::CompactionMode;
+use storage::fs::FaultInjectionFileSystem;
+use storage::manifest::ManifestEdit;
+use storage::tombstone::MAX_PENDING_TOMBSTONES;
+use storage::{
+    CatchUpResult, Condition, Delete, DeletePredicate, Entry, ScanRequest, Shard, Snapshot,
+};
+
+use crate::support::{
+    DATABASE, FULL, HOUR, Rows, START, apply, catalog, open_on, read, rebuild_missing_files, rows,
+    rows_in, send_missing, write, write_and_flush,
+};
+
+fn new_replica(id: u64) -> Shard {
+    open_on(&FaultInjectionFileSystem::new(id), id.into()).unwrap()
+}
+
+/// Returns a delete of the rows of table 1 from `hour` on.
+fn delete_from(id: u64, hour: i64) -> Entry {
+    Entry::Delete(Delete {
+        id: id.into(),
+        arrived_at: Timestamp(0),
+        range_version: Epoch(1),
+        predicates: vec![DeletePredicate {
+            database: DATABASE,
+            table: Some(TableId(1)),
+            condition: Condition::Time(START + hour * HOUR..=i64::MAX),
+        }],
+    })
+}
+
+/// Applies an edit of the first replica on all of them, after sending them its files.
+fn replicate(shards: &[&Shard], index: u64, edit: ManifestEdit) {
+    for shard in shards {
+        send_missing(shards[0], shard, edit.files()).unwrap();
+        apply(shard, index, &Entry::Manifest(edit.clone()));
+    }
+}
+
+/// Flushes hours 0 to 9 of a device, and then a delete of those from 5 on. Uses entries 0 to 4.
+fn flush_rows_and_delete(shards: &[&Shard]) {
+    let edit = write_and_flush(shards, 0, &write(1, 1, &rows("a", 0..10, 1)));
+    replicate(shards, 2, edit);
+    for shard in shards {
+        apply(shard, 3, &delete_from(1, 5));
+    }
+    replicate(shards, 4, shards[0].flush(&catalog()).unwrap().unwrap());
+}
+
+fn cached_latest(shard: &Shard) -> Option<Rows> {
+    let request = ScanRequest::full_table(catalog().table(TableId(1)).unwrap().1, 50);
+    let batches = shard.view().latest(&request).unwrap()?;
+    Some(rows_in(Box::new(batches.into_iter().map(Ok))))
+}
+
+#[test]
+fn replica_that_is_behind_keeps_a_tombstone_that_the_manifest_has_discarded() {
+    for rebuilds in [false, true] {
+        let (leader, follower) = (new_replica(1), new_replica(2));
+        flush_rows_and_delete(&[&leader, &follower]);
+        let edit = leader.compact(&catalog(), None, FULL).unwrap().unwrap();
+        for shard in [&leader, &follower] {
+            apply(shard, 5, &Entry::Manifest(edit.clone()));
+        }
+        assert!(!leader.has_tombstone(1) && follower.has_tombstone(1));
+        assert_eq!(read(&follower.view(), 1), rows("a", 0..5, 1));
+
+        if rebuilds {
+            // This delete is not flushed, so the rebuilt file must not depend on it.
+            apply(&follower, 6, &delete_from(2, 3));
+            rebuild_missing_files(&follower, 7);
+            assert_eq!(read(&follower.view(), 1), rows("a", 0..3, 1));
+        } else {
+            send_missing(&leader, &follower, edit.files()).unwrap();
+            let caught_up = follower.catch_up_from_snapshot(leader.snapshot().unwrap());
+            assert_eq!(caught_up.unwrap(), CatchUpResult::Complete);
+            assert_eq!(read(&follower.view(), 1), rows("a", 0..5, 1));
+        }
+        assert!(!follower.has_tombstone(1));
+        assert_eq!(follower.stats().file_rows, 5);
+    }
+}
+
+#[test]
+fn snapshot_carries_the_tombstone_and_the_id_of_a_delete() {
+    let (leader, follower) = (new_replica(1), new_replica(2));
+    flush_rows_and_delete(&[&leader]);
+    let snapshot = Snapshot::decode(&leader.snapshot().unwrap().encode()).unwrap();
+    send_missing(&leader, &follower, snapshot.files()).unwrap();
+    follower.install_snapshot(snapshot).unwrap();
+    assert_eq!(read(&follower.view(), 1), rows("a", 0..5, 1));
+
+    apply(&follower, 5, &write(2, 1, &rows("a", 5..7, 1)));
+    apply(&follower, 6, &delete_from(1, 5));
+    assert_eq!(read(&follower.view(), 1), rows("a", 0..7, 1));
+}
+
+#[test]
+fn snapshot_has_the_old_format_until_a_delete_needs_the_new_one() {
+    let format = |shard: &Shard| shard.snapshot().unwrap().encode()[8];
+    let shard = new_replica(1);
+    assert_eq!(format(&shard), 3);
+    flush_rows_and_delete(&[&shard]);
+    assert_eq!(format(&shard), 4);
+}
+
+#[test]
+fn last_value_cache_is_reloaded_only_if_one_of_its_rows_is_deleted() {
+    let shard = new_replica(1);
+    flush_rows_and_delete(&[&shard]);
+    assert_eq!(cached_latest(&shard), None);
+    shard.load_last_cache(&catalog(), &Arc::default());
+    assert_eq!(cached_latest(&shard), Some(rows("a", 4..5, 1)));
+    apply(&shard, 5, &delete_from(2, 8));
+    assert_eq!(cached_latest(&shard), Some(rows("a", 4..5, 1)));
+}
+
+#[test]
+fn background_compaction_drops_a_deleted_file_at_once_and_defers_a_rewrite() {
+    let shard = new_replica(1);
+    let compact = || (shard.compact(&catalog(), None, CompactionMode::Incremental)).unwrap();
+    flush_rows_and_delete(&[&shard]);
+    assert_eq!(compact(), None);
+
+    apply(&shard, 5, &delete_from(2, 0));
+    replicate(&[&shard], 6, shard.flush(&catalog()).unwrap().unwrap());
+    replicate(&[&shard], 7, compact().unwrap());
+    assert_eq!((shard.stats().files, shard.stats().tombstones), (0, 0));
+}
+
+#[test]
+fn background_compaction_applies_tombstones_at_half_of_their_limit() {
+    let shard = new_replica(1);
+    flush_rows_and_delete(&[&shard]);
+    let count = MAX_PENDING_TOMBSTONES as u64 / 2;
+    for id in 2..=count {
+        apply(&shard, 3 + id, &delete_from(id, 5));
+    }
+    let edit = shard.compact(&catalog(), None, CompactionMode::Incremental);
+    replicate(&[&shard], 4 + count, edit.unwrap().unwrap());
+    assert!(!shard.has_tombstone(1));
+    assert_eq!(shard.stats().file_rows, 5);
+}
