@@ -34,6 +34,8 @@ use crate::routing::probe::PeerProbe;
 use crate::rpc::PeerClient;
 use crate::service::Services;
 use crate::service::catalog::CatalogService;
+use crate::service::delete::DeleteService;
+use crate::service::erasure::ErasureService;
 use crate::service::maintenance::MaintenanceService;
 use crate::service::placement::PlacementService;
 use crate::service::status::StatusService;
@@ -140,9 +142,19 @@ impl Cluster {
         &self.services.catalog
     }
 
+    /// Returns the service that erases devices.
+    pub fn erasure_service(&self) -> &ErasureService {
+        &self.services.erasures
+    }
+
     /// Returns the service that manages access tokens.
     pub fn token_service(&self) -> &TokenService {
         &self.services.tokens
+    }
+
+    /// Returns the service that deletes rows.
+    pub fn delete_service(&self) -> &DeleteService {
+        &self.services.deletes
     }
 
     /// Returns the service that flushes and compacts shards.
@@ -158,6 +170,11 @@ impl Cluster {
     /// Returns the service that reports shard and file statistics.
     pub fn status_service(&self) -> &StatusService {
         &self.services.status
+    }
+
+    /// Returns the service that provides snapshots for backups.
+    pub fn backup_service(&self) -> &crate::backup::BackupService {
+        &self.services.backups
     }
 
     /// Returns the service that recovers groups after quorum loss.

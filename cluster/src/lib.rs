@@ -12,8 +12,10 @@
 //! | `startup`, `verify` | startup stages and wiring; offline checks |
 //! | `rpc_server` | handlers for inbound peer RPC |
 //! | `service` | catalog, token, placement, maintenance and status operations |
+//! | `backup` | snapshots and files for backups; offline restore |
 //! | `recovery` | operator-initiated recovery after quorum loss |
 //! | `controller` | replicas, membership, balancing, splits, retention, failure detection |
+//! | `tier` | the connection to the object store; deletion of unreferenced objects |
 //! | `routing` | leader lookup, request forwarding, reads, peer probes |
 //! | `replica_manager` | opening and closing local replicas |
 //! | `maintenance` | seal, flush, log purge, compaction, file repair |
@@ -24,11 +26,14 @@
 //! | `raft` | openraft types, log store, network, read index, replica status |
 //! | `state`, `data_dir`, `rpc` | replicated state; identity and disk monitoring; peer transport |
 //! | `shard_map`, `node_info`, `auth` | hash ranges, node records, access tokens |
+//! | `erased_devices` | keyed hashes of the devices of an erasure |
 //! | `version` | the cluster version, for rolling upgrades |
 //! | `health`, `clock`, `trace` | fatal-error state; the clock for retention; trace propagation |
+//! | `object_store_url` | opening an object store from a URL |
 //! | `error`, `metrics` | the error type; Prometheus metrics |
 
 pub mod auth;
+pub mod backup;
 mod clock;
 mod cluster;
 mod config;
@@ -37,12 +42,14 @@ mod controller;
 mod data_dir;
 mod discovery;
 mod disk_history;
+mod erased_devices;
 pub mod error;
 mod health;
 mod maintenance;
 mod metadata;
 pub mod metrics;
 pub mod node_info;
+mod object_store_url;
 mod raft;
 mod recovery;
 mod replica;
@@ -54,6 +61,7 @@ mod service;
 pub mod shard_map;
 mod startup;
 mod state;
+mod tier;
 pub mod trace;
 mod verify;
 mod version;
@@ -62,13 +70,15 @@ pub use auth::{Access, AuthorizationError, Permission, Token, TokenHash};
 pub use clock::Clock;
 pub use cluster::Cluster;
 pub use config::{
-    ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, PeerOptions,
+    ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, PeerOptions, TierOptions,
 };
 pub use disk_history::accept_rollback;
+pub use erased_devices::{ErasedDevices, ErasureListener, REDACTED};
 pub use error::{Component, Error, TransportFailure};
 pub use metadata::MetadataClient;
 pub use metrics::Metrics;
 pub use node_info::{NodeInfo, NodeState, Roles};
+pub use object_store_url::ObjectStoreUrl;
 pub use recovery::UnsafeRecovery;
 pub use recovery::metadata::{RecoveredMetadata, recover_metadata_offline};
 pub use recovery::shard::{RecoveredLog, ShardRecoveryReport};
@@ -77,6 +87,8 @@ pub use replica::write::ApplyResult;
 pub use routing::ShardRouter;
 pub use routing::probe::PeerProbe;
 pub use service::catalog::{AddColumnsResult, CatalogService};
+pub use service::delete::DeleteService;
+pub use service::erasure::{ErasureService, ErasureStatus};
 pub use service::maintenance::MaintenanceService;
 pub use service::placement::PlacementService;
 pub use service::replication::{Replication, VoterProblem, VoterStatus};

@@ -26,8 +26,10 @@ impl ClusterVersion {
     pub(crate) const V6: ClusterVersion = ClusterVersion(6);
     /// Adds the widening of integer columns, database options and a configurable column limit.
     pub(crate) const V7: ClusterVersion = ClusterVersion(7);
+    /// Adds deletes, erasure, `ALTER TABLE`, backups, materialized views and the object-store tier.
+    pub(crate) const V8: ClusterVersion = ClusterVersion(8);
     /// The latest version that this binary supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::V7;
+    pub const LATEST: ClusterVersion = ClusterVersion::V8;
 
     /// Returns the version's number.
     pub fn get(self) -> u32 {
@@ -37,6 +39,12 @@ impl ClusterVersion {
     /// Returns the first version in which every node can apply `entry`.
     pub(crate) fn required_by_entry(entry: &Entry) -> ClusterVersion {
         match entry {
+            Entry::Manifest(ManifestEdit::AddView(_) | ManifestEdit::Refresh(_)) => {
+                ClusterVersion::V8
+            }
+            Entry::Manifest(edit) if edit.files().iter().any(|file| file.is_tiered()) => {
+                ClusterVersion::V8
+            }
             Entry::Write(_)
             | Entry::Chunk(_)
             | Entry::Seal
@@ -46,6 +54,9 @@ impl ClusterVersion {
             | Entry::Split(_)
             | Entry::Range(_)
             | Entry::SplitDone { .. } => ClusterVersion::OLDEST,
+            Entry::Delete(_) | Entry::TableRetention(_) | Entry::SchemaFence { .. } => {
+                ClusterVersion::V8
+            }
         }
     }
 

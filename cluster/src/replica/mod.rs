@@ -9,6 +9,7 @@
 mod backpressure;
 pub(crate) mod batching;
 pub(crate) mod chunked_write;
+mod delete;
 pub(crate) mod file_transfer;
 mod membership;
 pub(crate) mod read;
@@ -78,6 +79,8 @@ pub(crate) struct Replica {
     chunked_write_lock: RwLock<()>,
     /// Held by the leader during a membership change or a range change, which must not overlap.
     reconfig_lock: tokio::sync::Mutex<()>,
+    /// Held shared by the leader from the replication of an edit's files until it is applied.
+    edit_lock: RwLock<()>,
     /// Held by the leader from the flush that precedes a split until the split is proposed.
     split_lock: Arc<tokio::sync::Mutex<()>>,
     /// Notifies the writer that forms the next group that an in-flight slot is free.
@@ -99,6 +102,7 @@ impl Replica {
             queue: Mutex::default(),
             chunked_write_lock: RwLock::default(),
             reconfig_lock: tokio::sync::Mutex::default(),
+            edit_lock: RwLock::default(),
             split_lock: Arc::default(),
             slot_freed: Notify::new(),
             write_completed: Notify::new(),
@@ -178,6 +182,21 @@ impl Replica {
     /// Returns the lock that the leader holds during a membership or range change.
     pub(crate) fn reconfig_lock(&self) -> &tokio::sync::Mutex<()> {
         &self.reconfig_lock
+    }
+
+    /// Returns the lock that the leader holds shared while a manifest edit is in flight.
+    pub(crate) fn edit_lock(&self) -> &RwLock<()> {
+        &self.edit_lock
+    }
+
+    /// Returns a log index that covers every entry committed before the call, and every edit that
+    /// relies on files which a replica acknowledged before the call. Returns `None` while an edit
+    /// is in flight. Fails unless this replica is the leader.
+    pub(crate) async fn edit_barrier(self: &Arc<Replica>) -> Result<Option<LogIndex>> {
+        // Waiting for the lock would make flushes queue behind the transfer of a compaction.
+        let is_idle = self.edit_lock.try_write().is_ok();
+        self.read().await?;
+        Ok(self.parts.store.stats().applied.filter(|_| is_idle))
     }
 
     /// Returns the lock that the leader holds while it starts a split.

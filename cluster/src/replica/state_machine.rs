@@ -116,12 +116,15 @@ impl ShardStateMachine {
                 ProposalContent::Shard(entry) => {
                     let apply = || self.shard.apply(term, index, entry);
                     // These entries can be slow: an edit may verify files left by an earlier
-                    // process, the last chunk stores the entire write, and dropping a database may
-                    // drop thousands of tables. They must not block the thread's other tasks, such
-                    // as other groups' heartbeats.
+                    // process, the last chunk stores the entire write, a delete checks the
+                    // last-value cache, and dropping a database may drop thousands of tables. They
+                    // must not block the thread's other tasks, such as other groups' heartbeats.
                     let is_slow = matches!(
                         entry,
-                        Entry::Manifest(_) | Entry::Chunk(_) | Entry::DropTables(_)
+                        Entry::Manifest(_)
+                            | Entry::Chunk(_)
+                            | Entry::Delete(_)
+                            | Entry::DropTables(_)
                     );
                     let outcomes = if is_slow {
                         run_blocking_in_place(apply)
@@ -175,7 +178,10 @@ impl ShardStateMachine {
         }
         let needs_maintenance = matches!(
             (entry, outcomes),
-            (Entry::Seal | Entry::Manifest(_), [ApplyOutcome::Applied])
+            (
+                Entry::Seal | Entry::Delete(_) | Entry::Manifest(_),
+                [ApplyOutcome::Applied]
+            )
         );
         if needs_maintenance
             || self
@@ -398,6 +404,7 @@ mod tests {
                 replica: ReplicaId(1),
                 last_cache_bytes: 0,
                 compaction_budget: Default::default(),
+                tier: None,
             };
             let shard = Arc::new(Shard::open(options).unwrap());
             let progress = ApplyProgress::new(

@@ -8,6 +8,7 @@
 //! Writes to a remote leader are batched (`routing::write_batcher`). Requests that find no leader
 //! wait in `routing::retry_queue`. Reads are not forwarded (`routing::read`).
 
+mod delete;
 pub(crate) mod probe;
 mod read;
 mod retry_queue;

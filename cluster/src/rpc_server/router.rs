@@ -14,11 +14,14 @@
 //! raft/GROUP/{snapshot, transfer}                  rpc_server::raft, raft::network
 //! raft/GROUP/current-vote                          raft::read_index
 //! raft/GROUP/METHOD/REPLICA                        the same, for one specific replica
-//! shards/N/{write, propose, leader}                routing
+//! shards/N/{write, delete, propose, leader}        routing
 //! shards/N/{flush, compact}                        service::maintenance
 //! shards/N/large-integer                           service::widening
 //! shards/N/{fetch, snapshot, file}                 replica::file_transfer
+//! shards/N/{backup-snapshot, backup-file}          backup::service
+//! shards/N/barrier                                 controller::erasure
 //! shards/N/recover                                 recovery::shard
+//! objects, shards/N/objects                        tier::sweeper
 //! clock                                            the node's time (controller::retention)
 //! status                                           statistics for the system tables
 //! ```
@@ -202,6 +205,10 @@ async fn route(
                 .map_err(|_| malformed_request(peer, "invalid shard id"))?;
             route_shard(handlers, peer, ShardId(shard), method, body).await
         }
+        ["objects"] => {
+            let (sweeper, keys) = (handlers.services()?.sweeper.clone(), read_json(peer, body));
+            json_response(&sweeper.unreferenced_locally(keys.await?).await?)
+        }
         ["clock"] => ok_response(handlers.services()?.retention.local_time().0.to_string()),
         ["status"] => json_response(
             &handlers
@@ -231,10 +238,20 @@ async fn route_shard(
     let run_job = |job| services.maintenance.handle_job(shard, job, &body);
     match method {
         "write" => ok_response(services.router.handle_write(shard, body).await?),
+        "delete" => json_response(&services.router.handle_delete(shard, body).await?),
         "propose" => ok_response(services.router.handle_propose(shard, body).await?),
         "leader" => json_response(&services.replicas.local_replica_status(shard).await?),
         "flush" => ok_response(run_job(MaintenanceJob::Flush).await?),
         "compact" => ok_response(run_job(MaintenanceJob::Compact).await?),
+        "barrier" => json_response(&replica()?.edit_barrier().await?),
+        "objects" => {
+            let (version, keys) =
+                serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;
+            let unreferenced = services
+                .sweeper
+                .unreferenced_by_leader(shard, version, keys);
+            json_response(&unreferenced.await?)
+        }
         "large-integer" => {
             let target = serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;
             json_response(&services.catalog.search_local_replica(shard, target).await?)
@@ -247,6 +264,13 @@ async fn route_shard(
         "file" => {
             let path = std::str::from_utf8(&body).map_err(|e| malformed_request(peer, e))?;
             file_transfer::handle_get_file(&*replica()?, path).map(Response::new)
+        }
+        "backup-snapshot" => ok_response(services.backups.handle_snapshot(shard, &body).await?),
+        "backup-file" => {
+            let (id, checksum): (String, u64) =
+                serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;
+            let file = services.backups.read_local_file(&id, shard, checksum)?;
+            Ok(Response::new(file))
         }
         "recover" => {
             let max_term = serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;

@@ -1,6 +1,9 @@
 //! Operations that the cluster offers to other crates.
 
+mod alter_table;
 pub(crate) mod catalog;
+pub(crate) mod delete;
+pub(crate) mod erasure;
 pub(crate) mod maintenance;
 pub(crate) mod placement;
 pub(crate) mod replication;
@@ -11,10 +14,13 @@ mod widening;
 use std::sync::Arc;
 
 use self::catalog::CatalogService;
+use self::delete::DeleteService;
+use self::erasure::ErasureService;
 use self::maintenance::MaintenanceService;
 use self::placement::PlacementService;
 use self::status::StatusService;
 use self::tokens::TokenService;
+use crate::backup::BackupService;
 use crate::context::NodeContext;
 use crate::controller::membership::MembershipController;
 use crate::controller::node_health::NodeHealth;
@@ -25,6 +31,7 @@ use crate::recovery::UnsafeRecovery;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
 use crate::routing::probe::PeerProbe;
+use crate::tier::ObjectSweeper;
 
 /// The components of a started node, for the facade and the peer RPC handlers.
 ///
@@ -40,8 +47,12 @@ pub(crate) struct Services {
     pub(crate) membership: Arc<MembershipController>,
     pub(crate) splits: Arc<SplitController>,
     pub(crate) retention: Arc<RetentionController>,
+    pub(crate) sweeper: Arc<ObjectSweeper>,
     pub(crate) recovery: UnsafeRecovery,
+    pub(crate) backups: BackupService,
     pub(crate) catalog: CatalogService,
+    pub(crate) erasures: ErasureService,
+    pub(crate) deletes: DeleteService,
     pub(crate) maintenance: MaintenanceService,
     pub(crate) placement: PlacementService,
     pub(crate) status: StatusService,

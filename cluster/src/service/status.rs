@@ -65,6 +65,9 @@ pub struct ShardStatus {
     /// The period for which retries with an `Idempotency-Key` are deduplicated, in seconds.
     #[serde(default)]
     pub idempotency_window_seconds: u64,
+    /// Deletes whose rows may still be in a memtable or file.
+    #[serde(default)]
+    pub tombstones: u64,
 }
 
 /// Problems that do not belong to a single shard.
@@ -135,6 +138,7 @@ impl StatusService {
                 stalled: BTreeMap::new(),
                 replication: None,
                 idempotency_window_seconds: 0,
+                tombstones: 0,
             };
             match self
                 .replicas
@@ -169,6 +173,7 @@ impl StatusService {
                     status.applied = stats.applied;
                     status.durable = replica.log().durable_index();
                     status.rows_in_memory = stats.memtable_rows;
+                    status.tombstones = stats.tombstones;
                     status.wal_bytes = replica.log().bytes();
                 }
             }

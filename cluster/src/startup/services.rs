@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 
+use crate::backup::BackupService;
 use crate::context::NodeContext;
 use crate::controller::balancer::Balancer;
+use crate::controller::erasure::ErasureController;
 use crate::controller::failure_detector::FailureDetector;
 use crate::controller::membership::MembershipController;
 use crate::controller::node_health::NodeHealth;
@@ -20,12 +22,15 @@ use crate::routing::ShardRouter;
 use crate::routing::probe::PeerProbe;
 use crate::service::Services;
 use crate::service::catalog::CatalogService;
+use crate::service::delete::DeleteService;
+use crate::service::erasure::ErasureService;
 use crate::service::maintenance::MaintenanceService;
 use crate::service::placement::PlacementService;
 use crate::service::status::StatusService;
 use crate::service::tokens::TokenService;
 use crate::startup::metadata::wait_until_fenced;
 use crate::startup::rejoin::ROLLED_BACK;
+use crate::tier::ObjectSweeper;
 
 /// Creates the services, from the lowest layer up.
 pub(super) fn build(
@@ -43,6 +48,12 @@ pub(super) fn build(
         metadata.clone(),
         replicas.clone(),
         probe.clone(),
+    ));
+    let sweeper = Arc::new(ObjectSweeper::new(
+        context.clone(),
+        metadata.clone(),
+        replicas.clone(),
+        router.clone(),
     ));
     let node_health = Arc::new(NodeHealth::new(context.clone()));
     let membership = Arc::new(MembershipController {
@@ -63,7 +74,28 @@ pub(super) fn build(
         replicas.clone(),
         router.clone(),
     ));
+    let erasure_controller = Arc::new(ErasureController {
+        context: context.clone(),
+        metadata: metadata.clone(),
+        replicas: replicas.clone(),
+        router: router.clone(),
+        sweeper: sweeper.clone(),
+        listeners: Default::default(),
+        cleared_through: Default::default(),
+        purged: Default::default(),
+    });
     Services {
+        erasures: ErasureService {
+            context: context.clone(),
+            metadata: metadata.clone(),
+            controller: erasure_controller,
+        },
+        backups: BackupService::new(
+            context.clone(),
+            metadata.clone(),
+            replicas.clone(),
+            router.clone(),
+        ),
         recovery: UnsafeRecovery {
             context: context.clone(),
             metadata: metadata.clone(),
@@ -80,7 +112,12 @@ pub(super) fn build(
             retention: retention.clone(),
             alter_lock: tokio::sync::Mutex::default(),
         },
+        deletes: DeleteService {
+            context: context.clone(),
+            router: router.clone(),
+        },
         maintenance: MaintenanceService {
+            sweeper: sweeper.clone(),
             context: context.clone(),
             metadata: metadata.clone(),
             replicas: replicas.clone(),
@@ -111,6 +148,7 @@ pub(super) fn build(
         membership,
         splits,
         retention,
+        sweeper,
     }
 }
 

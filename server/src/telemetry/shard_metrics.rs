@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cluster::backup::BackupState;
 use cluster::{Cluster, ShardStatus, VoterStatus};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -84,6 +85,10 @@ impl Collector for ShardMetrics {
         let health = self.cluster.status_service().local_health();
         let unlabeled =
             |value: Option<u64>| Vec::from_iter(value.map(|value| (Vec::new(), value as f64)));
+        let backups = self.cluster.backup_service().history();
+        let backups_in =
+            |state: BackupState| backups.iter().filter(move |b| b.progress.state == state);
+        let last_backup = backups_in(BackupState::Complete).next_back();
         let families = [
             (
                 "alluvium_shard_stopped",
@@ -115,6 +120,11 @@ impl Collector for ShardMetrics {
                 "alluvium_shard_idempotency_window_seconds",
                 "Period for which a retry with an Idempotency-Key is deduplicated",
                 per_open_shard(&|status| status.idempotency_window_seconds),
+            ),
+            (
+                "alluvium_shard_tombstones",
+                "Deletes whose rows compaction has yet to remove; the limit is 1,000",
+                per_open_shard(&|status| status.tombstones),
             ),
             (
                 "alluvium_shard_under_replicated",
@@ -151,6 +161,28 @@ impl Collector for ShardMetrics {
                 "alluvium_disk_free_bytes",
                 "Free space on the disk of the data directory",
                 unlabeled(Some(self.cluster.status_service().disk_free_bytes())),
+            ),
+            (
+                "alluvium_backup_last_success_timestamp_seconds",
+                "Start time of the latest complete backup of the cluster; 0 if there is none",
+                unlabeled(Some(last_backup.map_or(0, |backup| {
+                    backup.started_at.0.max(0) as u64 / 1_000_000_000
+                }))),
+            ),
+            (
+                "alluvium_backup_last_copied_bytes",
+                "Bytes that the latest complete backup copied",
+                unlabeled(Some(last_backup.map_or(0, |b| b.progress.copied_bytes))),
+            ),
+            (
+                "alluvium_backups_running",
+                "Backups of the cluster that are running",
+                unlabeled(Some(backups_in(BackupState::Running).count() as u64)),
+            ),
+            (
+                "alluvium_retention_paused_databases",
+                "Restored databases whose retention has not been resumed",
+                unlabeled(Some(self.cluster.metadata().paused_databases().len() as u64)),
             ),
             (
                 "alluvium_cluster_version",

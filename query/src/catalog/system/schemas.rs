@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use cluster::{Replication, ShardOperation, ShardStatus, VoterStatus};
+use cluster::backup::{BackupRecord, BackupState};
+use cluster::{ErasureStatus, Replication, ShardOperation, ShardStatus, VoterStatus};
 use datafusion::arrow::array::{
     ArrayRef, BooleanArray, Date32Array, Float64Array, Int64Array, StringBuilder,
     TimestampNanosecondArray, UInt64Array,
@@ -133,10 +134,11 @@ pub(crate) fn shards(shards: &[ShardStatus]) -> Columns {
             "replica_last_contact_ms",
             per_voter(shards, |voter| voter.last_contact_ms),
         ),
+        ("tombstones", counts(shards.iter().map(|s| s.tombstones))),
     ]
 }
 
-pub(crate) fn files(files: &[(ShardId, FileMeta)], catalog: &Catalog) -> Columns {
+pub(crate) fn files(files: &[(ShardId, FileMeta)], catalog: &Catalog, cluster_id: u128) -> Columns {
     let names: Vec<_> = files.iter().map(|(_, f)| catalog.table(f.table)).collect();
     vec![
         (
@@ -151,13 +153,16 @@ pub(crate) fn files(files: &[(ShardId, FileMeta)], catalog: &Catalog) -> Columns
             "table",
             nullable_strings(names.iter().map(|n| n.map(|(_, table)| &*table.name))),
         ),
-        // Relative to the data directory.
+        // Relative to the data directory, or to the URL of the object store.
         (
             "path",
             strings(
                 files
                     .iter()
-                    .map(|(shard, f)| format!("shards/{shard}/data/{}", f.path)),
+                    .map(|(shard, f)| match storage::manifest::object_key(&f.path) {
+                        Some(key) => format!("{cluster_id:032x}/{key}"),
+                        None => format!("shards/{shard}/data/{}", f.path),
+                    }),
             ),
         ),
         (
@@ -180,6 +185,13 @@ pub(crate) fn files(files: &[(ShardId, FileMeta)], catalog: &Catalog) -> Columns
         (
             "checksum",
             strings(files.iter().map(|(_, f)| format!("{:016x}", f.checksum))),
+        ),
+        (
+            "tier",
+            strings(files.iter().map(|(_, f)| match f.is_tiered() {
+                true => "object_store",
+                false => "local",
+            })),
         ),
     ]
 }
@@ -207,6 +219,14 @@ pub(crate) fn databases(catalog: &Catalog) -> Columns {
             Arc::new(
                 all()
                     .map(|d| d.options.future_limit_ns)
+                    .collect::<Int64Array>(),
+            ),
+        ),
+        (
+            "tier_after_ns",
+            Arc::new(
+                all()
+                    .map(|d| d.options.tier_after_ns)
                     .collect::<Int64Array>(),
             ),
         ),
@@ -346,6 +366,55 @@ pub(crate) fn moves(moves: &[ShardOperation], name: impl Fn(NodeId) -> String) -
             "finished",
             nullable_timestamps(moves.iter().map(|m| m.finished.map(|t| t.0))),
         ),
+    ]
+}
+
+pub(crate) fn backups(backups: &[BackupRecord]) -> Columns {
+    let progress = || backups.iter().map(|backup| &backup.progress);
+    let completed_at = backups.iter().map(|backup| {
+        (backup.progress.state == BackupState::Complete).then_some(backup.updated_at.0)
+    });
+    vec![
+        ("id", strings(progress().map(|p| &p.id))),
+        ("state", strings(progress().map(|p| p.state.name()))),
+        (
+            "started_at",
+            timestamps(backups.iter().map(|b| b.started_at.0)),
+        ),
+        ("completed_at", nullable_timestamps(completed_at)),
+        ("files", counts(progress().map(|p| p.files))),
+        ("bytes", counts(progress().map(|p| p.bytes))),
+        ("copied_bytes", counts(progress().map(|p| p.copied_bytes))),
+    ]
+}
+
+pub(crate) fn erasures(erasures: &[ErasureStatus]) -> Columns {
+    let states = erasures.iter().map(|erasure| match erasure.completed_at {
+        Some(_) => "complete",
+        None => "pending",
+    });
+    let pending = || erasures.iter().map(|erasure| &erasure.pending_nodes);
+    vec![
+        ("id", counts(erasures.iter().map(|e| e.id))),
+        ("state", strings(states)),
+        (
+            "requested_at",
+            timestamps(erasures.iter().map(|e| e.requested_at.0)),
+        ),
+        (
+            "completed_at",
+            nullable_timestamps(erasures.iter().map(|e| e.completed_at.map(|t| t.0))),
+        ),
+        (
+            "replicas_pending",
+            counts(pending().map(|nodes| nodes.len() as u64)),
+        ),
+        (
+            "pending_nodes",
+            strings(pending().map(|nodes| nodes.join(","))),
+        ),
+        ("database", strings(erasures.iter().map(|e| &e.database))),
+        ("devices", counts(erasures.iter().map(|e| e.devices))),
     ]
 }
 

@@ -1,0 +1,47 @@
+//! Proposing a delete to a shard's log, subject to the limits on pending tombstones.
+
+use storage::tombstone::{MAX_PENDING_TOMBSTONE_BYTES, MAX_PENDING_TOMBSTONES};
+use storage::{ApplyOutcome, Delete, Entry};
+
+use super::Replica;
+use crate::{Error, Result};
+
+impl Replica {
+    /// Proposes a delete and waits until it is applied. Returns `false` if it had no effect because
+    /// it was routed with another version of the shard's hash range.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Busy`] or [`Error::Overloaded`] if the pending tombstones have reached a limit.
+    /// Compaction starts to remove them at half of it.
+    pub(crate) async fn delete(&self, delete: Delete) -> Result<bool> {
+        if self.raft().is_leader() {
+            self.ensure_room_for_tombstone()?;
+        }
+        let delete = Delete {
+            arrived_at: (self.parts.clock)(),
+            ..delete
+        };
+        let outcome = self.propose(Entry::Delete(delete)).await?;
+        Ok(outcome == ApplyOutcome::Applied)
+    }
+
+    fn ensure_room_for_tombstone(&self) -> Result<()> {
+        let pending = self.store().pending_tombstones();
+        let bytes: usize = pending.iter().map(|tombstone| tombstone.bytes()).sum();
+        let resource = || format!("the list of deletes awaiting compaction in {}", self.name());
+        if pending.len() >= MAX_PENDING_TOMBSTONES {
+            return Err(Error::Busy {
+                resource: resource(),
+                limit: MAX_PENDING_TOMBSTONES,
+            });
+        }
+        if bytes >= MAX_PENDING_TOMBSTONE_BYTES {
+            return Err(Error::Overloaded {
+                resource: resource(),
+                limit: MAX_PENDING_TOMBSTONE_BYTES as u64,
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,126 @@
+//! Routing of a delete to the leaders of the shards that may have matching rows.
+//!
+//! Every attempt carries the id of the request, which a shard applies only once. A retry after a
+//! leader change or a split therefore never removes rows that were written in between.
+//!
+//! ```text
+//! POST /peer/v1/shards/N/delete   the encoded log entry -> false if the hash range has changed
+//! ```
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use model::ShardId;
+use storage::{Delete, DeletePredicate, Entry, HashRange};
+use tokio::time::Instant;
+
+use super::{LEADER_TIMEOUT, LeaderLocation, ShardRouter, with_deadline};
+use crate::rpc::ConnectionClass;
+use crate::shard_map::ShardRange;
+use crate::{ClusterVersion, Error, Result};
+
+/// Maximum time to wait for the new shard map after a shard has reported a split.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl ShardRouter {
+    /// Deletes the rows that match any of `predicates`, and returns once they are invisible.
+    pub(crate) async fn delete(&self, id: u128, predicates: &[DeletePredicate]) -> Result<()> {
+        self.delete_with(id, |range: &ShardRange| {
+            let range = HashRange {
+                start: range.start,
+                last: range.last,
+                version: range.version,
+            };
+            let parts = predicates.iter().filter_map(|p| p.for_range(range));
+            parts.collect()
+        })
+        .await
+    }
+
+    /// Like [`delete`](Self::delete), with the predicates that `predicates_for` returns for each
+    /// shard. A shard without predicates is skipped.
+    pub(crate) async fn delete_with(
+        &self,
+        id: u128,
+        predicates_for: impl Fn(&ShardRange) -> Vec<DeletePredicate>,
+    ) -> Result<()> {
+        self.metadata
+            .version()
+            .ensure_at_least(ClusterVersion::V8)?;
+        let mut ranges = self.metadata.shard_map().ranges.clone();
+        // Another round follows only a split that has completed meanwhile.
+        while !ranges.is_empty() {
+            // Validate all parts before the first is proposed (docs/design/guarantees.md#8).
+            let mut requests = Vec::new();
+            for range in ranges {
+                let delete = Delete {
+                    id,
+                    arrived_at: self.context.now(),
+                    range_version: range.version,
+                    predicates: predicates_for(&range),
+                };
+                delete.validate().map_err(Error::InvalidRequest)?;
+                if !delete.predicates.is_empty() {
+                    requests.push(self.delete_in_range(range, delete));
+                }
+            }
+            let remaining = join_all(requests).await.into_iter();
+            ranges = remaining.collect::<Result<Vec<_>>>()?.concat();
+        }
+        Ok(())
+    }
+
+    /// Deletes from one shard. If it was split, returns the ranges to delete from instead.
+    async fn delete_in_range(&self, range: ShardRange, delete: Delete) -> Result<Vec<ShardRange>> {
+        let (shard, delete) = (range.shard, &delete);
+        // A partitioned leader may never respond.
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let attempt =
+            |location| with_deadline(shard, deadline, self.send_delete(shard, location, delete));
+        if self.with_leader(shard, attempt).await? {
+            return Ok(Vec::new());
+        }
+        let stale = std::slice::from_ref(&range);
+        if !self
+            .metadata
+            .wait_for_range_change(stale, SPLIT_TIMEOUT)
+            .await
+        {
+            return Err(Error::RangeChanged { shard });
+        }
+        let mut parts = self.metadata.shard_map().ranges.clone();
+        parts.retain(|part| part.start <= range.last && range.start <= part.last);
+        Ok(parts)
+    }
+
+    async fn send_delete(
+        &self,
+        shard: ShardId,
+        leader: LeaderLocation,
+        delete: &Delete,
+    ) -> Result<bool> {
+        let node = match leader {
+            LeaderLocation::Local(replica) => return replica.delete(delete.clone()).await,
+            LeaderLocation::Remote(node) => node,
+        };
+        let peers = self.context.peers.as_ref();
+        let peers = peers.ok_or(Error::NoLeader { shard })?;
+        let (path, mut entry) = (format!("/peer/v1/shards/{shard}/delete"), Vec::new());
+        Entry::Delete(delete.clone()).encode(&mut entry);
+        let response = peers
+            .call(node, ConnectionClass::Requests, &path, Bytes::from(entry))
+            .await?;
+        serde_json::from_slice(&response)
+            .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))
+    }
+
+    /// Proposes a delete that another node has forwarded.
+    pub(crate) async fn handle_delete(&self, shard: ShardId, body: Bytes) -> Result<bool> {
+        let Ok(Entry::Delete(delete)) = Entry::decode(&body) else {
+            return Err(Error::peer_failed("a peer", "invalid delete entry"));
+        };
+        let slot = self.replicas.require(shard)?;
+        slot.replica()?.delete(delete).await
+    }
+}
