@@ -15,7 +15,8 @@ use futures::future::BoxFuture;
 use model::point::routing_hash_of_tag;
 use model::schema::NewColumn;
 use model::{
-    ColumnType, FieldColumn, PointBatch, SeriesKey, ShardId, TableSchema, Timestamp, Values,
+    ColumnKind, ColumnType, FieldColumn, PointBatch, SeriesKey, ShardId, TableSchema, Timestamp,
+    Values,
 };
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -23,16 +24,17 @@ use storage::{ReadView, ScanRequest};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
-use crate::ledger::Rows;
+use crate::ledger::{Deletion, Rows};
+use crate::lifecycle;
 use crate::world::{Report, Shared};
 
 /// The peer port of every host.
 pub(crate) const PORT: u16 = 2559;
-const DATABASE: &str = "fleet";
+pub(crate) const DATABASE: &str = "fleet";
 const TABLE: &str = "phone";
 const DEVICES_PER_WRITER: u32 = 4;
 /// Delay before a client retries.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns the simulated wall-clock time.
 pub(crate) fn now() -> Timestamp {
@@ -91,10 +93,10 @@ pub(crate) async fn run_process(
     spawn_local(monitor(shared.clone(), index, node.clone()));
     let client = node.clone();
     spawn_local(async move {
-        let table = open_table(&client).await;
+        open_table(&client).await;
         let (writes, reads) = (
-            write_points(&shared, &client, &table, seed),
-            read_points(&shared, &client, &table),
+            send_requests(&shared, &client, seed),
+            read_points(&shared, &client),
         );
         if let Err(error) = tokio::try_join!(writes, reads) {
             shared
@@ -131,13 +133,14 @@ async fn monitor(shared: Shared, index: usize, node: Arc<Cluster>) {
     }
 }
 
-/// Returns the table, creating it if necessary.
+/// Returns the current schema of the table, creating it if necessary. A client that has missed a
+/// rename may create a second table, which is ignored.
 pub(crate) async fn open_table(node: &Cluster) -> Arc<TableSchema> {
     loop {
         if let Some(table) = node
             .catalog()
             .database(DATABASE)
-            .and_then(|database| database.tables.get(TABLE))
+            .and_then(|database| database.tables.values().min_by_key(|table| table.id))
         {
             return table.clone();
         }
@@ -169,60 +172,134 @@ fn routing_hash(node: &Cluster, device: &str) -> u64 {
     routing_hash_of_tag(database, device)
 }
 
-/// Writes points for this process's devices. Each write adds rows and overwrites the device's row at
-/// time zero. Some writes are sent again much later, which must not undo newer ones.
-async fn write_points(
-    shared: &Shared,
-    node: &Cluster,
-    table: &TableSchema,
-    seed: u64,
-) -> Result<()> {
+/// An acknowledged request and its sequence number.
+enum Request {
+    Write(usize, Rows),
+    Delete(usize, Deletion),
+}
+
+impl Request {
+    fn device(&self) -> &str {
+        match self {
+            Request::Write(_, rows) => &rows.keys().next().expect("a write has rows").0,
+            Request::Delete(_, deletion) => &deletion.device,
+        }
+    }
+
+    /// Sends the request, always with the same idempotency key, until it is acknowledged.
+    async fn send(&self, node: &Cluster, producer: u64) -> Result<()> {
+        match self {
+            Request::Write(sequence, rows) => {
+                write_until_acknowledged(node, producer, *sequence, rows).await
+            }
+            Request::Delete(sequence, deletion) => {
+                let id = (u128::from(producer) << 64) | *sequence as u128;
+                lifecycle::delete_until_acknowledged(node, id, deletion).await;
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Writes and deletes the points of this process's devices. Each write adds a row and overwrites the
+/// device's row at time zero. Some requests are sent again much later, which must not undo newer
+/// ones.
+async fn send_requests(shared: &Shared, node: &Cluster, seed: u64) -> Result<()> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let mut history: Vec<Rows> = Vec::new();
+    let (mut history, mut sequence) = (Vec::<Request>::new(), 0usize);
+    // An erased device is replaced by one with the next generation in its id.
+    let mut generations = [0; DEVICES_PER_WRITER as usize];
     loop {
         sleep(Duration::from_millis(rng.random_range(20..500))).await;
         if !shared.borrow().is_writing {
             continue;
         }
         if !history.is_empty() && rng.random_bool(0.2) {
-            let sequence = rng.random_range(0..history.len());
-            write_until_acknowledged(node, table, seed, sequence, &history[sequence]).await?;
+            let earlier = &history[rng.random_range(0..history.len())];
+            earlier.send(node, seed).await?;
             continue;
         }
-        let (sequence, device) = (
-            history.len(),
-            format!("{seed:x}-{}", rng.random_range(0..DEVICES_PER_WRITER)),
-        );
-        let times = [0, sequence as i64 + 1];
-        let rows: Rows = times
-            .map(|time| ((device.clone(), time), sequence as f64))
-            .into();
-        shared.borrow_mut().ledger.record_sent(&rows);
-        write_until_acknowledged(node, table, seed, sequence, &rows).await?;
-        shared.borrow_mut().record_acknowledged(&rows, now());
-        history.push(rows);
+        let number = rng.random_range(0..DEVICES_PER_WRITER) as usize;
+        let device = match generations[number] {
+            0 => format!("{seed:x}-{number}"),
+            generation => format!("{seed:x}.{generation}-{number}"),
+        };
+        let has_lifecycle = shared.borrow().has_lifecycle_requests;
+        match has_lifecycle.then(|| rng.random_range(0..200)) {
+            Some(0) => {
+                generations[number] += 1;
+                history.retain(|request| request.device() != device);
+                lifecycle::erase(shared, node, device).await;
+                continue;
+            }
+            Some(1..3) => {
+                lifecycle::change_schema(node, &mut rng).await;
+                continue;
+            }
+            Some(3..9) => {
+                let time = rng.random_range(0..=sequence as i64);
+                let deletion = Deletion {
+                    device,
+                    times: if rng.random() {
+                        0..=time
+                    } else {
+                        time..=i64::MAX
+                    },
+                    below: sequence as f64,
+                };
+                (shared.borrow_mut().ledger.sent_deletions).push(deletion.clone());
+                let request = Request::Delete(sequence, deletion.clone());
+                request.send(node, seed).await?;
+                (shared.borrow_mut().ledger.acknowledged.deletions).push(deletion);
+                history.push(request);
+            }
+            _ => {
+                let times = [0, sequence as i64 + 1];
+                let rows: Rows = times
+                    .map(|time| ((device.clone(), time), sequence as f64))
+                    .into();
+                shared.borrow_mut().ledger.record_sent(&rows);
+                write_until_acknowledged(node, seed, sequence, &rows).await?;
+                shared.borrow_mut().record_acknowledged(&rows, now());
+                history.push(Request::Write(sequence, rows));
+            }
+        }
+        sequence += 1;
     }
+}
+
+/// Returns the `rows` of one device as a batch that has their values in every field.
+fn batch_of(table: &TableSchema, device: &str, rows: &Rows) -> PointBatch {
+    let mut batch = PointBatch::new(table.id, table.version);
+    let series = batch.push_series(SeriesKey::new([Some(device)]).as_bytes());
+    batch.row_series = vec![series; rows.len()].into();
+    batch.times = rows.keys().map(|(_, time)| *time).collect();
+    for field in table.fields() {
+        let values = match field.kind {
+            ColumnKind::Field(ColumnType::I64) => {
+                Values::I64(rows.values().map(|value| *value as i64).collect())
+            }
+            _ => Values::F64(rows.values().copied().collect()),
+        };
+        batch.columns.push(FieldColumn {
+            id: field.id,
+            values,
+            valid: None,
+        });
+    }
+    batch
 }
 
 /// Sends the `rows` of one device with the same idempotency key until they are stored.
 async fn write_until_acknowledged(
     node: &Cluster,
-    table: &TableSchema,
     producer: u64,
     sequence: usize,
     rows: &Rows,
 ) -> Result<()> {
     let (device, _) = rows.keys().next().expect("a write has rows");
-    let mut batch = PointBatch::new(table.id, table.version);
-    let series = batch.push_series(SeriesKey::new([Some(device.as_str())]).as_bytes());
-    batch.row_series = vec![series; rows.len()].into();
-    batch.times = rows.keys().map(|(_, time)| *time).collect();
-    batch.columns = vec![FieldColumn {
-        id: table.column("celsius").expect("the table has the field").id,
-        values: Values::F64(rows.values().copied().collect()),
-        valid: None,
-    }];
     loop {
+        let table = open_table(node).await;
         let range = node
             .shard_map()
             .range_of(routing_hash(node, device))
@@ -233,7 +310,7 @@ async fn write_until_acknowledged(
             arrived_at: now(),
             range_version: range.version,
             retry_window: RetryWindow::Day,
-            batches: vec![batch.clone()],
+            batches: vec![batch_of(&table, device, rows)],
         };
         match node
             .router()
@@ -243,19 +320,22 @@ async fn write_until_acknowledged(
             .map(|result| result.outcome())
         {
             Ok(ApplyOutcome::Stored { .. }) => return Ok(()),
-            Ok(ApplyOutcome::WrongRange { .. }) | Err(_) => sleep(RETRY_DELAY).await,
+            // The table is never dropped, so `TableDropped` means that it was altered.
+            Ok(ApplyOutcome::WrongRange { .. } | ApplyOutcome::TableDropped) | Err(_) => {
+                sleep(RETRY_DELAY).await
+            }
             Ok(outcome) => anyhow::bail!("unexpected outcome of a write: {outcome:?}"),
         }
     }
 }
 
 /// Checks linearizable reads of the shards that this node believes it leads.
-async fn read_points(shared: &Shared, node: &Cluster, table: &Arc<TableSchema>) -> Result<()> {
+async fn read_points(shared: &Shared, node: &Cluster) -> Result<()> {
     loop {
         sleep(Duration::from_millis(1_500)).await;
         for shard in node.metadata().shards() {
             if node.router().leader(shard) == Some(node.node_id()) {
-                check_read(shared, node, table, shard)
+                check_read(shared, node, shard)
                     .await
                     .with_context(|| format!("in a read of shard {shard}"))?;
             }
@@ -263,12 +343,8 @@ async fn read_points(shared: &Shared, node: &Cluster, table: &Arc<TableSchema>) 
     }
 }
 
-async fn check_read(
-    shared: &Shared,
-    node: &Cluster,
-    table: &Arc<TableSchema>,
-    shard: ShardId,
-) -> Result<()> {
+async fn check_read(shared: &Shared, node: &Cluster, shard: ShardId) -> Result<()> {
+    let table = open_table(node).await;
     let mut expected = shared.borrow().ledger.acknowledged.clone();
     let Ok(Ok(view)) = timeout(Duration::from_secs(1), node.router().read(shard)).await else {
         return Ok(());
@@ -280,11 +356,18 @@ async fn check_read(
     {
         return Ok(());
     }
-    expected.retain(|(device, _), _| map.range_of(routing_hash(node, device)).shard == shard);
-    match scan(&view, table) {
-        Err(error) if is_power_loss(&error) => Ok(()),
+    expected
+        .rows
+        .retain(|(device, _), _| map.range_of(routing_hash(node, device)).shard == shard);
+    match scan(&view, &table) {
+        Err(error) if is_power_loss(&error) || is_stale_schema(&error) => Ok(()),
         rows => shared.borrow().ledger.check(&expected, &rows?),
     }
+}
+
+fn is_stale_schema(error: &anyhow::Error) -> bool {
+    let cause = error.downcast_ref::<storage::Error>();
+    matches!(cause, Some(storage::Error::StaleSchema { .. }))
 }
 
 /// Returns whether `error` is the one that a disk returns from the moment at which it loses power.

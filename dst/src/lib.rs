@@ -9,12 +9,14 @@
 //! | [`runner`] | injects them, and checks health and progress |
 //! | [`world`] | the hosts, their disks and the network |
 //! | `host` | the process on a host: a node and its clients |
-//! | `ledger` | the record of acknowledged writes, against which every read is checked |
+//! | `lifecycle` | the clients' deletes, erasures and schema changes |
+//! | `ledger` | the record of acknowledged requests, against which every read is checked |
 //! | `entropy` | replaces the operating system's randomness |
 
 mod entropy;
 mod host;
 mod ledger;
+mod lifecycle;
 pub mod runner;
 pub mod schedule;
 pub mod world;

@@ -23,6 +23,10 @@ pub struct Outcome {
     pub elapsed: Duration,
     /// The number of acknowledged writes.
     pub writes: u64,
+    /// The number of acknowledged deletes.
+    pub deletes: usize,
+    /// The number of acknowledged erasures.
+    pub erasures: usize,
     /// A digest of all acknowledgements and their times.
     pub trace: u64,
 }
@@ -39,6 +43,7 @@ pub fn run_seed(seed: u64, bug: Option<Bug>) -> Result<Outcome> {
             bug.plant();
         }
         world.start_all()?;
+        world.enable_lifecycle_requests();
         let mut damaged = Vec::new();
         for step in &schedule.steps {
             world.run_for(step.delay)?;
@@ -50,9 +55,13 @@ pub fn run_seed(seed: u64, bug: Option<Bug>) -> Result<Outcome> {
         }
         world.verify()?;
         ensure_nothing_was_rebuilt(world, &damaged)?;
+        ensure_erased_bytes_are_gone(world, &damaged)?;
+        let (deletes, erasures) = world.deletes_and_erasures();
         Ok(Outcome {
             elapsed: world.elapsed(),
             writes: world.writes(),
+            deletes,
+            erasures,
             trace: world.trace(),
         })
     };
@@ -235,6 +244,32 @@ fn lose_data(world: &mut World, host: usize, loss: Loss, stale_peer: Option<usiz
     })?;
     stopped.iter().for_each(|&host| world.start(host));
     world.wait_until_healthy()
+}
+
+/// Fails if a file contains the id of an erased device, as text or in hexadecimal. A damaged host is
+/// exempt, because it may have been given a disk from before the erasure.
+fn ensure_erased_bytes_are_gone(world: &mut World, damaged: &[usize]) -> Result<()> {
+    let devices = world.complete_erasures()?;
+    if devices.is_empty() {
+        return Ok(());
+    }
+    let in_hex =
+        |device: &String| -> String { device.bytes().map(|byte| format!("{byte:02x}")).collect() };
+    let needles: Vec<String> = devices.iter().map(in_hex).chain(devices.clone()).collect();
+    for index in (0..world.hosts.len()).filter(|index| !damaged.contains(index)) {
+        let disk = &world.hosts[index].disk;
+        for (path, _) in disk.files() {
+            let bytes = disk.read(&path)?;
+            let text = String::from_utf8_lossy(&bytes);
+            let found = needles.iter().find(|needle| text.contains(needle.as_str()));
+            ensure!(
+                found.is_none(),
+                "{} on host {index} contains the erased device {found:?}",
+                path.display()
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a host that was never damaged has found corruption. The cluster repairs it, but crashes

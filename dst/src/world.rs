@@ -99,6 +99,8 @@ pub(crate) struct State {
     pub(crate) ledger: Ledger,
     /// Whether the clients send new writes.
     pub(crate) is_writing: bool,
+    /// Whether the clients also delete points, erase devices and alter the table.
+    pub(crate) has_lifecycle_requests: bool,
     /// The highest term in which each replica has led its shard, by host and shard.
     led_terms: BTreeMap<(usize, ShardId), Term>,
     /// A digest of every acknowledgement and its time.
@@ -280,13 +282,43 @@ impl World {
     /// Declares that any write acknowledged so far may be lost, and terms may repeat.
     pub fn accept_loss(&mut self) {
         let state = &mut *self.shared.borrow_mut();
-        state.ledger.acknowledged.clear();
+        state.ledger.acknowledged = Default::default();
         state.led_terms.clear();
     }
 
     /// Pauses or resumes new writes.
     pub fn set_writing(&mut self, is_writing: bool) {
         self.shared.borrow_mut().is_writing = is_writing;
+    }
+
+    /// Makes the clients also delete points, erase devices and alter the table.
+    pub fn enable_lifecycle_requests(&mut self) {
+        self.shared.borrow_mut().has_lifecycle_requests = true;
+    }
+
+    /// Returns the numbers of acknowledged deletes and erasures.
+    pub fn deletes_and_erasures(&self) -> (usize, usize) {
+        let state = self.shared.borrow();
+        let erasures = state.ledger.erased_devices.len();
+        (
+            state.ledger.acknowledged.deletions.len() - erasures,
+            erasures,
+        )
+    }
+
+    /// Waits until all erasures are complete, and returns the devices whose erasure was
+    /// acknowledged before the call. Pauses the clients.
+    pub fn complete_erasures(&mut self) -> Result<Vec<String>> {
+        self.set_writing(false);
+        let devices = self.shared.borrow().ledger.erased_devices.clone();
+        self.call(self.ingest(), async |node| node.metadata().refresh().await)??;
+        self.wait_until("all erasures are complete", |world| {
+            world.node(world.ingest()).is_some_and(|node| {
+                let erasures = node.erasure_service().list();
+                erasures.iter().all(|job| job.completed_at.is_some())
+            })
+        })?;
+        Ok(devices)
     }
 
     /// Returns the last report of a host, or `None` unless its node has finished starting.

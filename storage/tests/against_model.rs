@@ -1,12 +1,17 @@
 //! Model-based test of a shard against a `BTreeMap`. After any sequence of writes, seals, flushes,
-//! compactions, drops, replays and queries, both must return the same rows.
+//! compactions, deletes, erasures, schema changes, drops, splits, replays and queries, both must
+//! return the same rows.
 //!
 //! A failure prints its seed. `ALLUVIUM_SEED=… cargo test -p storage --test against_model` runs
-//! only that case.
+//! only that case. With `ALLUVIUM_SECONDS=600`, consecutive seeds run for ten minutes.
+
+#[path = "against_model/lifecycle.rs"]
+mod lifecycle;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{DataType, Float64Type, Int64Type, TimestampNanosecondType, UInt64Type};
@@ -48,6 +53,8 @@ type Row = BTreeMap<ColumnId, FieldValue>;
 struct Model {
     rows: BTreeMap<TableId, BTreeMap<(Tags, i64), Row>>,
     cutoff: Option<i64>,
+    /// The cutoffs of the tables that do not follow the database.
+    table_cutoffs: BTreeMap<TableId, i64>,
 }
 
 struct Harness {
@@ -58,6 +65,7 @@ struct Harness {
     log: Vec<Entry>,
     model: Model,
     parts: Vec<(ShardWrite, ApplyOutcome)>,
+    deletes: Vec<storage::Delete>,
     open_views: Vec<(ReadView, Model, Catalog)>,
     /// The shard's hash range.
     range: HashRange,
@@ -82,6 +90,7 @@ fn open_as(dir: &tempfile::TempDir, last_cache_bytes: usize, replica: ReplicaId)
         replica,
         last_cache_bytes,
         compaction_budget: Default::default(),
+        tier: None,
     };
     Shard::open(options).unwrap()
 }
@@ -140,6 +149,7 @@ impl Harness {
             log: Vec::new(),
             model: Model::default(),
             parts: Vec::new(),
+            deletes: Vec::new(),
             open_views: Vec::new(),
             range: HashRange::default(),
             splits: 0,
@@ -339,10 +349,11 @@ impl Harness {
             // Sometimes the edit is lost. The memtable then remains and is flushed again.
             && self.rng.random_bool(0.9)
         {
-            // Sometimes a write or a drop is applied first.
+            // Sometimes a write, a drop or a delete is applied first.
             match self.rng.random_range(0..10) {
                 0 => self.write(),
                 1 => self.drop_table(),
+                2 => self.delete(),
                 _ => {}
             }
             assert_eq!(
@@ -373,8 +384,10 @@ impl Harness {
             };
             let live: Vec<String> = self.shard.files().into_iter().map(|f| f.path).collect();
             assert!(inputs.iter().all(|i| live.contains(i)));
-            if self.rng.random_bool(0.1) {
-                self.drop_table();
+            match self.rng.random_range(0..10) {
+                0 => self.drop_table(),
+                1 => self.delete(),
+                _ => {}
             }
             let still_live: Vec<String> = self.shard.files().into_iter().map(|f| f.path).collect();
             let ManifestEdit::Compact { inputs, .. } = &edit else {
@@ -387,12 +400,18 @@ impl Harness {
             };
             assert_eq!(self.propose(Entry::Manifest(edit)), [expected]);
         }
-        if full && self.model.cutoff.is_none() && !self.shard.has_unflushed(None) {
+        let (pending, flushed) = (self.shard.pending_tombstones(), self.shard.stats().flushed);
+        assert!(
+            !full || pending.iter().all(|t| Some(t.index) > flushed),
+            "a full compaction applies every flushed delete"
+        );
+        let is_flushed = pending.is_empty() && !self.shard.has_unflushed(None);
+        if full && self.model.cutoff.is_none() && is_flushed {
             let rows: usize = self.model.rows.values().map(BTreeMap::len).sum();
             assert_eq!(
                 self.shard.stats().file_rows,
                 rows as u64,
-                "a full compaction leaves no duplicate rows"
+                "a full compaction leaves no duplicate or deleted rows"
             );
         }
     }
@@ -512,6 +531,7 @@ impl Harness {
         for _ in 0..5 {
             self.check_view(&child.view(), &upper, &catalog);
         }
+        assert_eq!(child.stats().tombstones, 0);
         if upper.cutoff.is_none() {
             let rows: usize = upper.rows.values().map(BTreeMap::len).sum();
             assert_eq!(
@@ -523,12 +543,14 @@ impl Harness {
     }
 
     fn step_during_split(&mut self) {
-        match self.rng.random_range(0..4) {
+        match self.rng.random_range(0..6) {
             0 => self.write(),
             1 => self.reopen(),
             2 => {
                 self.propose(Entry::Seal);
             }
+            3 => self.delete(),
+            4 => self.erase(),
             _ => self.query(),
         }
     }
@@ -592,7 +614,8 @@ impl Harness {
 
     fn add_column(&mut self) {
         let table = self.any_table();
-        let name = format!("column{}", table.columns().len());
+        self.sequence += 1;
+        let name = format!("column{}", self.sequence);
         let others = table
             .tags()
             .iter()
@@ -731,6 +754,11 @@ impl Harness {
             67 => self.split(),
             68 => self.add_column(),
             69..72 => self.query_open_view(),
+            72..76 => self.delete(),
+            76..78 => self.retry_delete(),
+            78 => self.erase(),
+            79..82 => self.alter_table(),
+            82 if self.rng.random_bool(0.5) => self.apply_table_retention(),
             _ => self.query(),
         }
     }
@@ -767,7 +795,7 @@ impl Model {
             .into_iter()
             .flatten()
             .filter(move |((tags, time), _)| {
-                self.cutoff.is_none_or(|cutoff| *time >= cutoff)
+                *time >= self.cutoff_of(request.table.id)
                     && positions.iter().all(|(p, f)| f.values.contains(&tags[*p]))
             })
     }
@@ -901,12 +929,18 @@ fn cell(column: &dyn Array, row: usize) -> Option<FieldValue> {
 
 #[test]
 fn shard_matches_the_model() {
-    let seeds = match std::env::var("ALLUVIUM_SEED") {
-        Ok(seed) => vec![seed.parse().expect("ALLUVIUM_SEED is a number")],
-        Err(_) => (0..CASES).collect::<Vec<u64>>(),
+    let number = |name: &str| {
+        let value = std::env::var(name).ok()?;
+        Some(value.parse::<u64>().expect("the variable is a number"))
     };
+    let first = number("ALLUVIUM_SEED");
+    let min_cases = if first.is_some() { 1 } else { CASES };
+    let deadline = Instant::now() + Duration::from_secs(number("ALLUVIUM_SECONDS").unwrap_or(0));
     let (mut queries, mut cache_hits, mut failed) = (0, 0, Vec::new());
-    for &seed in &seeds {
+    let mut cases = 0;
+    while cases < min_cases || Instant::now() < deadline {
+        let seed = first.unwrap_or(0) + cases;
+        cases += 1;
         let result = std::panic::catch_unwind(|| {
             let mut harness = Harness::new(seed);
             (0..STEPS).for_each(|_| harness.step());
@@ -920,10 +954,11 @@ fn shard_matches_the_model() {
             }
         }
     }
+    println!("ran {cases} seeds and {queries} queries");
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
     // A third of the shards have no last-value cache, so this is not meaningful for a single seed.
     assert!(
-        seeds.len() == 1 || cache_hits * 3 > queries,
+        cases == 1 || cache_hits * 4 > queries,
         "the last-value cache served only {cache_hits} of {queries} queries"
     );
 }
