@@ -6,7 +6,9 @@
 //! baselines: a plain write and sync on the same disk, and a null server that discards requests.
 //! There are no pass/fail thresholds.
 
+mod backup;
 mod compare;
+mod delete;
 mod disk_baseline;
 mod import;
 mod load;
@@ -38,9 +40,11 @@ use crate::server::Server;
   bench --case ndjson                        NDJSON against line protocol
   bench --case import                        Parquet files against line protocol
   bench --case mqtt                          MQTT against HTTP, and idle MQTT connections
+  bench --case delete                        queries with 100 pending tombstones against none
+  bench --case backup                        bytes of a second backup against the first
   bench --case ten --against /tmp/before     compare speed with another binary")]
 struct Arguments {
-    /// Workload to run: bulk, one, ten, hundred, all (of these), ndjson, import, mqtt, asof or protocols
+    /// Workload to run: bulk, one, ten, hundred, all (of these), ndjson, import, backup, mqtt, delete, asof or protocols
     #[arg(long, default_value = "all")]
     case: String,
     /// Number of rows in the bulk case; the other cases use fewer
@@ -90,6 +94,25 @@ fn main() -> Result<()> {
         println!("{:#}", json!({ "ndjson": result }));
         return Ok(());
     }
+    if arguments.case == "delete" {
+        let phones = FleetOptions {
+            kinds: vec![DeviceKind::Phone],
+            ..fleet(&arguments, arguments.rows)
+        };
+        let (bodies, binary) = (Bodies::generate(phones, 5_000), server_binary(&arguments)?);
+        let result = delete::run(&bodies, &binary, &dir, &arguments.serve_flag)?;
+        println!("{:#}", json!({ "delete": result }));
+        return Ok(());
+    }
+    if arguments.case == "backup" {
+        let (options, binary) = (
+            fleet(&arguments, arguments.rows),
+            server_binary(&arguments)?,
+        );
+        let result = backup::run(options, &binary, &dir, &arguments.serve_flag)?;
+        println!("{:#}", json!({ "backup": result }));
+        return Ok(());
+    }
     if arguments.case == "import" {
         let bodies = Bodies::generate(fleet(&arguments, arguments.rows / 5), 5_000);
         let binary = server_binary(&arguments)?;
@@ -135,7 +158,7 @@ fn main() -> Result<()> {
     .collect();
     anyhow::ensure!(
         !cases.is_empty(),
-        "unknown case '{}': use bulk, one, ten, hundred, all, ndjson, import, mqtt, asof or protocols",
+        "unknown case '{}': use bulk, one, ten, hundred, all, ndjson, import, backup, mqtt, delete, asof or protocols",
         arguments.case
     );
     let mut results = serde_json::Map::new();
