@@ -82,12 +82,6 @@ pub fn compact(
         return Err(error);
     }
     record_deletes_applied(&mut outputs, &plan.inputs, tombstones);
-    // The mark never decreases, so a replica can recognize outputs that predate a delete.
-    let inherited = plan.inputs.iter().filter_map(|f| f.deletes_applied).max();
-    for file in &mut outputs {
-        let inherited = inherited.filter(|&index| index > file.to);
-        file.deletes_applied = file.deletes_applied.max(inherited);
-    }
     let (rows, bytes) = outputs
         .iter()
         .fold((0, 0), |(rows, bytes), f| (rows + f.rows, bytes + f.bytes));
