@@ -1,4 +1,4 @@
-//! Advances the retention cutoffs of databases, first in the metadata and then in each shard's log.
+//! Advances the retention cutoffs, first in the metadata and then in each shard's log.
 //!
 //! The metadata group commits each cutoff, so that it survives restarts. It takes effect on stored
 //! rows through an entry in each shard's log (docs/design/guarantees.md#12). A cutoff never moves
@@ -9,13 +9,12 @@
 //! POST /peer/v1/clock   -> the node's time in nanoseconds since the Unix epoch
 //! ```
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
-use model::{DatabaseId, NodeId, Timestamp};
+use model::{Cutoffs, DatabaseSchema, NodeId, Timestamp};
 use storage::log_entry::Entry;
 
 use crate::clock::SteadyClock;
@@ -48,7 +47,7 @@ pub(crate) struct RetentionController {
     router: Arc<ShardRouter>,
     clock: SteadyClock,
     /// The cutoffs that all shards have applied since startup. The lock also serializes updates.
-    propagated: tokio::sync::Mutex<HashMap<DatabaseId, Timestamp>>,
+    propagated: tokio::sync::Mutex<Arc<Cutoffs>>,
 }
 
 impl RetentionController {
@@ -75,7 +74,7 @@ impl RetentionController {
     /// them. An unavailable shard receives them in the next round or from its next leader; the
     /// expired rows are hidden regardless.
     ///
-    /// If `only` is set, only the cutoff of that database advances now.
+    /// If `only` is set, only the cutoffs of that database and its tables advance now.
     pub(crate) async fn advance(&self, only: Option<&str>) -> Result<()> {
         let mut propagated = self.propagated.lock().await;
         let state = self.metadata.state().clone();
@@ -105,32 +104,20 @@ impl RetentionController {
             .catalog
             .databases
             .values()
+            .filter(|database| !state.paused_retention.contains(&database.id))
             .filter(|database| only.is_none_or(|name| *database.name == *name));
-        let advancing = advancing.filter_map(|database| {
-            let cutoff = Timestamp(now.0.saturating_sub(database.retention_ns?));
-            let advances = state
-                .cutoffs
-                .get(&database.id)
-                .is_none_or(|&before| before < cutoff);
-            advances.then_some(Command::AdvanceCutoff {
-                database: database.id,
-                cutoff,
-            })
-        });
-        // Concurrent proposals are batched into one or two entries.
-        try_join_all(advancing.map(|command| self.metadata.propose(command))).await?;
-        let cutoffs = self.metadata.state().cutoffs.clone();
-        propagated.retain(|database, _| cutoffs.contains_key(database));
-        let is_new = |(database, cutoff): &(DatabaseId, Timestamp)| {
-            propagated
-                .get(database)
-                .is_none_or(|before| before < cutoff)
-        };
-        let updates: Vec<(DatabaseId, Timestamp)> = cutoffs
-            .iter()
-            .map(|(&database, &cutoff)| (database, cutoff))
-            .filter(is_new)
+        let commands: Vec<Command> = advancing
+            .flat_map(|database| advance_commands(database, &state.cutoffs, now))
             .collect();
+        // Concurrent proposals are batched into one or two entries.
+        try_join_all(
+            commands
+                .into_iter()
+                .map(|command| self.metadata.propose(command)),
+        )
+        .await?;
+        let cutoffs = self.metadata.state().cutoffs.clone();
+        let updates = cutoffs.updates_for(&propagated);
         // A stopped shard receives the cutoffs when it restarts.
         let proposals = self.replicas.running_shards().into_iter().map(|shard| {
             let updates = &updates;
@@ -138,9 +125,8 @@ impl RetentionController {
                 // Wait for a leaderless shard only once, not once per database, and without
                 // delaying other shards.
                 for batch in updates.chunks(PROPOSAL_BATCH_SIZE) {
-                    try_join_all(batch.iter().map(|&(database, cutoff)| {
-                        self.router
-                            .propose(shard, Entry::Retention { database, cutoff })
+                    try_join_all(batch.iter().map(|update| {
+                        self.router.propose(shard, Entry::retention(update.clone()))
                     }))
                     .await?;
                 }
@@ -152,7 +138,7 @@ impl RetentionController {
             .into_iter()
             .collect::<Result<()>>()
         {
-            Ok(()) => propagated.extend(updates),
+            Ok(()) => *propagated = cutoffs,
             Err(error) => {
                 tracing::warn!(
                     %error,
@@ -211,6 +197,14 @@ impl RetentionController {
 
     /// Advances the cutoffs once a minute until the task is aborted.
     pub(crate) async fn run(self: Arc<RetentionController>) {
+        let paused = self.metadata.paused_databases();
+        if !paused.is_empty() {
+            tracing::warn!(
+                databases = paused.join(", "),
+                "retention is paused after a restore; resume it with 'alluvium cluster \
+                 resume-retention'"
+            );
+        }
         let mut ticks = tokio::time::interval(ADVANCE_INTERVAL);
         ticks.tick().await;
         loop {
@@ -224,6 +218,30 @@ impl RetentionController {
             }
         }
     }
+}
+
+/// Returns the commands that advance the cutoffs of `database` and its tables to the time `now`.
+fn advance_commands(database: &DatabaseSchema, cutoffs: &Cutoffs, now: Timestamp) -> Vec<Command> {
+    let later_cutoff = |current: Option<Timestamp>, retention_ns: Option<i64>| {
+        let cutoff = Timestamp(now.0.saturating_sub(retention_ns?));
+        (current < Some(cutoff)).then_some(cutoff)
+    };
+    let id = database.id;
+    let of_database = later_cutoff(cutoffs.get(id, None), database.retention_ns).map(|cutoff| {
+        Command::AdvanceCutoff {
+            database: id,
+            cutoff,
+        }
+    });
+    let of_tables = database.tables.values().filter_map(|table| {
+        let current = cutoffs.get(id, Some(table.id))?;
+        let cutoff = later_cutoff(Some(current), database.retention_of(table))?;
+        Some(Command::AdvanceTableCutoff {
+            table: table.id,
+            cutoff,
+        })
+    });
+    of_tables.chain(of_database).collect()
 }
 
 /// Returns the latest time that a quorum of `total` clocks have reached, given the readings in

@@ -28,7 +28,7 @@ use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 use storage::fs::FileSystem;
 
-use super::state_file::{StateFileKind, load, load_and_sync, parse_shard_dir, save};
+use super::state_file::{StateFileKind, load, load_and_sync, parse_shard_dir, path_exists, save};
 use crate::node_info::NodeInfo;
 use crate::{Error, Result};
 
@@ -63,6 +63,9 @@ pub(crate) struct Identity {
     pub(crate) is_rejoining: bool,
 }
 
+/// The subdirectory that holds the downloads of a restore until it has finished.
+pub(crate) const RESTORE_DIR: &str = "restoring";
+
 /// Number of random bits in a node id: short enough to read out, long enough to make collisions
 /// negligible.
 const NODE_ID_BITS: u32 = 48;
@@ -82,6 +85,14 @@ impl Identity {
         let existed = stored.is_some();
         let mut identity = match stored {
             Some(identity) => identity,
+            None if path_exists(disk, &dir.join(RESTORE_DIR))? => {
+                return Err(Error::ClusterMismatch {
+                    reason: format!(
+                        "{} holds an unfinished restore: run 'alluvium restore' again",
+                        dir.display()
+                    ),
+                });
+            }
             None if has_existing_data(disk, dir)? => {
                 let message =
                     "file is missing, so the node and cluster that own this directory are \

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::{Catalog, DatabaseSchema, NodeId, ShardId, Timestamp};
+use model::{Catalog, Cutoffs, DatabaseSchema, NodeId, ShardId, Timestamp};
 use tokio::time::Instant;
 
 use crate::ClusterVersion;
@@ -86,7 +86,18 @@ impl MetadataClient {
     /// Returns the retention cutoff of a database that has, or once had, a retention period. Older
     /// rows are rejected on write and hidden from queries.
     pub fn retention_cutoff(&self, database: &DatabaseSchema) -> Option<Timestamp> {
-        self.state().cutoffs.get(&database.id).copied()
+        self.state().cutoffs.get(database.id, None)
+    }
+
+    /// Returns the retention cutoffs, if a table of `database` has its own.
+    pub fn table_cutoffs(&self, database: &DatabaseSchema) -> Option<Arc<Cutoffs>> {
+        let cutoffs = &self.state().cutoffs;
+        cutoffs.has_tables_of(database.id).then(|| cutoffs.clone())
+    }
+
+    /// Returns the names of the databases whose retention a restore has paused.
+    pub fn paused_databases(&self) -> Vec<Arc<str>> {
+        self.state().paused_databases()
     }
 
     /// Waits until the local shard map contains none of `ranges` in their given versions. Returns

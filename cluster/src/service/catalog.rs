@@ -200,6 +200,15 @@ impl CatalogService {
         if options.is_empty() {
             return Ok(());
         }
+        let enables_tier =
+            |option: &DatabaseOption| matches!(option, DatabaseOption::TierAfter(Some(_)));
+        let lacks_store = self.context.local_node.roles.storage && self.context.tier.is_none();
+        if lacks_store && options.iter().any(enables_tier) {
+            return Err(Error::InvalidRequest(format!(
+                "tier_after of database \"{database}\" was not set, because there is no object \
+                 store: start every storage node with --object-store URL"
+            )));
+        }
         let command = Command::SetDatabaseOptions {
             database: database.into(),
             options: options.to_vec(),
@@ -262,12 +271,22 @@ impl CatalogService {
         self.retention.advance(Some(database)).await
     }
 
+    /// Resumes the retention that a restore has paused, and returns the affected databases. Their
+    /// expired rows are hidden on return.
+    pub async fn resume_retention(&self) -> Result<Vec<Arc<str>>> {
+        self.metadata.refresh().await?;
+        let paused = self.metadata.paused_databases();
+        self.metadata.propose(Command::ResumeRetention).await?;
+        self.retention.advance(None).await?;
+        Ok(paused)
+    }
+
     /// Proposes a drop entry for `tables` to every shard.
     ///
     /// Failures are only logged. The rows are already invisible, a shard that is unavailable now
     /// gets the entry from its next leader, and an error would make the client retry a drop that
     /// has succeeded.
-    async fn drop_rows(&self, tables: &[TableId]) {
+    pub(super) async fn drop_rows(&self, tables: &[TableId]) {
         let proposals = self
             .replicas
             .running_shards()

@@ -9,6 +9,7 @@ pub(crate) mod placement;
 pub(crate) mod replication;
 pub(crate) mod status;
 pub(crate) mod tokens;
+mod views;
 mod widening;
 
 use std::sync::Arc;

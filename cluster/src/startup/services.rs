@@ -114,6 +114,7 @@ pub(super) fn build(
         },
         deletes: DeleteService {
             context: context.clone(),
+            metadata: metadata.clone(),
             router: router.clone(),
         },
         maintenance: MaintenanceService {

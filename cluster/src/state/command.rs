@@ -8,13 +8,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::schema::{ColumnChange, NewColumn, SchemaError};
-use model::{DatabaseId, DatabaseOption, DecodeError, Epoch, NodeId, ShardId, TableId, Timestamp};
+use model::view::ViewDefinition;
+use model::{
+    DatabaseId, DatabaseOption, DecodeError, Epoch, NodeId, ShardId, TableChange, TableId,
+    Timestamp,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterVersion;
 use crate::auth::Token;
 use crate::node_info::{NodeInfo, NodeState};
 use crate::shard_map::ShardMap;
+use crate::state::backups::BackupProgress;
+use crate::state::erasures::ErasureCommand;
 use crate::{Error, Result};
 
 const FORMAT: u8 = 2;
@@ -155,6 +161,26 @@ pub(crate) enum Command {
         database: DatabaseId,
         cutoff: Timestamp,
     },
+    /// Like [`AdvanceCutoff`](Command::AdvanceCutoff), for a table that has its own cutoff.
+    AdvanceTableCutoff { table: TableId, cutoff: Timestamp },
+    /// Alters a table. Succeeds if the change has already been made.
+    AlterTable { table: TableId, change: TableChange },
+    /// Creates a materialized view. Succeeds if an identical one exists.
+    CreateView {
+        source: TableId,
+        view: ViewDefinition,
+    },
+    /// Drops a materialized view. Succeeds if it does not exist.
+    DropView { id: TableId },
+    /// Records the progress of a backup, and renews its lease.
+    RecordBackup {
+        progress: BackupProgress,
+        at: Timestamp,
+    },
+    /// Resumes the retention that a restore has paused, in all databases.
+    ResumeRetention,
+    /// Starts or advances an erasure.
+    Erasure(ErasureCommand),
     /// Persists the time of the retention clock, from which a restarted node resumes.
     RecordTime { now: Timestamp },
     /// Creates an access token. Succeeds if an identical one exists.
@@ -231,6 +257,12 @@ impl Command {
     pub(crate) fn required_version(&self) -> ClusterVersion {
         match self {
             Command::Register(node) if node.zone.is_some() => ClusterVersion::V6,
+            Command::SetDatabaseOptions { options, .. }
+                if (options.iter())
+                    .any(|option| matches!(option, DatabaseOption::TierAfter(_))) =>
+            {
+                ClusterVersion::V8
+            }
             Command::AddColumns {
                 column_limit: Some(_),
                 ..
@@ -238,6 +270,10 @@ impl Command {
             | Command::AlterColumn { .. }
             | Command::DeclareColumnOrder { .. }
             | Command::SetDatabaseOptions { .. } => ClusterVersion::V7,
+            Command::AlterTable { .. } | Command::AdvanceTableCutoff { .. } => ClusterVersion::V8,
+            Command::RecordBackup { .. } | Command::ResumeRetention => ClusterVersion::V8,
+            Command::Erasure(_) => ClusterVersion::V8,
+            Command::CreateView { .. } | Command::DropView { .. } => ClusterVersion::V8,
             // The proposer has checked that every node supports the new version.
             Command::Bootstrap { .. } | Command::SetVersion { .. } => ClusterVersion::OLDEST,
             Command::Register(_)
@@ -299,9 +335,20 @@ pub(crate) fn estimated_size(command: &Command) -> usize {
                             .sum::<usize>()
                 })
                 .sum(),
+            Command::Erasure(command) => command.estimated_size(),
+            Command::CreateView { view, .. } => view_size(view),
             Command::AlterColumn { change, .. } => change.table.len() + change.column.len(),
             _ => 0,
         }
+}
+
+/// Returns the approximate encoded size of a view. A column has up to three state columns.
+pub(super) fn view_size(view: &ViewDefinition) -> usize {
+    let columns = view
+        .columns
+        .iter()
+        .map(|(name, _)| name.len() + 4 * OVERHEAD_BYTES);
+    view.name.len() + view.interval.len() + 2 * OVERHEAD_BYTES + columns.sum::<usize>()
 }
 
 /// Splits a long list of columns into lists that each fit in one entry.

@@ -3,19 +3,24 @@
 //! Database and table ids are never reused, even after a drop, because records in shard logs refer
 //! to them.
 
+mod alter_table;
+pub(crate) mod backups;
 pub(crate) mod command;
+pub(crate) mod erasures;
 pub(crate) mod operations;
 pub(crate) mod placement_policy;
 mod schema;
 mod shards;
+mod views;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use model::schema::MAX_COLUMNS_PER_TABLE;
-use model::{Catalog, DatabaseId, NodeId, ShardId, TableId, Timestamp};
+use model::{Catalog, Cutoffs, NodeId, ShardId, TableId, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use self::erasures::Erasures;
 use self::schema::database_size;
 pub(crate) use self::schema::{alterable_column, missing_columns};
 pub(crate) use self::shards::{PendingSplit, Placement};
@@ -44,8 +49,8 @@ pub(crate) struct ClusterState {
     pub(crate) shards: Option<Arc<ShardMap>>,
     /// Databases, tables and columns.
     pub(crate) catalog: Arc<Catalog>,
-    /// The retention cutoff of each database: the earliest timestamp retained.
-    pub(crate) cutoffs: Arc<BTreeMap<DatabaseId, Timestamp>>,
+    /// The retention cutoffs: the earliest timestamp that each database and table retains.
+    pub(crate) cutoffs: Arc<Cutoffs>,
     /// The last persisted time of the retention clock (`clock`).
     pub(crate) persisted_time: Option<Timestamp>,
     /// Access tokens by name.
@@ -60,6 +65,15 @@ pub(crate) struct ClusterState {
     pub(crate) splits: Arc<BTreeMap<ShardId, PendingSplit>>,
     /// Running and completed moves and splits.
     pub(crate) operations: Arc<OperationHistory>,
+    /// The most recent backups, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) backups: Arc<Vec<backups::BackupRecord>>,
+    /// The restored databases whose cutoffs do not advance until an operator resumes retention.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) paused_retention: Arc<BTreeSet<model::DatabaseId>>,
+    /// Pending and recently completed erasures.
+    #[serde(default, skip_serializing_if = "Erasures::is_empty")]
+    pub(crate) erasures: Arc<Erasures>,
     /// The most recent drops by request id, oldest first.
     recent_drops: Arc<VecDeque<(u128, Vec<TableId>)>>,
     next_database: u32,
@@ -90,6 +104,9 @@ impl Default for ClusterState {
             replication: 1,
             splits: Arc::default(),
             operations: Arc::default(),
+            backups: Arc::default(),
+            paused_retention: Arc::default(),
+            erasures: Arc::default(),
             recent_drops: Arc::default(),
             next_database: 1,
             next_table: 1,
@@ -355,12 +372,21 @@ impl ClusterState {
                 if !self.catalog.databases.values().any(|d| d.id == *database) {
                     return CommandResult::DatabaseNotFound;
                 }
-                let current = Arc::make_mut(&mut self.cutoffs)
-                    .entry(*database)
-                    .or_insert(*cutoff);
-                *current = (*current).max(*cutoff);
+                Arc::make_mut(&mut self.cutoffs).advance(*database, None, *cutoff);
                 CommandResult::Done
             }
+            Command::AdvanceTableCutoff { table, cutoff } => {
+                self.advance_table_cutoff(*table, *cutoff)
+            }
+            Command::AlterTable { table, change } => self.alter_table(*table, change),
+            Command::CreateView { source, view } => self.create_view(*source, view),
+            Command::DropView { id } => self.drop_view(*id),
+            Command::RecordBackup { progress, at } => self.record_backup(progress, *at),
+            Command::ResumeRetention => {
+                self.paused_retention = Arc::default();
+                CommandResult::Done
+            }
+            Command::Erasure(command) => self.apply_erasure(command),
             Command::RecordTime { now } => {
                 self.persisted_time = self.persisted_time.max(Some(*now));
                 CommandResult::Done

@@ -12,7 +12,7 @@ use model::schema::{
 use model::{Catalog, ColumnId, DatabaseId, DatabaseOption, DatabaseSchema, TableId, TableSchema};
 
 use super::ClusterState;
-use crate::state::command::{CommandResult, OVERHEAD_BYTES};
+use crate::state::command::{CommandResult, OVERHEAD_BYTES, view_size};
 
 /// Number of drops remembered for deduplication. Retries arrive within seconds.
 const MAX_RECENT_DROPS: usize = 64;
@@ -91,7 +91,7 @@ impl ClusterState {
         for (name, columns) in tables {
             let count = schema.tables.len();
             if !schema.tables.contains_key(name) {
-                let checked = validate_name("table", name).and_then(|()| {
+                let checked = schema.validate_new_table(name).and_then(|()| {
                     match count < MAX_TABLES_PER_DATABASE {
                         true => Ok(()),
                         false => Err(SchemaError::TooManyTables {
@@ -185,11 +185,12 @@ impl ClusterState {
         let Some(database) = self.catalog.databases.get(name) else {
             return CommandResult::DatabaseNotFound;
         };
-        let tables: Vec<TableId> = database.tables.values().map(|t| t.id).collect();
+        let mut tables: Vec<TableId> = database.tables.values().map(|t| t.id).collect();
+        tables.extend(database.views().map(|(_, view)| view.id));
         let id = database.id;
         self.schema_bytes -= database_size(database);
         self.catalog_mut().databases.remove(name);
-        Arc::make_mut(&mut self.cutoffs).remove(&id);
+        Arc::make_mut(&mut self.cutoffs).retain(|database, _| database != id);
         self.record_drop(request_id, &tables);
         CommandResult::Dropped { tables }
     }
@@ -203,7 +204,14 @@ impl ClusterState {
         match self.catalog.databases.get(database) {
             None => return CommandResult::DatabaseNotFound,
             Some(d) if !d.tables.contains_key(table) => return CommandResult::TableNotFound,
-            Some(_) => {}
+            Some(d) => {
+                if let Some(view) = d.tables[table].views.first() {
+                    return CommandResult::Schema(SchemaError::HasView {
+                        table: table.into(),
+                        view: view.definition.name.clone(),
+                    });
+                }
+            }
         }
         let dropped = self
             .database_mut(database)
@@ -211,6 +219,7 @@ impl ClusterState {
             .remove(table)
             .expect("checked above");
         self.schema_bytes -= table_size(&dropped);
+        Arc::make_mut(&mut self.cutoffs).retain(|_, table| table != Some(dropped.id));
         self.record_drop(request_id, &[dropped.id]);
         CommandResult::Dropped {
             tables: vec![dropped.id],
@@ -225,6 +234,7 @@ impl ClusterState {
         let Some(existing) = self.catalog.databases.get(database) else {
             return CommandResult::DatabaseNotFound;
         };
+        Arc::make_mut(&mut self.paused_retention).remove(&existing.id);
         if existing.retention_ns != retention_ns {
             self.database_mut(database).retention_ns = retention_ns;
         }
@@ -254,7 +264,7 @@ impl ClusterState {
         catalog
     }
 
-    fn database_mut(&mut self, name: &str) -> &mut DatabaseSchema {
+    pub(super) fn database_mut(&mut self, name: &str) -> &mut DatabaseSchema {
         Arc::make_mut(
             self.catalog_mut()
                 .databases
@@ -265,12 +275,13 @@ impl ClusterState {
 }
 
 /// Returns the approximate size of a table in an encoded snapshot, where its name appears twice.
-fn table_size(table: &TableSchema) -> usize {
+pub(super) fn table_size(table: &TableSchema) -> usize {
     let columns = table
         .columns()
         .iter()
         .map(|column| column.name.len() + OVERHEAD_BYTES);
-    2 * (table.name.len() + OVERHEAD_BYTES) + columns.sum::<usize>()
+    let views = table.views.iter().map(|view| view_size(&view.definition));
+    2 * (table.name.len() + OVERHEAD_BYTES) + columns.chain(views).sum::<usize>()
 }
 
 pub(super) fn database_size(database: &DatabaseSchema) -> usize {
