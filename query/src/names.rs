@@ -5,7 +5,7 @@ pub(crate) const CATALOG: &str = "alluvium";
 /// Name of the schema that contains the system tables.
 pub(crate) const SYSTEM: &str = "system";
 /// Names of all system tables.
-pub(crate) const SYSTEM_TABLES: [&str; 12] = [
+pub(crate) const SYSTEM_TABLES: [&str; 14] = [
     "nodes",
     "shards",
     "files",
@@ -18,6 +18,8 @@ pub(crate) const SYSTEM_TABLES: [&str; 12] = [
     "settings",
     "devices",
     "ingest_history",
+    "erasures",
+    "backups",
 ];
 /// Former names of renamed system tables, as (alias, table). Aliases are not listed anywhere.
 const SYSTEM_TABLE_ALIASES: [(&str, &str); 1] = [("refused_lines", "rejected_lines")];

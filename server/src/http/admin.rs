@@ -53,7 +53,7 @@ pub(super) fn router(cluster: Arc<Cluster>, http: String) -> Router {
 }
 
 /// Status code and message of a failed admin request.
-struct AdminError(StatusCode, String);
+pub(super) struct AdminError(StatusCode, String);
 
 impl From<cluster::Error> for AdminError {
     fn from(error: cluster::Error) -> AdminError {
@@ -66,7 +66,7 @@ impl AdminError {
         AdminError(StatusCode::BAD_REQUEST, reason)
     }
 
-    fn into_response_with_id(self, id: RequestId) -> Response {
+    pub(super) fn into_response_with_id(self, id: RequestId) -> Response {
         error_response(self.0, &self.1, id)
     }
 }
@@ -160,7 +160,7 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
     status
 }
 
-async fn read_json<T: DeserializeOwned>(request: Request) -> Result<T, AdminError> {
+pub(super) async fn read_json<T: DeserializeOwned>(request: Request) -> Result<T, AdminError> {
     let body = axum::body::to_bytes(request.into_body(), MAX_BODY_BYTES)
         .await
         .map_err(|e| AdminError::bad_request(e.to_string()))?;

@@ -13,6 +13,7 @@
 //! | [`sql`], `influxql` | query endpoints |
 //! | `grpc` | passes gRPC calls to the Flight service |
 //! | `databases`, `tokens`, `admin` | database, token and cluster administration |
+//! | `backup` | the snapshots and files that `alluvium backup` copies |
 //! | `buckets` | InfluxDB 2's buckets and organizations |
 //! | `console` | the static files of the web console |
 //! | `probes` | `/ping`, `/health`, `/ready` and `/settings` |
@@ -23,6 +24,7 @@
 mod admin;
 mod api_error;
 mod auth;
+mod backup;
 mod body_limits;
 mod buckets;
 mod console;

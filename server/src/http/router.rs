@@ -43,6 +43,7 @@ pub fn router(
         .merge(sql::router(engine))
         .merge(telemetry::router(registry))
         .merge(tokens::router(token_manager))
+        .merge(super::backup::router(cluster.clone()))
         .merge(admin::router(cluster, advertised_http))
         .merge(console::router())
         .method_not_allowed_fallback(method_not_allowed)

@@ -21,7 +21,7 @@ pub const FLIGHT_PATH_PREFIX: &str = "/arrow.flight.protocol.FlightService/";
 pub const BUCKET_PATH_PREFIX: &str = "/api/v2/buckets/";
 
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 30] = [
+pub static ROUTES: [(&str, AuthRequirement); 34] = [
     ("/write", AuthRequirement::Token),
     ("/api/v2/write", AuthRequirement::Token),
     ("/api/v3/write_lp", AuthRequirement::Token),
@@ -51,6 +51,10 @@ pub static ROUTES: [(&str, AuthRequirement); 30] = [
         AuthRequirement::GlobalAdmin,
     ),
     ("/cluster/v1/recover", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/backup/progress", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/backup/snapshot", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/backup/file", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/resume_retention", AuthRequirement::GlobalAdmin),
     // The static files of the console.
     ("/", AuthRequirement::Public),
     ("/console.js", AuthRequirement::Public),

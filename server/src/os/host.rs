@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 const ASSUMED_MEMORY_BYTES: u64 = 8 << 30;
 
 /// Returns the hostname, or `node-1` if it is unavailable.
-pub(crate) fn hostname() -> String {
+pub fn hostname() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     match name.trim() {
         "" => "node-1".to_owned(),

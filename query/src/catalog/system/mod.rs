@@ -110,7 +110,7 @@ impl SystemTables {
                     query_ctx.only_database.is_none()
                         || query_ctx.catalog.table(file.table).is_some()
                 });
-                schemas::files(&files, &query_ctx.catalog)
+                schemas::files(&files, &query_ctx.catalog, self.cluster.cluster_id())
             }
             "databases" => schemas::databases(&query_ctx.catalog),
             "tables" => schemas::tables(&query_ctx.catalog),
@@ -147,6 +147,22 @@ impl SystemTables {
                         .map_or_else(|| node.to_string(), |info| info.name)
                 };
                 schemas::moves(&self.cluster.metadata().operations(), node_name)
+            }
+            // Backups cover all databases, so restricted tokens see none.
+            "backups" if query_ctx.only_database.is_some() => schemas::backups(&[]),
+            "backups" => {
+                if self.cluster.metadata().refresh().await.is_err() {
+                    tracing::info!("metadata group has no leader; listing cached backups");
+                }
+                schemas::backups(&self.cluster.backup_service().history())
+            }
+            "erasures" => {
+                if self.cluster.metadata().refresh().await.is_err() {
+                    tracing::info!("metadata group has no leader; listing cached erasures");
+                }
+                let mut erasures = self.cluster.erasure_service().list();
+                erasures.retain(|erasure| query_ctx.can_see(&erasure.database));
+                schemas::erasures(&erasures)
             }
             "rejected_lines" => {
                 let mut lines = (self.sources.rejected_lines)();
