@@ -2,6 +2,7 @@
 //!
 //! Data is written to stdout and everything else to stderr. The default subcommand is `serve`.
 
+mod backup;
 mod cluster;
 mod completions;
 mod config;
@@ -70,6 +71,10 @@ enum Command {
     Simulate(simulate::SimulateArgs),
     /// Run a local development cluster, or manage a running cluster
     Cluster(cluster::ClusterArgs),
+    /// Back up a running node or cluster, or list and verify backups
+    Backup(backup::BackupArgs),
+    /// Create the data directory of a new node from a backup
+    Restore(backup::restore::RestoreArgs),
     /// Inspect manifests, WAL segments and Parquet files
     Inspect(inspect::InspectArgs),
     /// Verify all checksums in the data directory of a stopped node (read-only)
@@ -127,6 +132,10 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
             result
         }),
         Command::Cluster(args) => cluster::run(args),
+        Command::Backup(args) => client_runtime().and_then(|r| r.block_on(backup::run(args))),
+        Command::Restore(args) => {
+            client_runtime().and_then(|r| r.block_on(backup::restore::run(args)))
+        }
         Command::Inspect(args) => inspect::run(&args),
         Command::Doctor(args) => doctor::run(&args),
         Command::Token(args) => token::run(args),

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const COMMANDS: [&str; 12] = [
+const COMMANDS: [&str; 14] = [
     "serve",
     "demo",
     "sql",
@@ -10,6 +10,8 @@ const COMMANDS: [&str; 12] = [
     "subscribe",
     "simulate",
     "cluster",
+    "backup",
+    "restore",
     "inspect",
     "doctor",
     "token",
@@ -31,9 +33,6 @@ fn help_lists_exactly_the_implemented_commands() {
         .filter_map(|line| line.split_whitespace().next())
         .collect();
     assert_eq!(listed, COMMANDS);
-    for command in ["backup", "restore"] {
-        assert_eq!(run(&[command]).code, 2, "{command}");
-    }
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! `alluvium cluster status|move|split|drain|transfer-leadership|recover`: administration of a
-//! running cluster through any of its nodes.
+//! `alluvium cluster status|move|split|drain|transfer-leadership|recover|resume-retention`:
+//! administration of a running cluster through any of its nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -122,6 +122,13 @@ pub(super) struct TransferLeadershipArgs {
     #[arg(long, value_name = "DURATION", default_value = "30s")]
     timeout: HumanDuration,
 
+    #[command(flatten)]
+    server: ConnectionArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  alluvium cluster resume-retention")]
+pub(super) struct ResumeRetentionArgs {
     #[command(flatten)]
     server: ConnectionArgs,
 }
@@ -615,6 +622,27 @@ pub(super) async fn transfer_leadership(args: TransferLeadershipArgs) -> anyhow:
     Ok(writeln!(
         std::io::stderr(),
         "leadership transferred; this node will not be assigned leadership for one minute"
+    )?)
+}
+
+pub(super) async fn resume_retention(args: ResumeRetentionArgs) -> anyhow::Result<()> {
+    #[derive(serde::Deserialize)]
+    struct ResumeResponse {
+        databases: Vec<String>,
+    }
+    let (client, request) = (args.server.client()?, json!({}));
+    let body = client
+        .post_json("/cluster/v1/resume_retention", &request)
+        .await?;
+    let response: ResumeResponse = serde_json::from_slice(&body)?;
+    let message = match response.databases.is_empty() {
+        true => "retention was not paused".to_owned(),
+        false => format!("resumed retention in {}", response.databases.join(", ")),
+    };
+    Ok(writeln!(
+        std::io::stderr(),
+        "{}",
+        escape_control_chars(&message)
     )?)
 }
 

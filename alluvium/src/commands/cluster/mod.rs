@@ -39,6 +39,8 @@ enum ClusterCommand {
     TransferLeadership(admin::TransferLeadershipArgs),
     /// Recover a shard or the metadata group after permanent loss of quorum (may lose data)
     Recover(admin::RecoverArgs),
+    /// Resume the retention that a restore has paused, which removes all expired rows
+    ResumeRetention(admin::ResumeRetentionArgs),
 }
 
 pub(crate) fn run(args: ClusterArgs) -> anyhow::Result<()> {
@@ -58,6 +60,9 @@ pub(crate) fn run(args: ClusterArgs) -> anyhow::Result<()> {
                 super::interruptible(admin::transfer_leadership(args)).await
             }
             ClusterCommand::Recover(args) => super::interruptible(admin::recover(args)).await,
+            ClusterCommand::ResumeRetention(args) => {
+                super::interruptible(admin::resume_retention(args)).await
+            }
         }
     });
     // Do not wait for a terminal write that may still be blocked.

@@ -1,0 +1,250 @@
+//! The objects at a backup URL.
+//!
+//! ```text
+//! backups/<id>.json.gz               the index of a complete backup (cluster::backup), in gzip
+//! files/<checksum>-<bytes>.parquet   a data file, shared by all backups that contain it
+//! locks/<kind>-<id>                  an empty object of a running command (lock)
+//! ```
+//!
+//! An object appears only when it is complete, and an index is written after all its files.
+//! Objects with other names are ignored and never deleted.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io::{Read, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{anyhow, bail, ensure};
+use cluster::ObjectStoreUrl;
+use cluster::backup::{BackupFile, BackupIndex};
+use flate2::Compression;
+use flate2::read::MultiGzDecoder;
+use flate2::write::GzEncoder;
+use futures::{StreamExt, TryStreamExt, stream};
+use indicatif::ProgressBar;
+use model::Timestamp;
+use object_store::buffered::BufWriter;
+use object_store::path::Path;
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use xxhash_rust::xxh3::Xxh3;
+
+const INDEX_DIR: &str = "backups";
+const INDEX_SUFFIX: &str = ".json.gz";
+pub(super) const FILE_DIR: &str = "files";
+/// Time for which a failed request to S3 is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Bytes per request.
+const PART_BYTES: u64 = 8 << 20;
+/// Maximum number of parts of an upload. S3 allows 10,000.
+const MAX_PARTS: u64 = 9_000;
+
+/// The backups at one URL.
+pub(super) struct Repository {
+    pub(super) url: ObjectStoreUrl,
+    store: Arc<dyn ObjectStore>,
+}
+
+/// Returns a backup id such as `20260131-235959-123-9f2c`. Ids sort by time.
+pub(super) fn new_id(now: Timestamp, random: u16) -> String {
+    let text = now.to_rfc3339();
+    let mut digits = text.chars().filter(char::is_ascii_digit);
+    let date: String = digits.by_ref().take(8).collect();
+    let time: String = digits.take(6).collect();
+    let millis = now.0 / 1_000_000 % 1_000;
+    format!("{date}-{time}-{millis:03}-{random:04x}")
+}
+
+fn is_hex(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+fn is_id(text: &str) -> bool {
+    text.split('-').map(str::len).eq([8, 6, 3, 4]) && text.split('-').all(is_hex)
+}
+
+/// Returns whether `name` has the form of [`BackupFile::name`].
+pub(super) fn is_file_name(name: &str) -> bool {
+    let parts = name
+        .strip_suffix(".parquet")
+        .and_then(|s| s.split_once('-'));
+    parts.is_some_and(|(checksum, bytes)| {
+        checksum.len() == 16 && is_hex(checksum) && bytes.parse::<u64>().is_ok()
+    })
+}
+
+pub(super) fn index_key(id: &str) -> Path {
+    Path::from(format!("{INDEX_DIR}/{id}{INDEX_SUFFIX}"))
+}
+
+pub(super) fn file_key(name: &str) -> Path {
+    Path::from(format!("{FILE_DIR}/{name}"))
+}
+
+impl Repository {
+    /// Creates a client for `url`. Nothing is read or created.
+    pub(super) fn open(url: ObjectStoreUrl) -> anyhow::Result<Repository> {
+        match url.open(RETRY_TIMEOUT) {
+            Ok(store) => Ok(Repository { url, store }),
+            Err(error) => bail!("could not open {url}: {error}"),
+        }
+    }
+
+    /// Returns the error for a failed operation on `key`. The cause becomes text, because a broken
+    /// pipe in the chain of causes would make the command exit with 0.
+    pub(super) fn error(&self, operation: &str, key: &Path, cause: impl Display) -> anyhow::Error {
+        anyhow!("could not {operation} {}/{key}: {cause}", self.url)
+    }
+
+    fn read_error(&self, key: &Path, error: object_store::Error) -> anyhow::Error {
+        match error {
+            object_store::Error::NotFound { .. } => anyhow!("missing object {}/{key}", self.url),
+            other => self.error("read", key, other),
+        }
+    }
+
+    /// Returns the objects directly in `dir`, by name.
+    pub(super) async fn list(&self, dir: &str) -> anyhow::Result<BTreeMap<String, ObjectMeta>> {
+        let prefix = Path::from(dir);
+        let listing = self.store.list(Some(&prefix)).try_collect::<Vec<_>>().await;
+        let mut objects = BTreeMap::new();
+        for object in listing.map_err(|error| self.error("list", &prefix, error))? {
+            if object.location.parts_count() == 2 {
+                let name = object.location.filename().unwrap_or_default().to_owned();
+                objects.insert(name, object);
+            }
+        }
+        Ok(objects)
+    }
+
+    /// Atomically creates or replaces an object.
+    pub(super) async fn put(&self, key: &Path, bytes: Vec<u8>) -> anyhow::Result<()> {
+        match self.store.put(key, bytes.into()).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(self.error("write", key, error)),
+        }
+    }
+
+    /// Deletes objects. A missing one is not an error.
+    pub(super) async fn delete(&self, keys: Vec<Path>) -> anyhow::Result<()> {
+        let mut results = self.store.delete_stream(stream::iter(keys).map(Ok).boxed());
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                Err(error) => bail!("could not delete an object in {}: {error}", self.url),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the ids of the complete backups, oldest first.
+    pub(super) async fn ids(&self) -> anyhow::Result<Vec<String>> {
+        let objects = self.list(INDEX_DIR).await?;
+        let ids = objects
+            .keys()
+            .filter_map(|name| name.strip_suffix(INDEX_SUFFIX));
+        Ok(ids.filter(|id| is_id(id)).map(str::to_owned).collect())
+    }
+
+    /// Returns `requested`, or else all ids, oldest first. Fails if there is no such backup.
+    pub(super) async fn select(&self, requested: Option<String>) -> anyhow::Result<Vec<String>> {
+        let (ids, url) = (self.ids().await?, &self.url);
+        ensure!(
+            !ids.is_empty(),
+            "no complete backup found in {url}: check the URL"
+        );
+        let Some(id) = requested else {
+            return Ok(ids);
+        };
+        ensure!(
+            ids.contains(&id),
+            "backup {id} not found: list the backups with 'alluvium backup --to {url} --list'"
+        );
+        Ok(vec![id])
+    }
+
+    /// Reads and verifies the index of a backup.
+    pub(super) async fn read_index(&self, id: &str) -> anyhow::Result<BackupIndex> {
+        let key = index_key(id);
+        let read = async { self.store.get(&key).await?.bytes().await };
+        let compressed = read.await.map_err(|error| self.read_error(&key, error))?;
+        let mut json = Vec::new();
+        if let Err(error) = MultiGzDecoder::new(&compressed[..]).read_to_end(&mut json) {
+            bail!("corrupt object {}/{key}: {error}", self.url);
+        }
+        BackupIndex::decode(&json).map_err(|error| self.error("decode", &key, error))
+    }
+
+    /// Writes the index of a backup, which makes the backup complete.
+    pub(super) async fn write_index(&self, id: &str, index: &BackupIndex) -> anyhow::Result<()> {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+        encoder.write_all(&index.encode())?;
+        self.put(&index_key(id), encoder.finish()?).await
+    }
+
+    /// Returns those of `files` that the repository lacks, or has with another size.
+    pub(super) async fn missing_files(
+        &self,
+        files: &BTreeMap<String, BackupFile>,
+    ) -> anyhow::Result<Vec<BackupFile>> {
+        let stored = self.list(FILE_DIR).await?;
+        let missing = files.iter().filter(|(name, file)| {
+            let size = stored.get(name.as_str()).map(|object| object.size);
+            size != Some(file.bytes)
+        });
+        Ok(missing.map(|(_, file)| *file).collect())
+    }
+
+    /// Returns a writer for `file`. The object appears when the writer is shut down.
+    pub(super) fn file_writer(&self, file: &BackupFile) -> BufWriter {
+        let part_bytes = PART_BYTES.max(file.bytes / MAX_PARTS) as usize;
+        BufWriter::with_capacity(self.store.clone(), file_key(&file.name()), part_bytes)
+            .with_max_concurrency(2)
+    }
+
+    /// Copies `file` to `out` and verifies it. The error names a missing or corrupt object.
+    pub(super) async fn read_file(
+        &self,
+        file: &BackupFile,
+        out: &mut (impl AsyncWrite + Unpin),
+        bar: &ProgressBar,
+    ) -> anyhow::Result<()> {
+        let (key, url) = (file_key(&file.name()), &self.url);
+        let head = self.store.head(&key).await;
+        let size = head.map_err(|error| self.read_error(&key, error))?.size;
+        ensure!(
+            size == file.bytes,
+            "corrupt object {url}/{key}: it has {size} bytes instead of {}",
+            file.bytes
+        );
+        let mut hash = Box::new(Xxh3::new());
+        for start in (0..size).step_by(PART_BYTES as usize) {
+            let range = start..size.min(start + PART_BYTES);
+            let part = self.store.get_range(&key, range).await;
+            let part = part.map_err(|error| self.read_error(&key, error))?;
+            hash.update(&part);
+            out.write_all(&part).await?;
+            bar.inc(part.len() as u64);
+        }
+        ensure!(
+            hash.digest() == file.checksum,
+            "corrupt object {url}/{key}: checksum mismatch"
+        );
+        Ok(out.flush().await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_generated_names_are_recognized() {
+        let id = new_id(Timestamp(1_769_903_999_007_000_000), 0x2c);
+        assert_eq!(id, "20260131-235959-007-002c");
+        assert!(is_id(&id) && !is_id("2026-01-31"));
+        assert!(is_file_name("00000000000000ff-12.parquet"));
+        assert!(!is_file_name("2026-01.parquet"));
+    }
+}
