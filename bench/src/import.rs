@@ -17,7 +17,7 @@ const ROUNDS: usize = 3;
 const TABLES: [&str; 2] = ["phone", "watch"];
 
 /// A directory that is removed when it is dropped.
-struct Scratch(PathBuf);
+pub(crate) struct Scratch(pub(crate) PathBuf);
 
 impl Drop for Scratch {
     fn drop(&mut self) {
