@@ -58,6 +58,19 @@ pub enum Error {
         /// The check that failed.
         reason: String,
     },
+    /// A request to the object store failed, or this node has none. Local data is unaffected.
+    #[error(
+        "object store unavailable: could not {operation} {object}: {reason}; retry once the store \
+         is reachable"
+    )]
+    ObjectStore {
+        /// The operation as a verb.
+        operation: &'static str,
+        /// The object's URL.
+        object: String,
+        /// The store's error message.
+        reason: String,
+    },
     /// A file has a format version that this binary does not support.
     #[error("unsupported format in {}: found version {found}, this binary supports up to \
          {supported}; upgrade alluvium", path.display())]
@@ -191,6 +204,7 @@ impl Error {
         match self {
             Error::DiskFull { .. }
             | Error::Repairing { .. }
+            | Error::ObjectStore { .. }
             | Error::StaleSchema { .. }
             | Error::Behind { .. }
             | Error::Splitting { .. }

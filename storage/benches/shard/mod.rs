@@ -168,6 +168,7 @@ impl ShardFixture {
             replica: ReplicaId(1),
             last_cache_bytes: 64 << 20,
             compaction_budget: Default::default(),
+            tier: None,
         };
         ShardFixture {
             shard: Shard::open(options).expect("a new shard"),

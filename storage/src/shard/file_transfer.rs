@@ -23,7 +23,7 @@ use crate::sst::{ParquetFiles, read_error};
 use crate::{Error, Result};
 
 /// The subdirectory of the shard directory for files that are being received.
-const INCOMING_DIR: &str = "incoming";
+pub(super) const INCOMING_DIR: &str = "incoming";
 
 /// Removes partially received files left by an earlier process.
 pub(super) fn remove_partial_files(fs: &dyn FileSystem, dir: &Path) -> Result<()> {
@@ -87,7 +87,7 @@ impl Shard {
     /// Starts receiving a file. An existing copy is replaced once the new one is complete, which
     /// repairs corruption.
     pub fn receive_file(&self, file: &FileMeta) -> Result<FileReceiver> {
-        if !file.has_valid_path() {
+        if !file.has_valid_path() || file.is_tiered() {
             return Err(Error::ValidationFailed {
                 resource: file.path.clone(),
                 reason: "the path is outside the shard directory".to_owned(),
@@ -116,7 +116,7 @@ impl Shard {
     }
 
     /// Opens a file for sending. It must be referenced by the manifest or by an edit that has not
-    /// been applied yet.
+    /// been applied yet. A tiered file is read from the object store.
     pub fn open_for_sending(&self, path: &str) -> Result<FileSender> {
         let meta = self.state.lock().pin(path);
         let meta = meta.ok_or_else(|| Error::NoSuchFile {
@@ -131,11 +131,17 @@ impl Shard {
                 reason: "the file was previously found corrupt".to_owned(),
             });
         }
-        let file = self.options.fs.open(&full_path).map_err(|e| {
-            self.parquet
-                .corruption()
-                .record_error(path, read_error("open", &full_path, 0, e))
-        })?;
+        let (full_path, file): (PathBuf, Arc<dyn ReadAt>) = match self.parquet.object(&meta)? {
+            Some(object) => (object.url(), object as Arc<dyn ReadAt>),
+            None => {
+                let file = self.options.fs.open(&full_path).map_err(|e| {
+                    self.parquet
+                        .corruption()
+                        .record_error(path, read_error("open", &full_path, 0, e))
+                })?;
+                (full_path, file)
+            }
+        };
         Ok(FileSender {
             meta,
             path: full_path,

@@ -2,7 +2,7 @@
 //! replicas still have intact copies.
 //!
 //! Reads go through the page cache, so data that is still cached is checked on disk only in a later
-//! cycle.
+//! cycle. Tiered files are left to the object store.
 
 use std::time::Duration;
 
@@ -29,7 +29,8 @@ impl Scrubber {
     /// Scrubs the amount of data that is due `elapsed` after the previous step, and returns the
     /// bytes read. Corrupt files are reported through [`Shard::corrupt_files`].
     pub fn step(&mut self, shard: &Shard, elapsed: Duration) -> u64 {
-        let files = shard.files();
+        let mut files = shard.files();
+        files.retain(|file| !file.is_tiered());
         let total_bytes: u64 = files.iter().map(|file| file.bytes).sum();
         let due = u128::from(total_bytes) * elapsed.as_millis() / SCRUB_CYCLE.as_millis();
         let due = u64::try_from(due)

@@ -1,5 +1,5 @@
 //! Creates the child shard of a split on the local disk. The parent's files are hard-linked, so no
-//! data is copied.
+//! data is copied. Its tiered files are shared.
 //!
 //! Every replica does this independently from the log, and all arrive at the same state. The
 //! manifest is written last, so creation restarts if the directory has none.
@@ -57,7 +57,7 @@ impl Shard {
         // Files may be deleted once the split completes or a rebuild replaces them in the child's
         // manifest.
         let is_current = || self.state.lock().pending_split() == Some(split);
-        for file in manifest.files.values() {
+        for file in manifest.files.values().filter(|file| !file.is_tiered()) {
             let (from, to) = (self.options.dir.join(&file.path), dir.join(&file.path));
             let parent_dir = to.parent().expect("a file path has a parent");
             fs.create_dir_all(parent_dir)

@@ -35,8 +35,8 @@ use rustix::process::{Resource, getrlimit};
 use crate::fs::FileSystem;
 use crate::manifest::{FileMeta, PARQUET_DIR, object_key};
 use crate::scan_request::{BatchIter, ScanRequest};
-use crate::tombstone::TombstoneFilter;
 use crate::tier::Tier;
+use crate::tombstone::TombstoneFilter;
 use crate::{Error, Result};
 
 use self::corruption::CorruptionTracker;

@@ -542,6 +542,7 @@ fn opening_a_shard_removes_empty_day_directories() {
         replica: ReplicaId(1),
         last_cache_bytes: 1 << 20,
         compaction_budget: Default::default(),
+        tier: None,
     };
     Shard::open(options).unwrap();
     assert_eq!(

@@ -84,6 +84,7 @@ fn open_child(disk: &FaultInjectionFileSystem, replica: u128) -> Shard {
         replica: ReplicaId(replica),
         last_cache_bytes: 1 << 20,
         compaction_budget: Default::default(),
+        tier: None,
     };
     Shard::open(options).unwrap()
 }

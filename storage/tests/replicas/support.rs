@@ -91,6 +91,7 @@ pub(crate) fn open_on(disk: &FaultInjectionFileSystem, replica: u128) -> Result<
         replica: ReplicaId(replica),
         last_cache_bytes: 1 << 20,
         compaction_budget: Default::default(),
+        tier: None,
     })
 }
 
