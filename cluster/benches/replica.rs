@@ -234,6 +234,7 @@ impl DirectWriter {
             replica: ReplicaId(1),
             last_cache_bytes: LAST_CACHE_BYTES,
             compaction_budget: Default::default(),
+            tier: None,
         })
         .expect("open shard");
         let (parts, receiver) = bounded::<(ShardWrite, oneshot::Sender<ApplyOutcome>)>(1_000);

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use storage::fs::{FileSystem, LocalFileSystem};
 
-use crate::ClusterVersion;
 use crate::clock::Clock;
 use crate::node_info::Roles;
 use crate::rpc::{Network, PeerServer};
+use crate::{ClusterVersion, ObjectStoreUrl};
 
 /// Options for starting a [`Cluster`](crate::Cluster) node.
 #[derive(Clone)]
@@ -39,6 +39,8 @@ pub struct ClusterOptions {
     pub max_columns_per_table: usize,
     /// The latest cluster version that this node accepts, normally [`ClusterVersion::LATEST`].
     pub max_cluster_version: ClusterVersion,
+    /// The object store to which old days move; `None` keeps all files local.
+    pub tier: Option<TierOptions>,
     /// Peer discovery and RPC options; `None` for a standalone node.
     pub peers: Option<PeerOptions>,
 }
@@ -60,9 +62,19 @@ impl ClusterOptions {
             max_queued_bytes: 64 << 20,
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             max_cluster_version: ClusterVersion::LATEST,
+            tier: None,
             peers: None,
         }
     }
+}
+
+/// Options for the object-store tier.
+#[derive(Clone, Debug)]
+pub struct TierOptions {
+    /// The store, which must be the same on all storage nodes.
+    pub url: ObjectStoreUrl,
+    /// Maximum size in bytes of the cache on the local disk.
+    pub cache_bytes: u64,
 }
 
 /// Options for peer discovery and RPC.

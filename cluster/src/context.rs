@@ -7,6 +7,7 @@ use std::sync::Arc;
 use model::{NodeId, ReplicaId, ShardId, Timestamp};
 use parking_lot::Mutex;
 use storage::fs::FileSystem;
+use storage::tier::Tier;
 use storage::wal::{Syncer, WalOptions};
 use tokio::runtime::Handle;
 use xxhash_rust::xxh3::xxh3_128;
@@ -37,6 +38,8 @@ pub(crate) struct NodeContext {
     pub(crate) histories: Option<Arc<DiskHistories>>,
     pub(crate) disk_space: Arc<DiskSpaceMonitor>,
     pub(crate) watchdog: Arc<DiskWatchdog>,
+    /// `None` without an object store.
+    pub(crate) tier: Option<Arc<Tier>>,
 
     pub(crate) syncer: Syncer,
     pub(crate) metrics: Metrics,

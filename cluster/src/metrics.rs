@@ -24,10 +24,15 @@ pub struct Metrics {
     pub(crate) compaction_rows: Counter,
     pub(crate) compaction_bytes: Counter,
     pub(crate) compaction_failures: Counter,
+    pub(crate) view_refresh_seconds: Histogram,
+    pub(crate) view_refresh_rows: Counter,
+    pub(crate) view_refresh_failures: Counter,
     pub(crate) corrupt_files: Gauge,
     pub(crate) repaired_files: Counter,
     pub(crate) scrubbed_bytes: Counter,
     pub(crate) disk_stall_seconds: Gauge,
+    pub(crate) pending_erasures: Gauge,
+    pub(crate) tier: storage::tier::TierMetrics,
     logs: storage::wal::WalMetrics,
 }
 
@@ -52,10 +57,15 @@ impl Metrics {
             compaction_rows: Counter::default(),
             compaction_bytes: Counter::default(),
             compaction_failures: Counter::default(),
+            view_refresh_seconds: seconds(),
+            view_refresh_rows: Counter::default(),
+            view_refresh_failures: Counter::default(),
             corrupt_files: Gauge::default(),
             repaired_files: Counter::default(),
             scrubbed_bytes: Counter::default(),
             disk_stall_seconds: Gauge::default(),
+            pending_erasures: Gauge::default(),
+            tier: storage::tier::TierMetrics::default(),
             logs,
         }
     }
@@ -63,6 +73,7 @@ impl Metrics {
     /// Registers all metrics with `registry`.
     pub fn register(&self, registry: &mut Registry) {
         self.logs.register(registry);
+        self.tier.register(registry);
         let r = registry;
         r.register(
             "alluvium_group_commit_writes",
@@ -150,6 +161,22 @@ impl Metrics {
             "Failed compactions",
             self.compaction_failures.clone(),
         );
+        r.register_with_unit(
+            "alluvium_view_refresh_duration",
+            "Duration of refreshes of materialized views",
+            Unit::Seconds,
+            self.view_refresh_seconds.clone(),
+        );
+        r.register(
+            "alluvium_view_refresh_rows",
+            "State rows written by refreshes of materialized views",
+            self.view_refresh_rows.clone(),
+        );
+        r.register(
+            "alluvium_view_refresh_failures",
+            "Failed background refreshes of materialized views",
+            self.view_refresh_failures.clone(),
+        );
         r.register(
             "alluvium_corrupt_files",
             "Corrupt files that have not been repaired yet",
@@ -159,6 +186,11 @@ impl Metrics {
             "alluvium_repaired_files",
             "Corrupt files replaced with an intact copy from another replica",
             self.repaired_files.clone(),
+        );
+        r.register(
+            "alluvium_pending_erasures",
+            "Erasures in the cluster that are not complete",
+            self.pending_erasures.clone(),
         );
         r.register(
             "alluvium_scrubbed_bytes",

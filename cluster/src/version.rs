@@ -12,6 +12,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use storage::Entry;
+use storage::manifest::ManifestEdit;
 
 use crate::{Error, Result};
 

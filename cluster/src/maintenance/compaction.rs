@@ -1,4 +1,5 @@
-//! A shard's compaction task, which also scrubs files for corruption.
+//! A shard's compaction task, which also scrubs files for corruption and moves old ones to the
+//! object store (`tiering`).
 
 use std::time::Duration;
 
@@ -11,6 +12,8 @@ use storage::log_entry::ApplyOutcome;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
 
+use super::tiering::TieringBackoff;
+use super::views::RefreshSchedule;
 use super::{
     Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
     edit_size, notify_waiters,
@@ -47,6 +50,8 @@ impl MaintenanceContext {
         let mut backoff: Option<Backoff> = None;
         let (mut scrub, mut last_scrub) = (Scrubber::default(), Instant::now());
         let mut pending_edit = None;
+        let mut refresh_schedule = RefreshSchedule::default();
+        let mut tiering_backoff: Option<TieringBackoff> = None;
         let flushed = || {
             self.replica
                 .store()
@@ -81,6 +86,12 @@ impl MaintenanceContext {
                 // Refresh first: the files of a table that this node does not know yet would be
                 // skipped.
                 let mut result = self.wait_for(self.metadata.refresh()).await;
+                // Views come first, because they hold back the removal of expired rows.
+                if result.is_ok() {
+                    result = self
+                        .refresh_views(table, &mut pending_edit, || !result_tx.is_closed())
+                        .await;
+                }
                 if result.is_ok() {
                     let mode = CompactionMode::Full { up_to: upto };
                     result = self
@@ -90,6 +101,10 @@ impl MaintenanceContext {
                 if let Err(error) = &result {
                     backoff = Some(self.record_failure(MaintenanceJob::Compact, error, backoff));
                     has_failed = true;
+                }
+                if result.is_ok() {
+                    let should_continue = || !result_tx.is_closed();
+                    tiering_backoff = self.tier_files(tiering_backoff, should_continue).await;
                 }
                 let _ = result_tx.send(result);
             }
@@ -106,6 +121,12 @@ impl MaintenanceContext {
                 backoff = Some(self.record_failure(MaintenanceJob::Compact, &error, backoff));
             } else if !has_failed {
                 backoff = None;
+            }
+            self.refresh_views_in_background(&mut refresh_schedule, &mut pending_edit)
+                .await;
+            if (tiering_backoff.as_ref()).is_none_or(TieringBackoff::has_elapsed) {
+                let should_continue = || requests.is_empty();
+                tiering_backoff = self.tier_files(tiering_backoff, should_continue).await;
             }
         }
     }

@@ -16,6 +16,7 @@ const MIN_CONCURRENCY: usize = 2;
 pub(crate) struct JobLimiter {
     flushes: Semaphore,
     compactions: Semaphore,
+    uploads: Semaphore,
 }
 
 impl JobLimiter {
@@ -25,6 +26,7 @@ impl JobLimiter {
         JobLimiter {
             flushes: Semaphore::new(concurrency),
             compactions: Semaphore::new(concurrency),
+            uploads: Semaphore::new(concurrency),
         }
     }
 
@@ -38,6 +40,13 @@ impl JobLimiter {
             .acquire()
             .await
             .expect("the semaphores are never closed")
+    }
+
+    /// Waits for a permit to upload a file. Uploads have their own limit, so that a slow object
+    /// store does not delay the compactions of other shards.
+    pub(crate) async fn acquire_upload(&self) -> SemaphorePermit<'_> {
+        let permit = self.uploads.acquire().await;
+        permit.expect("the semaphores are never closed")
     }
 }
 

@@ -105,8 +105,9 @@ async fn repair(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) {
         let mut all_replaced = true;
         for file in &corrupt {
             let replaced = match &peers {
-                Some(peers) => replace_file(&replica, peers, file).await,
-                None => false,
+                // All replicas share the one copy of a tiered file.
+                Some(peers) if !file.is_tiered() => replace_file(&replica, peers, file).await,
+                _ => false,
             };
             all_replaced &= replaced;
         }

@@ -326,6 +326,9 @@ pub(crate) async fn handle_fetch_files(
         .map_err(|e| Error::peer_failed(from, format!("invalid file list: {e}")))?;
 
     fetch(replica, peers, from, &files).await?;
+    // A replica that is configured with another object store must not count towards the quorum.
+    let store = replica.store().clone();
+    run_blocking(move || Ok(store.check_tiered_files(&files)?)).await?;
     Ok(Bytes::new())
 }
 

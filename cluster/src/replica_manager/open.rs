@@ -227,6 +227,7 @@ impl ReplicaManager {
             replica,
             last_cache_bytes: options.last_cache_bytes,
             compaction_budget: self.compaction_budget.clone(),
+            tier: self.context.tier.clone(),
         })?;
         let health_handles = HealthHandles {
             group: health,

@@ -18,10 +18,13 @@ use crate::metadata::MetadataClient;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::probe::PeerProbe;
 use crate::routing::{LeaderLocation, ShardRouter};
+use crate::tier::ObjectSweeper;
 use crate::{Error, Result};
 
 /// Time for which FLUSH and COMPACT retry after a split or move has interrupted them.
 const INTERRUPTED_JOB_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which COMPACT waits for the deletion of the objects that it has replaced.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial and maximum backoff between those retries.
 const MIN_JOB_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_JOB_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -33,6 +36,7 @@ pub struct MaintenanceService {
     pub(crate) replicas: Arc<ReplicaManager>,
     pub(crate) router: Arc<ShardRouter>,
     pub(crate) probe: Arc<PeerProbe>,
+    pub(crate) sweeper: Arc<ObjectSweeper>,
 }
 
 impl MaintenanceService {
@@ -63,9 +67,13 @@ impl MaintenanceService {
             // A shard that was split off meanwhile has inherited its parent's uncompacted files.
             self.metadata.refresh().await?;
             if std::mem::replace(&mut shards, self.metadata.shards()) == shards {
-                return Ok(());
+                break;
             }
         }
+        // External readers of the object store should now see each row once. After a failure, the
+        // background sweep retries and reports it.
+        let _ = tokio::time::timeout(SWEEP_TIMEOUT, self.sweeper.clone().spawn_sweep()).await;
+        Ok(())
     }
 
     /// Runs a job on the shard's leader, and retries if a split or move interrupts it. Jobs are

@@ -133,6 +133,8 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<(Arc<Servic
     let mut controllers = services::spawn_controllers(&services);
     wait_until_serving(&services, &mut controllers).await?;
     controllers.spawn(services.retention.clone().run());
+    controllers.spawn(services.sweeper.clone().run());
+    controllers.spawn(services.erasures.controller.clone().run());
     let node = &services.context.local_node;
     tracing::info!(
     node = node.name,
@@ -259,6 +261,7 @@ impl LocalNode {
                 .map_err(|e| storage::Error::io("start threads for", dir, e))?;
         }
         Ok(NodeContext {
+            tier: crate::tier::open(&self.options, cluster_id, metrics.tier.clone())?,
             known_replicas: KnownReplicas::open(self.options.fs.clone(), dir)?,
             options: self.options,
             local_node: self.info,

@@ -200,6 +200,7 @@ impl TestCluster {
             max_queued_bytes: 16 << 20,
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             max_cluster_version: cluster::ClusterVersion::LATEST,
+            tier: None,
             peers: Some(PeerOptions {
                 roles: host.roles,
                 http: format!("{}:1", host.name),

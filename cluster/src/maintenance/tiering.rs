@@ -1,0 +1,94 @@
+//! The step of a shard's compaction task that moves old files to the object store.
+//!
+//! It has its own backoff and never reports a failure to the task, so an outage of the store neither
+//! delays the compaction of local files nor stops the replica.
+
+use std::time::Duration;
+
+use storage::log_entry::ApplyOutcome;
+use storage::thread_priority::ThreadPriority;
+use tokio::time::Instant;
+
+use super::{MaintenanceContext, RetryDelays};
+use crate::Result;
+use crate::data_dir::blocking::run_with_priority;
+
+/// Minimum and maximum delay after a failure. Each attempt may upload an entire file.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// The state of a series of failed attempts.
+pub(super) struct TieringBackoff {
+    delays: RetryDelays,
+    next_attempt: Instant,
+}
+
+impl TieringBackoff {
+    /// Returns whether the delay after the last failure has passed.
+    pub(super) fn has_elapsed(&self) -> bool {
+        Instant::now() >= self.next_attempt
+    }
+}
+
+impl MaintenanceContext {
+    /// Moves files until none is ready, or until `should_continue` returns `false` after one.
+    /// Returns the new backoff state, given the `previous` one.
+    pub(super) async fn tier_files(
+        &self,
+        previous: Option<TieringBackoff>,
+        should_continue: impl Fn() -> bool,
+    ) -> Option<TieringBackoff> {
+        let error = loop {
+            match self.tier_next_file().await {
+                Ok(true) if should_continue() => {}
+                Ok(_) => return None,
+                Err(error) => break error,
+            }
+        };
+        let mut delays = previous.map_or_else(
+            || RetryDelays::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
+            |previous| previous.delays,
+        );
+        let delay = delays.next_delay();
+        if !self.is_stopping() {
+            tracing::warn!(
+                group = self.replica.name(),
+                %error,
+                ?delay,
+                "failed to move file to object store; will retry"
+            );
+        }
+        Some(TieringBackoff {
+            delays,
+            next_attempt: Instant::now() + delay,
+        })
+    }
+
+    /// Uploads one file and proposes its edit. Returns `false` if no file is ready, or if the file
+    /// has left the manifest meanwhile.
+    async fn tier_next_file(&self) -> Result<bool> {
+        let store = self.replica.store().clone();
+        let Some(file) = store.next_file_to_tier(&self.catalog()) else {
+            return Ok(false);
+        };
+        self.replica.ensure_running()?;
+        let (path, bytes) = (file.path.clone(), file.bytes);
+        let upload = self.wait_for(async {
+            let _permit = self.limiter.acquire_upload().await;
+            let name = format!("tier-{}", self.replica.shard());
+            let upload = move || Ok(store.upload_to_tier(&file)?);
+            run_with_priority(name, ThreadPriority::Background, upload).await
+        });
+        let upload = upload.await?;
+        // An edit that fails is not proposed again, because a sweep may delete its object.
+        let outcome = self.propose_edit(upload.edit().clone(), &mut None).await?;
+        drop(upload);
+        if outcome != ApplyOutcome::Applied {
+            return Ok(false);
+        }
+        let group = self.replica.name();
+        tracing::info!(group, path, bytes, "moved file to object store");
+        self.with_store(storage::Shard::checkpoint).await?;
+        Ok(true)
+    }
+}

@@ -1,0 +1,430 @@
+//! Deletion of the objects that no shard references, by mark and sweep (decision 0036).
+//!
+//! The candidates are the objects that a local replica has released or, less often, all objects in
+//! the store. Two rounds then remove the referenced ones:
+//!
+//! 1. Every node reports those that its replicas still read or are uploading. Any edit that adds
+//!    one of the others is by then in a log, or will never be proposed.
+//! 2. The leader of every shard commits an empty edit, which decides the fate of all earlier
+//!    entries, and reports again. It refuses unless its hash range is the one in the sweeper's shard
+//!    map, so the reports cover every shard that exists.
+//!
+//! A key is never used twice, so an object that survives both rounds stays unreferenced. Any number
+//! of nodes may therefore sweep at once. Nothing is deleted while a node or a leader is unreachable.
+//!
+//! ```text
+//! POST /peer/v1/objects            keys -> the unreferenced ones
+//! POST /peer/v1/shards/N/objects   [range version, keys] -> the unreferenced ones
+//! ```
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::future::Future;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use model::{Epoch, NodeId, ShardId};
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt};
+use serde::Serialize;
+use storage::log_entry::Entry;
+use storage::manifest::ManifestEdit;
+use storage::tier::Tier;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::client::RETRY_PERIOD;
+use super::cluster_url;
+use crate::context::NodeContext;
+use crate::data_dir::blocking::run_blocking;
+use crate::maintenance::RetryDelays;
+use crate::metadata::MetadataClient;
+use crate::node_info::NodeState;
+use crate::replica_manager::ReplicaManager;
+use crate::routing::{LeaderLocation, ShardRouter};
+use crate::rpc::ConnectionClass;
+use crate::{ClusterVersion, Error, ObjectStoreUrl, Result};
+
+/// Interval between checks for released objects.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between sweeps of the entire store. The first follows the start, to collect what a crash
+/// left behind.
+const FULL_SWEEP_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Maximum time to wait for one node, shard or request to the store.
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of candidates per pair of rounds.
+const BATCH_KEYS: usize = 10_000;
+const CONCURRENT_DELETES: usize = 16;
+
+/// Object keys, relative to the cluster's URL.
+type Keys = BTreeSet<String>;
+
+/// Deletes unreferenced objects, and reports this node's references to other sweepers.
+pub(crate) struct ObjectSweeper {
+    context: Arc<NodeContext>,
+    metadata: Arc<MetadataClient>,
+    replicas: Arc<ReplicaManager>,
+    router: Arc<ShardRouter>,
+    /// `None` without an object store.
+    store: Option<SweptStore>,
+    /// Held while released objects are swept, so that a second caller waits for their deletion.
+    released_lock: Mutex<()>,
+}
+
+struct SweptStore {
+    tier: Arc<Tier>,
+    url: ObjectStoreUrl,
+    /// Shares no connection with the tier's client, whose transfers must not use this runtime.
+    client: Arc<dyn ObjectStore>,
+}
+
+impl ObjectSweeper {
+    pub(crate) fn new(
+        context: Arc<NodeContext>,
+        metadata: Arc<MetadataClient>,
+        replicas: Arc<ReplicaManager>,
+        router: Arc<ShardRouter>,
+    ) -> ObjectSweeper {
+        let configured = context.tier.clone().zip(context.options.tier.as_ref());
+        let store = configured.and_then(|(tier, options)| {
+            let url = cluster_url(&options.url, context.cluster_id);
+            // The tier was opened with the same settings.
+            let client = url.open(RETRY_PERIOD).ok()?;
+            Some(SweptStore { tier, url, client })
+        });
+        ObjectSweeper {
+            context,
+            metadata,
+            replicas,
+            router,
+            store,
+            released_lock: Mutex::default(),
+        }
+    }
+
+    /// Sweeps in the background. Returns at once without an object store.
+    pub(crate) async fn run(self: Arc<Self>) {
+        if self.store.is_none() {
+            return;
+        }
+        let new_delays = || RetryDelays::new(POLL_INTERVAL, MAX_RETRY_DELAY);
+        let (mut next_full_sweep, mut delays) = (Instant::now(), new_delays());
+        loop {
+            let mut result = self.sweep_released().await;
+            if result.is_ok() && Instant::now() >= next_full_sweep {
+                result = self.sweep_all().await;
+                if result.is_ok() {
+                    next_full_sweep = Instant::now() + FULL_SWEEP_INTERVAL;
+                }
+            }
+            let delay = match result {
+                Ok(()) => {
+                    delays = new_delays();
+                    POLL_INTERVAL
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to delete unreferenced objects; will retry");
+                    delays.next_delay()
+                }
+            };
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    /// Sweeps the released objects now, and waits until that has succeeded or failed. The sweep
+    /// continues if the future is dropped.
+    pub(crate) async fn spawn_sweep(self: Arc<Self>) {
+        if self.store.is_some() {
+            let runtime = self.context.runtime.clone();
+            let sweep = runtime.spawn(async move { self.sweep_released().await });
+            let _ = sweep.await;
+        }
+    }
+
+    /// Deletes the objects that local replicas have released, unless they are still referenced.
+    async fn sweep_released(&self) -> Result<()> {
+        let Some(store) = &self.store else {
+            return Ok(());
+        };
+        let _guard = self.released_lock.lock().await;
+        let released = Vec::from_iter(store.tier.take_released());
+        for start in (0..released.len()).step_by(BATCH_KEYS) {
+            let batch = &released[start..released.len().min(start + BATCH_KEYS)];
+            if let Err(error) = self.sweep(store, batch.to_vec()).await {
+                store.tier.release(released[start..].to_vec());
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes every unreferenced object of this cluster, and the remains of interrupted uploads to
+    /// a directory. Does nothing without an object store.
+    ///
+    /// # Errors
+    ///
+    /// Fails with a retryable error while the store, a node or a shard is unavailable, and while a
+    /// shard is being split.
+    pub(crate) async fn sweep_all(&self) -> Result<()> {
+        let Some(store) = &self.store else {
+            return Ok(());
+        };
+        store.ensure_exists().await?;
+        let mut listing = store.client.list(None).chunks(BATCH_KEYS);
+        loop {
+            let next = tokio::time::timeout(6 * STEP_TIMEOUT, listing.next()).await;
+            let Some(objects) = next.map_err(|e| self.store_error(store, "list", e))? else {
+                break;
+            };
+            let mut keys = Vec::with_capacity(objects.len());
+            for object in objects {
+                let object = object.map_err(|e| self.store_error(store, "list", e))?;
+                keys.push(object.location.to_string());
+            }
+            keys.retain(|key| is_tiered_file(key));
+            self.sweep(store, keys).await?;
+        }
+        match store.url.directory() {
+            Some(directory) => self.sweep_partial_files(store, directory).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn sweep(&self, store: &SweptStore, candidates: Vec<String>) -> Result<()> {
+        let garbage = self.unreferenced(Keys::from_iter(candidates)).await?;
+        if garbage.is_empty() {
+            return Ok(());
+        }
+        store.ensure_exists().await?;
+        let (objects, client) = (garbage.len(), store.client.clone());
+        let deleted = stream::iter(garbage)
+            .map(move |key: String| delete(client.clone(), key))
+            .buffer_unordered(CONCURRENT_DELETES)
+            .try_collect::<Vec<()>>()
+            .boxed();
+        (deleted.await).map_err(|e| self.store_error(store, "delete from", e))?;
+        (self.context.metrics.tier.deleted_objects).inc_by(objects as u64);
+        tracing::info!(objects, "deleted unreferenced objects");
+        Ok(())
+    }
+
+    /// Deletes the files `KEY#N` in which a directory stages uploads. A listing omits them.
+    async fn sweep_partial_files(&self, store: &SweptStore, directory: PathBuf) -> Result<()> {
+        let listed = run_blocking(move || Ok(find_partial_files(&directory))).await?;
+        let partial = listed.map_err(|e| self.store_error(store, "list", e))?;
+        let keys: Keys = partial.iter().map(|(key, _)| key.clone()).collect();
+        let garbage = self.unreferenced(keys).await?;
+        let removed = run_blocking(move || {
+            let mut unused = partial.iter().filter(|(key, _)| garbage.contains(key));
+            Ok(unused.try_for_each(|(_, path)| ignore_missing(std::fs::remove_file(path))))
+        });
+        (removed.await?).map_err(|e| self.store_error(store, "delete from", e))
+    }
+
+    /// Runs the two rounds, and returns those of `keys` that nothing references.
+    async fn unreferenced(&self, mut keys: Keys) -> Result<Keys> {
+        // No file is tiered in an earlier version, whose nodes do not know these requests.
+        if keys.is_empty() || self.metadata.version() < ClusterVersion::V8 {
+            return Ok(Keys::new());
+        }
+        keys = self.unreferenced_locally(keys).await?;
+        if keys.is_empty() {
+            return Ok(keys);
+        }
+        self.metadata.refresh().await?;
+        for node in self.other_nodes() {
+            let call = self.call(node, "/peer/v1/objects".to_owned(), encode(&keys));
+            keys = with_timeout(format!("node {node}"), call).await?;
+            if keys.is_empty() {
+                return Ok(keys);
+            }
+        }
+        for (shard, version) in self.range_versions()? {
+            let call = self.unreferenced_by_shard(shard, version, &keys);
+            let unreferenced = with_timeout(format!("shard {shard}"), call).await?;
+            keys = unreferenced;
+        }
+        Ok(keys)
+    }
+
+    /// Returns the other nodes that may hold replicas and have not been declared dead.
+    fn other_nodes(&self) -> Vec<NodeId> {
+        let state = self.metadata.state();
+        let is_alive = |node: &NodeId| {
+            (state.nodes.get(node)).is_some_and(|info| info.state != NodeState::Gone)
+        };
+        let holders = state.replica_holders().into_iter();
+        holders
+            .filter(|node| *node != self.context.node_id() && is_alive(node))
+            .collect()
+    }
+
+    /// Returns every shard with the version of its hash range.
+    fn range_versions(&self) -> Result<Vec<(ShardId, Epoch)>> {
+        let map = self.metadata.shard_map();
+        let versions: Vec<(ShardId, Epoch)> = (map.ranges.iter())
+            .map(|range| (range.shard, range.version))
+            .collect();
+        match versions.is_empty() {
+            true => Err(Error::Unavailable("the cluster has no shards yet".into())),
+            false => Ok(versions),
+        }
+    }
+
+    async fn unreferenced_by_shard(
+        &self,
+        shard: ShardId,
+        version: Epoch,
+        keys: &Keys,
+    ) -> Result<Keys> {
+        let request = self.router.with_leader(shard, |location| async move {
+            match location {
+                LeaderLocation::Local(_) => {
+                    self.unreferenced_by_leader(shard, version, keys.clone())
+                        .await
+                }
+                LeaderLocation::Remote(node) => {
+                    let path = format!("/peer/v1/shards/{shard}/objects");
+                    self.call(node, path, encode(&(version, keys))).await
+                }
+            }
+        });
+        request.await
+    }
+
+    async fn call(&self, node: NodeId, path: String, body: Vec<u8>) -> Result<Keys> {
+        let peers = (self.context.peers.as_ref())
+            .ok_or_else(|| Error::unreachable(node, "this node has no peers"))?;
+        let response = peers
+            .call(node, ConnectionClass::Requests, &path, body)
+            .await?;
+        serde_json::from_slice(&response)
+            .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))
+    }
+
+    /// The first round: returns those of `keys` that this node neither uploads nor reads.
+    pub(crate) async fn unreferenced_locally(&self, mut keys: Keys) -> Result<Keys> {
+        // An upload ends after its edit is applied, so check the uploads first.
+        if let Some(tier) = &self.context.tier {
+            for key in tier.uploads() {
+                keys.remove(&key);
+            }
+        }
+        let slots = self.replicas.all();
+        run_blocking(move || {
+            for replica in slots.iter().filter_map(|slot| slot.replica().ok()) {
+                replica.store().remove_referenced_objects(&mut keys);
+            }
+            Ok(keys)
+        })
+        .await
+    }
+
+    /// The second round: returns those of `keys` that `shard` does not reference. This node must be
+    /// its leader, and its hash range must have `version`.
+    pub(crate) async fn unreferenced_by_leader(
+        &self,
+        shard: ShardId,
+        version: Epoch,
+        mut keys: Keys,
+    ) -> Result<Keys> {
+        let replica = self.replicas.require(shard)?.replica()?.clone();
+        let barrier = ManifestEdit::Compact {
+            inputs: Vec::new(),
+            outputs: Vec::new(),
+            replica: replica.store().replica(),
+        };
+        replica.propose(Entry::Manifest(barrier)).await?;
+        let store = replica.store().clone();
+        run_blocking(move || {
+            store.remove_referenced_objects(&mut keys);
+            // Check afterwards, because a split may begin at any time.
+            match store.is_splitting() || store.range().version != version {
+                true => Err(Error::RangeChanged { shard }),
+                false => Ok(keys),
+            }
+        })
+        .await
+    }
+
+    fn store_error(
+        &self,
+        store: &SweptStore,
+        operation: &'static str,
+        reason: impl Display,
+    ) -> Error {
+        self.context.metrics.tier.failures.inc();
+        Error::Storage(storage::Error::ObjectStore {
+            operation,
+            object: store.url.to_string(),
+            reason: reason.to_string(),
+        })
+    }
+}
+
+impl SweptStore {
+    /// Fails if the directory has disappeared, in which case its objects would seem deleted.
+    async fn ensure_exists(&self) -> Result<()> {
+        let tier = self.tier.clone();
+        run_blocking(move || Ok(tier.ensure_exists()?)).await
+    }
+}
+
+/// Returns whether `key` has the form `<database>/<table>/<day>/<name>.parquet`. Anything else was
+/// put there by someone else.
+fn is_tiered_file(key: &str) -> bool {
+    key.split('/').count() == 4 && key.ends_with(".parquet")
+}
+
+fn encode(request: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(request).expect("serializing to memory cannot fail")
+}
+
+async fn with_timeout(target: String, step: impl Future<Output = Result<Keys>>) -> Result<Keys> {
+    let result = tokio::time::timeout(STEP_TIMEOUT, step).await;
+    result.unwrap_or_else(|_| Err(Error::unreachable(target, "timed out")))
+}
+
+/// Deletes an object. Another sweep may already have deleted it.
+async fn delete(client: Arc<dyn ObjectStore>, key: String) -> io::Result<()> {
+    let path = Path::parse(key).map_err(io::Error::other)?;
+    match tokio::time::timeout(STEP_TIMEOUT, client.delete(&path)).await? {
+        Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+        Err(error) => Err(io::Error::other(error)),
+    }
+}
+
+/// Returns the key and the path of every staged upload below `root`.
+fn find_partial_files(root: &std::path::Path) -> io::Result<Vec<(String, PathBuf)>> {
+    let (mut partial, mut dirs) = (Vec::new(), vec![root.to_owned()]);
+    while let Some(dir) = dirs.pop() {
+        let entries = match std::fs::read_dir(dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            entries => entries?,
+        };
+        for entry in entries {
+            let path = entry?.path();
+            let relative = path.strip_prefix(root).ok().and_then(|path| path.to_str());
+            let key = relative
+                .and_then(|relative| relative.split_once(".parquet#"))
+                .map(|(stem, _)| format!("{stem}.parquet"));
+            match key {
+                Some(key) => partial.push((key, path)),
+                None if path.is_dir() => dirs.push(path),
+                None => {}
+            }
+        }
+    }
+    Ok(partial)
+}
+
+fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
