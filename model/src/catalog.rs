@@ -7,7 +7,9 @@ use std::sync::{Arc, OnceLock};
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{DatabaseId, TableId};
-use crate::schema::TableSchema;
+use crate::schema::{SchemaError, TableSchema, validate_name};
+use crate::table_change::TableRetention;
+use crate::view::MaterializedView;
 
 /// The schema of one database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,13 +29,60 @@ pub struct DatabaseSchema {
     pub tables: BTreeMap<Arc<str>, Arc<TableSchema>>,
 }
 
-/// The options of a database that decide which points it accepts.
+impl DatabaseSchema {
+    /// Returns all materialized views, each with its source table.
+    pub fn views(&self) -> impl Iterator<Item = (&Arc<TableSchema>, &Arc<MaterializedView>)> {
+        let tables = self.tables.values();
+        tables.flat_map(|table| table.views.iter().map(move |view| (table, view)))
+    }
+
+    /// Returns the materialized view with the given name, and its source table.
+    pub fn view(&self, name: &str) -> Option<(&Arc<TableSchema>, &Arc<MaterializedView>)> {
+        self.views()
+            .find(|(_, view)| *view.definition.name == *name)
+    }
+
+    /// Checks the name of a table that is about to be created.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid or belongs to a materialized view.
+    pub fn validate_new_table(&self, name: &str) -> Result<(), SchemaError> {
+        validate_name("table", name)?;
+        match self.view(name) {
+            None => Ok(()),
+            Some((source, _)) => Err(SchemaError::InvalidName {
+                object_kind: "table".to_owned(),
+                name: name.to_owned(),
+                reason: format!(
+                    "belongs to a materialized view; write to '{}' or choose another name",
+                    source.name
+                ),
+            }),
+        }
+    }
+
+    /// Returns the retention period of one of its tables in nanoseconds; `None` is unlimited.
+    pub fn retention_of(&self, table: &TableSchema) -> Option<i64> {
+        match table.retention {
+            None => self.retention_ns,
+            Some(TableRetention::Unlimited) => None,
+            Some(TableRetention::Period(nanos)) => Some(nanos),
+        }
+    }
+}
+
+/// The options of a database that decide which points it accepts, and where they are stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseOptions {
     /// Whether every schema conflict rejects its line, instead of being resolved where possible.
     pub strict_schema: bool,
     /// Maximum lead of a timestamp over the arrival time, in nanoseconds; `None` for no limit.
     pub future_limit_ns: Option<i64>,
+    /// Age in nanoseconds at which a day moves to the object store, counted from its end; `None`
+    /// keeps new files local.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tier_after_ns: Option<i64>,
 }
 
 /// A new value for one of the [`DatabaseOptions`].
@@ -43,6 +92,8 @@ pub enum DatabaseOption {
     StrictSchema(bool),
     /// See [`DatabaseOptions::future_limit_ns`].
     FutureLimit(Option<i64>),
+    /// See [`DatabaseOptions::tier_after_ns`].
+    TierAfter(Option<i64>),
 }
 
 impl DatabaseOptions {
@@ -51,6 +102,7 @@ impl DatabaseOptions {
         match option {
             DatabaseOption::StrictSchema(is_strict) => self.strict_schema = is_strict,
             DatabaseOption::FutureLimit(limit) => self.future_limit_ns = limit,
+            DatabaseOption::TierAfter(age) => self.tier_after_ns = age,
         }
     }
 }
@@ -72,15 +124,18 @@ pub struct Catalog {
 
 /// Maps table ids to database and table names. Built on first use; a clone starts empty.
 ///
-/// Code that mutates a catalog in place should reset it. Hits are verified and misses fall back to
-/// a scan, so a stale index affects only speed, never results.
+/// Code that mutates a catalog in place must reset it, because it also holds the state tables of
+/// materialized views. For other tables, hits are verified and misses fall back to a scan.
 #[derive(Default)]
 pub struct TableIndex {
     names: OnceLock<HashMap<TableId, QualifiedName>>,
+    state_tables: OnceLock<BTreeMap<TableId, StateTable>>,
 }
 
 /// A database name and a table name.
 type QualifiedName = (Arc<str>, Arc<str>);
+/// A database name and the state table of one of its views.
+type StateTable = (Arc<str>, Arc<TableSchema>);
 
 impl Clone for TableIndex {
     fn clone(&self) -> TableIndex {
@@ -114,7 +169,8 @@ impl Catalog {
         id.0 < self.next_table && self.table(id).is_none()
     }
 
-    /// Returns the table with the given id, and its database.
+    /// Returns the table with the given id, and its database. For the id of a materialized view,
+    /// returns its state table.
     pub fn table(&self, id: TableId) -> Option<(&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
         let names = self.index.names.get_or_init(|| {
             self.tables()
@@ -129,7 +185,32 @@ impl Catalog {
                 .filter(|t| t.id == id)
                 .map(|t| (database, t))
         });
-        indexed.or_else(|| self.tables().find(|(_, t)| t.id == id))
+        indexed
+            .or_else(|| self.state_table(id))
+            .or_else(|| self.tables().find(|(_, t)| t.id == id))
+    }
+
+    /// Returns the state tables of all materialized views, each with its database, in order of id.
+    pub fn state_tables(&self) -> impl Iterator<Item = (&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
+        let ids = self.state_table_index().keys();
+        ids.filter_map(|id| self.state_table(*id))
+    }
+
+    fn state_table(&self, id: TableId) -> Option<(&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
+        let (database, table) = self.state_table_index().get(&id)?;
+        Some((self.databases.get(database)?, table))
+    }
+
+    fn state_table_index(&self) -> &BTreeMap<TableId, StateTable> {
+        self.index.state_tables.get_or_init(|| {
+            let mut index = BTreeMap::new();
+            for (database, source) in self.tables() {
+                for view in &source.views {
+                    index.insert(view.id, (database.name.clone(), view.state_table(source)));
+                }
+            }
+            index
+        })
     }
 
     fn tables(&self) -> impl Iterator<Item = (&Arc<DatabaseSchema>, &Arc<TableSchema>)> {

@@ -137,7 +137,14 @@ impl DataDirChecker {
             Err(error) => return self.report_corruption(&shard.dir, &error),
         };
         let files = ParquetFiles::new(self.disk.clone(), shard.dir.clone(), ReplicaId(0));
-        for file in manifest.files.values() {
+        let tiered = manifest.files.values().filter(|f| f.is_tiered()).count();
+        if tiered > 0 {
+            self.report_note(
+                &shard.dir,
+                format!("{tiered} files are in the object store and were not checked"),
+            )?;
+        }
+        for file in manifest.files.values().filter(|f| !f.is_tiered()) {
             self.counts.files += 1;
             match files.verify(file) {
                 Ok(()) => self.counts.rows += file.rows,
@@ -210,10 +217,10 @@ fn dir_size(dir: &Path) -> u64 {
 
 fn progress_bar(logs: &[PathBuf], shards: &[manifest::ManifestLocation]) -> ProgressBar {
     let live_file_bytes = |shard: &manifest::ManifestLocation| {
-        shard
-            .manifest
-            .as_ref()
-            .map_or(0, |m| m.files.values().map(|f| f.bytes).sum())
+        shard.manifest.as_ref().map_or(0, |m| {
+            let local = m.files.values().filter(|f| !f.is_tiered());
+            local.map(|f| f.bytes).sum()
+        })
     };
     let total = logs.iter().map(|dir| dir_size(dir)).sum::<u64>()
         + shards.iter().map(live_file_bytes).sum::<u64>();

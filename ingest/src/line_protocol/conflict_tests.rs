@@ -139,7 +139,7 @@ fn first_kind_keeps_the_name() {
 fn strict_schema_rejects_every_conflict() {
     let strict = DatabaseOptions {
         strict_schema: true,
-        future_limit_ns: None,
+        ..DatabaseOptions::default()
     };
     let lines = [
         "m,t=a f=1.5,i=1i 1",
@@ -159,8 +159,8 @@ fn strict_schema_rejects_every_conflict() {
 #[test]
 fn future_limit_applies_to_explicit_timestamps() {
     let limited = DatabaseOptions {
-        strict_schema: false,
         future_limit_ns: Some(0),
+        ..DatabaseOptions::default()
     };
     let (rows, reasons) = write_both_ways(
         limited,

@@ -39,10 +39,13 @@ pub(super) fn parse_settings(
         } else if consume_name(cursor, "future_limit")? {
             let limit_ns = parse_limit(cursor)?;
             settings.options.push(DatabaseOption::FutureLimit(limit_ns));
+        } else if consume_name(cursor, "tier_after")? {
+            let age_ns = parse_limit(cursor)?;
+            settings.options.push(DatabaseOption::TierAfter(age_ns));
         } else {
             return Err(cursor.expected_error(match is_new {
-                true => "routing_tag, retention, strict_schema or future_limit",
-                false => "retention, strict_schema or future_limit",
+                true => "routing_tag, retention, strict_schema, future_limit or tier_after",
+                false => "retention, strict_schema, future_limit or tier_after",
             }));
         }
         Ok(())

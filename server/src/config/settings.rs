@@ -12,6 +12,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use cluster::ClusterVersion;
+use cluster::ObjectStoreUrl;
 use cluster::Roles;
 
 use super::values::{
@@ -381,6 +382,29 @@ pub struct Settings {
         help_heading = "Storage"
     )]
     pub last_cache_bytes: ByteCount,
+
+    /// Object store for the days that are older than a database's tier_after: file:///path or
+    /// s3://bucket/prefix, the same on every storage node. S3 settings come from the standard AWS
+    /// environment variables [default: off]
+    #[arg(
+        long,
+        env = "ALLUVIUM_OBJECT_STORE",
+        value_name = "URL",
+        default_value = "",
+        hide_default_value = true,
+        help_heading = "Storage"
+    )]
+    pub object_store: OptionalValue<ObjectStoreUrl>,
+
+    /// Disk space in the data directory for caching data from the object store
+    #[arg(
+        long,
+        env = "ALLUVIUM_OBJECT_CACHE_BYTES",
+        value_name = "BYTES",
+        default_value = "1GiB",
+        help_heading = "Storage"
+    )]
+    pub object_cache_bytes: ByteCount,
 
     /// Memory limit for all queries combined; beyond it, queries spill to disk or fail with 507.
     /// Allocations that cannot spill may use the same amount again (at least 512MiB)

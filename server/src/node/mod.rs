@@ -368,6 +368,10 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         max_queued_bytes: settings.max_queued_bytes.0 as usize,
         max_columns_per_table: usize::from(settings.max_columns_per_table),
         max_cluster_version: settings.max_cluster_version,
+        tier: (settings.object_store.0.clone()).map(|url| cluster::TierOptions {
+            url,
+            cache_bytes: settings.object_cache_bytes.0,
+        }),
         peers: None,
     }
 }

@@ -116,7 +116,10 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
 }
 
 fn file_row(dir: &Path, shard: Option<u32>, file: &FileMeta, catalog: &Catalog) -> Value {
-    let path: PathBuf = dir.join(&file.path);
+    let path = match file.is_tiered() {
+        true => PathBuf::from(&file.path),
+        false => dir.join(&file.path),
+    };
     let (database, table) = match catalog.table(file.table) {
         Some((database, table)) => (database.name.to_string(), table.name.to_string()),
         None => names_from_path(&file.path),
