@@ -42,9 +42,10 @@ use crate::server::Server;
   bench --case mqtt                          MQTT against HTTP, and idle MQTT connections
   bench --case delete                        queries with 100 pending tombstones against none
   bench --case backup                        bytes of a second backup against the first
+  bench --case tier                          queries on the object store against local files
   bench --case ten --against /tmp/before     compare speed with another binary")]
 struct Arguments {
-    /// Workload to run: bulk, one, ten, hundred, all (of these), ndjson, import, backup, mqtt, delete, asof or protocols
+    /// Workload to run: bulk, one, ten, hundred, all (of these), ndjson, import, backup, mqtt, delete, tier, asof or protocols
     #[arg(long, default_value = "all")]
     case: String,
     /// Number of rows in the bulk case; the other cases use fewer
@@ -82,7 +83,7 @@ struct Case {
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let dir = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
-    if let case @ ("asof" | "protocols") = arguments.case.as_str() {
+    if let case @ ("asof" | "protocols" | "tier") = arguments.case.as_str() {
         let result = python_case::run(case, &server_binary(&arguments)?, &dir)?;
         println!("{:#}", json!({ case: result }));
         return Ok(());
@@ -158,7 +159,7 @@ fn main() -> Result<()> {
     .collect();
     anyhow::ensure!(
         !cases.is_empty(),
-        "unknown case '{}': use bulk, one, ten, hundred, all, ndjson, import, backup, mqtt, delete, asof or protocols",
+        "unknown case '{}': use bulk, one, ten, hundred, all, ndjson, import, backup, mqtt, delete, tier, asof or protocols",
         arguments.case
     );
     let mut results = serde_json::Map::new();

@@ -136,7 +136,8 @@ def run_example(command, url, directory):
 @pytest.fixture
 def server(tmp_path):
     mqtt = ["--mqtt-listen", "127.0.0.1:0", "--mqtt-topic", DOCUMENTED_MQTT_TOPICS]
-    server = Server(tmp_path / "data", "--shards", 2, "--pg-listen", "127.0.0.1:0", *mqtt)
+    tier = ["--object-store", (tmp_path / "history").as_uri()]
+    server = Server(tmp_path / "data", "--shards", 2, "--pg-listen", "127.0.0.1:0", *mqtt, *tier)
     yield server
     assert server.stop() == 0, "".join(server.output)
 

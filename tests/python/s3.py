@@ -1,0 +1,128 @@
+"""The `s3` fixture: a SeaweedFS server on loopback with one empty bucket, shared by a module.
+
+Import it with `from s3 import s3`. `./check --full` installs the server.
+"""
+
+import contextlib
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import time
+
+import pyarrow.fs
+import pytest
+
+from conftest import TIMEOUT_S
+
+SERVICES = ("master", "volume", "filer", "s3")
+
+
+def free_ports(count):
+    with contextlib.ExitStack() as stack:
+        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
+        for listener in sockets:
+            listener.bind(("127.0.0.1", 0))
+        return [listener.getsockname()[1] for listener in sockets]
+
+
+class S3Server:
+    """One `weed server` process. It keeps its ports and objects across restarts."""
+
+    bucket = "alluvium"
+
+    def __init__(self, directory):
+        self.directory = directory
+        flags = [f"{service}.port{suffix}" for service in SERVICES for suffix in ("", ".grpc")]
+        self.ports = dict(zip(flags, free_ports(len(flags))))
+        self.env = {
+            "AWS_ACCESS_KEY_ID": "test",
+            "AWS_SECRET_ACCESS_KEY": "testtest",
+            "AWS_REGION": "us-east-1",
+            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.ports['s3.port']}",
+        }
+        self.filesystem = pyarrow.fs.S3FileSystem(
+            access_key=self.env["AWS_ACCESS_KEY_ID"],
+            secret_key=self.env["AWS_SECRET_ACCESS_KEY"],
+            region=self.env["AWS_REGION"],
+            endpoint_override=self.env["AWS_ENDPOINT_URL"],
+            allow_bucket_creation=True,
+        )
+        self.process = None
+
+    def url(self, prefix):
+        return f"s3://{self.bucket}/{prefix}"
+
+    def start(self):
+        """Starts the server and waits until it stores and returns an object."""
+        command = [
+            "weed",
+            "server",
+            f"-dir={self.directory}",
+            "-ip=127.0.0.1",
+            "-ip.bind=127.0.0.1",
+            "-master.telemetry=false",
+            "-master.volumeSizeLimitMB=64",
+            "-volume.max=20",
+            "-volume.minFreeSpace=100MiB",
+            "-volume.preStopSeconds=0",
+            "-s3",
+            "-s3.port.iceberg=0",
+            *(f"-{flag}={port}" for flag, port in self.ports.items()),
+        ]
+        log_path = self.directory / "weed.log"
+        with open(log_path, "a") as log:
+            self.process = subprocess.Popen(
+                command,
+                cwd=self.directory,
+                env=os.environ | self.env,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+        deadline = time.monotonic() + TIMEOUT_S
+        while not self._is_ready():
+            is_running = self.process.poll() is None and time.monotonic() < deadline
+            assert is_running, "SeaweedFS did not start:\n" + log_path.read_text()
+            time.sleep(0.1)
+
+    def _is_ready(self):
+        path = f"{self.bucket}/ready"
+        try:
+            socket.create_connection(("127.0.0.1", self.ports["s3.port"])).close()
+            self.filesystem.create_dir(self.bucket)
+            with self.filesystem.open_output_stream(path) as probe:
+                probe.write(b"ready")
+            with self.filesystem.open_input_stream(path) as probe:
+                probe.read()
+            self.filesystem.delete_file(path)
+        except OSError:
+            return False
+        return True
+
+    def stop(self):
+        """Kills the server, so that connections are refused."""
+        self.process.kill()
+        self.process.wait(TIMEOUT_S)
+
+    @contextlib.contextmanager
+    def paused(self):
+        """Suspends the server, so that requests get no response."""
+        self.process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
+
+
+@pytest.fixture(scope="module")
+def s3(tmp_path_factory):
+    if not shutil.which("weed"):
+        pytest.skip("needs weed (conda-forge's package seaweedfs)")
+    server = S3Server(tmp_path_factory.mktemp("seaweedfs"))
+    try:
+        server.start()
+        yield server
+    finally:
+        server.stop()
