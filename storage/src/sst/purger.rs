@@ -86,6 +86,21 @@ impl FilePurger {
             .cloned()
     }
 
+    /// Returns the paths of all files that await deletion.
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &String> {
+        let dropped = self.dropped.iter().map(|dropped| &dropped.path);
+        self.compacted.iter().map(|file| &file.path).chain(dropped)
+    }
+
+    /// Ends the grace period of the dropped files for which `is_due` holds.
+    pub(crate) fn end_grace_period(&mut self, is_due: impl Fn(&str) -> bool) {
+        for dropped in &mut self.dropped {
+            if is_due(&dropped.path) {
+                dropped.previously_retained = DROP_GRACE_PERIOD;
+            }
+        }
+    }
+
     /// Cancels the deletion of a path that is in use again.
     pub(crate) fn cancel(&mut self, path: &str) {
         self.compacted.retain(|file| file.path != path);

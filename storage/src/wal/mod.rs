@@ -24,6 +24,7 @@
 //! | `prefix_crc` | Checksums of overlapping byte ranges |
 //! | `index`, `reader` | Record offsets; concurrent reads |
 //! | `segment_pool` | Preallocated and recycled segments |
+//! | `wipe` | Removing old records from the disk, for erasures |
 //! | `inspect` | Read-only inspection |
 //! | `hard_state` | The two-slot hard state file |
 //! | `syncer` | The sync threads shared by all logs on a disk |
@@ -41,6 +42,7 @@ mod recovery;
 mod segment;
 mod segment_pool;
 mod syncer;
+mod wipe;
 mod writer;
 
 use std::path::PathBuf;

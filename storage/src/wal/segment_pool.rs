@@ -46,6 +46,10 @@ pub(super) struct SegmentPool {
     pub(super) purged: Vec<Arc<LogSegment>>,
     /// The highest number used in the name of a pooled file.
     pub(super) last_file_number: u64,
+    /// Segments up to this number are deleted instead of recycled (see `wipe`).
+    pub(super) discard_through: u64,
+    /// Former pooled files that a wipe has yet to delete.
+    pub(super) discarded: Vec<PathBuf>,
 }
 
 impl SegmentPool {
@@ -129,6 +133,17 @@ impl SegmentPool {
             .map(|free_segment| free_segment.path)
             .chain(self.unopened.drain(unopened..).map(|(path, _)| path))
             .collect()
+    }
+
+    /// Moves all pooled files to `discarded`, and pools `replacement` instead.
+    pub(super) fn discard_all(&mut self, replacement: FreeSegment) {
+        let ready = std::mem::replace(&mut self.ready, vec![replacement]);
+        self.discarded
+            .extend(ready.into_iter().map(|free_segment| free_segment.path));
+        self.discarded
+            .extend(self.unopened.drain(..).map(|(path, _)| path));
+        self.discarded
+            .extend(self.in_use.drain(..).map(|(_, path)| path));
     }
 
     fn next_path(&mut self, dir: &Path) -> PathBuf {
@@ -257,7 +272,7 @@ impl WalInner {
         }
     }
 
-    fn create_free_segment(&self, len: u64) -> Result<FreeSegment> {
+    pub(super) fn create_free_segment(&self, len: u64) -> Result<FreeSegment> {
         let path = self.pool.lock().next_path(&self.dir);
         let temp_path = path.with_extension("new");
         // Use a temporary name until the file is complete. The next open removes a partial file
@@ -295,7 +310,10 @@ impl WalInner {
     /// file to evict. This must finish before the next segment is retired, because a gap in the
     /// numbering would look like a lost file.
     pub(super) fn retire(&self, segment: Arc<LogSegment>) -> Result<()> {
-        let (pool_path, evicted) = {
+        let is_discarded = segment.number <= self.pool.lock().discard_through;
+        let (pool_path, evicted) = if is_discarded {
+            (None, None)
+        } else {
             let mut pool = self.pool.lock();
             let is_full = pool.count() >= MAX_POOLED_SEGMENTS;
             let evicted = if is_full {

@@ -226,7 +226,12 @@ impl WalInner {
     }
 
     /// Starts a new segment. It is renamed to its final name when it is first synced.
-    fn roll(&self, tail: &mut WalTail, free_segment: FreeSegment, first: LogIndex) -> Result<()> {
+    pub(super) fn roll(
+        &self,
+        tail: &mut WalTail,
+        free_segment: FreeSegment,
+        first: LogIndex,
+    ) -> Result<()> {
         let header = SegmentHeader {
             identity: self.identity,
             number: tail.segment_number + 1,
@@ -286,7 +291,7 @@ impl WalInner {
     }
 
     /// Like [`sync`](WalInner::sync), for callers that hold `sync_lock`.
-    fn sync_locked(&self) -> std::result::Result<(), Arc<Error>> {
+    pub(super) fn sync_locked(&self) -> std::result::Result<(), Arc<Error>> {
         if let Some(first) = self.stopped.get() {
             return Err(first.clone());
         }

@@ -269,3 +269,45 @@ fn append_may_block_only_with_a_large_unsynced_backlog() {
     wal.sync().unwrap();
     assert!(!wal.append_may_block(&new(16)));
 }
+
+/// Returns whether any file contains a record of generation 0.
+fn has_old_records(disk: &FaultInjectionFileSystem) -> bool {
+    let mut contents = disk.files().into_iter().map(|(path, _)| disk.bytes(&path));
+    let old = b"life 0 record";
+    contents.any(|bytes| bytes.windows(old.len()).any(|window| window == old))
+}
+
+#[test]
+fn wipe_removes_old_records_from_active_and_pooled_segments() {
+    for is_truncated in [false, true] {
+        let disk = FaultInjectionFileSystem::new(1);
+        let (mut wal, _) = open(&disk).unwrap();
+        for batch in records(0..100, 300).chunks(10) {
+            append_synced(&mut wal, batch);
+            wal.purge(batch[0].index).unwrap();
+        }
+        let space = wal.space();
+        space.start_wipe().unwrap();
+        assert!(!space.continue_wipe().unwrap());
+        let mut next = 100;
+        if is_truncated {
+            // The discarded segment becomes the active one again.
+            next = 98;
+            wal.truncate(LogIndex(next)).unwrap();
+            assert!(!space.continue_wipe().unwrap());
+        }
+        let new: Vec<Record> = (next..next + 60)
+            .map(|index| record(2, index, payload(1, index, 300)))
+            .collect();
+        append_synced(&mut wal, &new);
+        assert!(space.is_wiping() && has_old_records(&disk));
+
+        wal.purge(LogIndex(next)).unwrap();
+        assert!(space.continue_wipe().unwrap() && !space.is_wiping());
+        drop(wal);
+        let disk = disk.power_loss(1);
+        assert!(!has_old_records(&disk));
+        let (wal, opened) = open(&disk).unwrap();
+        assert_eq!(read_all(&wal, &opened), new);
+    }
+}

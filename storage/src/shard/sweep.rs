@@ -1,0 +1,86 @@
+//! Immediate deletion of the files that are not live, for erasures.
+//!
+//! Such files normally stay for a while: dropped files for a day, orphans for an hour, and
+//! compaction inputs until their readers finish. A sweep ends the grace periods, and then watches
+//! the directory until the files are gone. It does not interrupt readers.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::Shard;
+use super::file_transfer::INCOMING_DIR;
+use crate::sst::path::is_in_database;
+use crate::{Error, Result};
+
+/// The files of one replica that must leave the disk.
+#[derive(Clone, Debug)]
+pub struct FileSweep {
+    /// Paths relative to the shard directory.
+    remaining: BTreeSet<String>,
+    /// The paths at the start, whose directories are synced at the end.
+    all: Vec<String>,
+}
+
+impl Shard {
+    /// Starts deleting the files of `databases` that are not live, and all orphans. Blocks.
+    ///
+    /// The replica must not be behind, and must have applied every edit whose files it acknowledged
+    /// before it was opened, because such an edit refers to orphans.
+    pub fn start_sweep(&self, databases: &[Arc<str>]) -> Result<FileSweep> {
+        // A former leader may still be flushing old rows.
+        drop(self.flush_lock.lock());
+        self.mark_replayed();
+        let mut remaining = self.unused_paths()?;
+        remaining.retain(|path| {
+            path.starts_with(INCOMING_DIR)
+                || databases.iter().any(|name| is_in_database(path, name))
+        });
+        let all = remaining.iter().cloned().collect();
+        Ok(FileSweep { remaining, all })
+    }
+
+    /// Saves the manifest and deletes those files of `sweep` that no reader uses. Returns whether
+    /// all of them have durably left the disk, or have turned out to be new files. Blocks.
+    pub fn continue_sweep(&self, sweep: &mut FileSweep) -> Result<bool> {
+        self.state.lock().end_grace_period(&sweep.remaining);
+        self.checkpoint_now()?;
+        let unused = self.unused_paths()?;
+        sweep.remaining.retain(|path| unused.contains(path));
+        if !sweep.remaining.is_empty() {
+            return Ok(false);
+        }
+        // A directory is removed with its last file, so its ancestors have changed too.
+        let dirs: BTreeSet<&Path> = (sweep.all.iter())
+            .flat_map(|path| Path::new(path).ancestors().skip(1))
+            .collect();
+        for dir in dirs {
+            let dir = self.options.dir.join(dir);
+            match self.options.fs.sync_dir(&dir) {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    return Err(Error::io("sync", dir, error));
+                }
+                _ => {}
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the files that are on disk or await deletion, and that no edit has made or can make
+    /// live.
+    fn unused_paths(&self) -> Result<BTreeSet<String>> {
+        let incoming = self.options.dir.join(INCOMING_DIR);
+        let partial_files =
+            (self.options.fs.list(&incoming)).map_err(|e| Error::io("list", &incoming, e))?;
+        let mut paths: BTreeSet<String> = partial_files
+            .iter()
+            .filter_map(|path| path.file_name()?.to_str())
+            .map(|name| format!("{INCOMING_DIR}/{name}"))
+            .collect();
+        paths.extend(self.parquet.list()?);
+        // Wait for a deletion in progress, whose files the state no longer lists.
+        let _guard = self.rename_lock.lock();
+        Ok(self.state.lock().unused_paths(paths))
+    }
+}
