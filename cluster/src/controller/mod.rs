@@ -3,6 +3,7 @@
 //! Each `run` method is one task on the Raft runtime, which the node aborts when it stops.
 
 pub(crate) mod balancer;
+pub(crate) mod erasure;
 pub(crate) mod failure_detector;
 pub(crate) mod gossip;
 pub(crate) mod membership;

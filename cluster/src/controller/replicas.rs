@@ -250,6 +250,7 @@ async fn delete_when_unused(
             && last_move_at.elapsed() < REUSE_PERIOD
             && context.disk_space.has_ample_space()
             && context.local_node.roles.storage
+            && state.erasures.due_on(context.node_id()).next().is_none()
             && !state.draining().any(|node| node == context.node_id());
         if is_assigned || !(may_move_back || store.as_ref().is_some_and(|store| store.is_in_use()))
         {

@@ -103,6 +103,12 @@ impl FlushWorker {
                 // last-value cache, without which `latest` scans everything.
                 let _ = compaction_tx.try_send(MaintenanceRequest::Poll);
             }
+            // A day becomes due for the object store without any entry in the shard's log.
+            if compaction_tx.capacity() == compaction_tx.max_capacity()
+                && (self.context.replica.store()).has_files_to_tier(&self.context.catalog())
+            {
+                let _ = compaction_tx.try_send(MaintenanceRequest::Poll);
+            }
             self.propagate_metadata().await;
             let seal = self.should_seal(&waiters);
             let result = self.context.flush(seal, &mut self.pending_edit).await;
@@ -529,9 +535,10 @@ impl MaintenanceContext {
     }
 
     /// Limits the purge index, so that a slightly lagging follower does not need a snapshot. Once
-    /// the log is too large, followers are not waited for.
+    /// the log is too large, or holds erased rows, followers are not waited for.
     fn limit_purge_for_followers(&self, upto: u64) -> u64 {
-        if self.replica.log().bytes() >= self.seal_log_bytes {
+        let log = self.replica.log();
+        if log.bytes() >= self.seal_log_bytes || log.space().is_wiping() {
             return upto;
         }
         let metrics = self.replica.raft().metrics().borrow_watched().clone();
@@ -544,22 +551,31 @@ impl MaintenanceContext {
         slowest.map_or(upto, |slowest| upto.min(slowest))
     }
 
-    /// Proposes table drops and retention cutoffs that this shard may have missed, because the
-    /// original proposer stopped early or sent them to the shard's parent.
+    /// Proposes table drops, retention cutoffs and schema fences that this shard may have missed,
+    /// because their proposer stopped early or sent them to the shard's parent.
     async fn propose_missed_changes(&self, state: &ClusterState) -> Result<()> {
         self.propose_missed_drops(&state.catalog).await?;
+        self.propose_missed_views(&state.catalog).await?;
         let local = self.replica.store().cutoffs();
-        for (&database, &cutoff) in state
-            .cutoffs
-            .iter()
-            .filter(|(database, cutoff)| local.get(database).is_none_or(|local| local < cutoff))
-        {
-            self.propose(Entry::Retention { database, cutoff }).await?;
+        for update in state.cutoffs.updates_for(&local) {
+            self.propose(Entry::retention(update)).await?;
+        }
+        let fences = self.replica.store().schema_fences();
+        let missed_fences: Vec<Entry> = (state.catalog.databases.values())
+            .flat_map(|database| database.tables.values())
+            .filter(|table| table.min_version > fences.min_version(table.id))
+            .map(|table| Entry::SchemaFence {
+                table: table.id,
+                version: table.min_version,
+            })
+            .collect();
+        for fence in missed_fences {
+            self.propose(fence).await?;
         }
         Ok(())
     }
 
-    /// Proposes drops for tables that have files here but were dropped from the catalog.
+    /// Proposes drops for tables and views that exist here but were dropped from the catalog.
     async fn propose_missed_drops(&self, catalog: &Catalog) -> Result<()> {
         let mut dropped: Vec<TableId> = self
             .replica
@@ -568,6 +584,7 @@ impl MaintenanceContext {
             .iter()
             .map(|f| f.table)
             .collect();
+        dropped.extend(self.replica.store().views().specs().map(|view| view.id));
         dropped.sort_unstable();
         dropped.dedup();
         dropped.retain(|&table| catalog.is_dropped(table));

@@ -20,6 +20,8 @@ mod compaction;
 mod flush;
 mod limiter;
 mod repair;
+mod tiering;
+mod views;
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -189,6 +191,11 @@ impl ShardMaintenance {
         })
     }
 
+    /// Makes the compaction task check for work.
+    pub(crate) fn wake_compaction(&self) {
+        let _ = self.compact.requests.try_send(MaintenanceRequest::Poll);
+    }
+
     /// Returns the flag that cancels the tasks and any other long read of the shard's files.
     pub(crate) fn cancelled(&self) -> &Arc<AtomicBool> {
         &self.cancelled
@@ -307,6 +314,7 @@ impl MaintenanceContext {
         edit: ManifestEdit,
         pending_edit: &mut PendingEdit,
     ) -> Result<ApplyOutcome> {
+        let _in_flight = self.replica.edit_lock().read().await;
         let proposed = self
             .wait_for(async {
                 loop {

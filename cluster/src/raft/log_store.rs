@@ -376,6 +376,11 @@ impl RaftLog {
         Ok(run_blocking_in_place(|| self.space.reserve(bytes))?)
     }
 
+    /// Returns the handle to the log's disk space.
+    pub(crate) fn space(&self) -> &WalSpace {
+        &self.space
+    }
+
     /// Releases the disk space of pooled, unused segments. Blocks.
     pub(crate) fn release_segment_pool(&self) {
         self.space.shrink_pool();

@@ -79,6 +79,8 @@ impl ClusterState {
             }
             _ => return CommandResult::PreconditionFailed,
         }
+        let added = replicas.iter().filter(|node| !expected.contains(node));
+        self.reset_erasure_confirmations(added.copied());
         let (from, to) = (expected.to_vec(), replicas.to_vec());
         self.start_operation(ShardOperation {
             id: 0,

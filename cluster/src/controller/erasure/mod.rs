@@ -1,0 +1,289 @@
+//! Erasure controller: takes each erasure in the metadata through its steps (decision 0034).
+//!
+//! | Step | Runs on | Effect |
+//! |---|---|---|
+//! | delete | the metadata leader | Every shard gets a tombstone, which its leader applies to all files at once. |
+//! | purge | every node | The old files, log segments and cached copies are removed (`replica`), and the node confirms. |
+//! | complete | the metadata leader | Once all nodes have confirmed, the old objects are removed from the object store. |
+//!
+//! Every step can be repeated, and only its end is recorded. After a crash or a change of leader,
+//! it therefore simply starts again.
+//!
+//! ```text
+//! POST /peer/v1/shards/N/barrier   -> JSON log index, or null; see `Replica::edit_barrier`
+//! ```
+
+mod replica;
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::join_all;
+use model::{ReplicaId, ShardId};
+use parking_lot::Mutex;
+use storage::{Condition, DeletePredicate};
+
+use crate::context::NodeContext;
+use crate::data_dir::blocking::run_blocking;
+use crate::data_dir::set_aside::SET_ASIDE_DIR;
+use crate::data_dir::state_file::parse_shard_dir;
+use crate::erased_devices::ErasureListener;
+use crate::maintenance::RetryDelays;
+use crate::metadata::MetadataClient;
+use crate::replica_manager::ReplicaManager;
+use crate::routing::ShardRouter;
+use crate::shard_map::ShardRange;
+use crate::state::command::Command;
+use crate::state::erasures::{Erasure, ErasureCommand, ErasureRequest};
+use crate::tier::ObjectSweeper;
+use crate::{Error, Result};
+
+/// Interval at which a step checks for work when the metadata does not change.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Initial and maximum delay before a failed step is repeated.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Performs this node's part of all erasures.
+pub(crate) struct ErasureController {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replicas: Arc<ReplicaManager>,
+    pub(crate) router: Arc<ShardRouter>,
+    pub(crate) sweeper: Arc<ObjectSweeper>,
+    pub(crate) listeners: Mutex<Vec<Weak<dyn ErasureListener>>>,
+    /// The last erasure that was passed to the listeners.
+    pub(crate) cleared_through: AtomicU64,
+    /// The local replicas that have purged the erasures up to an id, until that is confirmed.
+    pub(crate) purged: Mutex<BTreeSet<(u64, ShardId, ReplicaId)>>,
+}
+
+impl ErasureController {
+    /// Runs until the task is aborted.
+    pub(crate) async fn run(self: Arc<Self>) {
+        futures::join!(
+            self.repeat(Step::Delete),
+            self.repeat(Step::Purge),
+            self.repeat(Step::Complete),
+        );
+    }
+
+    /// Runs `step` whenever the metadata changes, and with backoff while it fails.
+    async fn repeat(&self, step: Step) {
+        let mut changes = self.metadata.subscribe();
+        loop {
+            let mut delays = RetryDelays::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+            let mut logged = String::new();
+            while let Err(error) = self.run_step(step).await {
+                // The first failures are expected after a restart.
+                let delay = delays.next_delay();
+                if delay >= MAX_RETRY_DELAY && logged != error.to_string() {
+                    logged = error.to_string();
+                    tracing::warn!(?step, %error, "erasure is delayed; will retry");
+                }
+                tokio::time::sleep(delay).await;
+            }
+            let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
+        }
+    }
+
+    async fn run_step(&self, step: Step) -> Result<()> {
+        let pending = self.metadata.state().erasures.pending().count();
+        self.context.metrics.pending_erasures.set(pending as i64);
+        match step {
+            Step::Purge => self.purge_node().await,
+            _ if pending == 0 || !self.metadata.is_leader() => Ok(()),
+            Step::Delete => self.delete_rows().await,
+            Step::Complete => self.complete().await,
+        }
+    }
+
+    /// Sends the deletes that not every shard is known to have.
+    async fn delete_rows(&self) -> Result<()> {
+        loop {
+            let erasures = self.metadata.state().erasures.clone();
+            let Some(job) = erasures.pending().find(|job| !job.is_deleted).cloned() else {
+                return Ok(());
+            };
+            let request = &job.request;
+            let predicates_for = |range: &ShardRange| vec![predicate(request, range.shard)];
+            (self.router.delete_with(request.request_id, predicates_for)).await?;
+            self.propose(ErasureCommand::MarkDeleted { id: job.id })
+                .await?;
+        }
+    }
+
+    /// Removes the bytes of all due erasures from this node, and confirms that.
+    async fn purge_node(&self) -> Result<()> {
+        let node = self.context.node_id();
+        let jobs: Vec<Erasure> = {
+            let state = self.metadata.state();
+            state.erasures.due_on(node).cloned().collect()
+        };
+        let Some(through) = jobs.last().map(|job| job.id) else {
+            return Ok(());
+        };
+        self.clear_memory(&jobs).await?;
+        let shards = self.purge_replicas(&jobs, through).await?;
+        let (context, open_shards) = (self.context.clone(), shards.clone());
+        run_blocking(move || purge_directories(&context, &open_shards)).await?;
+        if self.has_temporary_files() {
+            let reason = "a running query has spill files";
+            return Err(Error::Unavailable(reason.to_owned()));
+        }
+        let confirm = ErasureCommand::Confirm {
+            node,
+            through,
+            shards,
+        };
+        self.propose(confirm).await?;
+        self.purged.lock().clear();
+        Ok(())
+    }
+
+    fn live_listeners(&self) -> Vec<Arc<dyn ErasureListener>> {
+        let listeners = self.listeners.lock();
+        listeners.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Passes each of `jobs` to the listeners, once.
+    async fn clear_memory(&self, jobs: &[Erasure]) -> Result<()> {
+        for Erasure { id, request, .. } in jobs {
+            if self.cleared_through.fetch_max(*id, Ordering::Relaxed) >= *id {
+                continue;
+            }
+            let (listeners, request) = (self.live_listeners(), request.clone());
+            let forget = move || {
+                if let Some(devices) = &request.devices {
+                    for listener in listeners {
+                        listener.forget_devices(&request.database_name, devices);
+                    }
+                }
+                Ok(())
+            };
+            run_blocking(forget).await?;
+        }
+        Ok(())
+    }
+
+    fn has_temporary_files(&self) -> bool {
+        let listeners = self.live_listeners();
+        listeners.iter().any(|other| other.has_temporary_files())
+    }
+
+    /// Purges all local replicas, including those that are opened meanwhile, and returns their
+    /// shards. A replica that fails does not hold up the others.
+    async fn purge_replicas(&self, jobs: &[Erasure], through: u64) -> Result<BTreeSet<ShardId>> {
+        loop {
+            let (mut shards, mut purges, mut result) = (BTreeSet::new(), Vec::new(), Ok(()));
+            for slot in self.replicas.all() {
+                shards.insert(slot.shard);
+                let key = match slot.replica() {
+                    Ok(replica) => (through, slot.shard, replica.store().replica()),
+                    Err(error) => {
+                        result = Err(error);
+                        continue;
+                    }
+                };
+                if !self.purged.lock().contains(&key) {
+                    purges.push(async move {
+                        self.purge_replica(&slot, jobs).await?;
+                        self.purged.lock().insert(key);
+                        Ok::<(), Error>(())
+                    });
+                }
+            }
+            if purges.is_empty() {
+                return result.map(|()| shards);
+            }
+            for purged in join_all(purges).await {
+                purged?;
+            }
+        }
+    }
+
+    /// Completes the erasures that every node has confirmed.
+    async fn complete(&self) -> Result<()> {
+        let Some(through) = self.last_confirmed() else {
+            return Ok(());
+        };
+        self.sweeper.sweep_all().await?;
+        let at = self.context.now();
+        self.propose(ErasureCommand::Complete { through, at })
+            .await?;
+        tracing::info!(through, "erasures completed");
+        Ok(())
+    }
+
+    /// Returns the last pending erasure that every node has confirmed.
+    fn last_confirmed(&self) -> Option<u64> {
+        let state = self.metadata.state();
+        let ids = state.erasures.pending().map(|job| job.id);
+        ids.take_while(|&id| state.unconfirmed_nodes(id).next().is_none())
+            .last()
+    }
+
+    async fn propose(&self, command: ErasureCommand) -> Result<()> {
+        let result = self.metadata.propose(Command::Erasure(command)).await?;
+        result.into_result("a replica was added or is being split", None)
+    }
+}
+
+/// A step of an erasure; see the module documentation.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Delete,
+    Purge,
+    Complete,
+}
+
+/// Returns the rows that `request` deletes in `shard`. An unaffected shard gets a tombstone that
+/// matches nothing, because its earlier tombstones may name the devices and must go first.
+fn predicate(request: &ErasureRequest, shard: ShardId) -> DeletePredicate {
+    let (key, hashes) = match &request.devices {
+        Some(devices) if !request.unaffected_shards.contains(&shard) => {
+            (devices.key, devices.hashes.clone())
+        }
+        _ => (0, BTreeSet::new()),
+    };
+    DeletePredicate {
+        database: request.database,
+        table: None,
+        condition: Condition::DeviceHashes { key, hashes },
+    }
+}
+
+/// Deletes what rebuilt replicas have set aside. Fails while a directory of a shard other than
+/// `open_shards` remains, such as that of a removed replica, which `controller::replicas` deletes.
+fn purge_directories(context: &NodeContext, open_shards: &BTreeSet<ShardId>) -> Result<()> {
+    let (fs, root) = (&context.options.fs, context.options.data_dir.join("shards"));
+    let failed = |operation, error| storage::Error::io(operation, &root, error);
+    for dir in fs.list(&root).map_err(|e| failed("list", e))? {
+        let Some(shard) = parse_shard_dir(&dir) else {
+            continue;
+        };
+        let set_aside = dir.join(SET_ASIDE_DIR);
+        let mut paths = fs.list(&dir).map_err(|e| failed("list", e))?;
+        if paths.contains(&set_aside) {
+            fs.remove_dir_all(&set_aside)
+                .and_then(|()| fs.sync_dir(&dir))
+                .map_err(|e| failed("remove set-aside files in", e))?;
+            paths.retain(|path| *path != set_aside);
+        }
+        if !paths.is_empty() && !open_shards.contains(&shard) {
+            return Err(Error::Unavailable(format!(
+                "{} belongs to no open replica: if this persists and the shard is not placed on \
+                 this node, delete the directory",
+                dir.display()
+            )));
+        }
+    }
+    match fs.sync_dir(&root) {
+        // A node without the storage role has no such directory.
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("sync", error).into()),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,150 @@
+//! The devices of an erasure, as keyed hashes (decision 0034).
+//!
+//! The hashes select rows and redact text. An id cannot be read back from them, and each erasure
+//! has its own key, so that equal ids cannot be linked across erasures.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use storage::tombstone::device_hash;
+
+/// The text that replaces an erased id.
+pub const REDACTED: &str = "<redacted>";
+
+/// The devices of one erasure.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErasedDevices {
+    pub(crate) key: u128,
+    /// The hash of each id.
+    pub(crate) hashes: BTreeSet<u128>,
+    /// The hashes of the escaped forms of the ids, where those differ.
+    escaped_hashes: BTreeSet<u128>,
+    /// The lengths of all hashed texts in bytes, which makes it possible to search for them.
+    lengths: BTreeSet<usize>,
+}
+
+/// A component that holds device ids outside the shards.
+pub trait ErasureListener: Send + Sync {
+    /// Removes `devices` of `database` from memory.
+    fn forget_devices(&self, database: &str, devices: &Arc<ErasedDevices>);
+
+    /// Returns whether the component has temporary files with rows, which delay an erasure.
+    fn has_temporary_files(&self) -> bool {
+        false
+    }
+}
+
+impl ErasedDevices {
+    /// Hashes `ids` with `key`.
+    pub(crate) fn new(key: u128, ids: &[String]) -> ErasedDevices {
+        let escaped: Vec<String> = ids
+            .iter()
+            .flat_map(|id| escape(id).into_iter().filter(move |form| form != id))
+            .collect();
+        let hash_all = |texts: &[String]| texts.iter().map(|text| device_hash(key, text)).collect();
+        ErasedDevices {
+            key,
+            hashes: hash_all(ids),
+            escaped_hashes: hash_all(&escaped),
+            lengths: ids.iter().chain(&escaped).map(String::len).collect(),
+        }
+    }
+
+    /// Returns the number of stored hashes.
+    pub(crate) fn hash_count(&self) -> usize {
+        self.hashes.len() + self.escaped_hashes.len()
+    }
+
+    /// Returns whether `text` contains one of the ids, other than as part of a longer word.
+    pub fn is_named_in(&self, text: &str) -> bool {
+        (0..text.len()).any(|start| self.match_end(text, start).is_some())
+    }
+
+    /// Replaces every id that `text` [names](Self::is_named_in) with [`REDACTED`].
+    pub fn redact(&self, text: &mut String) {
+        let mut start = 0;
+        while start < text.len() {
+            // An id that is itself a part of the replacement must not match again.
+            if text.as_bytes()[start..].starts_with(REDACTED.as_bytes()) {
+                start += REDACTED.len();
+            } else if let Some(end) = self.match_end(text, start) {
+                text.replace_range(start..end, REDACTED);
+            } else {
+                start += 1;
+            }
+        }
+    }
+
+    /// Returns the end of the longest id that begins at the byte `start` of `text`.
+    fn match_end(&self, text: &str, start: usize) -> Option<usize> {
+        if !is_word_boundary(text, start) {
+            return None;
+        }
+        let mut ends = self.lengths.iter().rev().map(|length| start + length);
+        ends.find(|&end| {
+            end > start && is_word_boundary(text, end) && {
+                let hash = device_hash(self.key, &text[start..end]);
+                self.hashes.contains(&hash) || self.escaped_hashes.contains(&hash)
+            }
+        })
+    }
+}
+
+/// Returns whether the byte offset `at` is inside `text` or at its end, and splits neither a
+/// character nor a run of ASCII letters and digits.
+fn is_word_boundary(text: &str, at: usize) -> bool {
+    let is_word = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
+    let bytes = text.as_bytes();
+    text.is_char_boundary(at) && !(is_word(bytes[..at].last()) && is_word(bytes.get(at)))
+}
+
+/// Returns `id` as it is written in SQL, InfluxQL, line protocol and JSON.
+fn escape(id: &str) -> [String; 4] {
+    let with_backslashes = |special: &str| {
+        let mut escaped = String::new();
+        for character in id.chars() {
+            if special.contains(character) {
+                escaped.push('\\');
+            }
+            escaped.push(character);
+        }
+        escaped
+    };
+    [
+        id.replace('\'', "''"),
+        with_backslashes("'\\"),
+        with_backslashes(", ="),
+        with_backslashes("\"\\"),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn redacted(ids: &[&str], text: &str) -> String {
+        let ids: Vec<String> = ids.iter().map(|&id| id.to_owned()).collect();
+        let (devices, mut result) = (ErasedDevices::new(7, &ids), text.to_owned());
+        devices.redact(&mut result);
+        assert_eq!(devices.is_named_in(text), result != text, "{text}");
+        result
+    }
+
+    #[test]
+    fn only_whole_ids_are_redacted() {
+        assert_eq!(
+            redacted(&["w1", "w1-é"], "w1 IN ('w10', 'w1-é', 'aw1', 'é'), w1"),
+            "<redacted> IN ('w10', '<redacted>', 'aw1', 'é'), <redacted>"
+        );
+        assert_eq!(redacted(&["w1"], "w2 é"), "w2 é");
+        assert_eq!(redacted(&["redacted"], "a redacted"), "a <redacted>");
+    }
+
+    #[test]
+    fn escaped_ids_are_redacted() {
+        let id = "Ann's watch";
+        assert_eq!(redacted(&[id], "= 'Ann''s watch'"), "= '<redacted>'");
+        assert_eq!(redacted(&[id], "m,d=Ann's\\ watch v"), "m,d=<redacted> v");
+    }
+}

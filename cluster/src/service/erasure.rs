@@ -1,0 +1,156 @@
+//! `ERASE DEVICE`: records an erasure, and reports its progress. `controller::erasure` performs it.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use model::point::routing_hash_of_tag;
+use model::{Epoch, Timestamp};
+
+use crate::context::NodeContext;
+use crate::controller::erasure::ErasureController;
+use crate::erased_devices::{ErasedDevices, ErasureListener};
+use crate::metadata::MetadataClient;
+use crate::state::command::{Command, CommandResult};
+use crate::state::erasures::{Erasure, ErasureCommand, ErasureRequest, MAX_PENDING_ERASURES};
+use crate::{Error, Result};
+
+/// Maximum number of devices in one erasure, which keeps its metadata entry small.
+const MAX_DEVICES: usize = 5_000;
+/// Time for which a request waits until every shard has deleted the rows.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// One row of `system.erasures`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ErasureStatus {
+    /// The id that [`ErasureService::erase`] returned.
+    pub id: u64,
+    /// The name of the database.
+    pub database: Arc<str>,
+    /// Number of devices.
+    pub devices: u64,
+    /// Time of the request.
+    pub requested_at: Timestamp,
+    /// Time of the completion; `None` while the erasure is pending.
+    pub completed_at: Option<Timestamp>,
+    /// The names of the nodes that may still hold bytes of the devices.
+    pub pending_nodes: Vec<String>,
+}
+
+/// Erases devices from the cluster.
+pub struct ErasureService {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) controller: Arc<ErasureController>,
+}
+
+impl ErasureService {
+    /// Deletes all rows of `database` whose routing tag is one of `devices`, and starts removing
+    /// their bytes. Returns the id of the erasure once the rows are invisible.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] if a shard does not respond. The erasure then continues in the
+    /// background, as it does if this future is dropped.
+    pub async fn erase(&self, database: &str, devices: &[String]) -> Result<u64> {
+        self.metadata.refresh().await?;
+        let request = self.new_request(database, devices)?;
+        let request_id = request.request_id;
+        let command = Command::Erasure(ErasureCommand::Request(request));
+        if self.metadata.propose(command).await? != CommandResult::Done {
+            return Err(Error::Busy {
+                resource: "the list of pending erasures".to_owned(),
+                limit: MAX_PENDING_ERASURES,
+            });
+        }
+        let erasures = self.metadata.state().erasures.clone();
+        let recorded = (erasures.all()).find(|job| job.request.request_id == request_id);
+        let id = recorded.map(|job| job.id).ok_or_else(|| {
+            Error::Unavailable("the erasure is not listed in system.erasures: retry".to_owned())
+        })?;
+        let deleted = self.wait_until(id, |job| job.is_deleted);
+        match tokio::time::timeout(DELETE_TIMEOUT, deleted).await {
+            Ok(result) => result.map(|()| id),
+            Err(_) => Err(Error::Unavailable(format!(
+                "erasure {id} is recorded, but a shard has not deleted its rows yet: it continues \
+                 once all shards have a leader; see system.erasures"
+            ))),
+        }
+    }
+
+    /// Waits, without a time limit, until the erasure `id` is complete.
+    pub async fn wait(&self, id: u64) -> Result<()> {
+        self.wait_until(id, |job| job.completed_at.is_some()).await
+    }
+
+    /// Returns the pending erasures and the latest completed ones, oldest first, from the local
+    /// copy of the metadata.
+    pub fn list(&self) -> Vec<ErasureStatus> {
+        let state = self.metadata.state();
+        let status = |job: &Erasure| ErasureStatus {
+            id: job.id,
+            database: job.request.database_name.clone(),
+            devices: job.device_count,
+            requested_at: job.request.requested_at,
+            completed_at: job.completed_at,
+            pending_nodes: match job.completed_at {
+                Some(_) => Vec::new(),
+                None => (state.unconfirmed_nodes(job.id))
+                    .map(|node| state.display_name(node))
+                    .collect(),
+            },
+        };
+        state.erasures.all().map(status).collect()
+    }
+
+    /// Registers a component of this node that takes part in every later erasure.
+    pub fn add_listener(&self, listener: Weak<dyn ErasureListener>) {
+        self.controller.listeners.lock().push(listener);
+    }
+
+    fn new_request(&self, database: &str, devices: &[String]) -> Result<ErasureRequest> {
+        if devices.len() > MAX_DEVICES {
+            return Err(Error::InvalidRequest(format!(
+                "too many devices in one erasure (limit {MAX_DEVICES}): use several statements"
+            )));
+        }
+        let catalog = self.metadata.catalog();
+        let Some(database) = catalog.database(database) else {
+            let name = database.to_owned();
+            return Err(Error::DatabaseNotFound { name });
+        };
+        let hashes: Vec<u64> = devices
+            .iter()
+            .map(|device| routing_hash_of_tag(database.id, device))
+            .collect();
+        // A shard that comes from a split may still have files with the rows of its sibling.
+        let shard_map = self.metadata.shard_map();
+        let unaffected = shard_map.ranges.iter().filter(|range| {
+            let is_owned = |hash: &u64| (range.start..=range.last).contains(hash);
+            range.version == Epoch(1) && !hashes.iter().any(is_owned)
+        });
+        let next_id = || self.context.id_generator.lock().next_id();
+        // A node that restarts with the same seed must not repeat a request id.
+        let request_id = next_id() ^ u128::from(self.context.local_node.incarnation);
+        let key = next_id();
+        Ok(ErasureRequest {
+            request_id,
+            database: database.id,
+            database_name: database.name.clone(),
+            devices: Some(Arc::new(ErasedDevices::new(key, devices))),
+            unaffected_shards: unaffected.map(|range| range.shard).collect(),
+            requested_at: self.context.now(),
+        })
+    }
+
+    /// Waits until `is_done` holds for the erasure `id`, or until it is too old to be listed.
+    async fn wait_until(&self, id: u64, is_done: fn(&Erasure) -> bool) -> Result<()> {
+        let mut changes = self.metadata.subscribe();
+        loop {
+            let erasures = self.metadata.state().erasures.clone();
+            if erasures.all().all(|job| job.id != id || is_done(job)) {
+                return Ok(());
+            }
+            changes.changed().await.map_err(|_| Error::ShuttingDown)?;
+        }
+    }
+}

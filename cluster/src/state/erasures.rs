@@ -1,0 +1,332 @@
+//! Erasures in the cluster state (decision 0034).
+//!
+//! An erasure is requested, its rows are deleted in every shard, every node confirms that their
+//! bytes have left its disk, and it is completed. Confirmations and completions cover all erasures
+//! up to an id, so those that are pending together share the work.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use model::{DatabaseId, NodeId, ShardId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::ClusterState;
+use super::command::CommandResult;
+use crate::erased_devices::ErasedDevices;
+
+/// Maximum number of pending erasures.
+pub(crate) const MAX_PENDING_ERASURES: usize = 1_000;
+/// Number of hashes in pending erasures from which no further one is accepted.
+const MAX_PENDING_HASHES: usize = 100_000;
+/// Number of completed erasures that stay listed.
+const MAX_COMPLETED_ERASURES: usize = 1_000;
+
+/// The parameters of an erasure.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ErasureRequest {
+    /// A random id that deduplicates retries of the request and of its delete.
+    pub(crate) request_id: u128,
+    pub(crate) database: DatabaseId,
+    /// The name under which the database's files are stored.
+    pub(crate) database_name: Arc<str>,
+    /// The devices; `None` once the erasure is complete.
+    pub(crate) devices: Option<Arc<ErasedDevices>>,
+    /// Shards that have never held rows of the devices.
+    pub(crate) unaffected_shards: BTreeSet<ShardId>,
+    pub(crate) requested_at: Timestamp,
+}
+
+/// One erasure and its progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Erasure {
+    /// Consecutive from 1.
+    pub(crate) id: u64,
+    pub(crate) request: ErasureRequest,
+    pub(crate) device_count: u64,
+    /// Whether every shard has committed the delete.
+    pub(crate) is_deleted: bool,
+    pub(crate) completed_at: Option<Timestamp>,
+}
+
+/// A step of an erasure. Repeating one has no effect.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ErasureCommand {
+    /// Starts an erasure, unless too many are pending.
+    Request(ErasureRequest),
+    /// Records that every shard has committed an erasure's delete.
+    MarkDeleted { id: u64 },
+    /// Records that a node has purged the erasures up to `through`, provided that `shards` are all
+    /// that it holds.
+    Confirm {
+        node: NodeId,
+        through: u64,
+        shards: BTreeSet<ShardId>,
+    },
+    /// Completes the erasures up to `through`, provided that every node has confirmed them.
+    Complete { through: u64, at: Timestamp },
+}
+
+impl ErasureCommand {
+    /// Returns the approximate encoded size in bytes.
+    pub(crate) fn estimated_size(&self) -> usize {
+        /// A `u128` in decimal, and a comma.
+        const HASH_BYTES: usize = 40;
+        match self {
+            ErasureCommand::Request(request) => request.hash_count() * HASH_BYTES,
+            _ => 0,
+        }
+    }
+}
+
+impl ErasureRequest {
+    fn hash_count(&self) -> usize {
+        self.devices
+            .as_ref()
+            .map_or(0, |devices| devices.hash_count())
+    }
+}
+
+/// The pending erasures and the latest completed ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Erasures {
+    /// Oldest first. The completed ones are a prefix.
+    jobs: VecDeque<Erasure>,
+    /// The id up to which each node has confirmed.
+    confirmed: BTreeMap<NodeId, u64>,
+}
+
+impl Erasures {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.jobs.is_empty()
+    }
+
+    /// Returns all listed erasures, oldest first.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Erasure> {
+        self.jobs.iter()
+    }
+
+    /// Returns the erasures that are not complete, oldest first.
+    pub(crate) fn pending(&self) -> impl Iterator<Item = &Erasure> {
+        self.all().filter(|job| job.completed_at.is_none())
+    }
+
+    /// Returns the erasures that `node` can purge and has not confirmed, oldest first. They include
+    /// completed ones if the node was not waited for.
+    pub(crate) fn due_on(&self, node: NodeId) -> impl Iterator<Item = &Erasure> {
+        let confirmed = self.confirmed_by(node);
+        let deleted = self.all().take_while(|job| job.is_deleted);
+        deleted.filter(move |job| job.id > confirmed)
+    }
+
+    fn confirmed_by(&self, node: NodeId) -> u64 {
+        self.confirmed.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Starts the pending erasures again, for shards that may be older than this state.
+    pub(crate) fn restart(&mut self) {
+        for job in &mut self.jobs {
+            job.is_deleted &= job.completed_at.is_some();
+        }
+        self.confirmed.clear();
+    }
+
+    fn request(&mut self, request: &ErasureRequest) -> CommandResult {
+        let is_repeat = |job: &Erasure| job.request.request_id == request.request_id;
+        if self.all().any(is_repeat) {
+            return CommandResult::Done;
+        }
+        let hashes: usize = self.pending().map(|job| job.request.hash_count()).sum();
+        if self.pending().count() >= MAX_PENDING_ERASURES || hashes >= MAX_PENDING_HASHES {
+            return CommandResult::PreconditionFailed;
+        }
+        let id = self.jobs.back().map_or(1, |last| last.id + 1);
+        let devices = request.devices.as_ref();
+        self.jobs.push_back(Erasure {
+            id,
+            request: request.clone(),
+            device_count: devices.map_or(0, |devices| devices.hashes.len() as u64),
+            is_deleted: false,
+            completed_at: None,
+        });
+        CommandResult::Done
+    }
+
+    fn complete(&mut self, through: u64, at: Timestamp) {
+        for job in self.jobs.iter_mut().filter(|job| job.id <= through) {
+            // The two times come from the clocks of different nodes.
+            let at = at.max(job.request.requested_at);
+            job.completed_at.get_or_insert(at);
+            job.request.devices = None;
+            job.request.unaffected_shards.clear();
+        }
+        let completed = self.jobs.len() - self.pending().count();
+        self.jobs
+            .drain(..completed.saturating_sub(MAX_COMPLETED_ERASURES));
+    }
+}
+
+impl ClusterState {
+    /// Returns the nodes that have yet to confirm the erasure `id`. A dead storage node counts until
+    /// it is removed or replaced, because it may return with its disk.
+    pub(crate) fn unconfirmed_nodes(&self, id: u64) -> impl Iterator<Item = NodeId> {
+        self.nodes.keys().copied().filter(move |&node| {
+            self.erasures.confirmed_by(node) < id
+                && !self.is_removed(node)
+                && !self.is_replaced(node)
+        })
+    }
+
+    /// Withdraws the confirmations of pending erasures by nodes that get a new replica, which may
+    /// receive files or log entries that its group has not purged yet.
+    pub(super) fn reset_erasure_confirmations(&mut self, nodes: impl Iterator<Item = NodeId>) {
+        let Some(first) = self.erasures.pending().next().map(|job| job.id) else {
+            return;
+        };
+        let confirmed = &mut Arc::make_mut(&mut self.erasures).confirmed;
+        for node in nodes {
+            confirmed
+                .entry(node)
+                .and_modify(|through| *through = (*through).min(first - 1));
+        }
+    }
+
+    pub(super) fn apply_erasure(&mut self, command: &ErasureCommand) -> CommandResult {
+        let is_applicable = match command {
+            ErasureCommand::Request(_) | ErasureCommand::MarkDeleted { .. } => true,
+            ErasureCommand::Confirm { node, shards, .. } => {
+                let is_purged =
+                    |shard: ShardId| shards.contains(&shard) && !self.splits.contains_key(&shard);
+                self.nodes.contains_key(node) && self.shards_held_by(*node).all(is_purged)
+            }
+            ErasureCommand::Complete { through, .. } => {
+                self.unconfirmed_nodes(*through).next().is_none()
+            }
+        };
+        if !is_applicable {
+            return CommandResult::PreconditionFailed;
+        }
+        let erasures = Arc::make_mut(&mut self.erasures);
+        match command {
+            ErasureCommand::Request(request) => return erasures.request(request),
+            ErasureCommand::MarkDeleted { id } => {
+                for job in &mut erasures.jobs {
+                    job.is_deleted |= job.id == *id;
+                }
+            }
+            ErasureCommand::Confirm { node, through, .. } => {
+                let confirmed = erasures.confirmed.entry(*node).or_default();
+                *confirmed = (*confirmed).max(*through);
+                let nodes = &self.nodes;
+                erasures
+                    .confirmed
+                    .retain(|node, _| nodes.contains_key(node));
+            }
+            ErasureCommand::Complete { through, at } => erasures.complete(*through, *at),
+        }
+        CommandResult::Done
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node_info::{NodeInfo, NodeState, Roles};
+    use crate::state::command::Command;
+    use crate::{ClusterVersion, ShardMap};
+
+    /// Returns a cluster of the nodes 1 to 3 with one replica of one shard, and a deleted erasure.
+    fn erasing_cluster() -> ClusterState {
+        let node = |id: u64| NodeInfo {
+            id: NodeId(id),
+            name: format!("n{id}"),
+            roles: Roles::ALL,
+            http: String::new(),
+            rpc: String::new(),
+            incarnation: 1,
+            started: None,
+            version: String::new(),
+            max_cluster_version: ClusterVersion::LATEST,
+            zone: None,
+            state: NodeState::Active,
+            is_removed: false,
+        };
+        let mut state = ClusterState::default();
+        state.apply(&Command::Bootstrap {
+            cluster: 1,
+            shards: ShardMap::even(1),
+            replication: 1,
+            nodes: (1..=3).map(node).collect(),
+            version: ClusterVersion::LATEST,
+        });
+        let request = ErasureCommand::Request(ErasureRequest {
+            request_id: u128::MAX,
+            database: DatabaseId(1),
+            database_name: "d".into(),
+            devices: Some(Arc::new(ErasedDevices::new(7, &["w1".to_owned()]))),
+            unaffected_shards: BTreeSet::new(),
+            requested_at: Timestamp(1),
+        });
+        assert!(apply(&mut state, request.clone()) && apply(&mut state, request));
+        assert_eq!(state.erasures.due_on(NodeId(1)).count(), 0);
+        assert!(apply(&mut state, ErasureCommand::MarkDeleted { id: 1 }));
+        assert_eq!(state.erasures.due_on(NodeId(1)).count(), 1);
+        state
+    }
+
+    fn apply(state: &mut ClusterState, command: ErasureCommand) -> bool {
+        let decoded = Command::decode(&Command::encode(&[Command::Erasure(command)])).unwrap();
+        state.apply(&decoded[0]) == CommandResult::Done
+    }
+
+    fn confirm(state: &mut ClusterState, node: NodeId, shards: &[ShardId]) -> bool {
+        let command = ErasureCommand::Confirm {
+            node,
+            through: 1,
+            shards: shards.iter().copied().collect(),
+        };
+        apply(state, command)
+    }
+
+    fn complete(state: &mut ClusterState) -> bool {
+        let (through, at) = (1, Timestamp(2));
+        apply(state, ErasureCommand::Complete { through, at })
+    }
+
+    #[test]
+    fn dead_node_delays_an_erasure_until_it_is_removed() {
+        let mut state = erasing_cluster();
+        assert!(confirm(&mut state, NodeId(1), &[ShardId(0)]));
+        assert!(confirm(&mut state, NodeId(2), &[ShardId(0)]));
+        state.apply(&Command::SetNodeState {
+            node: NodeId(3),
+            state: NodeState::Gone,
+            expected_draining: None,
+        });
+        assert!(!complete(&mut state));
+        state.apply(&Command::RemoveNode { node: NodeId(3) });
+        assert!(complete(&mut state));
+        let job = state.erasures.all().next().unwrap();
+        assert_eq!(job.completed_at, Some(Timestamp(2)));
+        assert_eq!(job.request.devices, None);
+    }
+
+    #[test]
+    fn node_that_gets_a_replica_confirms_again() {
+        let mut state = erasing_cluster();
+        for node in 1..=3 {
+            assert!(confirm(&mut state, NodeId(node), &[ShardId(0)]));
+        }
+        let expected = state.placements[&ShardId(0)].replicas.clone();
+        let target = NodeId(expected[0].0 % 3 + 1);
+        state.apply(&Command::SetPlacement {
+            shard: ShardId(0),
+            expected,
+            replicas: vec![target],
+            requested_at: Timestamp(1),
+        });
+        assert!(!complete(&mut state));
+        assert!(!confirm(&mut state, target, &[]));
+        assert!(confirm(&mut state, target, &[ShardId(0)]));
+        assert!(complete(&mut state));
+    }
+}
