@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use cluster::ErasedDevices;
 use model::{DatabaseId, Timestamp};
 use parking_lot::Mutex;
 
@@ -49,6 +50,14 @@ impl RejectedLineLog {
             }
             retained.push_back(row);
         }
+    }
+
+    /// Removes the entries of `database` that name one of `devices`.
+    pub fn remove_devices(&self, database: &str, devices: &ErasedDevices) {
+        self.rows.lock().retain(|row| {
+            let texts = [&row.line, &row.reason, &row.request_id];
+            *row.database != *database || !texts.iter().any(|text| devices.is_named_in(text))
+        });
     }
 
     /// Returns the current entries, oldest first.

@@ -115,8 +115,11 @@ impl Engine {
             plan_cache: PlanCache::default(),
             route_cache: RouteCache::default(),
         };
+        let executor = Arc::new(executor);
+        let listener = Arc::downgrade(&executor);
+        executor.cluster.erasure_service().add_listener(listener);
         Ok(Arc::new(Engine {
-            executor: Arc::new(executor),
+            executor,
             runtime: Some(runtime),
         }))
     }

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray, UInt64Array};
-use datafusion::arrow::datatypes::UInt64Type;
+use datafusion::arrow::array::{
+    ArrayRef, AsArray, Int64Array, RecordBatch, StringArray, UInt64Array,
+};
+use datafusion::arrow::datatypes::{Int64Type, UInt64Type};
 use serde::{Deserialize, Serialize};
 
 /// The result of a command.
@@ -13,6 +15,8 @@ pub enum CommandOutcome {
     Message(String),
     /// The number of affected rows, in the column `count`.
     Rows(u64),
+    /// The id of a job that the command started, in the column `id`.
+    JobId(i64),
 }
 
 impl CommandOutcome {
@@ -24,6 +28,7 @@ impl CommandOutcome {
                 Arc::new(StringArray::from(vec![message.as_str()])),
             ),
             CommandOutcome::Rows(rows) => ("count", Arc::new(UInt64Array::from(vec![*rows]))),
+            CommandOutcome::JobId(id) => ("id", Arc::new(Int64Array::from(vec![*id]))),
         };
         RecordBatch::try_from_iter([column]).expect("one column is a valid batch")
     }
@@ -34,6 +39,9 @@ impl CommandOutcome {
         if let Some(counts) = column.as_primitive_opt::<UInt64Type>() {
             return Some(CommandOutcome::Rows(counts.iter().next()??));
         }
+        if let Some(ids) = column.as_primitive_opt::<Int64Type>() {
+            return Some(CommandOutcome::JobId(ids.iter().next()??));
+        }
         let message = column.as_string_opt::<i32>()?.iter().next()??;
         Some(CommandOutcome::Message(message.to_owned()))
     }
@@ -41,7 +49,7 @@ impl CommandOutcome {
     /// Returns the number of affected rows, if the command reports one.
     pub fn rows(&self) -> Option<u64> {
         match self {
-            CommandOutcome::Message(_) => None,
+            CommandOutcome::Message(_) | CommandOutcome::JobId(_) => None,
             CommandOutcome::Rows(rows) => Some(*rows),
         }
     }

@@ -38,6 +38,12 @@ impl ParserPool {
         }
     }
 
+    /// Frees the idle parsers, whose caches hold series keys.
+    pub(crate) fn clear(&self) {
+        let parsers = std::mem::take(&mut *self.idle.lock());
+        drop(parsers);
+    }
+
     /// Returns a parser to the pool. Evicts the least recently used one if the pool is full.
     pub(crate) fn release(&self, database: DatabaseId, parser: Box<Parser>) {
         let mut idle = self.idle.lock();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use cluster::{Clock, Cluster};
+use cluster::{Clock, Cluster, ErasedDevices, ErasureListener};
 use model::Timestamp;
 
 use super::coalesce::WriteCoalescer;
@@ -49,11 +49,18 @@ pub struct Ingest {
     rejected_log: RejectedLineLog,
 }
 
+impl ErasureListener for Ingest {
+    fn forget_devices(&self, database: &str, devices: &Arc<ErasedDevices>) {
+        self.rejected_log.remove_devices(database, devices);
+        self.parsers.clear();
+    }
+}
+
 impl Ingest {
     /// Creates a service that writes to `cluster`.
     pub fn new(cluster: Arc<Cluster>, options: IngestOptions) -> Arc<Ingest> {
         let admission = AdmissionController::new(options.max_in_flight_bytes);
-        Arc::new(Ingest {
+        let ingest = Arc::new(Ingest {
             cluster,
             metrics: Metrics::new(admission.clone()),
             admission,
@@ -64,7 +71,10 @@ impl Ingest {
             timestamps: TimestampAllocator::default(),
             rejected_log: RejectedLineLog::default(),
             options,
-        })
+        });
+        let listener = Arc::downgrade(&ingest);
+        ingest.cluster.erasure_service().add_listener(listener);
+        ingest
     }
 
     /// Starts draining: [`ensure_not_draining`](Ingest::ensure_not_draining) fails from now on.

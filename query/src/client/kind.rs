@@ -26,6 +26,18 @@ pub enum StatementKind {
     Control(Control),
 }
 
+impl StatementKind {
+    /// Returns whether the client needs the rows of the result: those of a query, or the id of an
+    /// erasure.
+    pub fn returns_rows(&self) -> bool {
+        match self {
+            StatementKind::Query => true,
+            StatementKind::Command { tag, .. } => tag == "ERASE",
+            StatementKind::Empty | StatementKind::Control(_) => false,
+        }
+    }
+}
+
 /// A statement of PostgreSQL that acts on the session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Control {
@@ -81,6 +93,8 @@ pub(super) fn classify(tokens: &[TokenWithSpan]) -> StatementKind {
         ["flush" | "compact", ..] => (1, false, false),
         ["kill", _, ..] => (2, false, false),
         ["insert", ..] => (1, true, false),
+        ["create", "materialized", _, ..] => (3, true, false),
+        ["drop", "materialized", _, ..] => (3, true, true),
         ["create", _, ..] => (2, true, false),
         ["delete" | "erase", ..] => (1, true, true),
         ["drop" | "alter", _, ..] => (2, true, true),

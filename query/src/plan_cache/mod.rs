@@ -93,6 +93,11 @@ impl PlanCache {
         self.reset_for_execution(plan).ok()
     }
 
+    /// Removes all plans, and with them their literals.
+    pub(crate) fn clear(&self) {
+        self.plans.lock().clear();
+    }
+
     /// Resets a plan for one execution.
     ///
     /// A sort with a limit passes a dynamic filter to the scans below it. A filter left over from

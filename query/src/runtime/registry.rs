@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use cluster::Access;
+use cluster::{Access, ErasedDevices, REDACTED};
 use model::{NodeId, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,8 @@ const HISTORY_LEN: usize = 100;
 const RESERVED_SLOTS: usize = 8;
 /// Maximum number of bytes retained of a query's text and of its error.
 const MAX_RETAINED_TEXT_BYTES: usize = 4_096;
+/// Number of erasures whose devices are also redacted from later queries.
+const REMEMBERED_ERASURES: usize = 16;
 
 /// Returns the range of query ids that `node` assigns. Ids are cluster-wide, so that `KILL QUERY`
 /// is unambiguous, except in the rare case that two nodes map to the same range.
@@ -63,6 +65,8 @@ struct RegistryState {
     last_id: u64,
     running: BTreeMap<u64, RunningQuery>,
     finished: VecDeque<QueryInfo>,
+    /// The devices of the latest erasures, oldest first.
+    erased: VecDeque<Arc<ErasedDevices>>,
 }
 
 /// A query that requests admission.
@@ -131,6 +135,13 @@ impl QueryInfo {
     /// same name.
     pub(crate) fn was_issued_by(&self, access: &Access) -> bool {
         self.token.as_deref() == Some(access.name()) && self.token_created == access.created()
+    }
+
+    fn redact_devices(&mut self, devices: &ErasedDevices) {
+        devices.redact(&mut self.sql);
+        if let Some(error) = &mut self.error {
+            devices.redact(error);
+        }
     }
 
     /// Removes the SQL text and the error, which may name objects that another token is not allowed
@@ -202,7 +213,7 @@ impl QueryRegistry {
         let entry = RunningQuery {
             access: request.access.clone(),
             database: request.database.to_owned(),
-            sql: truncate(request.sql),
+            sql: without_erased_ids(truncate(request.sql)),
             started: request.started,
             admitted_at: Instant::now(),
             stats: stats.clone(),
@@ -240,8 +251,51 @@ impl QueryRegistry {
             .running
             .iter()
             .map(|(id, entry)| entry.to_info(*id, "running", None));
-        state.finished.iter().cloned().chain(running).collect()
+        let mut queries: Vec<QueryInfo> = state.finished.iter().cloned().chain(running).collect();
+        let erased = state.erased.clone();
+        drop(state);
+        for devices in &erased {
+            for query in &mut queries {
+                query.redact_devices(devices);
+            }
+        }
+        queries
     }
+
+    /// Removes the ids of `devices` from the retained texts, and hides them in those of later
+    /// queries, such as the one that checks the erasure.
+    pub(crate) fn redact_devices(&self, devices: &Arc<ErasedDevices>) {
+        let mut state = self.state.lock();
+        for query in &mut state.finished {
+            query.redact_devices(devices);
+        }
+        for query in state.running.values_mut() {
+            devices.redact(&mut query.sql);
+        }
+        if state.erased.len() == REMEMBERED_ERASURES {
+            state.erased.pop_front();
+        }
+        state.erased.push_back(devices.clone());
+    }
+}
+
+/// Replaces everything after `ERASE DEVICE` in `sql`, whether or not the statement is valid.
+fn without_erased_ids(mut sql: String) -> String {
+    let is_at = |at: usize, word: &str| {
+        let text = sql.get(at..at + word.len());
+        text.is_some_and(|text| text.eq_ignore_ascii_case(word))
+    };
+    let ids_start = sql.match_indices(['E', 'e']).find_map(|(at, _)| {
+        let after = is_at(at, "ERASE").then(|| &sql[at + "ERASE".len()..])?;
+        let next = sql.len() - after.trim_start().len();
+        is_at(next, "DEVICE").then_some(next + "DEVICE".len())
+    });
+    if let Some(start) = ids_start {
+        sql.truncate(start);
+        sql.push(' ');
+        sql.push_str(REDACTED);
+    }
+    sql
 }
 
 fn truncate(text: &str) -> String {

@@ -7,7 +7,7 @@ use pgwire::messages::response::{
     CommandComplete, EmptyQueryResponse, ReadyForQuery, TransactionStatus,
 };
 use pgwire::messages::startup::ParameterStatus;
-use query::client::{Session, StatementKind};
+use query::client::Session;
 
 use super::control::Transaction;
 use super::error::{ADMIN_SHUTDOWN, INVALID_AUTHORIZATION, PgError, QUERY_CANCELED, Result};
@@ -155,7 +155,8 @@ impl Connection {
         }
         for statement in &statements {
             let bound = self.session.bind(statement, &[])?;
-            if *statement.kind() == StatementKind::Query {
+            if statement.kind().returns_rows() {
+                self.ensure_allowed_in_transaction(statement)?;
                 let results = self.session.execute(&bound).await;
                 let results = results.map_err(|error| PgError::in_statement(error, statement))?;
                 let schema = wire_schema(results.schema());

@@ -46,20 +46,8 @@ impl Connection {
                 let tag = self.execute_control(control)?;
                 self.send_complete(tag)
             }
-            StatementKind::Command {
-                tag,
-                is_change,
-                is_destructive,
-            } => {
-                if *is_destructive && self.transaction.is_some() {
-                    return Err(PgError::new(
-                        "25001",
-                        format!(
-                            "{tag} cannot run inside a transaction block, because it cannot \
-                             be rolled back: enable autocommit"
-                        ),
-                    ));
-                }
+            StatementKind::Command { tag, is_change, .. } => {
+                self.ensure_allowed_in_transaction(statement)?;
                 // The change is recorded first, because a cancel request drops this future.
                 let had_changes = self.has_changes();
                 self.set_has_changes(had_changes || *is_change);
@@ -73,6 +61,24 @@ impl Connection {
                     }
                 }
             }
+        }
+    }
+
+    /// Rejects a statement that may remove data while a transaction block is open.
+    pub(super) fn ensure_allowed_in_transaction(&self, statement: &Prepared) -> Result<()> {
+        match statement.kind() {
+            StatementKind::Command {
+                tag,
+                is_destructive: true,
+                ..
+            } if self.transaction.is_some() => Err(PgError::new(
+                "25001",
+                format!(
+                    "{tag} cannot run inside a transaction block, because it cannot be rolled \
+                     back: enable autocommit"
+                ),
+            )),
+            _ => Ok(()),
         }
     }
 

@@ -52,14 +52,14 @@ pub(super) struct Portal {
 
 impl Statement {
     fn is_query(&self) -> bool {
-        *self.prepared.kind() == StatementKind::Query
+        self.prepared.kind().returns_rows()
     }
 
     /// Returns whether the engine has anything to report: columns, or the types of parameters.
     fn needs_description(&self) -> bool {
         match self.prepared.kind() {
             StatementKind::Query => true,
-            StatementKind::Command { .. } => self.declared_types.contains(&None),
+            StatementKind::Command { .. } => self.is_query() || self.declared_types.contains(&None),
             StatementKind::Empty | StatementKind::Control(_) => false,
         }
     }
@@ -229,6 +229,7 @@ impl Connection {
     async fn describe_portal(&mut self, name: String) -> Result<()> {
         let mut portal = self.take_portal(&name)?;
         if portal.statement.is_query() {
+            self.ensure_allowed_in_transaction(&portal.statement.prepared)?;
             let rows = portal.start(&self.session, true).await?;
             self.writer.send(rows.description())?;
             portal.rows = Some(rows);
@@ -242,6 +243,7 @@ impl Connection {
     pub(super) async fn execute(&mut self, name: String, max_rows: usize) -> Result<()> {
         let mut portal = self.take_portal(&name)?;
         if portal.statement.is_query() {
+            self.ensure_allowed_in_transaction(&portal.statement.prepared)?;
             let mut rows = portal.start(&self.session, false).await?;
             rows.send(&mut self.writer, max_rows).await?;
             portal.rows = Some(rows);

@@ -1,0 +1,67 @@
+//! `ERASE DEVICE`, and the removal of erased ids from the engine's memory (decision 0034).
+
+use std::path::Path;
+use std::sync::Arc;
+
+use cluster::{ErasedDevices, ErasureListener};
+
+use super::describe::describe_command;
+use super::output::PlanOutput;
+use super::side_effects::Progress;
+use super::{Executor, QueryExecution};
+use crate::Result;
+use crate::error::Error;
+use crate::options::Parameter;
+use crate::outcome::CommandOutcome;
+use crate::statement::erase::{DeviceId, Erase};
+
+impl QueryExecution {
+    /// Starts the erasure and returns its id. The erasure continues if the statement is cancelled.
+    pub(super) async fn run_erase(&self, erase: &Erase) -> Result<PlanOutput> {
+        if self.options.describe_only {
+            return Ok(describe_command(&CommandOutcome::JobId(0), Vec::new()));
+        }
+        let mut devices = Vec::with_capacity(erase.devices.len());
+        for device in &erase.devices {
+            devices.push(self.resolve_device(device)?);
+        }
+        self.side_effects.set(Progress::Started);
+        let erasures = self.executor.cluster.erasure_service();
+        let id = erasures.erase(&self.database, &devices).await?;
+        if erase.should_wait {
+            erasures.wait(id).await?;
+        }
+        Ok(CommandOutcome::JobId(id as i64).into())
+    }
+
+    fn resolve_device(&self, device: &DeviceId) -> Result<String> {
+        let name = match device {
+            DeviceId::Literal(id) => return Ok(id.clone()),
+            DeviceId::Parameter(name) => name,
+        };
+        match self.options.parameters.get(name) {
+            Some(Parameter::Text(id)) => Ok(id.clone()),
+            _ => Err(Error::sql(format!(
+                "parameter ${name} is not a device id: bind a string to it"
+            ))),
+        }
+    }
+}
+
+impl ErasureListener for Executor {
+    fn forget_devices(&self, _database: &str, devices: &Arc<ErasedDevices>) {
+        // A statement can name the tables of any database.
+        self.registry.redact_devices(devices);
+        self.plan_cache.clear();
+    }
+
+    fn has_temporary_files(&self) -> bool {
+        has_files(&self.options.spill_dir)
+    }
+}
+
+/// Returns whether there is a file at any depth below `dir`.
+fn has_files(dir: &Path) -> bool {
+    let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.any(|entry| entry.path().is_file() || has_files(&entry.path()))
+}

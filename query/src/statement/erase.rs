@@ -1,0 +1,68 @@
+//! The syntax of `ERASE DEVICE 'id' [, …] [WAIT]`, which `execution::erase` runs.
+//!
+//! No error quotes the statement, because errors are logged and listed in `system.queries`.
+
+use datafusion::sql::sqlparser::tokenizer::Token;
+
+use super::cursor::TokenCursor;
+use crate::Result;
+use crate::error::Error;
+
+/// A parsed `ERASE DEVICE`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Erase {
+    pub devices: Vec<DeviceId>,
+    /// Whether the statement returns only once the erasure is complete.
+    pub should_wait: bool,
+}
+
+/// A device in `ERASE DEVICE`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum DeviceId {
+    Literal(String),
+    /// The name of a parameter, without `$`.
+    Parameter(String),
+}
+
+/// Parses the rest of the statement after `ERASE`.
+pub(super) fn parse_erase(cursor: &mut TokenCursor<'_>) -> Result<Erase> {
+    if !cursor.consume_keyword("DEVICE") {
+        return Err(syntax_error(cursor, "DEVICE"));
+    }
+    let devices = cursor.parse_list(|cursor| {
+        parse_device(cursor).ok_or_else(|| syntax_error(cursor, "a device id in single quotes"))
+    })?;
+    let should_wait = cursor.consume_keyword("WAIT");
+    if cursor.expect_end().is_err() {
+        return Err(syntax_error(cursor, "the end of the statement"));
+    }
+    Ok(Erase {
+        devices,
+        should_wait,
+    })
+}
+
+/// Parses a string or a parameter. A parameter with a declared type is described as
+/// `CAST($1 AS type)`.
+fn parse_device(cursor: &mut TokenCursor<'_>) -> Option<DeviceId> {
+    let is_cast = cursor.consume_keyword("CAST") && cursor.consume_token(&Token::LParen);
+    let device = match cursor.peek()? {
+        Token::SingleQuotedString(id) => DeviceId::Literal(id.clone()),
+        Token::Placeholder(name) => DeviceId::Parameter(name.get(1..)?.to_owned()),
+        _ => return None,
+    };
+    cursor.position += 1;
+    let is_complete = !is_cast
+        || (cursor.consume_keyword("AS")
+            && cursor.next_word().is_some()
+            && cursor.consume_token(&Token::RParen));
+    is_complete.then_some(device)
+}
+
+fn syntax_error(cursor: &TokenCursor<'_>, expected: &str) -> Error {
+    let message = format!("expected {expected}: use ERASE DEVICE 'id' [, …] [WAIT]");
+    match cursor.tokens.get(cursor.position).or(cursor.tokens.last()) {
+        Some(token) => Error::sql_at(message, token.span.start),
+        None => Error::sql(message),
+    }
+}
