@@ -166,8 +166,8 @@ impl Erasures {
 }
 
 impl ClusterState {
-    /// Returns the nodes that have yet to confirm the erasure `id`. A dead storage node counts until
-    /// it is removed or replaced, because it may return with its disk.
+    /// Returns the nodes that have yet to confirm the erasure `id`. A dead storage node counts
+    /// until it is removed or replaced, because it may return with its disk.
     pub(crate) fn unconfirmed_nodes(&self, id: u64) -> impl Iterator<Item = NodeId> {
         self.nodes.keys().copied().filter(move |&node| {
             self.erasures.confirmed_by(node) < id
