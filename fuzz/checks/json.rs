@@ -65,6 +65,7 @@ fn decode(body: &[u8]) -> (ParsedBody, TableSchema) {
             routing_tag: DEFAULT_ROUTING_TAG.into(),
             retention_ns: None,
             options: Default::default(),
+            view_names: Default::default(),
             tables: BTreeMap::from([(table.name.clone(), Arc::new(table.clone()))]),
         });
         let options = ParseOptions {
@@ -73,6 +74,7 @@ fn decode(body: &[u8]) -> (ParsedBody, TableSchema) {
             timestamps: None,
             schema: Some(&schema),
             cutoff: None,
+            table_cutoffs: None,
             limits: LineLimits::default(),
             map: None,
             permit: None,

@@ -64,6 +64,7 @@ impl TestDatabase {
             timestamps: None,
             schema: self.schema.as_ref(),
             cutoff: self.cutoff,
+            table_cutoffs: None,
             limits: self.limits,
             map: None,
             permit: None,
@@ -77,6 +78,7 @@ impl TestDatabase {
             routing_tag: "d".into(),
             retention_ns: None,
             options: Default::default(),
+            view_names: Default::default(),
             tables: BTreeMap::new(),
         });
         for (name, columns) in changes {

@@ -65,6 +65,7 @@ fn schema(parser: &mut Parser, bodies: &[Vec<u8>]) -> Arc<DatabaseSchema> {
         routing_tag: "device_id".into(),
         retention_ns: None,
         options: Default::default(),
+        view_names: Default::default(),
         tables: BTreeMap::new(),
     };
     for body in bodies {
@@ -96,6 +97,7 @@ fn options(schema: Option<&Arc<DatabaseSchema>>) -> ParseOptions<'_> {
         timestamps: None,
         schema,
         cutoff: None,
+        table_cutoffs: None,
         limits: LineLimits::default(),
         map: None,
         permit: None,

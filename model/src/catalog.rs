@@ -1,6 +1,6 @@
 //! The catalog of databases and tables, with lookup by name and by id.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
@@ -27,6 +27,9 @@ pub struct DatabaseSchema {
     pub options: DatabaseOptions,
     /// Tables by name.
     pub tables: BTreeMap<Arc<str>, Arc<TableSchema>>,
+    /// The names of the materialized views of all tables, which share the tables' namespace.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub view_names: BTreeSet<Arc<str>>,
 }
 
 impl DatabaseSchema {
@@ -38,8 +41,8 @@ impl DatabaseSchema {
 
     /// Returns the materialized view with the given name, and its source table.
     pub fn view(&self, name: &str) -> Option<(&Arc<TableSchema>, &Arc<MaterializedView>)> {
-        self.views()
-            .find(|(_, view)| *view.definition.name == *name)
+        let name = self.view_names.get(name)?;
+        self.views().find(|(_, view)| view.definition.name == *name)
     }
 
     /// Checks the name of a table that is about to be created.
@@ -190,12 +193,6 @@ impl Catalog {
             .or_else(|| self.tables().find(|(_, t)| t.id == id))
     }
 
-    /// Returns the state tables of all materialized views, each with its database, in order of id.
-    pub fn state_tables(&self) -> impl Iterator<Item = (&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
-        let ids = self.state_table_index().keys();
-        ids.filter_map(|id| self.state_table(*id))
-    }
-
     fn state_table(&self, id: TableId) -> Option<(&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
         let (database, table) = self.state_table_index().get(&id)?;
         Some((self.databases.get(database)?, table))
@@ -242,6 +239,7 @@ mod tests {
                 routing_tag: DEFAULT_ROUTING_TAG.into(),
                 retention_ns: None,
                 options: Default::default(),
+                view_names: Default::default(),
                 tables,
             };
             (Arc::from(name), Arc::new(database))

@@ -10,7 +10,10 @@
 //! | [`point`] | [`Timestamp`], [`FieldValue`], [`SeriesKey`] and the routing hash |
 //! | [`batch`] | [`PointBatch`], a columnar batch for one table, and its encoding |
 //! | [`schema`] | [`TableSchema`], schema conflicts and name validation |
+//! | [`table_change`] | [`TableChange`], the changes of `ALTER TABLE` |
 //! | [`catalog`] | [`DatabaseSchema`] and [`Catalog`] |
+//! | [`cutoffs`] | [`Cutoffs`], the retention cutoffs of databases and tables |
+//! | [`view`] | Materialized views and the schema of their state |
 //! | [`escape`] | Escaping for programs that write line protocol |
 //! | [`keyed_hash`](mod@keyed_hash) | Flooding-resistant hash for in-memory hash tables |
 //! | [`prefetch`](mod@prefetch) | Software prefetch for batched hash table lookups |
@@ -18,6 +21,7 @@
 
 pub mod batch;
 pub mod catalog;
+pub mod cutoffs;
 pub mod error;
 pub mod escape;
 pub mod ids;
@@ -25,12 +29,16 @@ pub mod keyed_hash;
 pub mod point;
 pub mod prefetch;
 pub mod schema;
+pub mod table_change;
+pub mod view;
 
 pub use batch::{Bitmap, FieldColumn, PointBatch, Strings, Values};
 pub use catalog::{Catalog, DatabaseOption, DatabaseOptions, DatabaseSchema};
+pub use cutoffs::Cutoffs;
 pub use error::{DecodeError, ErrorKind};
 pub use ids::{ColumnId, DatabaseId, Epoch, LogIndex, NodeId, ReplicaId, ShardId, TableId, Term};
 pub use keyed_hash::keyed_hash;
 pub use point::{FieldValue, SeriesKey, Timestamp, routing_hash};
 pub use prefetch::prefetch;
 pub use schema::{Column, ColumnKind, ColumnType, TableSchema};
+pub use table_change::{TableChange, TableRetention};

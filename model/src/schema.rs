@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{ColumnId, DatabaseId, TableId};
+use crate::table_change::TableRetention;
+use crate::view::MaterializedView;
 
 /// The routing tag of a database that does not specify one.
 pub const DEFAULT_ROUTING_TAG: &str = "device_id";
@@ -218,6 +220,33 @@ pub enum SchemaError {
         /// The limit.
         limit: usize,
     },
+    /// The table does not permit an `ALTER TABLE`.
+    #[error("cannot alter table '{table}': {reason}")]
+    CannotAlter {
+        /// Table name.
+        table: Arc<str>,
+        /// The obstacle and its remedy.
+        reason: String,
+    },
+    /// A table cannot be dropped while it has a materialized view.
+    #[error(
+        "cannot drop table '{table}': the materialized view '{view}' depends on it; drop the \
+         view first"
+    )]
+    HasView {
+        /// Table name.
+        table: Arc<str>,
+        /// View name.
+        view: Arc<str>,
+    },
+    /// A materialized view cannot be created.
+    #[error("cannot create materialized view '{view}': {reason}")]
+    InvalidView {
+        /// View name.
+        view: Arc<str>,
+        /// The obstacle and its remedy.
+        reason: String,
+    },
     /// The name is invalid.
     #[error("{object_kind} name '{name}' {reason}")]
     InvalidName {
@@ -245,9 +274,19 @@ pub struct TableSchema {
     /// For a table from `CREATE TABLE`, the number of columns that were declared before `time`. The
     /// others were declared in the order of [`columns`](TableSchema::columns).
     pub declared_time_position: Option<u16>,
-    columns: Vec<Column>,
+    /// The version in which a name or a type last changed through `ALTER TABLE`, or 0. Shards reject
+    /// requests that use an older one.
+    pub min_version: u32,
+    /// The table's own retention period, which overrides that of its database.
+    pub retention: Option<TableRetention>,
+    /// The materialized views of the table, oldest first.
+    pub views: Vec<Arc<MaterializedView>>,
+    /// For the state table of a view, the table that it aggregates. State tables are derived from
+    /// their source and are never serialized.
+    pub view_source: Option<Arc<TableSchema>>,
+    pub(crate) columns: Vec<Column>,
     by_name: HashMap<Arc<str>, usize>,
-    next_column: u16,
+    pub(crate) next_column: u16,
     next_tag: u16,
 }
 
@@ -259,31 +298,45 @@ struct SerializedTableSchema {
     version: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     declared_time_position: Option<u16>,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    min_version: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    retention: Option<TableRetention>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    views: Vec<Arc<MaterializedView>>,
     columns: Vec<Column>,
     next_column: u16,
     next_tag: u16,
 }
 
+fn is_zero(version: &u32) -> bool {
+    *version == 0
+}
+
 impl From<SerializedTableSchema> for TableSchema {
     fn from(p: SerializedTableSchema) -> TableSchema {
-        let by_name = p
-            .columns
-            .iter()
-            .enumerate()
-            .map(|(i, c)| (c.name.clone(), i))
-            .collect();
+        let by_name = indexes_by_name(&p.columns);
         TableSchema {
             id: p.id,
             database: p.database,
             name: p.name,
             version: p.version,
             declared_time_position: p.declared_time_position,
+            min_version: p.min_version,
+            retention: p.retention,
+            views: p.views,
+            view_source: None,
             columns: p.columns,
             by_name,
             next_column: p.next_column,
             next_tag: p.next_tag,
         }
     }
+}
+
+fn indexes_by_name(columns: &[Column]) -> HashMap<Arc<str>, usize> {
+    let names = columns.iter().map(|column| column.name.clone());
+    names.zip(0..).collect()
 }
 
 impl From<TableSchema> for SerializedTableSchema {
@@ -294,6 +347,9 @@ impl From<TableSchema> for SerializedTableSchema {
             name: t.name,
             version: t.version,
             declared_time_position: t.declared_time_position,
+            min_version: t.min_version,
+            retention: t.retention,
+            views: t.views,
             columns: t.columns,
             next_column: t.next_column,
             next_tag: t.next_tag,
@@ -310,6 +366,10 @@ impl TableSchema {
             name,
             version: 1,
             declared_time_position: None,
+            min_version: 0,
+            retention: None,
+            views: Vec::new(),
+            view_source: None,
             columns: Vec::new(),
             by_name: HashMap::new(),
             next_column: 1,
@@ -459,7 +519,12 @@ impl TableSchema {
         }
     }
 
-    fn allocate_id(&mut self) -> ColumnId {
+    /// Rebuilds the lookup by name, after a column was renamed or removed.
+    pub(crate) fn index_names(&mut self) {
+        self.by_name = indexes_by_name(&self.columns);
+    }
+
+    pub(crate) fn allocate_id(&mut self) -> ColumnId {
         let id = ColumnId(self.next_column);
         self.next_column += 1;
         id

@@ -236,7 +236,7 @@ pub enum ManifestEdit {
         replica: ReplicaId,
     },
     /// Replaces files lost on all replicas during a split, in both this shard and the child's
-    /// initial manifest. Applies only if all `inputs` are live.
+    /// initial manifest, or lost state files of a view. Applies only if all `inputs` are live.
     Rebuild {
         /// Paths of the lost files, and of other files whose rows the outputs also contain.
         inputs: Vec<String>,
@@ -707,8 +707,6 @@ mod hex {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::ops::RangeInclusive;
-
     use super::*;
     use crate::fs::FaultInjectionFileSystem;
 

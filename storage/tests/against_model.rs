@@ -102,6 +102,7 @@ fn initial_catalog() -> Catalog {
         routing_tag: "device_id".into(),
         retention_ns: None,
         options: Default::default(),
+        view_names: Default::default(),
         tables: BTreeMap::new(),
     };
     // One table begins without the routing tag.

@@ -146,7 +146,10 @@ impl Parser {
             .into());
         }
         if table.is_none() {
-            validate_name("table", name)?;
+            match options.schema {
+                Some(database) => database.validate_new_table(name)?,
+                None => validate_name("table", name)?,
+            }
             let limit = options.limits.tables_per_database;
             if self.tables.schema_table_count() + self.schema_changes.new_tables() >= limit {
                 let database = options.schema.map_or_else(|| "".into(), |s| s.name.clone());

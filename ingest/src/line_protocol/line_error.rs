@@ -68,12 +68,16 @@ impl LineError {
 impl From<SchemaError> for LineError {
     fn from(error: SchemaError) -> LineError {
         let kind = match error {
-            SchemaError::Conflict { .. } => RejectionKind::TypeConflict,
+            SchemaError::Conflict { .. } | SchemaError::CannotAlter { .. } => {
+                RejectionKind::TypeConflict
+            }
             SchemaError::TooManyColumns { .. }
             | SchemaError::TooManyTables { .. }
             | SchemaError::TooManyDatabases { .. }
             | SchemaError::SchemaTooLarge { .. } => RejectionKind::Limit,
-            SchemaError::InvalidName { .. } => RejectionKind::Parse,
+            SchemaError::InvalidName { .. }
+            | SchemaError::InvalidView { .. }
+            | SchemaError::HasView { .. } => RejectionKind::Parse,
         };
         LineError {
             kind,

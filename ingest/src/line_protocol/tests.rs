@@ -43,6 +43,7 @@ impl TestDatabase {
             timestamps: None,
             schema: self.schema.as_ref(),
             cutoff: self.cutoff,
+            table_cutoffs: None,
             limits: self.limits,
             map: self.map.as_ref(),
             permit: None,
@@ -56,6 +57,7 @@ impl TestDatabase {
             routing_tag: "device_id".into(),
             retention_ns: None,
             options: Default::default(),
+            view_names: Default::default(),
             tables: BTreeMap::new(),
         });
         for (name, columns) in changes {

@@ -108,6 +108,7 @@ impl Ingest {
             routing_tag: DEFAULT_ROUTING_TAG.into(),
             retention_ns: None,
             options: Default::default(),
+            view_names: Default::default(),
             tables: BTreeMap::new(),
         };
         if self.cluster.metadata().has_full_schema() {
@@ -200,6 +201,7 @@ mod tests {
                 routing_tag,
                 retention_ns: None,
                 options: Default::default(),
+                view_names: Default::default(),
                 tables: BTreeMap::new(),
             })
         };

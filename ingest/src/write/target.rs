@@ -1,12 +1,12 @@
 //! Re-routing. Tracks which rows of a body are not stored yet after a shard was split or a table
-//! was dropped.
+//! was dropped or altered.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::ShardMap;
 use cluster::shard_map::ShardRange;
-use model::DatabaseSchema;
+use model::{Column, DatabaseSchema, TableId};
 
 use super::partition::{RowFilter, ShardBatches, partition_by_shard};
 use super::request::WriteSummary;
@@ -44,6 +44,12 @@ impl WriteTarget {
             // stored in it.
             self.filter = RowFilter::All;
         }
+        if let RowFilter::InRanges { newest_table, .. } = &mut self.filter
+            && has_moved_tags(&self.database, &database)
+        {
+            // Series without the routing tag may now hash to other ranges, so send all rows again.
+            *newest_table = TableId(0);
+        }
         self.database = database;
     }
 
@@ -78,6 +84,17 @@ impl WriteTarget {
             },
         }
     }
+}
+
+/// Returns whether `ALTER TABLE` has given the name of a tag in `old` another position in `new`.
+fn has_moved_tags(old: &DatabaseSchema, new: &DatabaseSchema) -> bool {
+    old.tables.iter().any(|(name, old)| {
+        new.tables.get(name).is_some_and(|new| {
+            let is_altered = (new.id, new.min_version) != (old.id, old.min_version);
+            let has_moved = |tag: &&Column| new.column(&tag.name).map(|c| c.kind) != Some(tag.kind);
+            is_altered && new.min_version > 0 && old.tags().iter().any(has_moved)
+        })
+    })
 }
 
 /// Ranges whose writes must be retried because they were routed with stale metadata.
@@ -153,8 +170,8 @@ impl Ingest {
 mod tests {
     use std::collections::BTreeMap;
 
+    use model::DatabaseId;
     use model::schema::DEFAULT_ROUTING_TAG;
-    use model::{DatabaseId, TableId};
 
     use super::*;
 
@@ -165,6 +182,7 @@ mod tests {
             routing_tag: DEFAULT_ROUTING_TAG.into(),
             retention_ns: None,
             options: Default::default(),
+            view_names: Default::default(),
             tables: BTreeMap::new(),
         })
     }

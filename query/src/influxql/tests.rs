@@ -44,6 +44,7 @@ fn catalog() -> Catalog {
         routing_tag: "device_id".into(),
         retention_ns: None,
         options: Default::default(),
+        view_names: Default::default(),
         tables: [(table.name.clone(), Arc::new(table))].into(),
     };
     Catalog {
@@ -182,7 +183,8 @@ fn create_database_accepts_the_options_of_influxdb() {
 #[test]
 fn errors_name_the_statement_or_the_position() {
     for (text, expected) in [
-        ("drop measurement cpu", "DROP MEASUREMENT is not supported"),
+        ("drop user ann", "DROP USER is not supported"),
+        ("DELETE", "found EOF, expected FROM, WHERE"),
         ("SHOW SERIES FROM m", "SHOW SERIES is not supported"),
         (
             "SHOW TAG VALUES CARDINALITY",

@@ -67,6 +67,7 @@ pub(crate) fn catalog() -> Catalog {
         routing_tag: "device_id".into(),
         retention_ns: None,
         options: Default::default(),
+        view_names: Default::default(),
         tables: [(table.name.clone(), table)].into(),
     };
     Catalog {

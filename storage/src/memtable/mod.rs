@@ -21,6 +21,7 @@ mod series_index;
 mod sorted;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
@@ -254,6 +255,23 @@ impl TableRows {
             .fold((i64::MAX, i64::MIN), |(min, max), c| {
                 (min.min(c.min_time()), max.max(c.max_time()))
             })
+    }
+
+    /// Returns the range from the first to the last timestamp of each UTC day that has rows.
+    pub(crate) fn time_range_per_day(&self) -> Vec<RangeInclusive<i64>> {
+        let mut days: BTreeMap<i32, (i64, i64)> = BTreeMap::new();
+        let mut include = |time: i64| {
+            let (min, max) = days.entry(Timestamp(time).day()).or_insert((time, time));
+            (*min, *max) = (time.min(*min), time.max(*max));
+        };
+        for chunk in &self.chunks {
+            let (min, max) = (chunk.min_time(), chunk.max_time());
+            match Timestamp(min).day() == Timestamp(max).day() {
+                true => [min, max].into_iter().for_each(&mut include),
+                false => chunk.times().iter().copied().for_each(&mut include),
+            }
+        }
+        days.into_values().map(|(min, max)| min..=max).collect()
     }
 
     /// Returns the number of rows per UTC day, including duplicates.

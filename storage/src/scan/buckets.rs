@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use model::TableSchema;
 use model::view::MaterializedView;
+use serde::{Deserialize, Serialize};
 
 use super::ReadView;
 use super::sources::{coalesce_batches, merge_request};
@@ -20,7 +21,7 @@ use crate::{Error, Result};
 const MAX_COMPUTED_RANGES: usize = 8;
 
 /// The rows that a scan of a view summarizes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BucketScope {
     /// Exactly the unexpired source rows in the time range, which may begin and end inside a bucket.
     /// For a query on the source table.

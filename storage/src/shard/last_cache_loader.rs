@@ -311,6 +311,7 @@ mod tests {
             routing_tag: "device_id".into(),
             retention_ns: None,
             options: Default::default(),
+            view_names: Default::default(),
             tables,
         };
         let catalog = Catalog {

@@ -190,18 +190,20 @@ impl Shard {
         );
         record_deletes_applied(&mut outputs, &lost, &view.tombstones);
         self.state.lock().stage_written(&outputs);
+        let is_view = view.views.get(lost[0].table).is_some();
         let (inputs, replica) = (
             lost.into_iter().map(|file| file.path).collect(),
             self.options.replica,
         );
-        Ok(Some(match splitting {
-            Some(_) => ManifestEdit::Rebuild {
+        Ok(Some(match splitting.is_some() || is_view {
+            // This edit also marks the buckets of a view as dirty, since its old state is outdated.
+            true => ManifestEdit::Rebuild {
                 inputs,
                 outputs,
                 replica,
             },
             // Outside a split, use an edit that older versions can read.
-            None => ManifestEdit::Compact {
+            false => ManifestEdit::Compact {
                 inputs,
                 outputs,
                 replica,

@@ -48,6 +48,7 @@ pub(crate) fn catalog() -> Catalog {
         routing_tag: "device_id".into(),
         retention_ns: None,
         options: Default::default(),
+        view_names: Default::default(),
         tables: BTreeMap::new(),
     };
     for id in TABLES {

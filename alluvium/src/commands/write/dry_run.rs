@@ -50,6 +50,7 @@ impl DryRun {
             timestamps: None,
             schema: Some(&*schema),
             cutoff: None,
+            table_cutoffs: None,
             limits: LineLimits::default(),
             map: None,
             permit: None,
@@ -122,6 +123,7 @@ fn get_or_create<'a>(
             routing_tag: routing_tag.into(),
             retention_ns: None,
             options: Default::default(),
+            view_names: Default::default(),
             tables: BTreeMap::new(),
         })
     })

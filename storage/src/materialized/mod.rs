@@ -1,0 +1,21 @@
+//! The stored state of materialized views (decision 0035).
+//!
+//! A view's state table ([`model::view`]) has one ordinary file per day, so replication, scrubbing,
+//! splits, tombstones, tiering and backups treat it like any other table. The manifest records the
+//! *dirty* buckets, whose source rows have changed since their state was written. A scan returns the
+//! stored state of the other buckets and aggregates the source rows of the dirty ones, so it is
+//! exact however late the leader refreshes the files. TimescaleDB's invalidation log has the same
+//! purpose.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `progress` | The dirty and the frozen buckets of a view, and the edits that change them |
+//! | `aggregate` | Computes state from source rows |
+//!
+//! The scan is in `scan::buckets`, and the refresh is in `shard::views`.
+
+mod aggregate;
+mod progress;
+
+pub(crate) use self::aggregate::{aggregate_buckets, source_request};
+pub use self::progress::{ViewProgress, ViewRefresh, ViewSpec, Views};

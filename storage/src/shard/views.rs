@@ -1,0 +1,178 @@
+//! The refresh of materialized views: rewrites the state files of days that have dirty buckets, and
+//! freezes the buckets that the source's retention has passed.
+//!
+//! A refresh reads only the rows and deletes up to the flushed index, so a snapshot never contains
+//! state that its source files cannot explain. It recomputes whole buckets and never adds
+//! increments, because rows can be overwritten.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use model::view::bucket_start;
+use model::{Catalog, LogIndex, TableId, TableSchema, Timestamp};
+
+use super::{Shard, full_scan_request};
+use crate::flush::DayPartitionedWriter;
+use crate::manifest::{FileMeta, ManifestEdit, times_of_day};
+use crate::materialized::{ViewProgress, ViewRefresh, Views};
+use crate::scan::{ReadView, ScanRequest};
+use crate::sst::{EncodingProfile, FileSpec};
+use crate::tombstone::TimeSet;
+use crate::{Error, Result};
+
+/// Maximum number of days that one edit refreshes.
+const MAX_DAYS_PER_EDIT: usize = 32;
+/// Number of rows in files after which an edit takes no further day. A delete discards the edit
+/// that is being built, and compactions wait for it.
+const MAX_ROWS_PER_EDIT: u64 = 32 << 20;
+
+impl Shard {
+    /// Returns the materialized views that the shard tracks, as of the last applied entry.
+    pub fn views(&self) -> Views {
+        self.view().views.clone()
+    }
+
+    /// Refreshes the oldest dirty days of the view `id` from the time `from` on, which must be a
+    /// midnight or the minimum. Returns the edit to propose, or `None` if it would change nothing,
+    /// the view is unknown or the shard is being split. The next call may start after the edit's
+    /// [`times`](ViewRefresh::times).
+    ///
+    /// Frozen buckets before `expire_before` are removed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Behind`] if this replica is behind, and
+    /// [`Error::StaleSchema`] if the catalog is older than the rows.
+    pub fn refresh_view(
+        &self,
+        catalog: &Catalog,
+        id: TableId,
+        from: i64,
+        expire_before: Timestamp,
+    ) -> Result<Option<ManifestEdit>> {
+        let _guard = self.compaction_lock.lock();
+        self.checkpoint()?;
+        let (current, mut flushed) = {
+            let state = self.state.lock();
+            if state.is_splitting() {
+                return Ok(None);
+            }
+            let current = state.capture(self.parquet.clone());
+            (current, self.capture_files(&state))
+        };
+        if current.edits_behind > 0 {
+            let (shard, edits) = (self.options.shard, current.edits_behind);
+            return Err(Error::Behind { shard, edits });
+        }
+        let (Some((database, table)), Some(progress)) = (catalog.table(id), flushed.views.get(id))
+        else {
+            return Ok(None);
+        };
+        let (progress, spec) = (progress.clone(), progress.spec);
+        let unflushed = current.unflushed_buckets(&progress);
+        let cutoff = current.cutoffs.of(spec.database, spec.source).0;
+        // Release the memtables before the long read.
+        drop(current);
+        flushed.tombstones = flushed.tombstones_up_to(flushed.flushed).into();
+
+        let (days, last) = choose_days(&flushed, &progress, from);
+        let refreshed = TimeSet::from_iter([from..=last]);
+        let still_dirty = [progress.dirty().without(&refreshed), unflushed];
+        let first_dirty = *TimeSet::union(still_dirty.into_iter()).hull().start();
+        let frozen_before = bucket_start(cutoff.min(first_dirty), spec.width);
+        let frozen_before = frozen_before.max(progress.frozen_before);
+        let expired_before = bucket_start(expire_before.0.min(frozen_before), spec.width);
+        if !progress.dirty().overlaps(&(from..=last))
+            && frozen_before == progress.frozen_before
+            && expired_before <= progress.expired_before
+        {
+            return Ok(None);
+        }
+
+        let outputs = self.write_state(&flushed, database.name.clone(), table, &progress, &days)?;
+        self.state.lock().stage_written(&outputs);
+        let files = flushed.files.get(&id).into_iter().flatten();
+        let inputs = files.filter(|file| file.day.is_some_and(|day| days.contains_key(&day)));
+        Ok(Some(ManifestEdit::Refresh(ViewRefresh {
+            view: id,
+            version: progress.version,
+            times: from..=last,
+            frozen_before,
+            expired_before,
+            inputs: inputs.map(|file| file.path.clone()).collect(),
+            outputs,
+            replica: self.options.replica,
+        })))
+    }
+
+    /// Writes a durable state file for each of `days` that has rows. Leaves no file on failure.
+    fn write_state(
+        &self,
+        view: &ReadView,
+        database: Arc<str>,
+        table: &Arc<TableSchema>,
+        progress: &ViewProgress,
+        days: &DirtyDays,
+    ) -> Result<Vec<FileMeta>> {
+        let spec = FileSpec {
+            database,
+            table: table.clone(),
+            day: None,
+            // Compaction rewrites files of level 0.
+            level: 1,
+            from: LogIndex(0),
+            to: view.flushed.unwrap_or_default(),
+            range_version: view.range.version,
+            profile: EncodingProfile::Compact,
+        };
+        let mut written = Vec::new();
+        let result = days.iter().try_for_each(|(&day, outdated)| {
+            let request = ScanRequest {
+                times: times_of_day(day),
+                cancelled: self.closing().clone(),
+                ..full_scan_request(table)
+            };
+            let mut writer = DayPartitionedWriter::with_days(&self.parquet, spec.clone(), &[day]);
+            for batch in view.scan_refreshed(&request, progress, outdated.clone())? {
+                writer.write(&batch?)?;
+            }
+            writer.finish(&mut written)
+        });
+        if let Err(error) = result.and_then(|()| self.parquet.sync_dirs(&written)) {
+            let paths = written.iter().map(|file| file.path.as_str());
+            self.parquet.remove(paths);
+            return Err(error);
+        }
+        Ok(written)
+    }
+}
+
+/// The range from the first to the last dirty bucket of some days.
+type DirtyDays = BTreeMap<i32, RangeInclusive<i64>>;
+
+/// Returns the days to refresh next, and the last time up to which no other day needs a refresh. A
+/// day without source rows and without state needs none.
+fn choose_days(view: &ReadView, progress: &ViewProgress, from: i64) -> (DirtyDays, i64) {
+    let dirty = progress.dirty().within(from..=i64::MAX);
+    let mut rows_per_day: BTreeMap<i32, u64> = BTreeMap::new();
+    for table in [progress.spec.source, progress.spec.id] {
+        for file in view.files.get(&table).into_iter().flatten() {
+            for times in file.time_ranges() {
+                if dirty.overlaps(&times) {
+                    let day = Timestamp(*times.start()).day();
+                    *rows_per_day.entry(day).or_default() += file.rows;
+                }
+            }
+        }
+    }
+    let (mut days, mut rows) = (DirtyDays::new(), 0);
+    for (day, day_rows) in rows_per_day {
+        if days.len() == MAX_DAYS_PER_EDIT || rows >= MAX_ROWS_PER_EDIT {
+            return (days, *times_of_day(day).start() - 1);
+        }
+        days.insert(day, dirty.within(times_of_day(day)).hull());
+        rows += day_rows;
+    }
+    (days, i64::MAX)
+}
