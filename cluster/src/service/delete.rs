@@ -2,15 +2,18 @@
 
 use std::sync::Arc;
 
+use model::Catalog;
 use storage::DeletePredicate;
 
 use crate::Result;
 use crate::context::NodeContext;
+use crate::metadata::MetadataClient;
 use crate::routing::ShardRouter;
 
 /// Deletes rows from all shards.
 pub struct DeleteService {
     pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
     pub(crate) router: Arc<ShardRouter>,
 }
 
@@ -28,6 +31,9 @@ impl DeleteService {
     /// compaction.
     pub async fn delete(&self, id: Option<u128>, predicates: Vec<DeletePredicate>) -> Result<()> {
         let id = id.unwrap_or_else(|| self.new_id());
+        // Another node may just have created a view.
+        self.metadata.refresh().await?;
+        let predicates = with_view_predicates(predicates, &self.metadata.catalog());
         self.router.delete(id, &predicates).await
     }
 
@@ -36,4 +42,25 @@ impl DeleteService {
         let now = u128::from(self.context.now().0.cast_unsigned());
         self.context.id_generator.lock().next_id() ^ now
     }
+}
+
+/// Adds the predicates that remove whole buckets from the materialized views of the tables. That is
+/// the only way to reach frozen buckets, which cannot be recomputed.
+fn with_view_predicates(
+    mut predicates: Vec<DeletePredicate>,
+    catalog: &Catalog,
+) -> Vec<DeletePredicate> {
+    let mut for_views = Vec::new();
+    for predicate in &predicates {
+        if let Some((_, table)) = predicate.table.and_then(|id| catalog.table(id)) {
+            for_views.extend(
+                table
+                    .views
+                    .iter()
+                    .filter_map(|view| predicate.for_view(view)),
+            );
+        }
+    }
+    predicates.append(&mut for_views);
+    predicates
 }

@@ -62,6 +62,7 @@ impl ClusterState {
             routing_tag,
             retention_ns,
             options: Default::default(),
+            view_names: Default::default(),
             tables: BTreeMap::new(),
         };
         self.catalog_mut()

@@ -1,0 +1,159 @@
+//! The leader's refresh of materialized views, which is part of the compaction task.
+//!
+//! Queries are exact without it. A refresh makes them fast, and lets retention remove source rows.
+//! It therefore runs on a time budget, and a failure only postpones it.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use model::{Catalog, TableId, Timestamp};
+use storage::manifest::ManifestEdit;
+use storage::materialized::ViewSpec;
+use storage::{Entry, Shard};
+use tokio::time::Instant;
+
+use super::{MaintenanceContext, MaintenanceJob, PendingEdit, edit_size};
+use crate::Result;
+
+/// Time after which a background refresh yields to compactions, once its current edit is applied.
+const TIME_SLICE: Duration = Duration::from_secs(20);
+/// The pause after a background refresh, in multiples of its duration. A day that is being written
+/// to is dirty again after every flush, and refreshing it must not slow the writes.
+const PAUSE_FACTOR: u32 = 19;
+const MAX_PAUSE: Duration = Duration::from_secs(600);
+
+/// A view, and the time from which its refresh continues.
+type RefreshCursor = (TableId, i64);
+
+/// The state of the background refresh between rounds of the compaction task.
+#[derive(Default)]
+pub(super) struct RefreshSchedule {
+    /// The rest of the current pass over all views.
+    queue: VecDeque<RefreshCursor>,
+    paused_until: Option<Instant>,
+}
+
+impl MaintenanceContext {
+    /// Registers the views that the shard does not track yet. This must precede any retention
+    /// cutoff, which would otherwise remove their source rows.
+    pub(super) async fn propose_missed_views(&self, catalog: &Catalog) -> Result<()> {
+        let tracked = self.replica.store().views();
+        let missed: Vec<ViewSpec> = (catalog.databases.values())
+            .flat_map(|database| database.views())
+            .filter(|(_, view)| tracked.get(view.id).is_none())
+            .map(|(source, view)| ViewSpec::new(source, view))
+            .collect();
+        for spec in missed {
+            self.propose(Entry::Manifest(ManifestEdit::AddView(spec)))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Refreshes the view `table`, the views of that table, or all views, until they are up to date
+    /// or `should_continue` returns `false`.
+    pub(super) async fn refresh_views(
+        &self,
+        table: Option<TableId>,
+        pending_edit: &mut PendingEdit,
+        should_continue: impl Fn() -> bool,
+    ) -> Result<()> {
+        self.propose_missed_views(&self.catalog()).await?;
+        let mut queue = self.views_to_refresh(table);
+        while let Some(cursor) = queue.pop_front().filter(|_| should_continue()) {
+            queue.extend(self.refresh_step(cursor, pending_edit).await?);
+        }
+        Ok(())
+    }
+
+    /// Continues the background refresh, unless it is paused.
+    pub(super) async fn refresh_views_in_background(
+        &self,
+        schedule: &mut RefreshSchedule,
+        pending_edit: &mut PendingEdit,
+    ) {
+        let started = Instant::now();
+        if schedule.paused_until.is_some_and(|until| started < until) {
+            return;
+        }
+        if schedule.queue.is_empty() {
+            schedule.queue = self.views_to_refresh(None);
+        }
+        while started.elapsed() < TIME_SLICE
+            && let Some(cursor) = schedule.queue.pop_front()
+        {
+            match self.refresh_step(cursor, pending_edit).await {
+                Ok(next) => schedule.queue.extend(next),
+                Err(_) if self.is_stopping() => return,
+                Err(error) => {
+                    self.replica.metrics().view_refresh_failures.inc();
+                    tracing::warn!(
+                        group = self.replica.name(),
+                        view = %cursor.0,
+                        %error,
+                        "failed to refresh materialized view; will retry"
+                    );
+                }
+            }
+        }
+        let pause = (started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
+        schedule.paused_until = Some(Instant::now() + pause);
+    }
+
+    fn views_to_refresh(&self, table: Option<TableId>) -> VecDeque<RefreshCursor> {
+        let views = self.replica.store().views();
+        let is_selected =
+            |spec: &ViewSpec| table.is_none_or(|id| id == spec.id || id == spec.source);
+        views
+            .specs()
+            .filter(is_selected)
+            .map(|spec| (spec.id, i64::MIN))
+            .collect()
+    }
+
+    /// Builds and applies one edit. Returns the cursor for the next, if the view has later days.
+    async fn refresh_step(
+        &self,
+        (view, from): RefreshCursor,
+        pending_edit: &mut PendingEdit,
+    ) -> Result<Option<RefreshCursor>> {
+        self.replica.ensure_running()?;
+        let (started, expire_before) = (Instant::now(), self.view_cutoff(view));
+        let build = move |store: &Shard, catalog: &Catalog| {
+            store.refresh_view(catalog, view, from, expire_before)
+        };
+        let built = self.reuse_or_build_edit(MaintenanceJob::Compact, pending_edit, build);
+        let Some(edit) = built.await? else {
+            return Ok(None);
+        };
+        let next = match &edit {
+            ManifestEdit::Refresh(refresh)
+                if refresh.view == view && *refresh.times.start() == from =>
+            {
+                refresh.times.end().checked_add(1)
+            }
+            // This edit is left over from an earlier attempt.
+            _ => Some(from),
+        };
+        let (rows, _) = edit_size(&edit);
+        self.propose_edit(edit, pending_edit).await?;
+        let metrics = self.replica.metrics();
+        metrics.view_refresh_rows.inc_by(rows);
+        let seconds = started.elapsed().as_secs_f64();
+        metrics.view_refresh_seconds.observe(seconds);
+        Ok(next.map(|from| (view, from)))
+    }
+
+    /// Returns the time before which the frozen buckets of a view have expired. It is based on the
+    /// time that the retention controller has committed, never on this node's clock.
+    fn view_cutoff(&self, view: TableId) -> Timestamp {
+        let state = self.metadata.state().clone();
+        let cutoff = state.catalog.table(view).and_then(|(database, table)| {
+            let retention_ns = table.as_view()?.1.definition.retention_ns?;
+            let is_paused = state.paused_retention.contains(&database.id);
+            let now = state.persisted_time.filter(|_| !is_paused)?;
+            Some(now.0.saturating_sub(retention_ns))
+        });
+        Timestamp(cutoff.unwrap_or(i64::MIN))
+    }
+}

@@ -1,0 +1,60 @@
+//! Creates and drops materialized views (decision 0035).
+
+use futures::future::try_join_all;
+use model::view::ViewDefinition;
+use model::{TableId, TableSchema};
+use storage::Entry;
+use storage::manifest::ManifestEdit;
+use storage::materialized::ViewSpec;
+
+use super::catalog::CatalogService;
+use crate::state::command::Command;
+use crate::{Error, Result};
+
+impl CatalogService {
+    /// Creates a materialized view of `source` and returns its id. On return, the view can be read
+    /// and no shard lets retention remove rows that it has not summarized. Its state is written in
+    /// the background.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is taken, a limit is reached or a shard is unavailable, and while older
+    /// nodes are in the cluster.
+    pub async fn create_view(&self, source: &TableSchema, view: ViewDefinition) -> Result<TableId> {
+        let name = view.name.clone();
+        let command = Command::CreateView {
+            source: source.id,
+            view,
+        };
+        let result = self.metadata.propose(command).await?;
+        result.into_result(&name, Some(&source.name))?;
+
+        let catalog = self.metadata.catalog();
+        let created = catalog.table(source.id).and_then(|(database, _)| {
+            let (source, view) = database.view(&name)?;
+            Some(ViewSpec::new(source, view))
+        });
+        let spec = created.ok_or_else(|| Error::TableNotFound {
+            name: name.to_string(),
+        })?;
+        let proposals = self.replicas.running_shards().into_iter().map(|shard| {
+            let entry = Entry::Manifest(ManifestEdit::AddView(spec));
+            self.router.propose(shard, entry)
+        });
+        if let Err(error) = try_join_all(proposals).await {
+            // Leave the name free for a retry.
+            self.drop_view(spec.id).await?;
+            return Err(error);
+        }
+        self.metadata.wait_for_propagation().await;
+        Ok(spec.id)
+    }
+
+    /// Drops a materialized view and removes its state from all shards. Succeeds if it has already
+    /// been dropped.
+    pub async fn drop_view(&self, id: TableId) -> Result<()> {
+        self.metadata.propose(Command::DropView { id }).await?;
+        self.drop_rows(&[id]).await;
+        Ok(())
+    }
+}
