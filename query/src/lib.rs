@@ -22,6 +22,7 @@
 //! | `compat` | rewrites of statements that were written for PostgreSQL or InfluxDB 3 |
 //! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
 //! | `asof_join`, `gap_fill` | `ASOF JOIN`; `time_bucket_gapfill`, `locf` and `interpolate` |
+//! | `materialized_view` | definitions of views, their plans, and their use for queries on tables |
 //! | `optimizer` | time-ordered limits, last-value aggregates and run aggregates |
 //! | `scan` | table provider, pruning, the shard scan operator and `latest()` |
 //! | `cancellation` | cancellation checks in operators and rules that do not yield |
@@ -35,7 +36,7 @@
 //! | `runtime` | cancellation state, memory accounting, query registry, panics and metrics |
 //! | `error` | the error type, its hints and its wire form |
 //! | `options`, `names` | engine and query options; names of the catalog and the system tables |
-//! | `outcome` | the result of a command: a message or a number of rows |
+//! | `outcome` | the result of a command: a message, a number of rows or the id of a job |
 //! | `batch_writer` | the interface through which statements store rows |
 //! | `system_sources` | data that other crates provide for the system tables |
 //! | `expr_util`, `arrow_util` | helpers for expressions and Arrow arrays |
@@ -63,6 +64,7 @@ mod formats;
 mod functions;
 mod gap_fill;
 mod limits;
+mod materialized_view;
 mod names;
 mod optimizer;
 mod options;

@@ -5,7 +5,7 @@ pub(crate) const CATALOG: &str = "alluvium";
 /// Name of the schema that contains the system tables.
 pub(crate) const SYSTEM: &str = "system";
 /// Names of all system tables.
-pub(crate) const SYSTEM_TABLES: [&str; 14] = [
+pub(crate) const SYSTEM_TABLES: [&str; 15] = [
     "nodes",
     "shards",
     "files",
@@ -20,6 +20,7 @@ pub(crate) const SYSTEM_TABLES: [&str; 14] = [
     "ingest_history",
     "erasures",
     "backups",
+    "materialized_views",
 ];
 /// Former names of renamed system tables, as (alias, table). Aliases are not listed anywhere.
 const SYSTEM_TABLE_ALIASES: [(&str, &str); 1] = [("refused_lines", "rejected_lines")];

@@ -32,6 +32,7 @@ use crate::functions::call_budget::insert_budget_checks;
 use crate::functions::operators::{LimitOperators, limit_regex_operators};
 use crate::functions::time_bucket::NormalizeBucketArguments;
 use crate::gap_fill::{GapFillPlanner, PlanGapFill};
+use crate::materialized_view::rewrite::UseMaterializedViews;
 use crate::names::CATALOG;
 use crate::optimizer::last_value::LastValuePushdown;
 use crate::optimizer::run_aggregate::RunAggregation;
@@ -208,7 +209,9 @@ impl SessionCache {
                 max_gap_fill_buckets: self.max_gap_fill_buckets,
             }))
             .with_analyzer_rules(planner_rules::analyzer_rules(analyzer_rules()))
-            .with_optimizer_rules(planner_rules::optimizer_rules(optimizer_rules()))
+            .with_optimizer_rules(planner_rules::optimizer_rules(optimizer_rules(
+                optimizations,
+            )))
             .with_physical_optimizer_rules(planner_rules::physical_rules(physical_optimizer_rules(
                 optimizations,
             )))
@@ -233,13 +236,16 @@ fn analyzer_rules() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
 }
 
 /// Returns DataFusion's logical optimizer rules with alluvium's own inserted.
-fn optimizer_rules() -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
+fn optimizer_rules(optimizations: Optimizations) -> Vec<Arc<dyn OptimizerRule + Send + Sync>> {
     let mut rules = workarounds::optimizer_rules();
     let position = rules
         .iter()
         .position(|r| r.name() == "push_down_filter")
         .expect("DataFusion has this rule");
     rules.insert(position, Arc::new(PushFilterBelowAsOfJoin));
+    if optimizations == Optimizations::On {
+        rules.insert(position, Arc::new(UseMaterializedViews));
+    }
     rules
 }
 

@@ -23,6 +23,7 @@ use self::system::SystemTables;
 use crate::compat::database_alias;
 use crate::compat::postgres::PG_CATALOG;
 use crate::context::QueryContext;
+use crate::materialized_view::provider::view_provider;
 use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES, resolve_system_table};
 use crate::options::Dialect;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
@@ -150,22 +151,32 @@ struct DatabaseSchemaProvider(Arc<DatabaseSchema>);
 #[async_trait]
 impl SchemaProvider for DatabaseSchemaProvider {
     fn table_names(&self) -> Vec<String> {
-        self.0.tables.keys().map(|n| n.to_string()).collect()
+        let views = self.0.views().map(|(_, view)| &view.definition.name);
+        let names = self.0.tables.keys().chain(views);
+        names.map(|name| name.to_string()).collect()
     }
 
     async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
         let table = self.0.tables.get(name).cloned();
+        if table.is_none()
+            && let Some((source, view)) = self.0.view(name)
+        {
+            return view_provider(&self.0, source, view).map(Some);
+        }
         Ok(table.map(|t| {
             Arc::new(ShardedTable::new(self.0.clone(), t, ScanKind::All)) as Arc<dyn TableProvider>
         }))
     }
 
     async fn table_type(&self, name: &str) -> Result<Option<TableType>> {
-        Ok(self.table_exist(name).then_some(TableType::Base))
+        Ok(match self.0.tables.contains_key(name) {
+            true => Some(TableType::Base),
+            false => self.0.view(name).map(|_| TableType::View),
+        })
     }
 
     fn table_exist(&self, name: &str) -> bool {
-        self.0.tables.contains_key(name)
+        self.0.tables.contains_key(name) || self.0.view(name).is_some()
     }
 }
 

@@ -140,6 +140,15 @@ impl QueryExecution {
         if let Command::Insert(insert) = &command {
             return self.run_insert(query_ctx, insert, tokens).boxed().await;
         }
+        if let Command::CreateView(create) = &command {
+            return self.create_view(query_ctx, create).boxed().await;
+        }
+        if let Command::Delete(delete) = &command {
+            return self.run_delete(query_ctx, delete).boxed().await;
+        }
+        if let Command::Erase(erase) = &command {
+            return self.run_erase(erase).boxed().await;
+        }
         if self.options.describe_only {
             let outcome = CommandOutcome::Message(String::new());
             return Ok(describe_command(&outcome, Vec::new()));

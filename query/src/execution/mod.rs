@@ -10,6 +10,9 @@
 //! | `retry` | runs attempts until one produces its first rows |
 //! | `attempt` | one attempt: runs a command, or plans and starts a query |
 //! | `insert` | stores the rows of a query in a table |
+//! | `delete` | deletes the rows that match a condition |
+//! | `erase` | starts an erasure of devices |
+//! | `create_view` | creates a materialized view |
 //! | `side_effects` | records what a statement has changed, which ends its retries |
 //! | `planner` | takes the plan from the cache, or parses, binds and plans the statement |
 //! | `describe` | returns only the types of a statement, if that is requested |
@@ -21,8 +24,11 @@
 //! several times.
 
 mod attempt;
+mod create_view;
+mod delete;
 mod describe;
 mod dispatch;
+mod erase;
 mod forward;
 mod insert;
 mod output;

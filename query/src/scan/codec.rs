@@ -25,7 +25,7 @@ use datafusion_proto::protobuf::PhysicalExprNode;
 use model::{ColumnId, ColumnKind, Epoch, NodeId, ShardId, TableId};
 use prost::Message;
 use serde::{Deserialize, Serialize};
-use storage::scan::ScanDirection;
+use storage::scan::{BucketScope, ScanDirection};
 use storage::{ScanColumn, ScanRequest, TagFilter};
 
 use crate::context::QueryContext;
@@ -52,6 +52,9 @@ pub(crate) struct ScanSpec {
     /// An older node ignores this and returns all rows, which is correct too.
     #[serde(default)]
     latest_if_complete: bool,
+    /// Set for the state table of a materialized view.
+    #[serde(default)]
+    buckets: Option<BucketScope>,
     /// Projected columns; `None` is the time column.
     columns: Vec<Option<ColumnId>>,
     times: (i64, i64),
@@ -91,6 +94,10 @@ impl ScanSpec {
             latest: scan_config.kind == ScanKind::Latest,
             at_least_latest: scan_config.kind == ScanKind::LatestIfCached,
             latest_if_complete: scan_config.kind == ScanKind::LatestIfComplete,
+            buckets: match scan_config.kind {
+                ScanKind::Buckets(scope) => Some(scope),
+                _ => None,
+            },
             columns: request
                 .projection
                 .iter()
@@ -167,6 +174,9 @@ impl ScanSpec {
                 table.version
             )));
         }
+        if table.min_version > self.schema_version {
+            return Err(stale_schema("but the table has since been altered"));
+        }
         if table.tags().len() != self.tag_columns {
             return Err(stale_schema(&format!(
                 "but the reading node has version {}, with additional tags",
@@ -218,7 +228,7 @@ impl ScanSpec {
                 (true, _) => ScanKind::Latest,
                 (false, true) => ScanKind::LatestIfCached,
                 (false, false) if self.latest_if_complete => ScanKind::LatestIfComplete,
-                (false, false) => ScanKind::All,
+                (false, false) => self.buckets.map_or(ScanKind::All, ScanKind::Buckets),
             },
             request: ScanRequest {
                 table,

@@ -226,7 +226,9 @@ impl ShardScanExec {
         column: usize,
         direction: ScanDirection,
     ) -> Option<ShardScanExec> {
-        if self.config.kind == ScanKind::Latest || self.time_column() != Some(column) {
+        if matches!(self.config.kind, ScanKind::Latest | ScanKind::Buckets(_))
+            || self.time_column() != Some(column)
+        {
             return None;
         }
         Some(ShardScanExec::new(
@@ -575,6 +577,7 @@ impl DisplayAs for ShardScanExec {
     fn fmt_as(&self, _t: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.config.kind {
             ScanKind::All => "rows",
+            ScanKind::Buckets(_) => "materialized view",
             ScanKind::Latest => "latest row of each series",
             ScanKind::LatestIfCached => "latest row of each series if cached",
             ScanKind::LatestIfComplete => "latest row of each series if cached and complete",

@@ -149,6 +149,7 @@ impl LocalScan {
     /// over its time ranges.
     fn estimate_memory(&self, view: &ReadView) -> usize {
         match (self.kind, &self.time_order) {
+            (ScanKind::Buckets(scope), _) => view.estimate_bucket_scan_bytes(&self.request, scope),
             (ScanKind::All, None) => view.estimate_scan_bytes(&self.request),
             (ScanKind::LatestIfComplete, None) => view
                 .estimate_latest_bytes(&self.request)
@@ -188,6 +189,7 @@ fn open_scan(
     };
     match kind {
         ScanKind::All => scan_all(),
+        ScanKind::Buckets(scope) => view.scan_buckets(request, scope),
         ScanKind::Latest => latest::latest_rows(view, optimizations, request),
         ScanKind::LatestIfCached => latest::cached_rows(view, request)?.map_or_else(scan_all, Ok),
         ScanKind::LatestIfComplete => {

@@ -185,6 +185,27 @@ pub(crate) fn can_prune(filter: &Expr, table: &TableSchema) -> bool {
     !filter_bounds(filter, table).is_unbounded()
 }
 
+/// Returns the timestamps that pass `filter`, if it only compares the time with a constant. Unlike
+/// bounds, the range is exact.
+pub(crate) fn exact_time_range(filter: &Expr, table: &TableSchema) -> Option<RangeInclusive<i64>> {
+    let Expr::BinaryExpr(BinaryExpr { left, op, right }) = filter else {
+        return None;
+    };
+    let bounds = match is_time(left) {
+        true => comparison_bounds(left, *op, right, table)?,
+        false if is_time(right) => comparison_bounds(right, op.swap()?, left, table)?,
+        false => return None,
+    };
+    // A range beyond all timestamps would be clamped to the first or the last one.
+    let bounds = bounds.and(ScanBounds::unbounded());
+    (!bounds.is_empty()).then(|| bounds.times())
+}
+
+/// Returns whether `expr` is the time column, or a cast of it that loses nothing.
+pub(crate) fn is_time(expr: &Expr) -> bool {
+    time_precision(expr) == Some(0)
+}
+
 fn filter_bounds(filter: &Expr, table: &TableSchema) -> ScanBounds {
     match filter {
         Expr::BinaryExpr(BinaryExpr { left, op, right }) => match op {
@@ -273,7 +294,7 @@ fn comparison_bounds(
 }
 
 /// Returns the tag that `expr` refers to, ignoring casts between string types.
-fn as_tag_column(expr: &Expr, table: &TableSchema) -> Option<ColumnId> {
+pub(crate) fn as_tag_column(expr: &Expr, table: &TableSchema) -> Option<ColumnId> {
     match expr {
         Expr::Column(column) => table
             .column(&column.name)
@@ -289,7 +310,7 @@ fn as_tag_column(expr: &Expr, table: &TableSchema) -> Option<ColumnId> {
 
 /// Returns the precision in nanoseconds (0 for exact) of `expr`, if it is the time column or a cast
 /// of it.
-fn time_precision(expr: &Expr) -> Option<i128> {
+pub(crate) fn time_precision(expr: &Expr) -> Option<i128> {
     match expr {
         Expr::Column(column) => (column.name == TIME_COLUMN).then_some(0),
         Expr::Cast(cast) => {
@@ -312,7 +333,7 @@ fn time_precision(expr: &Expr) -> Option<i128> {
     }
 }
 
-fn as_literal(expr: &Expr) -> Option<&ScalarValue> {
+pub(crate) fn as_literal(expr: &Expr) -> Option<&ScalarValue> {
     match expr {
         Expr::Literal(value, _) => Some(value),
         Expr::Alias(alias) => as_literal(&alias.expr),
@@ -320,7 +341,7 @@ fn as_literal(expr: &Expr) -> Option<&ScalarValue> {
     }
 }
 
-fn as_string(value: &ScalarValue) -> Option<String> {
+pub(crate) fn as_string(value: &ScalarValue) -> Option<String> {
     match value {
         ScalarValue::Utf8(Some(s))
         | ScalarValue::Utf8View(Some(s))
@@ -331,7 +352,7 @@ fn as_string(value: &ScalarValue) -> Option<String> {
 }
 
 /// Converts a timestamp or date literal to nanoseconds since the Unix epoch.
-fn timestamp_ns(value: &ScalarValue) -> Option<i128> {
+pub(crate) fn timestamp_ns(value: &ScalarValue) -> Option<i128> {
     let (zone, timestamp) = match value {
         ScalarValue::TimestampNanosecond(Some(t), zone) => (zone, i128::from(*t)),
         ScalarValue::TimestampMicrosecond(Some(t), zone) => (zone, i128::from(*t) * 1_000),
@@ -351,7 +372,8 @@ fn is_string_type(data_type: &DataType) -> bool {
     )
 }
 
-fn is_utc(zone: &str) -> bool {
+/// Returns whether `zone` is a name of UTC.
+pub(crate) fn is_utc(zone: &str) -> bool {
     matches!(zone, "+00:00" | "UTC" | "Z" | "+00" | "Etc/UTC")
 }
 
@@ -539,6 +561,7 @@ mod tests {
             routing_tag: "device_id".into(),
             retention_ns: None,
             options: Default::default(),
+            view_names: Default::default(),
             tables: Default::default(),
         };
         let map = ShardMap::even(8);

@@ -3,6 +3,7 @@
 //! Filters are only used as pruning hints (see `scan::pruning`) and stay above the scan. Only a
 //! pruning bug can therefore lose rows, and an unrecognized filter only costs time.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -13,7 +14,7 @@ use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::empty::EmptyExec;
 use model::{DatabaseSchema, TableSchema};
-use storage::scan::arrow_schema;
+use storage::scan::{BucketScope, arrow_schema};
 use storage::{ScanColumn, ScanRequest};
 
 use crate::context::QueryContext;
@@ -34,6 +35,8 @@ pub(crate) enum ScanKind {
     /// Like `LatestIfCached`, but all rows if one of the latest rows lacks a projected field. For
     /// results that depend on the latest non-NULL values.
     LatestIfComplete,
+    /// The partial aggregates of a materialized view, whose state table is being scanned.
+    Buckets(BucketScope),
 }
 
 /// The provider for one table of one database.
@@ -43,6 +46,8 @@ pub(crate) struct ShardedTable {
     table: Arc<TableSchema>,
     kind: ScanKind,
     schema: SchemaRef,
+    /// The exact times of the source rows that a scan with [`BucketScope::Rows`] summarizes.
+    source_times: RangeInclusive<i64>,
 }
 
 impl ShardedTable {
@@ -57,7 +62,26 @@ impl ShardedTable {
             table,
             kind,
             schema,
+            source_times: i64::MIN..=i64::MAX,
         }
+    }
+
+    /// Creates the provider for the state of a view that summarizes exactly the source rows in
+    /// `times`.
+    pub(crate) fn summarizing(
+        database: Arc<DatabaseSchema>,
+        state_table: Arc<TableSchema>,
+        times: RangeInclusive<i64>,
+    ) -> ShardedTable {
+        ShardedTable {
+            source_times: times,
+            ..ShardedTable::new(database, state_table, ScanKind::Buckets(BucketScope::Rows))
+        }
+    }
+
+    /// Returns the database, the table and the kind of scan.
+    pub(crate) fn parts(&self) -> (&Arc<DatabaseSchema>, &Arc<TableSchema>, ScanKind) {
+        (&self.database, &self.table, self.kind)
     }
 
     pub(crate) fn table(&self) -> &TableSchema {
@@ -152,9 +176,11 @@ impl TableProvider for ShardedTable {
             table: self.table.clone(),
             projection: projection.iter().map(|&i| columns[i]).collect(),
             times: match self.kind {
-                ScanKind::All | ScanKind::LatestIfCached | ScanKind::LatestIfComplete => {
-                    bounds.times()
-                }
+                ScanKind::Buckets(BucketScope::Rows) => self.source_times.clone(),
+                ScanKind::All
+                | ScanKind::LatestIfCached
+                | ScanKind::LatestIfComplete
+                | ScanKind::Buckets(BucketScope::History) => bounds.times(),
                 // The latest row is chosen over all time. A time filter applies to it afterwards.
                 ScanKind::Latest => i64::MIN..=i64::MAX,
             },

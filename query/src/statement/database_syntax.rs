@@ -1,7 +1,7 @@
 //! The options of `CREATE DATABASE` and `ALTER DATABASE`.
 
 use datafusion::sql::sqlparser::tokenizer::Token;
-use model::DatabaseOption;
+use model::{DatabaseOption, Timestamp};
 
 use super::cursor::TokenCursor;
 use crate::Result;
@@ -57,7 +57,7 @@ pub(super) fn parse_settings(
 }
 
 /// Consumes `name =` if the next option is `name`.
-fn consume_name(cursor: &mut TokenCursor<'_>, name: &str) -> Result<bool> {
+pub(super) fn consume_name(cursor: &mut TokenCursor<'_>, name: &str) -> Result<bool> {
     let is_next = cursor.consume_keyword(name);
     if is_next {
         cursor.expect_token(&Token::Eq)?;
@@ -82,14 +82,22 @@ fn parse_bool(cursor: &mut TokenCursor<'_>) -> Result<bool> {
     })
 }
 
-/// Parses a duration in nanoseconds. `none`, `NULL` and `'none'` mean unlimited.
-fn parse_limit(cursor: &mut TokenCursor<'_>) -> Result<Option<i64>> {
+/// Parses a duration in nanoseconds. A year has 365 days. `none`, `NULL` and `'none'` mean
+/// unlimited.
+pub(super) fn parse_limit(cursor: &mut TokenCursor<'_>) -> Result<Option<i64>> {
     parse_value(
         cursor,
         "a duration such as '90d', or none",
         |text| match text.to_ascii_lowercase().as_str() {
             "none" | "null" | "inf" | "infinite" => Some(None),
-            _ => parse_duration_nanos(text).map(Some),
+            // `parse_duration_nanos` has no years, because buckets of a year follow the calendar.
+            lowercase => match lowercase.strip_suffix('y') {
+                Some(years) => {
+                    let years = years.parse::<i64>().ok().filter(|years| *years > 0)?;
+                    years.checked_mul(365 * Timestamp::DAY).map(Some)
+                }
+                None => parse_duration_nanos(text).map(Some),
+            },
         },
     )
 }

@@ -4,13 +4,15 @@ use std::sync::Arc;
 
 use cluster::Cluster;
 use model::schema::{DEFAULT_DATABASE, NewColumn};
-use model::{DatabaseSchema, TableId};
+use model::{DatabaseSchema, TableChange, TableId};
 
+use super::alter_table::AlterTable;
 use super::columns::{self, ColumnDef, Role};
 use super::cursor::TableName;
 use super::parser::Command;
 use crate::Result;
 use crate::error::Error;
+use crate::materialized_view::materialize;
 use crate::rpc::client;
 use crate::runtime::registry::QueryRegistry;
 
@@ -119,20 +121,77 @@ pub(crate) async fn execute_command(
             catalog.set_database_options(&database, &options).await?;
             if let Some(retention_ns) = retention_ns {
                 catalog.set_retention(&database, retention_ns).await?;
+                materialize(cluster, &database, |_, _| true).await;
             }
             Ok(match options.is_empty() {
                 true => format!("set retention of database {database}"),
                 false => format!("altered database {database}"),
             })
         }
+        Command::DropView { name, if_exists } => {
+            // Another node may just have created the view, or dropped and re-created it.
+            cluster.metadata().refresh().await?;
+            let database = name.database.as_deref().unwrap_or(database);
+            let catalog = cluster.catalog();
+            let view = catalog.database(database).and_then(|d| d.view(&name.table));
+            let Some(id) = view.map(|(_, view)| view.id) else {
+                let message = format!("materialized view {} does not exist", name.table);
+                return match if_exists {
+                    true => Ok(message),
+                    false => Err(Error::sql(format!(
+                        "{message}: see system.materialized_views"
+                    ))),
+                };
+            };
+            cluster.catalog_service().drop_view(id).await?;
+            Ok(format!("dropped materialized view {}", name.table))
+        }
+        Command::AlterTable(statement) => alter_table(cluster, database, statement).await,
         Command::KillQuery { id } => {
             if registry.kill(id).is_err() {
                 client::kill_query(cluster, id).await?;
             }
             Ok(format!("killed query {id}"))
         }
-        Command::Show { .. } | Command::Insert(_) => unreachable!("the planner runs these"),
+        Command::Show { .. }
+        | Command::CreateView(_)
+        | Command::Delete(_)
+        | Command::Erase(_)
+        | Command::Insert(_) => {
+            unreachable!("the planner runs these")
+        }
     }
+}
+
+async fn alter_table(cluster: &Cluster, database: &str, statement: AlterTable) -> Result<String> {
+    let AlterTable {
+        name,
+        if_exists,
+        action,
+    } = statement;
+    // Another node may just have given one of the names to another table or column.
+    cluster.metadata().refresh().await?;
+    let database = find_database(cluster, name.database.as_deref().unwrap_or(database)).await?;
+    let Some(table) = database.tables.get(&*name.table) else {
+        return match (database.view(&name.table), if_exists) {
+            (Some(_), _) => Err(Error::sql(format!(
+                "{} is a materialized view and cannot be altered: alter its table, or create \
+                 another view",
+                name.table
+            ))),
+            (None, true) => Ok(format!("table {} does not exist", name.table)),
+            (None, false) => Err(Error::table_not_found(&database.name, &name.table)),
+        };
+    };
+    let Some(change) = action.resolve(table)? else {
+        return Ok(format!("table {} has no such column", name.table));
+    };
+    let is_retention = matches!(change, TableChange::Retention(_));
+    cluster.catalog_service().alter_table(table, change).await?;
+    if is_retention {
+        materialize(cluster, &database.name, |source, _| source.id == table.id).await;
+    }
+    Ok(format!("altered table {}", name.table))
 }
 
 /// Creates a table. Returns `false` if one of that name exists.

@@ -5,12 +5,19 @@
 //! | `execute` | runs the commands that contain no query |
 //! | `parser` | the commands and their syntax |
 //! | `table_syntax`, `database_syntax` | `CREATE TABLE` and `INSERT`; the options of a database |
+//! | `alter_table`, `delete_syntax` | `ALTER TABLE`; `DELETE` |
+//! | `erase` | `ERASE DEVICE` |
+//! | `view_syntax` | `CREATE MATERIALIZED VIEW` |
 //! | `columns` | the columns that a statement declares or writes |
 //! | `cursor` | a cursor over tokens |
 
+pub(crate) mod alter_table;
 pub(crate) mod columns;
 pub(crate) mod cursor;
 mod database_syntax;
+pub(crate) mod delete_syntax;
+pub(crate) mod erase;
 pub(crate) mod execute;
 pub(crate) mod parser;
 pub(crate) mod table_syntax;
+pub(crate) mod view_syntax;

@@ -8,12 +8,16 @@
 //! ALTER DATABASE d SET option = value, …
 //! CREATE TABLE [IF NOT EXISTS] [d.]t (column type, …) | AS query
 //! INSERT INTO [d.]t [(column, …)] query
+//! ALTER TABLE [IF EXISTS] [d.]t action
+//! DELETE FROM [d.]t [WHERE condition]
+//! ERASE DEVICE 'id' [, …] [WAIT]
+//! CREATE MATERIALIZED VIEW [IF NOT EXISTS] [d.]v [WITH (retention = '5y')] AS query
+//! DROP MATERIALIZED VIEW [IF EXISTS] [d.]v
 //! KILL QUERY n
 //! SHOW DATABASES | TABLES [FROM d] | COLUMNS FROM [d.]t | QUERIES
 //! ```
 //!
-//! `SHOW` is rewritten into a query on the system tables. Statements planned for a later version
-//! fail with a different error than statements that will never be supported.
+//! `SHOW` is rewritten into a query on the system tables.
 
 use cluster::Permission;
 use datafusion::catalog::information_schema::{INFORMATION_SCHEMA, INFORMATION_SCHEMA_TABLES};
@@ -21,10 +25,14 @@ use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use model::schema::DEFAULT_DATABASE;
 use model::{Catalog, DatabaseOption};
 
+use super::alter_table::{self, AlterTable};
 use super::columns::ColumnDef;
 use super::cursor::{TableName, TokenCursor};
 use super::database_syntax::{DatabaseSettings, parse_settings};
+use super::delete_syntax::{self, Delete};
+use super::erase::{Erase, parse_erase};
 use super::table_syntax::{self, Destination, Insert};
+use super::view_syntax::{CreateView, parse_create_view};
 use crate::Result;
 use crate::catalog::is_readable;
 use crate::error::Error;
@@ -67,6 +75,14 @@ pub(crate) enum Command {
         /// The new retention, if it changes. `Some(None)` is unlimited.
         retention_ns: Option<Option<i64>>,
         options: Vec<DatabaseOption>,
+    },
+    AlterTable(AlterTable),
+    Delete(Delete),
+    Erase(Erase),
+    CreateView(CreateView),
+    DropView {
+        name: TableName,
+        if_exists: bool,
     },
     KillQuery {
         id: u64,
@@ -141,6 +157,12 @@ impl Command {
             Command::DropDatabase { name, .. } => (Permission::Admin, Some(name)),
             Command::DropTable { name, .. } => (Permission::Admin, Some(database_of(name))),
             Command::AlterDatabase { database, .. } => (Permission::Admin, Some(database)),
+            Command::AlterTable(alter) => (Permission::Admin, Some(database_of(&alter.name))),
+            Command::Delete(delete) => (Permission::Admin, Some(database_of(&delete.table))),
+            Command::Erase(_) => (Permission::Admin, Some(database)),
+            Command::CreateView(CreateView { name, .. }) | Command::DropView { name, .. } => {
+                (Permission::Admin, Some(database_of(name)))
+            }
             Command::KillQuery { .. } => (Permission::Admin, None),
             Command::Show { .. } => (Permission::Read, Some(database)),
         }
@@ -160,21 +182,26 @@ impl Command {
             Command::DropDatabase { .. } => "DROP DATABASE",
             Command::DropTable { .. } => "DROP TABLE",
             Command::AlterDatabase { .. } => "ALTER DATABASE",
+            Command::AlterTable(_) => "ALTER TABLE",
+            Command::Delete(_) => "DELETE",
+            Command::Erase(_) => "ERASE DEVICE",
+            Command::CreateView(_) => "CREATE MATERIALIZED VIEW",
+            Command::DropView { .. } => "DROP MATERIALIZED VIEW",
             Command::KillQuery { .. } => "KILL QUERY",
             Command::Show { .. } => "SHOW",
         }
     }
 }
 
-/// Returns whether `sql` starts with `FLUSH` or `COMPACT`, whose duration depends on the amount of
-/// pending work.
+/// Returns whether `sql` starts with `FLUSH`, `COMPACT`, `DELETE` or `ERASE`, whose duration depends
+/// on the amount of data.
 pub(crate) fn is_maintenance(sql: &str) -> bool {
     let word = sql
         .trim_start()
         .split(|c: char| !c.is_ascii_alphabetic())
         .next()
         .unwrap_or_default();
-    ["FLUSH", "COMPACT"]
+    ["FLUSH", "COMPACT", "DELETE", "ERASE"]
         .iter()
         .any(|name| word.eq_ignore_ascii_case(name))
 }
@@ -274,6 +301,17 @@ pub(crate) fn parse(
                 options: settings.options,
             }
         }
+        "CREATE" if cursor.consume_keyword("MATERIALIZED") => {
+            Command::CreateView(parse_create_view(&mut cursor)?)
+        }
+        "DROP" if cursor.consume_keyword("MATERIALIZED") => {
+            cursor.expect_keyword("VIEW")?;
+            let if_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("EXISTS")?;
+            Command::DropView {
+                name: cursor.parse_table_name()?,
+                if_exists,
+            }
+        }
         "KILL" => {
             cursor.expect_keyword("QUERY")?;
             let start = cursor.position;
@@ -354,7 +392,7 @@ pub(crate) fn parse(
             let _ = cursor.consume_keyword("ANALYZE");
             let _ = cursor.consume_keyword("VERBOSE");
             // DataFusion's error would list the objects that MySQL can flush.
-            return match ["FLUSH", "COMPACT", "KILL", "INSERT"]
+            return match ["FLUSH", "COMPACT", "DELETE", "ERASE", "KILL", "INSERT"]
                 .into_iter()
                 .find(|command| cursor.peek_keyword(command))
             {
@@ -364,20 +402,10 @@ pub(crate) fn parse(
                 None => Ok(None),
             };
         }
-        "DELETE" => {
-            return Err(Error::NotImplemented {
-                feature: "DELETE".to_owned(),
-            });
-        }
-        "ERASE" => {
-            return Err(Error::NotImplemented {
-                feature: "ERASE DEVICE".to_owned(),
-            });
-        }
+        "DELETE" => Command::Delete(delete_syntax::parse(&mut cursor)?),
+        "ERASE" => Command::Erase(parse_erase(&mut cursor)?),
         "ALTER" if cursor.consume_keyword("TABLE") => {
-            return Err(Error::NotImplemented {
-                feature: "ALTER TABLE".to_owned(),
-            });
+            Command::AlterTable(alter_table::parse(&mut cursor)?)
         }
         "CREATE" | "DROP" | "ALTER" | "UPDATE" | "MERGE" | "REPLACE" | "TRUNCATE" | "COPY"
         | "SET" | "RESET" | "PREPARE" | "EXECUTE" | "DEALLOCATE" | "BEGIN" | "START" | "COMMIT"
@@ -606,17 +634,26 @@ mod tests {
     }
 
     #[test]
-    fn unimplemented_and_disallowed_statements_fail_differently() {
-        for sql in [
-            "DELETE FROM t WHERE device_id = 'x'",
-            "ERASE DEVICE 'x'",
-            "ALTER TABLE t DROP COLUMN c",
+    fn delete_becomes_a_query_with_the_same_positions() {
+        for (sql, query) in [
+            ("DELETE FROM t;", "SELECT*FROM t;"),
+            (
+                "delete\nfrom t AS a where x",
+                "SELECT*      \nfrom t AS a where x",
+            ),
         ] {
-            assert!(
-                matches!(parse_sql(sql), Err(Error::NotImplemented { .. })),
-                "{sql}"
-            );
+            let Some(Command::Delete(delete)) = parse_sql(sql).unwrap() else {
+                panic!("{sql}");
+            };
+            assert_eq!(delete.query_text(sql), query);
         }
+        for sql in ["DELETE t", "DELETE FROM t oops", "DELETE FROM t, u WHERE x"] {
+            assert!(matches!(parse_sql(sql), Err(Error::Sql { .. })), "{sql}");
+        }
+    }
+
+    #[test]
+    fn other_changes_are_not_allowed() {
         for sql in [
             "COPY t TO '/tmp/x'",
             "CREATE EXTERNAL TABLE t STORED AS CSV LOCATION '/etc/passwd'",

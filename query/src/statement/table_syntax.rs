@@ -33,23 +33,28 @@ pub(crate) enum Destination {
 }
 
 impl Insert {
-    /// Returns the statement `sql` with spaces in place of everything before its query, so that
-    /// errors in the query have their original positions.
+    /// Returns the query of the statement `sql`.
     pub(crate) fn query_text(&self, sql: &str) -> String {
-        let mut text = String::with_capacity(sql.len());
-        let (mut rest, mut location) = (sql.chars(), (1, 1));
-        while location < (self.query_start.line, self.query_start.column)
-            && let Some(character) = rest.next()
-        {
-            location = match character {
-                '\n' => (location.0 + 1, 1),
-                _ => (location.0, location.1 + 1),
-            };
-            text.push(if character == '\n' { '\n' } else { ' ' });
-        }
-        text.push_str(rest.as_str());
-        text
+        text_from(sql, self.query_start)
     }
+}
+
+/// Returns `sql` with spaces in place of everything before `start`, so that errors in the rest have
+/// their original positions.
+pub(crate) fn text_from(sql: &str, start: Location) -> String {
+    let mut text = String::with_capacity(sql.len());
+    let (mut rest, mut location) = (sql.chars(), (1, 1));
+    while location < (start.line, start.column)
+        && let Some(character) = rest.next()
+    {
+        location = match character {
+            '\n' => (location.0 + 1, 1),
+            _ => (location.0, location.1 + 1),
+        };
+        text.push(if character == '\n' { '\n' } else { ' ' });
+    }
+    text.push_str(rest.as_str());
+    text
 }
 
 /// Parses what follows the keyword `INSERT`.
@@ -88,7 +93,7 @@ pub(super) fn parse_query(
 }
 
 /// Returns whether the next tokens start a query, possibly in parentheses.
-fn is_at_query(cursor: &TokenCursor<'_>) -> bool {
+pub(super) fn is_at_query(cursor: &TokenCursor<'_>) -> bool {
     let mut ahead = cursor.clone();
     while ahead.consume_token(&Token::LParen) {}
     QUERY_KEYWORDS.iter().any(|word| ahead.peek_keyword(word))
@@ -136,7 +141,7 @@ fn parse_column(cursor: &mut TokenCursor<'_>) -> Result<ColumnDef> {
     Ok(ColumnDef { name, role })
 }
 
-fn role_of_type(sql_type: &str) -> Option<Role> {
+pub(super) fn role_of_type(sql_type: &str) -> Option<Role> {
     Some(match sql_type {
         "TIMESTAMP"
         | "TIMESTAMPTZ"

@@ -25,7 +25,13 @@ use crate::runtime::registry::{QueryInfo, QueryRegistry};
 use crate::system_sources::{NodeRow, SystemSources};
 
 /// The system tables whose rows are derived from the catalog.
-pub(crate) const CATALOG_TABLES: [&str; 4] = ["databases", "tables", "columns", "devices"];
+pub(crate) const CATALOG_TABLES: [&str; 5] = [
+    "databases",
+    "tables",
+    "columns",
+    "devices",
+    "materialized_views",
+];
 
 /// The state of a node as `system.nodes` shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +121,7 @@ impl SystemTables {
             "databases" => schemas::databases(&query_ctx.catalog),
             "tables" => schemas::tables(&query_ctx.catalog),
             "columns" => schemas::columns(&query_ctx.catalog),
+            "materialized_views" => schemas::materialized_views(&query_ctx.catalog),
             "queries" => {
                 let mut queries =
                     vec![(self.cluster.this_node().name.clone(), self.registry.list())];

@@ -13,6 +13,7 @@ use model::schema::TIME_COLUMN;
 use model::{Catalog, ColumnKind, NodeId, ShardId};
 use storage::manifest::FileMeta;
 
+use crate::materialized_view::definition::view_query;
 use crate::runtime::registry::QueryInfo;
 use crate::system_sources::{IngestSampleRow, NodeRow, RejectedLineRow, SettingRow};
 
@@ -253,6 +254,42 @@ pub(crate) fn tables(catalog: &Catalog) -> Columns {
         (
             "schema_version",
             counts(all.iter().map(|(_, t)| t.version.into())),
+        ),
+        (
+            "retention_ns",
+            Arc::new(
+                all.iter()
+                    .map(|(d, t)| d.retention_of(t))
+                    .collect::<Int64Array>(),
+            ),
+        ),
+    ]
+}
+
+pub(crate) fn materialized_views(catalog: &Catalog) -> Columns {
+    let all: Vec<_> = (catalog.databases.values())
+        .flat_map(|d| d.views().map(move |(t, view)| (d, t, &view.definition)))
+        .collect();
+    let views = || all.iter().map(|(.., view)| *view);
+    vec![
+        ("database", strings(all.iter().map(|(d, ..)| &*d.name))),
+        ("name", strings(views().map(|view| &*view.name))),
+        (
+            "source_table",
+            strings(all.iter().map(|(_, t, _)| &*t.name)),
+        ),
+        ("bucket", strings(views().map(|view| &*view.interval))),
+        (
+            "retention_ns",
+            Arc::new(
+                views()
+                    .map(|view| view.retention_ns)
+                    .collect::<Int64Array>(),
+            ),
+        ),
+        (
+            "definition",
+            strings(all.iter().map(|(_, t, view)| view_query(t, view))),
         ),
     ]
 }

@@ -21,9 +21,16 @@ fn with_table<T>(plan: &LogicalPlan, inspect: impl FnOnce(&TableSchema) -> T) ->
 }
 
 /// Returns whether `plan` or one of its subqueries scans the table `id`.
-pub(super) fn reads_table(plan: &LogicalPlan, id: TableId) -> bool {
+pub(in crate::execution) fn reads_table(plan: &LogicalPlan, id: TableId) -> bool {
+    // A scan of a materialized view also reads its source table.
+    let source_id = |table: &TableSchema| {
+        table
+            .view_source
+            .as_ref()
+            .map_or(table.id, |source| source.id)
+    };
     let search = plan.apply_with_subqueries(|node| {
-        Ok(match with_table(node, |table| table.id) == Some(id) {
+        Ok(match with_table(node, source_id) == Some(id) {
             true => TreeNodeRecursion::Stop,
             false => TreeNodeRecursion::Continue,
         })
