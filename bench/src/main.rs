@@ -17,6 +17,7 @@ mod ndjson;
 mod null_server;
 mod python_case;
 mod server;
+mod views;
 
 use std::path::PathBuf;
 
@@ -43,9 +44,10 @@ use crate::server::Server;
   bench --case delete                        queries with 100 pending tombstones against none
   bench --case backup                        bytes of a second backup against the first
   bench --case tier                          queries on the object store against local files
+  bench --case views                         queries and ingest with a materialized view against none
   bench --case ten --against /tmp/before     compare speed with another binary")]
 struct Arguments {
-    /// Workload to run: bulk, one, ten, hundred, all (of these), ndjson, import, backup, mqtt, delete, tier, asof or protocols
+    /// Workload to run: bulk, one, ten, hundred, all (of these), ndjson, import, backup, mqtt, delete, tier, views, asof or protocols
     #[arg(long, default_value = "all")]
     case: String,
     /// Number of rows in the bulk case; the other cases use fewer
@@ -114,6 +116,15 @@ fn main() -> Result<()> {
         println!("{:#}", json!({ "backup": result }));
         return Ok(());
     }
+    if arguments.case == "views" {
+        let (options, binary) = (
+            fleet(&arguments, arguments.rows),
+            server_binary(&arguments)?,
+        );
+        let result = views::run(options, &binary, &dir, &arguments.serve_flag)?;
+        println!("{:#}", json!({ "views": result }));
+        return Ok(());
+    }
     if arguments.case == "import" {
         let bodies = Bodies::generate(fleet(&arguments, arguments.rows / 5), 5_000);
         let binary = server_binary(&arguments)?;
@@ -159,7 +170,7 @@ fn main() -> Result<()> {
     .collect();
     anyhow::ensure!(
         !cases.is_empty(),
-        "unknown case '{}': use bulk, one, ten, hundred, all, ndjson, import, backup, mqtt, delete, tier, asof or protocols",
+        "unknown case '{}': use bulk, one, ten, hundred, all, ndjson, import, backup, mqtt, delete, tier, views, asof or protocols",
         arguments.case
     );
     let mut results = serde_json::Map::new();

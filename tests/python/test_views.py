@@ -1,0 +1,297 @@
+"""Materialized views are exact, answer queries on their table, and outlive its retention.
+
+The oracle is a twin table without views, which receives the same writes and deletes. Floats are
+multiples of 0.25, so that their sums do not depend on the order of addition.
+"""
+
+import json
+import os
+import random
+import time
+
+import pytest
+
+from conftest import Server
+from dev_cluster import TIMEOUT_S, DevCluster
+
+MINUTE, HOUR, DAY = 60, 3600, 86_400
+# 2025-10-24T00:00:00Z. Stockholm sets its clocks back two days later.
+START = 1_761_264_000
+AGGREGATES = """count(*) AS n, count(f) AS nf, sum(f) AS sf, avg(f) AS af, min(f) AS lo,
+    max(f) AS hi, sum(i) AS si, avg(i) AS ai, sum(u) AS su, min(s) AS ls, first(s, time) AS fs,
+    last(i, time) AS li, last(b, time) AS lb"""
+# The query of each view. `{t}` is the table.
+VIEWS = {
+    "hourly": "SELECT time_bucket('1h', time) AS time, device_id, site, "
+    + AGGREGATES
+    + " FROM {t} GROUP BY 1, 2, 3",
+    "local_days": "SELECT time_bucket('1d', time, 'Europe/Stockholm') AS day, site, "
+    "sum(i) AS si, max(f) AS hi FROM {t} GROUP BY 1, 2",
+}
+
+
+class Node:
+    """A single node, with the interface that the tests also need from a cluster."""
+
+    def __init__(self, directory):
+        self.server = Server(directory, "--shards", 2)
+        self.sql = self.server.sql
+
+    def write(self, lines):
+        status, _, body = self.server.request("/write", lines, db="default", precision="s")
+        assert status == 204, body
+
+    def error(self, sql):
+        status, _, body = self.server.request("/sql", sql, db="default", format="json")
+        assert 400 <= status < 500, (sql, status, body)
+        return body.decode()
+
+    def disturb(self, _rng):
+        self.server.kill()
+        self.server.start()
+
+
+class Cluster:
+    def __init__(self, directory):
+        self.cluster = DevCluster(directory, "--shards", 2)
+        self.sql = self.cluster.sql
+        self.unsplit = ["0", "1"]
+
+    def write(self, lines):
+        path = "/write?db=default&precision=s"
+        self.cluster.request_until(lambda r: r[0] == 204, "ingest-1", path, lines, TIMEOUT_S)
+
+    def disturb(self, rng):
+        """Splits a shard, or lets a storage node miss a refresh."""
+        if self.unsplit and rng.random() < 0.5:
+            self.cluster.run_cluster_command("split", self.unsplit.pop(), "--wait")
+            return
+        node = rng.choice(self.cluster.nodes_with_role("storage"))
+        self.cluster.kill_all([node])
+        self.sql("COMPACT")
+        self.cluster.restart(node)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    node = Node(tmp_path_factory.mktemp("views"))
+    yield node
+    node.server.kill()
+
+
+def rows(db, sql):
+    return sorted(json.dumps(row) for row in db.sql(sql))
+
+
+def values(db, sql):
+    return [tuple(row.values()) for row in db.sql(sql)]
+
+
+def plan(db, sql):
+    return json.dumps(db.sql(f"EXPLAIN {sql}"))
+
+
+def instant(seconds):
+    return time.strftime("'%Y-%m-%dT%H:%M:%SZ'", time.gmtime(seconds))
+
+
+def random_time(rng):
+    """Returns one of few times, so that rows are overwritten and bounds meet rows and buckets."""
+    hour = START + rng.randrange(4) * DAY + rng.choice([0, 1, 2, 22, 23]) * HOUR
+    return hour + rng.choice([0, 0, 1, 20 * MINUTE, HOUR - 1])
+
+
+def random_point(rng):
+    fields = [
+        f"f={rng.randrange(-400, 400) / 4}",
+        f"i={rng.randrange(-9, 9) * rng.choice([1, 2**33 + 1])}i",
+        f"u={rng.randrange(9) * rng.choice([1, 2**33 + 1])}u",
+        f's="a string longer than twelve bytes {rng.randrange(9)}"',
+        f"b={rng.choice('tf')}",
+    ]
+    tags = f",device_id=d{rng.randrange(6)}" + rng.choice(["", ",site=a", ",site=b"])
+    return f"{tags} {','.join(rng.sample(fields, rng.randint(1, 5)))} {random_time(rng)}"
+
+
+def random_range(rng):
+    first, last = sorted([random_time(rng), random_time(rng)])
+    lower, upper = rng.choice([">", ">="]), rng.choice(["<", "<="])
+    return f"time {lower} {instant(first)} AND time {upper} {instant(last)}"
+
+
+def random_delete(rng):
+    device = f"device_id = 'd{rng.randrange(6)}'"
+    return rng.choice(
+        [
+            device,
+            f"{device} AND {random_range(rng)}",
+            f"site = 'a' AND {random_range(rng)}",
+            f"upper(site) = 'B' AND {random_range(rng)}",
+            f"time = {instant(random_time(rng))}",
+            f"f > {rng.randrange(50, 100)}",
+        ]
+    )
+
+
+def random_query(rng):
+    """Returns a query on the table `{t}` that the view `hourly` can answer."""
+    bucket = rng.choice(
+        ["time_bucket('1h', time)", "date_bin('3 hours', time)", "date_trunc('day', time)"]
+    )
+    keys = rng.choice([[bucket], [bucket, "device_id"], ["site", bucket], ["upper(site)"], []])
+    where = [random_range(rng), "device_id IN ('d1', 'd2')", "site IS NOT NULL"]
+    where = rng.sample(where, rng.randrange(3))
+    return (
+        f"SELECT {''.join(f'{key} AS k{n}, ' for n, key in enumerate(keys))}{AGGREGATES} FROM {{t}}"
+        + (f" WHERE {' AND '.join(where)}" if where else "")
+        + (f" GROUP BY {', '.join(keys)}" if keys else "")
+    )
+
+
+def compare_at_random(db, steps, disturbances):
+    seed = int(os.environ.get("SEED", random.randrange(2**32)))
+    print(f"SEED={seed}")
+    rng = random.Random(seed)
+
+    def write(count):
+        points = [random_point(rng) for _ in range(count)]
+        db.write("\n".join(table + point for table in ("m", "twin") for point in points))
+
+    write(200)
+    for name, query in VIEWS.items():
+        db.sql(f"CREATE MATERIALIZED VIEW {name} AS {query.format(t='m')}")
+    actions = ["write", "delete", "write", "FLUSH", "delete", "COMPACT"] * (steps // 6)
+    actions += ["disturb"] * disturbances
+    rng.shuffle(actions)
+    for action in actions:
+        if action == "write":
+            write(rng.choice([1, 5, 60]))
+        elif action == "delete":
+            action = random_delete(rng)
+            for table in ("m", "twin"):
+                db.sql(f"DELETE FROM {table} WHERE {action}")
+        elif action == "disturb":
+            db.disturb(rng)
+        else:
+            db.sql(action)
+        print(action)
+        for name, query in VIEWS.items():
+            assert rows(db, f"SELECT * FROM {name}") == rows(db, query.format(t="twin")), name
+        query = random_query(rng)
+        assert rows(db, query.format(t="m")) == rows(db, query.format(t="twin")), query
+    assert "default.hourly" in plan(db, VIEWS["hourly"].format(t="m"))
+    assert db.sql("SELECT * FROM hourly")
+
+
+def test_view_equals_its_query_after_late_writes_overwrites_and_deletes(node):
+    compare_at_random(node, steps=12, disturbances=1)
+
+
+@pytest.mark.slow
+def test_view_equals_its_query_across_crashes(tmp_path):
+    node = Node(tmp_path / "data")
+    try:
+        compare_at_random(node, steps=180, disturbances=15)
+    finally:
+        node.server.kill()
+
+
+@pytest.mark.slow
+def test_view_equals_its_query_across_splits_and_leader_changes(tmp_path):
+    cluster = Cluster(tmp_path / "cluster")
+    try:
+        compare_at_random(cluster, steps=60, disturbances=6)
+    finally:
+        cluster.cluster.terminate()
+
+
+def test_hourly_averages_outlive_the_raw_data(node):
+    today = int(time.time()) // DAY * DAY
+    ancient, old, recent = today - 6 * 365 * DAY, today - 90 * DAY, today - DAY
+    node.write(f"room,device_id=r1 c=1 {ancient}\nroom,device_id=r1 c=18 {old}")
+    node.sql(
+        "CREATE MATERIALIZED VIEW room_hourly WITH (retention = '5y') AS SELECT "
+        "time_bucket('1h', time) AS time, device_id, avg(c) AS c FROM room GROUP BY 1, 2"
+    )
+    # These are only in the memtable when the retention is set.
+    points = [("r1", 19, old + 9), ("r1", 5, old + HOUR), ("r2", 7, old), ("r3", 8, old)]
+    points.append(("r1", 21, recent))
+    node.write("\n".join(f"room,device_id={d} c={c} {t}" for d, c, t in points))
+    node.sql("ALTER TABLE room SET retention = '30d'")
+
+    history = "SELECT device_id, c FROM room_hourly ORDER BY 1, time"
+    everything = [("r1", 18.5), ("r1", 5), ("r1", 21), ("r2", 7), ("r3", 8)]
+    assert values(node, history) == everything
+    node.disturb(None)
+    assert values(node, history) == everything
+    oldest_file = "SELECT min(min_time) >= {} FROM system.files WHERE \"table\" = 'room'"
+    assert values(node, oldest_file.format(instant(recent))) == [(True,)]
+    # Frozen buckets never serve a query on the table.
+    assert values(node, "SELECT count(*), avg(c) FROM room") == [(1, 21)]
+
+    # A delete removes the frozen buckets that are wholly inside its condition, and no others.
+    hours = f"time > {instant(old)} AND time < {instant(old + 2 * HOUR)}"
+    node.sql(f"DELETE FROM room WHERE device_id = 'r1' AND {hours}")
+    node.sql("DELETE FROM room WHERE upper(device_id) = 'R2'")
+    node.sql("ERASE DEVICE 'r3'")
+    assert values(node, history) == [("r1", 18.5), ("r1", 21)]
+    node.sql("COMPACT")
+    assert values(node, history) == [("r1", 18.5), ("r1", 21)]
+
+
+def test_only_exact_queries_use_a_view(node):
+    node.write("".join(f"air,device_id=a v={n},w=1 {START + n * 20 * MINUTE}\n" for n in range(9)))
+    node.sql(
+        "CREATE MATERIALIZED VIEW air_hourly AS "
+        "SELECT time_bucket(INTERVAL '1 hour', time) AS time, avg(v) AS v FROM air GROUP BY 1"
+    )
+    since = f"time >= {instant(START + MINUTE)} AND time < {instant(START + DAY)}"
+    for query, is_used in {
+        f"SELECT a.device_id, sum(v) FROM air a WHERE {since} GROUP BY 1": True,
+        "SELECT count(*) FROM air WHERE time > now() - INTERVAL '1 day'": True,
+        f"SELECT time_bucket_gapfill('2h', time), avg(v) FROM air WHERE {since} GROUP BY 1": True,
+        "SELECT time_bucket('30m', time), avg(v) FROM air GROUP BY 1": False,
+        "SELECT time_bucket('1d', time, 'Asia/Kolkata'), avg(v) FROM air GROUP BY 1": False,
+        "SELECT avg(v) FROM air WHERE v > 1": False,
+        "SELECT avg(w) FROM air": False,
+        "SELECT max(v) FROM air": False,
+        "SELECT count(DISTINCT v) FROM air": False,
+    }.items():
+        assert ("air_hourly" in plan(node, query)) == is_used, query
+    assert values(node, f"SELECT sum(v), count(*) FROM air WHERE {since}") == [(36, 8)]
+
+
+def test_view_follows_schema_changes_and_blocks_drops(node):
+    node.write(f"pump,device_id=p n=1i {START}")
+    select = "SELECT time_bucket('1d', time) AS time, sum(n) AS total, max(n) AS top FROM pump"
+    node.sql(f"CREATE MATERIALIZED VIEW pump_daily AS {select} GROUP BY 1")
+    node.sql("ALTER TABLE pump ALTER COLUMN n TYPE DOUBLE")
+    node.sql("ALTER TABLE pump RENAME COLUMN n TO litres")
+    node.write(f"pump,device_id=p,new_tag=x litres=0.5 {START + DAY}")
+    assert values(node, "SELECT total, top FROM pump_daily ORDER BY time") == [(1, 1), (0.5, 0.5)]
+    [view] = node.sql("SELECT * FROM system.materialized_views WHERE name = 'pump_daily'")
+    assert rows(node, view["definition"]) == rows(node, "SELECT * FROM pump_daily")
+
+    assert "pump_daily" in node.error("ALTER TABLE pump DROP COLUMN litres")
+    assert "pump_daily" in node.error("DROP TABLE pump")
+    status, _, body = node.server.request("/write", "pump_daily v=1", db="default")
+    assert status == 400 and b"materialized view" in body
+    node.sql("DROP MATERIALIZED VIEW pump_daily")
+    node.error("SELECT * FROM pump_daily")
+    node.sql("DROP TABLE pump")
+
+
+def test_unsupported_views_are_rejected_with_the_reason(node):
+    node.write(f"tank,device_id=t v=1 {START}")
+    hour = "time_bucket('1h', time)"
+    for query, reason in {
+        "SELECT device_id, avg(v) FROM tank GROUP BY 1": "no time bucket",
+        f"SELECT {hour}, avg(v) FROM tank WHERE v > 0 GROUP BY 1": "apply WHERE",
+        f"SELECT {hour}, median(v) FROM tank GROUP BY 1": "cannot store median",
+        f"SELECT {hour}, round(avg(v)) AS r FROM tank GROUP BY 1": "'r' is an expression",
+        f"SELECT {hour}, v FROM tank GROUP BY 1, 2": "cannot group by",
+        f"SELECT {hour} AS time, avg(v) FROM tank GROUP BY time": "GROUP BY 1",
+    }.items():
+        assert reason in node.error(f"CREATE MATERIALIZED VIEW bad AS {query}"), query
+    taken = f"CREATE MATERIALIZED VIEW tank AS SELECT {hour}, avg(v) FROM tank GROUP BY 1"
+    assert "choose another name" in node.error(taken)
