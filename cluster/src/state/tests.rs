@@ -346,7 +346,7 @@ fn retention_cutoff_is_monotonic_and_dropped_with_its_database() {
             database: id,
             cutoff: Timestamp(cutoff),
         });
-        assert_eq!(state.cutoffs[&id], Timestamp(expected));
+        assert_eq!(state.cutoffs.get(id, None), Some(Timestamp(expected)));
     }
     state.apply(&Command::DropDatabase {
         name: "d".into(),
@@ -574,7 +574,7 @@ fn commands_and_state_round_trip() {
             retention_ns: None,
         },
         Command::AdvanceCutoff {
-            database: DatabaseId(1),
+            database: model::DatabaseId(1),
             cutoff: Timestamp(-4),
         },
         Command::RecordTime { now: Timestamp(7) },

@@ -120,7 +120,7 @@ impl ConflictRules {
                         .filter(|_| !self.has_untyped_numbers)
                         .and_then(|value| self.large_value_record(value))
                 }
-                (Some(column), _) => self.fit(table_name, column, value)?,
+                (Some(column), _) => self.fit(table.expect("it has a column"), column, value)?,
             };
             resolution
                 .alterations
@@ -149,7 +149,7 @@ impl ConflictRules {
     /// Returns the change, if any, that `column` needs to take `value`, which is `None` for a tag.
     fn fit(
         self,
-        table: &str,
+        table: &TableSchema,
         column: &Column,
         value: Option<Value>,
     ) -> Result<Option<Alteration>, LineError> {
@@ -158,7 +158,7 @@ impl ConflictRules {
             (ColumnKind::Field(existing), Some(value)) => (existing, value),
             (kind, value) => {
                 return Err(kind_conflict(
-                    table,
+                    &table.name,
                     &column.name,
                     kind.name(),
                     value.map(|value| self.type_of(value)),
@@ -180,7 +180,7 @@ impl ConflictRules {
     /// Words the error as InfluxDB 1 does, because clients match on it, and appends the remedy.
     fn type_conflict(
         self,
-        table: &str,
+        schema: &TableSchema,
         column: &Column,
         existing: ColumnType,
         value: Value,
@@ -194,14 +194,18 @@ impl ConflictRules {
             (None, Some(large)) => format!(" and has held {large}, which is beyond 2^53"),
             (None, None) => " (columns are not widened until all nodes are upgraded)".to_owned(),
         };
-        let remedy = match is_number(requested) && existing.is_integer() {
+        let fits_float = self.convert(value, ColumnType::F64).is_some();
+        let remedy = match fits_float && existing.is_integer() {
             true => format!("ALTER COLUMN {} TYPE DOUBLE", sql_name(name)),
-            false => format!(
-                "RENAME COLUMN {} TO {}",
-                sql_name(name),
-                sql_name(&format!("{name}_{}", existing.name()))
-            ),
+            false => {
+                let mut unused = format!("{name}_{}", existing.name());
+                while schema.column(&unused).is_some() {
+                    unused.push('_');
+                }
+                format!("RENAME COLUMN {} TO {}", sql_name(name), sql_name(&unused))
+            }
         };
+        let table = &*schema.name;
         conflict(format!(
             "input field \"{name}\" on measurement \"{table}\" is type {}, already exists as type \
              {}{detail}; to accept such values, run ALTER TABLE {} {remedy}",

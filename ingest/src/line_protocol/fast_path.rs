@@ -88,6 +88,7 @@ impl Parser {
             table.count_new_columns(buffer, &self.raw_cells),
             self.raw_cells.len(),
         )?;
+        let cutoff = options.cutoff_of(Some(&table.schema));
         if end - start > options.limits.line_bytes {
             return None;
         }
@@ -95,8 +96,7 @@ impl Parser {
             Some(time) => time,
             None => self.generate_timestamp(line_number, options),
         };
-        if options.cutoff.is_some_and(|cutoff| time < cutoff) || options.exceeds_future_limit(time)
-        {
+        if cutoff.is_some_and(|cutoff| time < cutoff) || options.exceeds_future_limit(time) {
             return None;
         }
         self.available_cells = self.available_cells.checked_sub(cells)?;

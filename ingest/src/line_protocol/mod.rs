@@ -47,7 +47,7 @@ use std::sync::Arc;
 
 use cluster::ShardMap;
 use model::schema::{ColumnChange, NewColumn};
-use model::{DatabaseSchema, PointBatch, Timestamp};
+use model::{Cutoffs, DatabaseSchema, PointBatch, TableSchema, Timestamp};
 
 pub use self::decoder::{Decoder, LineProtocolDecoder, RecordSink};
 pub use self::line_error::{MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
@@ -138,8 +138,10 @@ pub struct ParseOptions<'a> {
     pub timestamps: Option<&'a TimestampAllocator>,
     /// This node's view of the database schema, or `None` if the database does not exist yet.
     pub schema: Option<&'a Arc<DatabaseSchema>>,
-    /// The retention cutoff. Older points are rejected.
+    /// The retention cutoff of the database. Older points are rejected.
     pub cutoff: Option<Timestamp>,
+    /// The cutoffs that override `cutoff` for single tables, if there are any.
+    pub table_cutoffs: Option<&'a Cutoffs>,
     /// Limits on lines and on schema growth.
     pub limits: LineLimits,
     /// The shard map, used to partition rows while parsing. If `None`, all rows go to one
@@ -154,6 +156,15 @@ impl ParseOptions<'_> {
     #[inline]
     fn shard_index(&self, hash: u64) -> u32 {
         self.map.map_or(0, |map| map.position(hash) as u32)
+    }
+
+    /// Returns the retention cutoff of `table`, or of a new table if it is `None`.
+    #[inline]
+    fn cutoff_of(&self, table: Option<&TableSchema>) -> Option<Timestamp> {
+        match (self.table_cutoffs, table) {
+            (Some(cutoffs), Some(table)) => Some(cutoffs.of(table.database, table.id)),
+            _ => self.cutoff,
+        }
     }
 
     /// Returns whether `time` is further ahead of the arrival than the database allows.

@@ -25,7 +25,7 @@ impl Parser {
         options: &ParseOptions<'_>,
     ) -> Result<(), LineError> {
         self.check_key(source)?;
-        let time = self.resolve_time(number, options)?;
+        let time = self.resolve_time(source, number, options)?;
         if let Some(table) = self.bind(source, options)? {
             let series = self.resolve_series(source, series_text, table);
             if self.charge_row(series, table, options) {
@@ -38,6 +38,7 @@ impl Parser {
     /// Returns the timestamp of the current record, if the database accepts it.
     fn resolve_time(
         &mut self,
+        source: &str,
         number: usize,
         options: &ParseOptions<'_>,
     ) -> Result<Timestamp, LineError> {
@@ -49,12 +50,22 @@ impl Parser {
                 ))
             })?,
         };
-        if let Some(cutoff) = options.cutoff.filter(|cutoff| time < *cutoff) {
+        let table = options
+            .table_cutoffs
+            .and(options.schema)
+            .and_then(|schema| {
+                let name = self.record.text(source, self.record.table);
+                schema.tables.get(name).map(|table| &**table)
+            });
+        if let Some(cutoff) = options.cutoff_of(table).filter(|cutoff| time < *cutoff) {
+            let owner = table
+                .and_then(|table| table.retention)
+                .map_or("database", |_| "table");
             if self.record.time.is_none() {
                 self.body_error.get_or_insert(Error::ClockBehind);
             }
             let reason = format!(
-                "point is outside the retention period of its database: data before {} (ns since \
+                "point is outside the retention period of its {owner}: data before {} (ns since \
                  the Unix epoch) has expired",
                 cutoff.0
             );

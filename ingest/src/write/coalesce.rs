@@ -239,7 +239,8 @@ impl Ingest {
                 arrival: body.arrival,
             })
             .collect();
-        let options = self.parse_options(
+        let table_cutoffs = self.cluster.metadata().table_cutoffs(database);
+        let mut options = self.parse_options(
             bodies[0].precision,
             database,
             map,
@@ -248,6 +249,7 @@ impl Ingest {
                 base_timestamp: None,
             },
         );
+        options.table_cutoffs = table_cutoffs.as_deref();
         let mut parser = self.parsers.acquire(database.id);
         let parsed = parser.parse_bodies(&bodies, &options);
         self.parsers.release(database.id, parser);

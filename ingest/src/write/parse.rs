@@ -96,8 +96,10 @@ impl Ingest {
         arrival: Arrival,
         permit: &AdmissionPermit,
     ) -> Result<ParsedBody, Error> {
+        let table_cutoffs = self.cluster.metadata().table_cutoffs(database);
         let options = ParseOptions {
             permit: Some(permit),
+            table_cutoffs: table_cutoffs.as_deref(),
             ..self.parse_options(precision, database, map, arrival)
         };
         let mut parser = self.parsers.acquire(database.id);
@@ -106,7 +108,7 @@ impl Ingest {
         parsed
     }
 
-    /// Returns the options for parsing a body, without an admission permit.
+    /// Returns the options for parsing a body, without an admission permit and table cutoffs.
     pub(super) fn parse_options<'a>(
         &'a self,
         precision: Precision,
@@ -120,6 +122,7 @@ impl Ingest {
             timestamps: arrival.base_timestamp.is_none().then_some(&self.timestamps),
             schema: Some(database),
             cutoff: self.cluster.metadata().retention_cutoff(database),
+            table_cutoffs: None,
             limits: LineLimits {
                 line_bytes: self.options.max_line_bytes,
                 columns_per_table: self.cluster.catalog_service().column_limit(),

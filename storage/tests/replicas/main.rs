@@ -11,6 +11,7 @@ mod last_cache;
 mod random;
 mod receive;
 mod scans;
+mod schema_fences;
 mod snapshots;
 mod split;
 mod support;

@@ -113,3 +113,26 @@ async fn no_row_is_lost_when_database_is_recreated_during_a_split() {
         .await;
     assert_eq!(nodes.storage.rows("d", "cpu").await.len(), DEVICES);
 }
+
+/// The renamed tag returns at another position, so series without the routing tag change shards.
+#[tokio::test(flavor = "multi_thread")]
+async fn lines_go_to_a_new_column_after_the_old_one_is_renamed() {
+    const HOSTS: usize = 24;
+    let nodes = TwoNodeCluster::start().await;
+    let lines = |value: u8| -> String {
+        (0..HOSTS)
+            .map(|host| format!("t,host=h{host} v={value} 1\n"))
+            .collect()
+    };
+    nodes.ingest.write_ok("/write?db=d", &lines(1)).await;
+    nodes.pause_metadata_updates().await;
+
+    let storage = &nodes.storage.cluster;
+    let table = storage.catalog().databases["d"].tables["t"].clone();
+    let rename = model::TableChange::RenameColumn(table.column("host").unwrap().id, "old".into());
+    let service = storage.catalog_service();
+    service.alter_table(&table, rename).await.unwrap();
+
+    nodes.ingest.write_ok("/write?db=d", &lines(2)).await;
+    assert_eq!(nodes.storage.rows("d", "t").await.len(), 2 * HOSTS);
+}
