@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::syntax::{Value, parse};
+use super::syntax::{Value, parse, parse_predicate};
 
 pub(crate) fn check(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
@@ -13,6 +13,9 @@ pub(crate) fn check(data: &[u8]) {
         ("s".to_owned(), Value::string("'; --")),
         ("n".to_owned(), Value::Integer(i64::MIN)),
     ]);
+    if let Err(message) = parse_predicate(&text) {
+        assert!((1..1_000).contains(&message.len()), "{message}");
+    }
     match parse(&text, &parameters) {
         Ok(statements) => {
             let padded = format!("; /* before */ {text}\n; -- after");

@@ -29,8 +29,8 @@ pub struct QueryOptions {
     pub spill_bytes: u64,
     /// Maximum number of spill files. Each holds a file descriptor.
     pub spill_files: usize,
-    /// Timeout of a query that specifies none. `FLUSH` and `COMPACT` default to `max_timeout`
-    /// instead.
+    /// Timeout of a query that specifies none. `FLUSH`, `COMPACT`, `DELETE` and `ERASE` default to
+    /// `max_timeout` instead.
     pub default_timeout: Duration,
     /// Maximum timeout that a query may request.
     pub max_timeout: Duration,
@@ -42,6 +42,9 @@ pub struct QueryOptions {
     pub max_sql_bytes: usize,
     /// Maximum number of buckets in the range of `time_bucket_gapfill`.
     pub max_gap_fill_buckets: usize,
+    /// Maximum number of rows or series that a `DELETE` lists one by one, as it must for a condition
+    /// on fields.
+    pub max_delete_rows: usize,
     /// Number of compute threads.
     pub threads: usize,
     /// The wall clock.
@@ -64,6 +67,7 @@ impl QueryOptions {
             max_concurrent_per_token: 128,
             max_sql_bytes: 1 << 20,
             max_gap_fill_buckets: 1_000_000,
+            max_delete_rows: 100_000,
             threads: std::thread::available_parallelism().map_or(2, usize::from),
             clock,
             writer: None,
@@ -158,6 +162,9 @@ pub struct RunOptions {
     pub settings: Arc<BTreeMap<String, String>>,
     /// Whether to return only the schema of the result, without running the statement.
     pub describe_only: bool,
+    /// The client's key for the request. A `DELETE` that is repeated with the same key within 24
+    /// hours does not remove the rows that were written in between.
+    pub idempotency_key: Option<String>,
 }
 
 /// Consistency level of a query.

@@ -298,7 +298,7 @@ impl QueryExecution {
     }
 
     /// Executes `plan` and returns its single value.
-    async fn evaluate_scalar(
+    pub(super) async fn evaluate_scalar(
         &self,
         query_ctx: &Arc<QueryContext>,
         session: &SessionState,

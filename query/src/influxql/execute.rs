@@ -8,6 +8,7 @@ use cluster::{Cluster, Permission};
 use model::Catalog;
 
 use super::context::Context;
+use super::delete;
 use super::plan::{Plan, Planner, Scope};
 use super::policy;
 use super::select::Cursor;
@@ -85,6 +86,10 @@ fn authorize(context: &Context, statement: &Statement) -> Result<()> {
         }
         Statement::Show(show) => authorize_reads(context, &show.sources)?,
         Statement::Select(select) => authorize_select(context, select)?,
+        Statement::Delete(rows) => delete::authorize(context, "DELETE", &rows.sources)?,
+        Statement::DropMeasurement(source) => {
+            delete::authorize(context, "DROP MEASUREMENT", std::slice::from_ref(source))?;
+        }
     }
     Ok(())
 }
@@ -169,6 +174,14 @@ pub(super) async fn start(
         }
         Statement::RetentionPolicy(change) => {
             policy::apply(context, change).await?;
+            Listing::default()
+        }
+        Statement::Delete(rows) => {
+            delete::delete(context, rows).await?;
+            Listing::default()
+        }
+        Statement::DropMeasurement(source) => {
+            delete::drop_measurement(context, source).await?;
             Listing::default()
         }
     };

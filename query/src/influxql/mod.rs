@@ -1,4 +1,4 @@
-//! InfluxQL: `SELECT`, `SHOW`, databases and retention policies, with the semantics of InfluxDB 1.
+//! InfluxQL: `SELECT`, `SHOW`, `DELETE`, databases and retention policies, as in InfluxDB 1.
 //!
 //! A `SELECT` becomes one SQL query per table on the [`Engine`](crate::Engine), so tokens,
 //! admission, pruning and distribution apply as for any query. Filling, transforms and the levels
@@ -12,6 +12,7 @@
 //! | `encoder` | JSON and MessagePack |
 //! | `execute` | authorizes and starts statements |
 //! | `show`, `select` | execute `SHOW` and `SELECT` |
+//! | `delete` | deletes rows and measurements; InfluxDB 2's delete API |
 //! | `policy` | creates databases; creates and alters retention policies |
 //! | `context` | the task of a request, with its deadline and memory account |
 //! | `condition` | `WHERE` as SQL |
@@ -21,6 +22,7 @@
 
 mod condition;
 mod context;
+mod delete;
 mod encoder;
 mod execute;
 mod plan;
@@ -34,6 +36,7 @@ mod tabular;
 #[cfg(test)]
 mod tests;
 
+pub use self::delete::delete_by_predicate;
 pub use self::encoder::Encoding;
 pub use self::execute::latest_or_cached_catalog;
 pub use self::response::{InfluxQuery, ResponseFormat};

@@ -91,6 +91,10 @@ fn prepare_one(
             statement: change.statement_name().to_owned(),
             hint: "send it to /query".to_owned(),
         }),
+        (Some(Statement::Delete(_) | Statement::DropMeasurement(_)), _) => Err(Error::NotAllowed {
+            statement: "Deleting with InfluxQL".to_owned(),
+            hint: "send the statement to /query, or use SQL".to_owned(),
+        }),
         (Some(statement), true) => Ok((context, statement)),
         _ => Err(Error::sql(
             "expected exactly one InfluxQL statement: send each separately, or use /query",

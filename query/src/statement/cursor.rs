@@ -51,6 +51,16 @@ impl TokenCursor<'_> {
         matched
     }
 
+    /// Consumes `words` if all of them follow.
+    pub(super) fn consume_keywords(&mut self, words: &[&str]) -> bool {
+        let mut ahead = self.clone();
+        let matched = words.iter().all(|word| ahead.consume_keyword(word));
+        if matched {
+            self.position = ahead.position;
+        }
+        matched
+    }
+
     pub(super) fn consume_token(&mut self, token: &Token) -> bool {
         let matched = self.peek() == Some(token);
         self.position += usize::from(matched);

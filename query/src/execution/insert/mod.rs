@@ -12,7 +12,7 @@
 //! | `sink` | writes, with backpressure |
 
 mod convert;
-mod lineage;
+pub(super) mod lineage;
 mod sink;
 mod source;
 mod target;

@@ -22,6 +22,17 @@ pub(crate) enum Statement {
     Show(Box<Show>),
     /// `SELECT`
     Select(Box<Select>),
+    /// `DELETE` or `DROP SERIES`
+    Delete(Box<Delete>),
+    /// `DROP MEASUREMENT name`
+    DropMeasurement(Measurement),
+}
+
+/// A statement that deletes rows.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Delete {
+    pub sources: Vec<Measurement>,
+    pub condition: Option<Expr>,
 }
 
 /// A statement that creates or alters a retention policy.
@@ -112,6 +123,22 @@ pub(crate) struct Measurement {
     pub database: Option<String>,
     pub policy: Option<String>,
     pub name: NameMatcher,
+}
+
+impl Measurement {
+    /// Returns the measurements called `name` in the request's database and retention policy.
+    pub(crate) fn unqualified(name: NameMatcher) -> Measurement {
+        Measurement {
+            database: None,
+            policy: None,
+            name,
+        }
+    }
+
+    /// Returns all measurements of the request's database and retention policy.
+    pub(crate) fn all() -> Measurement {
+        Measurement::unqualified(NameMatcher::all())
+    }
 }
 
 /// A limit and an offset.

@@ -4,6 +4,7 @@
 //! DataFusion.
 
 mod ast;
+mod delete;
 mod lexer;
 mod matcher;
 mod parser;
@@ -11,9 +12,10 @@ mod select;
 mod value;
 
 pub(crate) use self::ast::{
-    Expr, Field, Fill, Measurement, Operator, Page, PolicyAction, Qualifier, RetentionPolicy,
-    Select, Show, ShowKind, Sources, Statement,
+    Delete, Expr, Field, Fill, Measurement, Operator, Page, PolicyAction, Qualifier,
+    RetentionPolicy, Select, Show, ShowKind, Sources, Statement,
 };
+pub(crate) use self::delete::parse_predicate;
 pub(crate) use self::matcher::Pattern;
 pub(crate) use self::parser::parse;
 pub(crate) use self::value::{Kind, Value};

@@ -29,13 +29,7 @@ pub(crate) fn parse(
     query: &str,
     parameters: &BTreeMap<String, Value>,
 ) -> Result<Vec<Statement>, String> {
-    let mut parser = Parser {
-        query,
-        lexemes: tokenize(query, parameters)?,
-        position: 0,
-        depth: 0,
-        operators: 0,
-    };
+    let mut parser = Parser::new(query, parameters)?;
     let mut statements = Vec::new();
     while parser.peek().is_some() {
         if parser.accept(";") {
@@ -67,7 +61,20 @@ pub(super) struct Parser<'a> {
     pub operators: usize,
 }
 
-impl Parser<'_> {
+impl<'a> Parser<'a> {
+    pub(super) fn new(
+        query: &'a str,
+        parameters: &BTreeMap<String, Value>,
+    ) -> Result<Parser<'a>, String> {
+        Ok(Parser {
+            query,
+            lexemes: tokenize(query, parameters)?,
+            position: 0,
+            depth: 0,
+            operators: 0,
+        })
+    }
+
     pub(super) fn peek(&self) -> Option<&Token> {
         self.lexemes.get(self.position).map(|lexeme| &lexeme.token)
     }
@@ -210,6 +217,11 @@ impl Parser<'_> {
             self.retention_policy(true)
         } else if self.accept("ALTER RETENTION POLICY") {
             self.retention_policy(false)
+        } else if self.accept("DELETE") || self.accept("DROP SERIES") {
+            self.delete()
+        } else if self.accept("DROP MEASUREMENT") {
+            let name = NameMatcher::listed([self.name()?]);
+            Ok(Statement::DropMeasurement(Measurement::unqualified(name)))
         } else if self.accept("SHOW DATABASES") {
             Ok(Statement::ShowDatabases)
         } else if self.accept("SHOW RETENTION POLICIES") {
@@ -244,10 +256,10 @@ impl Parser<'_> {
             _ => return self.unexpected("SELECT, SHOW or CREATE DATABASE"),
         };
         format!(
-            "{name} is not supported. The InfluxQL statements are SELECT, CREATE DATABASE, CREATE \
-             and ALTER RETENTION POLICY, and SHOW DATABASES, RETENTION POLICIES, MEASUREMENTS, \
-             FIELD KEYS, TAG KEYS and TAG VALUES. For anything else use SQL: POST /sql?db=… or \
-             /api/v3/query_sql"
+            "{name} is not supported. The InfluxQL statements are SELECT, DELETE, DROP SERIES, \
+             DROP MEASUREMENT, CREATE DATABASE, CREATE and ALTER RETENTION POLICY, and SHOW \
+             DATABASES, RETENTION POLICIES, MEASUREMENTS, FIELD KEYS, TAG KEYS and TAG VALUES. \
+             For anything else use SQL: POST /sql?db=… or /api/v3/query_sql"
         )
     }
 
@@ -258,11 +270,7 @@ impl Parser<'_> {
             self.list(Self::measurement)?
         } else {
             let name = self.clause("WITH MEASUREMENT", Self::name_comparison)?;
-            vec![Measurement {
-                database: None,
-                policy: None,
-                name: name.unwrap_or_else(NameMatcher::all),
-            }]
+            vec![name.map_or_else(Measurement::all, Measurement::unqualified)]
         };
         for source in sources.iter_mut().filter(|s| s.database.is_none()) {
             source.database.clone_from(&database);

@@ -1,0 +1,288 @@
+//! `DELETE`: turns the statement into a condition on tags and time, and sends it to the shards
+//! (decision 0032).
+//!
+//! The statement is planned as the query for its rows, so its condition means what it means in a
+//! `SELECT`. Until the delete is sent, it is retried like any query, and never afterwards.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `condition` | the exact translation of a filter on tags and time |
+//! | `terms` | terms that a list of series or a time range can replace |
+//! | `matches` | the count of the matching rows, and their list for any other filter |
+
+mod condition;
+mod matches;
+mod terms;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use datafusion::datasource::provider_as_source;
+use datafusion::execution::session_state::SessionState;
+use datafusion::logical_expr::utils::{conjunction, split_conjunction};
+use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, ident, lit};
+use futures::TryStreamExt;
+use model::schema::TIME_COLUMN;
+use model::{Catalog, TableSchema};
+use storage::{Condition, DeletePredicate};
+use xxhash_rust::xxh3::xxh3_128;
+
+use self::matches::Matches;
+use super::QueryExecution;
+use super::describe::{describe_command, parameter_fields};
+use super::insert::lineage::reads_table;
+use super::output::PlanOutput;
+use super::side_effects::Progress;
+use crate::context::QueryContext;
+use crate::distributed::collect_remote_stats;
+use crate::error::Error;
+use crate::materialized_view::provider::state_provider;
+use crate::options::{Consistency, PartialResults};
+use crate::outcome::CommandOutcome;
+use crate::scan::plan_util::scanned_shards;
+use crate::sql::read_only;
+use crate::statement::delete_syntax::Delete;
+use crate::{Result, limits};
+
+/// The rows that a `DELETE` selects.
+struct Selection<'a> {
+    table: &'a TableSchema,
+    session: SessionState,
+    /// The plan of all rows of the table.
+    scan: LogicalPlan,
+    /// The terms of the condition, all of which must hold.
+    conjuncts: Vec<Expr>,
+}
+
+impl<'a> Selection<'a> {
+    /// Returns the selection of the same series in each materialized view of the table. A series
+    /// whose rows have all expired exists only there.
+    fn in_views(&self, catalog: &Catalog) -> Result<Vec<Selection<'a>>> {
+        let (Some((database, source)), (Some(name), _)) = (
+            catalog.table(self.table.id),
+            self.scan.schema().qualified_field(0),
+        ) else {
+            return Ok(Vec::new());
+        };
+        let mut conjuncts = self.conjuncts.clone();
+        conjuncts.retain(|conjunct| terms::depends_only_on_tags(conjunct, self.table));
+        let mut selections = Vec::new();
+        for view in &source.views {
+            let states = provider_as_source(state_provider(database, source, view));
+            selections.push(Selection {
+                table: self.table,
+                session: self.session.clone(),
+                scan: LogicalPlanBuilder::scan(name.clone(), states, None)?.build()?,
+                conjuncts: conjuncts.clone(),
+            });
+        }
+        Ok(selections)
+    }
+
+    /// Returns the plan of the rows that satisfy `conjuncts`.
+    fn filtered(&self, conjuncts: &[Expr]) -> Result<LogicalPlan> {
+        let scan = self.scan.clone();
+        Ok(match conjunction(conjuncts.iter().cloned()) {
+            Some(filter) => LogicalPlanBuilder::from(scan).filter(filter)?.build()?,
+            None => scan,
+        })
+    }
+}
+
+impl QueryExecution {
+    /// Runs or describes `delete`, whose permission has been checked. The result is the number of
+    /// matching rows.
+    pub(super) async fn run_delete(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        delete: &Delete,
+    ) -> Result<PlanOutput> {
+        if query_ctx.consistency == Consistency::Stale || query_ctx.partial == PartialResults::Allow
+        {
+            return Err(Error::sql(
+                "DELETE must see every row: remove consistency=stale and partial=allow",
+            ));
+        }
+        self.ensure_fresh_catalog(query_ctx).await?;
+        let mut selection = self.plan_selection(query_ctx, delete).await?;
+        if self.options.describe_only {
+            let parameters = parameter_fields(&selection.filtered(&selection.conjuncts)?)?;
+            return Ok(describe_command(&CommandOutcome::Rows(0), parameters));
+        }
+        self.resolve_rounded_times(query_ctx, &mut selection)
+            .await?;
+        let mut matches = self.choose_form(query_ctx, &selection).await?;
+        let rows = self.find(query_ctx, &selection, &mut matches).await?;
+        if let Matches::Series(..) = matches {
+            for frozen in selection.in_views(&query_ctx.catalog)? {
+                self.find(query_ctx, &frozen, &mut matches).await?;
+            }
+        }
+
+        let (table, id) = (selection.table, self.delete_id(selection.table));
+        // A delete flushes the memtables, so skip one that can have no effect, even on a retry.
+        if rows > 0 || id.is_some() || !table.views.is_empty() {
+            let predicate = DeletePredicate {
+                database: table.database,
+                table: Some(table.id),
+                condition: matches.into_condition(),
+            };
+            self.side_effects.set(Progress::Started);
+            let service = self.executor.cluster.delete_service();
+            service.delete(id, vec![predicate]).await?;
+        }
+        Ok(CommandOutcome::Rows(rows).into())
+    }
+
+    async fn plan_selection<'a>(
+        &self,
+        query_ctx: &'a Arc<QueryContext>,
+        delete: &Delete,
+    ) -> Result<Selection<'a>> {
+        let name = delete.table.table.as_str();
+        let database = delete.table.database.as_deref().unwrap_or(&self.database);
+        let session = self.new_session(query_ctx);
+        let sql = delete.query_text(&self.sql);
+        let plan = self.logical_plan(&session, &sql).await?;
+        limits::check_plan(&plan)?;
+        read_only::ensure_read_only(&plan)?;
+
+        let (scan, conjuncts) = split_query(&plan).ok_or_else(|| {
+            Error::sql("DELETE takes only a WHERE clause: move anything else into a subquery")
+        })?;
+        let table = (query_ctx.catalog.database(database))
+            .and_then(|database| database.tables.get(name))
+            .filter(|table| reads_table(&scan, table.id))
+            .ok_or_else(|| Error::NotAllowed {
+                statement: format!("DELETE FROM {name}"),
+                hint: "it is a view or a system table; delete from the table that holds the rows"
+                    .to_owned(),
+            })?;
+        Ok(Selection {
+            table,
+            session,
+            scan,
+            conjuncts,
+        })
+    }
+
+    /// Replaces terms such as `time::DATE = '2026-01-31'` by the range from the first to the last
+    /// matching row.
+    async fn resolve_rounded_times(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        selection: &mut Selection<'_>,
+    ) -> Result<()> {
+        if !selection.conjuncts.iter().any(terms::selects_an_interval) {
+            return Ok(());
+        }
+        let mut plain = selection.conjuncts.clone();
+        plain.retain(terms::is_plain);
+        let (session, rows) = (&selection.session, selection.filtered(&plain)?);
+        let bound = |function: &str| {
+            let call = session.aggregate_functions()[function].call(vec![ident(TIME_COLUMN)]);
+            LogicalPlanBuilder::from(rows.clone())
+                .aggregate(Vec::<Expr>::new(), [call])?
+                .build()
+        };
+        let (first, last) = (bound("min")?, bound("max")?);
+        let first = Box::pin(self.evaluate_scalar(query_ctx, session, first)).await?;
+        let last = Box::pin(self.evaluate_scalar(query_ctx, session, last)).await?;
+        let conjuncts = &mut selection.conjuncts;
+        conjuncts.retain(|conjunct| !terms::selects_an_interval(conjunct));
+        conjuncts.push(ident(TIME_COLUMN).between(lit(first), lit(last)));
+        Ok(())
+    }
+
+    /// Chooses the most compact form that selects exactly the matching rows.
+    async fn choose_form(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        selection: &Selection<'_>,
+    ) -> Result<Matches> {
+        let all = &selection.conjuncts;
+        if let Some(condition) = self.translate(query_ctx, selection, all).await? {
+            return Ok(Matches::Condition(condition));
+        }
+        // A list of series can replace the terms on tags.
+        let mut others = all.clone();
+        others.retain(|conjunct| !terms::depends_only_on_tags(conjunct, selection.table));
+        if others.len() < all.len()
+            && let Some(condition) = self.translate(query_ctx, selection, &others).await?
+        {
+            return Ok(Matches::Series(condition, BTreeSet::new()));
+        }
+        Ok(Matches::Rows(BTreeMap::new()))
+    }
+
+    /// Returns the condition that is equivalent to `conjuncts`, if there is one.
+    async fn translate(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        selection: &Selection<'_>,
+        conjuncts: &[Expr],
+    ) -> Result<Option<Condition>> {
+        let (session, plan) = (&selection.session, selection.filtered(conjuncts)?);
+        // This inlines scalar subqueries. The optimizer then folds constants such as `now()`.
+        let (plan, ..) = Box::pin(self.physical_plan(query_ctx, session, plan)).await?;
+        let optimized = session.optimize(&plan)?;
+        Ok(condition::of_plan(&optimized, selection.table))
+    }
+
+    /// Adds the matching rows to `matches` and returns their number.
+    async fn find(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        selection: &Selection<'_>,
+        matches: &mut Matches,
+    ) -> Result<u64> {
+        let (table, session) = (selection.table, &selection.session);
+        let limit = self.executor.options.max_delete_rows;
+        let filtered = selection.filtered(&selection.conjuncts)?;
+        let query = matches.query(filtered, table, session, limit)?;
+        let (query, physical, _) = Box::pin(self.physical_plan(query_ctx, session, query)).await?;
+        let shards = scanned_shards(&physical);
+        let mode = self.execution_mode(query_ctx, &shards).await?;
+        let session = Some(session.clone());
+        let mut output = self
+            .run_plan(query_ctx, session, physical, Some(&query), &shards, mode)
+            .await?;
+        let mut rows = 0;
+        while let Some(batch) = output.stream.try_next().await? {
+            rows += matches.add(&batch, table)?;
+            matches.check_limit(rows, limit)?;
+        }
+        drop(output.stream);
+        if let Some(plan) = output.distributed_plan {
+            collect_remote_stats(plan, query_ctx).await;
+        }
+        Ok(rows)
+    }
+
+    /// Returns the id by which shards recognize a repeat of a request with an idempotency key.
+    fn delete_id(&self, table: &TableSchema) -> Option<u128> {
+        let key = self.options.idempotency_key.as_ref()?;
+        let request = (key, table.id, &self.sql, &self.options.parameters);
+        let bytes = serde_json::to_vec(&request).expect("serializing to memory cannot fail");
+        Some(xxh3_128(&bytes))
+    }
+}
+
+/// Splits the plan of `SELECT * FROM t [WHERE …]` into the scan and the terms of the condition.
+/// Returns `None` for any other query.
+fn split_query(plan: &LogicalPlan) -> Option<(LogicalPlan, Vec<Expr>)> {
+    let LogicalPlan::Projection(projection) = plan else {
+        return None;
+    };
+    let (source, conjuncts) = match projection.input.as_ref() {
+        LogicalPlan::Filter(filter) => {
+            (filter.input.as_ref(), split_conjunction(&filter.predicate))
+        }
+        source => (source, Vec::new()),
+    };
+    matches!(
+        source,
+        LogicalPlan::TableScan(_) | LogicalPlan::SubqueryAlias(_)
+    )
+    .then(|| (source.clone(), conjuncts.into_iter().cloned().collect()))
+}

@@ -1,0 +1,153 @@
+//! Executes `DELETE`, `DROP SERIES` and `DROP MEASUREMENT`, and the delete API of InfluxDB 2. Each
+//! becomes one SQL statement per table.
+
+use std::sync::Arc;
+
+use chrono::DateTime;
+use cluster::Permission;
+
+use super::condition::{conjuncts, from_where, quote_identifier};
+use super::context::Context;
+use super::plan::{Scope, Table, TimeEvaluator, TimeRange};
+use super::syntax::{self, Delete, Expr, Kind, Measurement, Operator, Qualifier, Value};
+use crate::Result;
+use crate::engine::Engine;
+use crate::error::Error;
+use crate::options::{AccessMode, RunOptions};
+
+/// Checks that the request may remove data from the databases of `sources`.
+pub(super) fn authorize(context: &Context, statement: &str, sources: &[Measurement]) -> Result<()> {
+    for source in sources {
+        let database = context.scope.database_of(source);
+        let access = &context.options.access;
+        access.check(Permission::Admin, Some(&database))?;
+    }
+    match context.options.access_mode {
+        AccessMode::ReadWrite => Ok(()),
+        AccessMode::ReadOnly => Err(Error::ReadOnly {
+            statement: statement.to_owned(),
+        }),
+    }
+}
+
+/// Executes `DELETE` or `DROP SERIES`.
+pub(super) async fn delete(context: &Context, delete: &Delete) -> Result<()> {
+    let times = TimeEvaluator {
+        now: context.now(),
+        zone: None,
+    };
+    let (condition, range) = times.split(delete.condition.as_ref())?;
+    let tables = find_tables(context, &delete.sources).await?;
+    delete_rows(context, &tables, condition.as_ref(), range).await
+}
+
+/// Executes `DROP MEASUREMENT`. As in InfluxDB, a missing measurement is not an error.
+pub(super) async fn drop_measurement(context: &Context, source: &Measurement) -> Result<()> {
+    for table in find_tables(context, std::slice::from_ref(source)).await? {
+        let name = quote_identifier(&table.schema.name);
+        run(context, &table, &format!("DROP TABLE IF EXISTS {name}")).await?;
+    }
+    Ok(())
+}
+
+/// Executes a request to InfluxDB 2's `/api/v2/delete`.
+///
+/// `start` and `stop` are RFC 3339 times, and both are included. `predicate` is empty or has the
+/// form `_measurement="m" AND tag="a" AND other!="b"`.
+///
+/// # Errors
+///
+/// Fails if the request is invalid or not permitted, or like a SQL `DELETE`. The tables before the
+/// one that failed keep their deletes.
+pub async fn delete_by_predicate(
+    engine: &Arc<Engine>,
+    database: &str,
+    (start, stop): (&str, &str),
+    predicate: &str,
+    options: RunOptions,
+) -> Result<()> {
+    let context = Context {
+        engine: engine.clone(),
+        options,
+        scope: Scope {
+            database: database.to_owned(),
+            policy: String::new(),
+        },
+    };
+    let sources = [Measurement::all()];
+    authorize(&context, "DELETE", &sources)?;
+    let range = TimeRange {
+        start: parse_time("start", start)?,
+        end: parse_time("stop", stop)?,
+    };
+    if range.start > range.end {
+        return Err(Error::sql("invalid time range: start is after stop"));
+    }
+    let terms = syntax::parse_predicate(predicate)
+        .map_err(|reason| Error::sql(format!("invalid predicate: {reason}")))?;
+
+    let mut tables = find_tables(&context, &sources).await?;
+    let mut condition = None;
+    for (key, operator, value) in terms {
+        match key.as_str() {
+            "_measurement" => tables
+                .retain(|table| (*table.schema.name == *value) == (operator == Operator::Equal)),
+            "_field" => {
+                return Err(Error::sql(
+                    "invalid predicate: deleting by _field is not supported; remove a field with \
+                     ALTER TABLE … DROP COLUMN",
+                ));
+            }
+            _ => {
+                let tag = Expr::Column(key, Some(Qualifier::Kind(Kind::Tag)));
+                let term = Expr::binary(operator, tag, Expr::Literal(Value::string(&value)));
+                condition = Some(match condition {
+                    Some(earlier) => Expr::binary(Operator::And, earlier, term),
+                    None => term,
+                });
+            }
+        }
+    }
+    delete_rows(&context, &tables, condition.as_ref(), range).await
+}
+
+/// Parses an RFC 3339 time into nanoseconds. A time outside their range means no bound.
+fn parse_time(name: &str, text: &str) -> Result<i64> {
+    let time = DateTime::parse_from_rfc3339(text).map_err(|error| {
+        Error::sql(format!(
+            "invalid {name} time: {error}; use RFC 3339, such as 2026-01-31T12:00:00Z"
+        ))
+    })?;
+    let unbounded = if time.timestamp() < 0 {
+        i64::MIN
+    } else {
+        i64::MAX
+    };
+    Ok(time.timestamp_nanos_opt().unwrap_or(unbounded))
+}
+
+async fn find_tables(context: &Context, sources: &[Measurement]) -> Result<Vec<Table>> {
+    // A stale catalog would take a new tag for one that no row has.
+    context.cluster().metadata().refresh().await?;
+    context.scope.tables(&context.cluster().catalog(), sources)
+}
+
+async fn delete_rows(
+    context: &Context,
+    tables: &[Table],
+    condition: Option<&Expr>,
+    range: TimeRange,
+) -> Result<()> {
+    for table in tables {
+        if let Some(filters) = conjuncts(&table.schema, condition, range)? {
+            let sql = format!("DELETE{}", from_where(&table.schema, &filters));
+            run(context, table, &sql).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn run(context: &Context, table: &Table, sql: &str) -> Result<()> {
+    let results = context.run_sql(&table.database, sql).await?;
+    results.collect().await.map(drop)
+}

@@ -1,0 +1,138 @@
+//! `ALTER TABLE`: its syntax, and the resolution of its names to ids.
+//!
+//! ```text
+//! ALTER TABLE [IF EXISTS] [d.]t DROP [COLUMN] [IF EXISTS] c
+//!                             | RENAME [COLUMN] a TO b
+//!                             | RENAME TO u
+//!                             | ALTER [COLUMN] c [SET DATA] TYPE DOUBLE
+//!                             | SET retention = '30d' | none | DEFAULT
+//! ```
+
+use datafusion::sql::sqlparser::tokenizer::Token;
+use model::schema::TIME_COLUMN;
+use model::{ColumnId, ColumnType, TableChange, TableRetention, TableSchema};
+
+use super::columns::Role;
+use super::cursor::{TableName, TokenCursor};
+use super::database_syntax::{consume_name, parse_limit};
+use super::table_syntax::role_of_type;
+use crate::Result;
+use crate::error::{Error, SqlErrorCause};
+
+/// An `ALTER TABLE` statement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct AlterTable {
+    pub name: TableName,
+    pub if_exists: bool,
+    pub action: Action,
+}
+
+/// A [`TableChange`] whose columns are given by name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    DropColumn { column: String, if_exists: bool },
+    RenameColumn { column: String, to: String },
+    Rename { to: String },
+    Widen { column: String },
+    Retention(Option<TableRetention>),
+}
+
+/// Parses what follows `ALTER TABLE`.
+pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<AlterTable> {
+    let if_exists = cursor.consume_keywords(&["IF", "EXISTS"]);
+    let name = cursor.parse_table_name()?;
+    let action = if cursor.consume_keyword("DROP") {
+        cursor.consume_keyword("COLUMN");
+        let if_exists = cursor.consume_keywords(&["IF", "EXISTS"]);
+        let column = cursor.parse_identifier("a column name")?;
+        Action::DropColumn { column, if_exists }
+    } else if cursor.consume_keywords(&["RENAME", "TO"]) {
+        let to = cursor.parse_identifier("a table name")?;
+        Action::Rename { to }
+    } else if cursor.consume_keyword("RENAME") {
+        cursor.consume_keyword("COLUMN");
+        let column = cursor.parse_identifier("a column name")?;
+        cursor.expect_keyword("TO")?;
+        let to = cursor.parse_identifier("a column name")?;
+        Action::RenameColumn { column, to }
+    } else if cursor.consume_keyword("ALTER") {
+        cursor.consume_keyword("COLUMN");
+        let column = cursor.parse_identifier("a column name")?;
+        parse_double_type(cursor)?;
+        Action::Widen { column }
+    } else if cursor.consume_keyword("SET") {
+        Action::Retention(parse_retention(cursor)?)
+    } else {
+        return Err(cursor.expected_error(
+            "DROP COLUMN, RENAME COLUMN, RENAME TO, ALTER COLUMN or SET (writes add new columns)",
+        ));
+    };
+    Ok(AlterTable {
+        name,
+        if_exists,
+        action,
+    })
+}
+
+fn parse_double_type(cursor: &mut TokenCursor<'_>) -> Result<()> {
+    cursor.consume_keywords(&["SET", "DATA"]);
+    cursor.expect_keyword("TYPE")?;
+    let error = cursor.expected_error("DOUBLE (for another type, rename or drop the column)");
+    let words: Vec<String> = std::iter::from_fn(|| cursor.next_word()).collect();
+    match role_of_type(&words.join(" ")) {
+        Some(Role::Field(ColumnType::F64)) => Ok(()),
+        _ => Err(error),
+    }
+}
+
+fn parse_retention(cursor: &mut TokenCursor<'_>) -> Result<Option<TableRetention>> {
+    let is_parenthesized = cursor.consume_token(&Token::LParen);
+    if !consume_name(cursor, "retention")? {
+        return Err(cursor.expected_error("retention"));
+    }
+    let retention = match cursor.consume_keyword("DEFAULT") {
+        true => None,
+        false => {
+            Some(parse_limit(cursor)?.map_or(TableRetention::Unlimited, TableRetention::Period))
+        }
+    };
+    if is_parenthesized {
+        cursor.expect_token(&Token::RParen)?;
+    }
+    Ok(retention)
+}
+
+impl Action {
+    /// Returns the change to `table`, or `None` for `DROP COLUMN IF EXISTS` of a missing column.
+    pub(super) fn resolve(self, table: &TableSchema) -> Result<Option<TableChange>> {
+        Ok(Some(match self {
+            Action::DropColumn { column, if_exists } => match column_id(table, &column) {
+                Err(error) if if_exists && error.is_not_found() => return Ok(None),
+                id => TableChange::DropColumn(id?),
+            },
+            Action::RenameColumn { column, to } => {
+                TableChange::RenameColumn(column_id(table, &column)?, to.into())
+            }
+            Action::Rename { to } => TableChange::Rename(to.into()),
+            Action::Widen { column } => TableChange::Widen(column_id(table, &column)?),
+            Action::Retention(retention) => TableChange::Retention(retention),
+        }))
+    }
+}
+
+fn column_id(table: &TableSchema, name: &str) -> Result<ColumnId> {
+    match table.column(name) {
+        Some(column) => Ok(column.id),
+        None if name == TIME_COLUMN => Err(Error::sql(
+            "column 'time' is the timestamp of every row and cannot be altered",
+        )),
+        None => Err(Error::Sql {
+            message: format!(
+                "column '{name}' of table '{}' does not exist: list the columns with SHOW COLUMNS",
+                table.name
+            ),
+            position: None,
+            cause: SqlErrorCause::ColumnNotFound(name.to_owned()),
+        }),
+    }
+}
