@@ -15,7 +15,7 @@ const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OP
 
 /// One request on the database `home` for each route and method that operates on it, as `(method,
 /// path, query, body, required permission)`.
-const REQUESTS: [(&str, &str, &str, &str, &str); 31] = [
+const REQUESTS: [(&str, &str, &str, &str, &str); 36] = [
     ("POST", "/write", "db=home", "m v=1", "write"),
     ("POST", "/api/v2/write", "bucket=home", "m v=1", "write"),
     ("POST", "/api/v3/write_lp", "db=home", "m v=1", "write"),
@@ -97,6 +97,35 @@ const REQUESTS: [(&str, &str, &str, &str, &str); 31] = [
         "admin",
     ),
     ("POST", "/sql", "db=home", "KILL QUERY 1", "all"),
+    (
+        "POST",
+        "/sql",
+        "db=home",
+        "DELETE FROM m WHERE time < '1980-01-01'",
+        "admin",
+    ),
+    (
+        "POST",
+        "/sql",
+        "db=other",
+        "ALTER TABLE home.m DROP COLUMN IF EXISTS none",
+        "admin",
+    ),
+    ("POST", "/query", "db=home&q=DELETE+FROM+none", "", "admin"),
+    (
+        "POST",
+        "/query",
+        "db=home&q=DROP+MEASUREMENT+none",
+        "",
+        "admin",
+    ),
+    (
+        "POST",
+        "/api/v2/delete",
+        "bucket=home",
+        r#"{"start":"1970-01-01T00:00:00Z","stop":"1980-01-01T00:00:00Z"}"#,
+        "admin",
+    ),
     ("GET", "/query", "db=home&q=SHOW%20MEASUREMENTS", "", "read"),
     ("GET", "/query", "db=home&q=SELECT+v+FROM+m", "", "read"),
     (

@@ -463,6 +463,17 @@ pub struct Settings {
     )]
     pub query_max_gap_fill_buckets: u32,
 
+    /// Maximum number of rows that a DELETE with a condition on fields may match; more return 400
+    #[arg(
+        long,
+        env = "ALLUVIUM_QUERY_MAX_DELETE_ROWS",
+        value_name = "N",
+        default_value_t = 100_000,
+        help_heading = "Queries",
+        value_parser = values::parse_count
+    )]
+    pub query_max_delete_rows: u32,
+
     /// Maximum disk space for query spill files; queries that exceed it return 507
     #[arg(
         long,

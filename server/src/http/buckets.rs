@@ -183,7 +183,7 @@ pub(super) async fn get_or_update_bucket(
 }
 
 /// Returns the databases that the caller has access to, sorted by ID.
-async fn visible_databases(api: &ApiState, access: &Access) -> Vec<Arc<DatabaseSchema>> {
+pub(super) async fn visible_databases(api: &ApiState, access: &Access) -> Vec<Arc<DatabaseSchema>> {
     let catalog = latest_or_cached_catalog(&api.cluster).await;
     let mut databases: Vec<Arc<DatabaseSchema>> = catalog.databases.values().cloned().collect();
     databases.retain(|d| access.only_database().is_none_or(|only| *only == d.name));
@@ -202,7 +202,7 @@ fn respond(
     }
 }
 
-fn bucket_id(database: &DatabaseSchema) -> String {
+pub(super) fn bucket_id(database: &DatabaseSchema) -> String {
     format!("{:016x}", database.id.0)
 }
 

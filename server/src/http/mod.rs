@@ -14,7 +14,7 @@
 //! | `grpc` | passes gRPC calls to the Flight service |
 //! | `databases`, `tokens`, `admin` | database, token and cluster administration |
 //! | `backup` | the snapshots and files that `alluvium backup` copies |
-//! | `buckets` | InfluxDB 2's buckets and organizations |
+//! | `buckets`, `delete` | InfluxDB 2's buckets, organizations and delete API |
 //! | `console` | the static files of the web console |
 //! | `probes` | `/ping`, `/health`, `/ready` and `/settings` |
 //! | `request`, `request_body`, `body_limits` | parameters; reading bodies, and their limits |
@@ -29,6 +29,7 @@ mod body_limits;
 mod buckets;
 mod console;
 mod databases;
+mod delete;
 mod dialect;
 mod dispatch;
 mod error;

@@ -6,6 +6,25 @@ use http::{HeaderMap, HeaderName};
 
 use super::api_error::ApiError;
 
+/// Request header that makes retries of a write or a delete idempotent.
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+/// Returns the idempotency key, if any. A non-ASCII key is rejected instead of ignored, because a
+/// retry without it could overwrite a newer write.
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
+    let Some(value) = headers.get(&IDEMPOTENCY_KEY) else {
+        return Ok(None);
+    };
+    match value.to_str() {
+        Ok(key) => Ok(Some(key).filter(|key| !key.is_empty())),
+        Err(_) => Err(ApiError::invalid_parameter(
+            "Idempotency-Key",
+            &String::from_utf8_lossy(value.as_bytes()),
+            "use printable ASCII",
+        )),
+    }
+}
+
 /// Returns the client's permissions. Requests that did not come through the listener have full
 /// access.
 pub(super) fn access_of(request: &Request) -> Access {

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use axum::extract::Request;
 use axum::response::Response;
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Extension, Router};
 use cluster::{Clock, Cluster};
 use http::StatusCode;
@@ -18,6 +18,7 @@ use query::Engine;
 
 use super::buckets::{create_bucket, get_or_update_bucket, list_buckets, list_orgs};
 use super::databases::{create_database, drop_database, list_databases};
+use super::delete::handle_delete;
 use super::error::{error_response, method_not_allowed_response};
 use super::influxql::{handle_query, handle_query_influxql};
 use super::request_id::RequestId;
@@ -75,6 +76,7 @@ pub fn influx_router(ingest: Arc<Ingest>, engine: Arc<Engine>, cluster: Arc<Clus
                 .post(create_database)
                 .delete(drop_database),
         )
+        .route("/api/v2/delete", post(handle_delete))
         .route("/api/v2/orgs", get(list_orgs))
         .route("/api/v2/buckets", get(list_buckets).post(create_bucket))
         .route(

@@ -21,7 +21,7 @@ pub const FLIGHT_PATH_PREFIX: &str = "/arrow.flight.protocol.FlightService/";
 pub const BUCKET_PATH_PREFIX: &str = "/api/v2/buckets/";
 
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 34] = [
+pub static ROUTES: [(&str, AuthRequirement); 35] = [
     ("/write", AuthRequirement::Token),
     ("/api/v2/write", AuthRequirement::Token),
     ("/api/v3/write_lp", AuthRequirement::Token),
@@ -31,6 +31,7 @@ pub static ROUTES: [(&str, AuthRequirement); 34] = [
     ("/api/v3/query_influxql", AuthRequirement::Token),
     ("/api/v3/configure/database", AuthRequirement::Token),
     ("/api/v3/configure/token", AuthRequirement::GlobalAdmin),
+    ("/api/v2/delete", AuthRequirement::Token),
     ("/api/v2/orgs", AuthRequirement::Token),
     ("/api/v2/buckets", AuthRequirement::Token),
     (BUCKET_PATH_PREFIX, AuthRequirement::Token),

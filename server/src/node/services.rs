@@ -77,6 +77,7 @@ pub(super) fn start_services(
         max_concurrent_per_token: settings.query_max_concurrent_per_token as usize,
         max_sql_bytes: settings.query_max_sql_bytes.0 as usize,
         max_gap_fill_buckets: settings.query_max_gap_fill_buckets as usize,
+        max_delete_rows: settings.query_max_delete_rows as usize,
         writer: Some(Arc::new(IngestWriter {
             ingest: ingest.clone(),
             runtime: tokio::runtime::Handle::current(),

@@ -22,6 +22,7 @@ use serde_json::json;
 pub(super) use self::params::{RequestError, SqlParams};
 use self::params::{decode_utf8, read_body};
 use self::response::result_response;
+use super::request::idempotency_key;
 use super::request_id::RequestId;
 
 const QUERY_ID: HeaderName = HeaderName::from_static("alluvium-query-id");
@@ -173,6 +174,9 @@ async fn run_query(
     let access = request_parts.extensions.get().cloned().unwrap_or_default();
     let options = RunOptions {
         access,
+        idempotency_key: idempotency_key(&request_parts.headers)
+            .map_err(|error| RequestError(StatusCode::BAD_REQUEST, error.to_string()))?
+            .map(str::to_owned),
         ..params.run_options(&request_parts.method)?
     };
     let database = params.database.as_deref().unwrap_or(DEFAULT_DATABASE);

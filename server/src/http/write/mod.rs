@@ -22,7 +22,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use bytes::Bytes;
 use cluster::{Access, Permission};
-use http::{HeaderMap, HeaderName, Method, StatusCode, Version, header};
+use http::{HeaderMap, Method, StatusCode, Version, header};
 use http_body_util::Full;
 use hyper::body::Body as HttpBody;
 use ingest::body::{self, Encoding};
@@ -33,12 +33,9 @@ use self::params::WriteParams;
 use super::api_error::{ApiError, api_error_response};
 use super::dialect::{ARROW_PATH, Dialect, JSON_PATH};
 use super::error_body::{json_response, rejected_lines_body, set_error_header};
-use super::request::{access_of, header_str};
+use super::request::{access_of, header_str, idempotency_key};
 use super::request_body::{BodyChunks, discard, parse_encoding};
 use super::request_id::RequestId;
-
-/// Request header that makes retries of a write idempotent.
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// Returns the router for the write endpoints.
 pub(super) fn router(ingest: Arc<Ingest>) -> Router {
@@ -290,20 +287,4 @@ fn rejected_lines_response(
     let mut response = json_response(StatusCode::BAD_REQUEST, body);
     set_error_header(response.headers_mut(), params.dialect, &error);
     response
-}
-
-/// Returns the idempotency key, if any. A non-ASCII key is rejected instead of ignored, because a
-/// retry without it could overwrite a newer write.
-fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
-    let Some(value) = headers.get(&IDEMPOTENCY_KEY) else {
-        return Ok(None);
-    };
-    match value.to_str() {
-        Ok(key) => Ok(Some(key).filter(|key| !key.is_empty())),
-        Err(_) => Err(ApiError::invalid_parameter(
-            "Idempotency-Key",
-            &String::from_utf8_lossy(value.as_bytes()),
-            "use printable ASCII",
-        )),
-    }
 }

@@ -162,8 +162,8 @@ async fn each_error_maps_to_its_http_status() {
         (
             "POST",
             "/sql".to_owned(),
-            "DELETE FROM phone WHERE device_id = 'x'",
-            StatusCode::NOT_IMPLEMENTED,
+            "DELETE FROM phone WHERE device_id = 'x' LIMIT 1",
+            StatusCode::BAD_REQUEST,
         ),
         (
             "POST",

@@ -1,0 +1,93 @@
+//! The handler for InfluxDB 2's delete API.
+//!
+//! ```text
+//! POST /api/v2/delete?bucket=home   {"start": "…", "stop": "…", "predicate": "…"}   204
+//! ```
+
+use std::sync::Arc;
+
+use axum::extract::{Extension, Request, State};
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+use model::schema::bucket_database;
+use query::RunOptions;
+use query::influxql::delete_by_predicate;
+use serde::Deserialize;
+
+use super::api_error::{ApiError, api_error_response};
+use super::buckets::{bucket_id, visible_databases};
+use super::dialect::Dialect;
+use super::error::error_response_in_dialect;
+use super::request::{access_of, idempotency_key, query_parameter};
+use super::request_body::read_small;
+use super::request_id::RequestId;
+use super::services::ApiState;
+use super::sql::HandlerError;
+
+/// The body of a request. Unknown keys are rejected, because a misspelled `predicate` would delete
+/// all rows of the time range.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DeleteBody {
+    start: String,
+    stop: String,
+    predicate: Option<String>,
+}
+
+/// Deletes the rows of a bucket that are in a time range and match a predicate.
+pub(super) async fn handle_delete(
+    State(api): State<Arc<ApiState>>,
+    Extension(id): Extension<RequestId>,
+    request: Request,
+) -> Response {
+    let (database, body, options) = match read_request(&api, request).await {
+        Ok(parts) => parts,
+        Err(error) => return api_error_response("delete", Dialect::InfluxV2, &error, id),
+    };
+    let range = (body.start.as_str(), body.stop.as_str());
+    let predicate = body.predicate.as_deref().unwrap_or_default();
+    match delete_by_predicate(&api.engine, &database, range, predicate, options).await {
+        Ok(()) => StatusCode::NO_CONTENT.into_response(),
+        Err(error) => {
+            let message = error.to_string();
+            let status = HandlerError::Query(error)
+                .into_response(id.as_str())
+                .status();
+            error_response_in_dialect(status, Dialect::InfluxV2, &message, id)
+        }
+    }
+}
+
+/// Returns the database, the body and the options of a request.
+async fn read_request(
+    api: &ApiState,
+    request: Request,
+) -> Result<(String, DeleteBody, RunOptions), ApiError> {
+    let options = RunOptions {
+        access: access_of(&request),
+        idempotency_key: idempotency_key(request.headers())?.map(str::to_owned),
+        ..RunOptions::default()
+    };
+    let [name, id] =
+        ["bucket", "bucketID"].map(|parameter| query_parameter(request.uri().query(), parameter));
+    let bytes = read_small(&mut request.into_body(), api.ingest.admission()).await?;
+    let body = serde_json::from_slice(&bytes).map_err(|error| {
+        ApiError::Ingest(ingest::Error::InvalidBody {
+            reason: format!("{error}; expected JSON with start, stop and predicate"),
+        })
+    })?;
+    let database = match (name.is_empty(), id.is_empty()) {
+        (false, _) => bucket_database(&name).to_owned(),
+        (true, false) => {
+            let databases = visible_databases(api, &options.access).await;
+            let found = databases.iter().find(|database| bucket_id(database) == id);
+            let database = found.ok_or(cluster::Error::DatabaseNotFound { name: id })?;
+            database.name.to_string()
+        }
+        (true, true) => {
+            let hint = "name the database to delete from";
+            return Err(ApiError::invalid_parameter("bucket", "", hint));
+        }
+    };
+    Ok((database, body, options))
+}
