@@ -1,12 +1,24 @@
 // The frame of the console: navigation, the choice of database, and the page of the current route.
 
-import { Activity, Cpu, Database, LogOut, Moon, PencilLine, Server, Sun, WifiOff } from "lucide";
+import {
+  Activity,
+  Archive,
+  Cpu,
+  Database,
+  LogOut,
+  Moon,
+  PencilLine,
+  Server,
+  Sun,
+  WifiOff,
+} from "lucide";
 import { useEffect } from "preact/hooks";
 import { listDatabases, loadCatalog } from "./api/catalog";
 import { isOffline, needsToken, setToken, token } from "./api/http";
 import { ClusterPage } from "./pages/cluster/page";
 import { DevicePage } from "./pages/devices/device";
 import { FleetPage } from "./pages/devices/fleet";
+import { LifecyclePage } from "./pages/lifecycle";
 import { LoginPage } from "./pages/login";
 import { QueryPage } from "./pages/query/page";
 import { WritePage } from "./pages/write/page";
@@ -20,6 +32,7 @@ const PAGES = [
   { id: "query", title: "Query", icon: Activity },
   { id: "devices", title: "Devices", icon: Cpu },
   { id: "cluster", title: "Cluster", icon: Server },
+  { id: "lifecycle", title: "Lifecycle", icon: Archive },
   { id: "write", title: "Write", icon: PencilLine },
 ];
 /** The database that SQL accepts even before anything is written. */
@@ -133,6 +146,8 @@ function Page({ db, onSchemaChange }: { db: string; onSchemaChange: () => void }
       );
     case "cluster":
       return <ClusterPage db={db} />;
+    case "lifecycle":
+      return <LifecyclePage db={db} />;
     case "write":
       return <WritePage key={db} db={db} catalog={catalog.data} onWrite={reload} />;
     default:

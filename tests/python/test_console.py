@@ -439,11 +439,32 @@ def test_click_during_the_first_load_is_not_undone(browser, server):
 
 
 @slow
+def test_lifecycle_page_lists_backups_erasures_views_and_tiers(server, console, tmp_path):
+    write(server, sensor_lines("a") + sensor_lines("b"))
+    server.sql(
+        "CREATE MATERIALIZED VIEW hourly AS "
+        "SELECT time_bucket('1h', time) AS time, avg(celsius) AS celsius FROM sensor GROUP BY 1"
+    )
+    server.sql("ERASE DEVICE 'b' WAIT")
+    backup = server.run("backup", "--to", (tmp_path / "backups").as_uri(), "--url", server.url)
+    assert backup.returncode == 0, backup.stderr
+    page = console.open("lifecycle")
+    for title, text in [
+        ("Backups", "complete"),
+        ("Erasures", "complete"),
+        ("Materialized views", "hourly"),
+        ("Files by tier", "never"),
+    ]:
+        expect(page.get_by_role("region", name=title).last).to_contain_text(text)
+    console.assert_accessible()
+
+
+@slow
 def test_pages_fit_768_pixels_and_work_from_the_keyboard(server, console):
     write(server, sensor_lines("a"))
     page = console.page
     page.set_viewport_size({"width": 768, "height": 1024})
-    for name in ("query", "cluster", "write", "devices"):
+    for name in ("query", "cluster", "lifecycle", "write", "devices"):
         console.open(name)
         console.wait_until_loaded()
         assert page.locator("main").evaluate("(main) => main.scrollWidth") == 768

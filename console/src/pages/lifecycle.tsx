@@ -1,0 +1,135 @@
+// The Lifecycle page: backups, erasures, materialized views and the size of each storage tier.
+
+import type { ComponentChildren } from "preact";
+import { select } from "../api/sql";
+import { useResource } from "../state/resource";
+import { formatBytes, formatCount, formatDuration, formatTime } from "../ui/format";
+import { Badge, Card, Empty, Loaded, Scroller, type Tone } from "../ui/layout";
+
+const INTERVAL_MS = 10_000;
+const TONES: Record<string, Tone> = { complete: "good", pending: "warning", failed: "bad" };
+
+/** Renders a value that is not NULL. */
+type Render = (value: string) => ComponentChildren;
+
+interface Section {
+  title: string;
+  sql: string;
+  /** The heading and the rendering of each column of `sql`, and the text that stands for NULL. */
+  columns: [heading: string, render: Render, ifNull?: string][];
+  /** The command that creates the first row. */
+  hint: string;
+}
+
+const text: Render = (value) => value;
+const bytes: Render = (value) => formatBytes(Number(value));
+const period: Render = (nanoseconds) => formatDuration(Number(nanoseconds) / 1e6);
+const state: Render = (value) => <Badge tone={TONES[value] ?? "neutral"}>{value}</Badge>;
+
+const SECTIONS: Section[] = [
+  {
+    title: "Backups",
+    sql: `SELECT id, state, started_at, bytes, copied_bytes FROM system.backups
+      ORDER BY started_at DESC LIMIT 10`,
+    columns: [
+      ["Backup", text],
+      ["State", state],
+      ["Started", formatTime],
+      ["Size", bytes],
+      ["Copied", bytes],
+    ],
+    hint: "alluvium backup --to URL",
+  },
+  {
+    title: "Erasures",
+    sql: `SELECT id, state, database, devices, requested_at, pending_nodes FROM system.erasures
+      ORDER BY state DESC, id DESC LIMIT 10`,
+    columns: [
+      ["Erasure", text],
+      ["State", state],
+      ["Database", text],
+      ["Devices", formatCount],
+      ["Requested", formatTime],
+      ["Waiting for", text],
+    ],
+    hint: "ERASE DEVICE 'id'",
+  },
+  {
+    title: "Materialized views",
+    sql: `SELECT name, database, source_table, bucket, retention_ns
+      FROM system.materialized_views ORDER BY database, name`,
+    columns: [
+      ["View", text],
+      ["Database", text],
+      ["Table", text],
+      ["Bucket", text],
+      ["Retention", period, "unlimited"],
+    ],
+    hint: "CREATE MATERIALIZED VIEW v AS SELECT …",
+  },
+  {
+    title: "Files by tier",
+    sql: `SELECT d.database, tier_after_ns,
+        sum(CASE tier WHEN 'local' THEN bytes END) AS on_disk,
+        sum(CASE tier WHEN 'object_store' THEN bytes END) AS in_store
+      FROM system.databases d JOIN system.files f ON d.database = f.database
+      GROUP BY 1, 2 ORDER BY 1`,
+    columns: [
+      ["Database", text],
+      ["Days move after", period, "never"],
+      ["Local disk", bytes],
+      ["Object store", bytes],
+    ],
+    hint: "FLUSH",
+  },
+];
+
+export function LifecyclePage({ db }: { db: string }) {
+  return (
+    <div class="page">
+      <h1 class="visually-hidden">Lifecycle</h1>
+      {SECTIONS.map((section) => (
+        <SectionCard key={section.title} db={db} section={section} />
+      ))}
+    </div>
+  );
+}
+
+function SectionCard({ db, section }: { db: string; section: Section }) {
+  const { title, sql, columns, hint } = section;
+  const load = (signal: AbortSignal) => select({ db, sql, isStale: true }, signal);
+  const resource = useResource(load, [db, sql], INTERVAL_MS);
+  return (
+    <Card title={title}>
+      <Loaded resource={resource}>
+        {(rows) =>
+          rows.length === 0 ? (
+            <Empty title="None yet" detail={<code>{hint}</code>} />
+          ) : (
+            <Scroller label={title}>
+              <table class="list">
+                <thead>
+                  <tr>
+                    {columns.map(([heading]) => (
+                      <th key={heading}>{heading}</th>
+                    ))}
+                  </tr>
+                </thead>
+                <tbody>
+                  {rows.map((row, index) => (
+                    <tr key={index}>
+                      {Object.values(row).map((value, i) => {
+                        const [heading, render, ifNull = "–"] = columns[i]!;
+                        return <td key={heading}>{value ? render(value) : ifNull}</td>;
+                      })}
+                    </tr>
+                  ))}
+                </tbody>
+              </table>
+            </Scroller>
+          )
+        }
+      </Loaded>
+    </Card>
+  );
+}
