@@ -333,6 +333,7 @@ mod tests {
         let disk: Arc<dyn FileSystem> = Arc::new(FaultInjectionFileSystem::new(1));
         let data_dir = PathBuf::from("/data");
         let options = ClusterOptions {
+            tier: None,
             node: "n1".to_owned(),
             data_dir: data_dir.clone(),
             fs: disk.clone(),
