@@ -51,6 +51,18 @@ impl Bodies {
         convert: impl Fn(&mut Vec<u8>),
     ) -> Bodies {
         let mut fleet = Fleet::new(fleet);
+        let next_line = |text: &mut Vec<u8>| fleet.next_line(text).is_some();
+        Bodies::from_lines(next_line, lines_per_request, target, convert)
+    }
+
+    /// Like [`generate_as`](Bodies::generate_as), for any source of lines. `next_line` appends one
+    /// line to its argument, or returns `false` if none is left.
+    pub(crate) fn from_lines(
+        mut next_line: impl FnMut(&mut Vec<u8>) -> bool,
+        lines_per_request: usize,
+        target: &str,
+        convert: impl Fn(&mut Vec<u8>),
+    ) -> Bodies {
         let mut bodies = Bodies {
             is_mqtt: false,
             bytes: Vec::new(),
@@ -62,7 +74,7 @@ impl Bodies {
         loop {
             text.clear();
             let mut lines = 0;
-            while lines < lines_per_request && fleet.next_line(&mut text).is_some() {
+            while lines < lines_per_request && next_line(&mut text) {
                 lines += 1;
             }
             if lines == 0 {

@@ -32,7 +32,9 @@ use crate::server::Server;
 
 /// Benchmarks a server with pre-generated line protocol and prints the results as JSON.
 #[derive(Parser)]
+#[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "Examples:
+  bench compare                              ingest, size and queries against other databases
   bench --case bulk                          10 million rows, 5,000 lines per request, 2 connections
   bench --case one --rows 500000             one line per request, 64 connections
   bench --case all --server target/release/alluvium
@@ -69,6 +71,8 @@ struct Arguments {
     /// Additional flags for `alluvium serve`, for example --serve-flag=--shards=1
     #[arg(long)]
     serve_flag: Vec<String>,
+    #[command(subcommand)]
+    action: Option<compare::Action>,
 }
 
 /// Number of requests sent to the null server.
@@ -84,6 +88,9 @@ struct Case {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
+    if let Some(action) = &arguments.action {
+        return action.run();
+    }
     let dir = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);
     if let case @ ("asof" | "protocols" | "tier") = arguments.case.as_str() {
         let result = python_case::run(case, &server_binary(&arguments)?, &dir)?;

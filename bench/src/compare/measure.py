@@ -1,0 +1,223 @@
+"""Runs one suite: loads the servers in turn, times the queries in rounds, and measures the files.
+
+A server or query that fails is recorded with an `error`, and the suite continues without it.
+"""
+
+import contextlib
+import json
+import os
+import pathlib
+import random
+import statistics
+import tempfile
+import time
+
+import engines
+from goals import ALLUVIUM, BASELINE, DUCKDB, compacted, on_files_of
+from install import BenchmarkError, run
+from oracle import DuckDb, find_difference
+from progress import log, step
+from queries import Inexpressible
+from server import DATABASE
+from suites import SUITES
+
+# The time that a server has to apply the writes that it has acknowledged.
+VISIBLE_TIMEOUT_S = 180
+JIT_WARM_UP_S = 1
+
+
+def run_suite(suite, arguments, peers):
+    """Returns the part of the report for `suite`. `peers` maps names to (program, version)."""
+    with contextlib.ExitStack() as cleanup:
+        temporary = tempfile.TemporaryDirectory(prefix="alluvium-compare-", dir=arguments.dir)
+        directory = pathlib.Path(cleanup.enter_context(temporary)).resolve()
+        with step(f"{suite}: generating lines"):
+            size = arguments.rows, arguments.devices
+            dataset = SUITES[suite](directory / "lines.lp", arguments.server, *size)
+        oracle = cleanup.enter_context(contextlib.closing(DuckDb(DUCKDB, directory / "duckdb")))
+        with step(f"{suite}: loading {dataset.rows:,} rows into {DUCKDB}"):
+            oracle.load_lines(dataset)
+        time_range = oracle.time_range(dataset.tables)
+
+        results, loaded = {}, []
+        for server in create_servers(dataset, directory, arguments, peers):
+            cleanup.callback(server.close)
+            result = results[server.name] = describe(server)
+            with step(f"{suite}: loading {dataset.rows:,} rows into {server.name}"), record(result):
+                result["ingest"] = load(server, dataset, oracle, time_range, arguments.bench)
+                loaded.append(server)
+            if "error" in result:
+                server.close()
+        results[DUCKDB] = describe(oracle)
+
+        readers = []
+        for server in loaded:
+            if isinstance(server, engines.Alluvium) and server.is_compacted:
+                with step(f"{suite}: compacting {server.name}"), record(results[server.name]):
+                    server.compact()
+                    server.wait_until_idle()
+                    if suite == "iot":
+                        readers.append(DuckDb(on_files_of(server.name)))
+                        cleanup.callback(readers[-1].close)
+                        readers[-1].attach_files(server.list_files())
+        loaded = [server for server in loaded if "error" not in results[server.name]]
+
+        queries = {}
+        for number, query in enumerate(dataset.queries, 1):
+            with step(f"{suite}: query {number} of {len(dataset.queries)}, {query.name}"):
+                queries[query.name] = time_query(
+                    query, dataset, time_range, oracle, loaded + readers, arguments
+                )
+
+        if dataset.queries:
+            with step(f"{suite}: stopping the servers and measuring their files"):
+                for engine in [*loaded, oracle]:
+                    with record(results[engine.name]):
+                        bytes_per_row = engine.stop_and_measure() / dataset.rows
+                        results[engine.name]["bytes_per_row"] = bytes_per_row
+        return {
+            "title": dataset.title,
+            "rows": dataset.rows,
+            "devices": dataset.devices,
+            "hours": (time_range[1] - time_range[0]) / 3_600_000,
+            "engines": results,
+            "queries": queries,
+        }
+
+
+def create_servers(dataset, directory, arguments, peers):
+    """Returns the servers in the order in which they are loaded.
+
+    Each alluvium binary runs twice, so that the states before and after COMPACT are timed in the
+    same rounds. Two binaries load in the order A, B, B, A, which cancels a steady drift in speed.
+    """
+    builds = [(ALLUVIUM, arguments.server)]
+    builds += [(BASELINE, arguments.against)] if arguments.against else []
+    nodes = [(name, binary, False) for name, binary in builds]
+    if dataset.queries:
+        nodes += [(compacted(name), binary, True) for name, binary in reversed(builds)]
+    servers = [
+        engines.Alluvium(name, directory / f"node-{n}", binary, arguments.serve_flag, is_compacted)
+        for n, (name, binary, is_compacted) in enumerate(nodes)
+    ]
+    for peer, installation in peers.items():
+        name, server_class = engines.PEERS[peer]
+        servers.append(server_class(name, directory / peer, *installation))
+    return servers
+
+
+def describe(engine):
+    return {"version": engine.version, "durability": engine.durability}
+
+
+@contextlib.contextmanager
+def record(result):
+    """Stores a BenchmarkError in `result` instead of raising it."""
+    try:
+        yield
+    except BenchmarkError as error:
+        result["error"] = str(error)
+        log(f"error: {error}")
+
+
+def load(server, dataset, oracle, time_range, bench):
+    """Starts a server, sends it all lines, and returns the rates of the timed write."""
+    server.start()
+    server.create_database(dataset)
+    for write in dataset.writes:
+        # Otherwise this server's syncs would wait for the pages that others have left dirty.
+        os.sync()
+        server.wait_until_idle()
+        cpu_before = server.cpu_seconds()
+        target = ["--address", server.address, "--target", f"/write?db={DATABASE}"]
+        shape = ["--lines", write.lines_per_request, "--connections", write.connections]
+        ingest = json.loads(run(bench, "load", write.path, *target, *shape))
+    server.reconnect()
+    server.publish_writes()
+    server.wait_until_idle()
+    cpu_seconds = server.cpu_seconds() - cpu_before
+    for query in dataset.checks:
+        wait_for_result(server, oracle, query, query.choose_window(time_range, None))
+    server.wait_until_idle()
+    os.sync()
+    return ingest | {
+        "lines_per_request": write.lines_per_request,
+        "connections": write.connections,
+        "rows_per_s": ingest["rows"] / ingest["seconds"],
+        "cpu_s_per_million_rows": cpu_seconds / ingest["rows"] * 1e6,
+    }
+
+
+def wait_for_result(server, oracle, query, window):
+    _, expected = oracle.query(query.bind(oracle.dialect, window, {}))
+    deadline = time.monotonic() + VISIBLE_TIMEOUT_S
+    while True:
+        server.reconnect()
+        _, rows = server.query(query.bind(server.dialect, window, {}))
+        difference = find_difference(query, server.dialect, expected, rows)
+        if not difference:
+            return
+        if time.monotonic() > deadline:
+            raise BenchmarkError(f"{server.name} lacks {query.name}: {difference}")
+        time.sleep(1)
+
+
+def time_query(query, dataset, time_range, oracle, rivals, arguments):
+    """Returns the result of each engine: `median_ms`, `inexpressible` or `error`.
+
+    Round 0 warms the caches and checks the results, and is not timed. Later rounds are checked too.
+    All engines get the same parameters in a round.
+    """
+    results, active = {}, []
+    for engine in [*rivals, oracle]:
+        text = query.text(engine.dialect)
+        if isinstance(text, Inexpressible):
+            results[engine.name] = {"inexpressible": text.reason}
+        else:
+            results[engine.name] = {"ms": [], "rows": []}
+            active.append(engine)
+    rng = random.Random(query.name)
+    for number in range(arguments.rounds + 1):
+        window = query.choose_window(time_range, rng)
+        parameters = dataset.choose_parameters(number, rng)
+        outputs = {}
+        # No engine always runs first, or always after the same one.
+        for engine in random.Random(number).sample(active, len(active)):
+            statement = query.bind(engine.dialect, window, parameters)
+            results[engine.name]["text"] = statement.text
+            with record(results[engine.name]):
+                engine.reconnect()
+                if number == 0 and isinstance(engine, engines.QuestDb):
+                    warm_up(engine, query, dataset, time_range)
+                outputs[engine] = engine.query(statement)
+        if oracle not in outputs:
+            break
+        for engine, (seconds, rows) in outputs.items():
+            result = results[engine.name]
+            with record(result):
+                if difference := find_difference(query, engine.dialect, outputs[oracle][1], rows):
+                    raise BenchmarkError(f"wrong result of {engine.name}: {difference}")
+                if number > 0:
+                    result["ms"].append(seconds * 1000)
+                    result["rows"].append(len(rows))
+        active = [e for e in active if should_continue(e, results[e.name], arguments.query_seconds)]
+    for result in results.values():
+        if result.get("ms") and "error" not in result:
+            result["median_ms"] = statistics.median(result["ms"])
+    return results
+
+
+def warm_up(server, query, dataset, time_range):
+    """Repeats a query with other parameters, so that Java compiles the code that runs it."""
+    rng, deadline = random.Random(0), time.monotonic() + JIT_WARM_UP_S
+    for number in range(100):
+        window = query.choose_window(time_range, rng)
+        server.query(query.bind(server.dialect, window, dataset.choose_parameters(number, rng)))
+        if time.monotonic() > deadline:
+            break
+
+
+def should_continue(engine, result, limit_s):
+    """Returns whether an engine runs the next round. Those in a goal have no time limit."""
+    is_limited = isinstance(engine, (engines.InfluxDb, engines.VictoriaMetrics))
+    return "error" not in result and not (is_limited and sum(result["ms"]) > limit_s * 1000)

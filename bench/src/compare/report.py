@@ -1,0 +1,167 @@
+"""Turns the results of a run into text for the terminal, JSON, one HTML page and one SVG chart."""
+
+import json
+from html import escape
+
+from charts import STYLES, bar_chart, format_number, query_chart
+from goals import AFTER_COMPACT, BASELINE
+
+CSS = """
+body { font: 15px/1.5 sans-serif; color: #222; background: #fff; max-width: 960px;
+       margin: 2em auto; padding: 0 1em }
+table { border-collapse: collapse; margin: 1em 0; font-size: 13px; width: 100% }
+th, td { border-bottom: 1px solid #ddd; padding: 3px 8px; text-align: left; vertical-align: top }
+.numbers :is(th, td):not(:first-child) { text-align: right; font-variant-numeric: tabular-nums }
+h2 { margin-top: 2em }
+svg { margin: 1em 0 }
+"""
+
+
+def query_engines(suite):
+    """Returns the engines that took part in the queries of a suite."""
+    return [name for name in STYLES if any(name in r for r in suite["queries"].values())]
+
+
+def suite_engines(suite):
+    return {name: suite["engines"][name] for name in STYLES if name in suite["engines"]}
+
+
+def describe_run(report):
+    machine = report["machine"]
+    return f"{report['date']}, {machine['cores']} cores of {machine['cpu']}."
+
+
+def describe_suite(suite):
+    size = f"{suite['rows']:,} rows of {suite['devices']:,} devices in {suite['hours']:,.1f} hours"
+    return f"{suite['title']}: {size}"
+
+
+def list_errors(report):
+    """Returns a message for each failed load, failed query and wrong result."""
+    return [
+        f"{name}, {subject}, {engine}: {result['error']}"
+        for name, suite in report["suites"].items()
+        for subject, results in [("load", suite["engines"]), *suite["queries"].items()]
+        for engine, result in results.items()
+        if "error" in result
+    ]
+
+
+def ingest_table(suite):
+    keys = ["rows_per_s", "ack_p50_ms", "ack_p99_ms", "cpu_s_per_million_rows"]
+    rows = [["Engine", "Rows/s", "p50 ms", "p99 ms", "CPU-s per million rows", "Bytes per row"]]
+    for name, result in suite_engines(suite).items():
+        values = [*map(result.get("ingest", {}).get, keys), result.get("bytes_per_row")]
+        if "error" in result:
+            rows.append([name, *["failed"] * len(values)])
+        elif any(values):
+            rows.append([name, *map(format_number, values)])
+    return rows
+
+
+def query_table(suite):
+    def cell(result):
+        if "inexpressible" in result:
+            return "cannot express"
+        return "failed" if "error" in result else format_number(result.get("median_ms"))
+
+    engines = query_engines(suite)
+    rows = [[query, *(cell(r[e]) for e in engines)] for query, r in suite["queries"].items()]
+    return [["Median, ms", *engines], *rows]
+
+
+def ratio_table(suite):
+    rows = [["Ratio", "Value", "Goal", ""]]
+    for row in suite["ratios"]:
+        verdict = {True: "met", False: "missed", None: ""}[row.get("is_met")]
+        verdict = "not measured" if row["value"] is None else verdict
+        rows.append([row["ratio"], format_number(row["value"]), row.get("goal", ""), verdict])
+    return rows
+
+
+def engine_table(report):
+    engines = {n: r for suite in report["suites"].values() for n, r in suite_engines(suite).items()}
+    rows = [
+        [name, result["version"], result["durability"]]
+        for name, result in engines.items()
+        if not name.endswith(AFTER_COMPACT)
+    ]
+    return [["Engine", "Version", "Durability"], *rows]
+
+
+def text_table(rows, align=str.rjust):
+    if len(rows) < 2:
+        return ""
+    widths = [max(map(len, column)) for column in zip(*rows)]
+    lines = ([row[0].ljust(widths[0]), *map(align, row[1:], widths[1:])] for row in rows)
+    return "".join("  ".join(line).rstrip() + "\n" for line in lines) + "\n"
+
+
+def html_table(rows, kind="numbers"):
+    if len(rows) < 2:
+        return ""
+    lines = (
+        "<tr>" + "".join(f"<{'td' if number else 'th'}>{escape(cell)}" for cell in row)
+        for number, row in enumerate(rows)
+    )
+    return f'<table class="{kind}">\n' + "\n".join(lines) + "\n</table>"
+
+
+def to_text(report):
+    parts = [describe_run(report), "\n\n", text_table(engine_table(report), str.ljust)]
+    for suite in report["suites"].values():
+        parts.append(f"== {describe_suite(suite)}\n\n")
+        parts += [text_table(table(suite)) for table in (ingest_table, query_table, ratio_table)]
+    return "".join(parts)
+
+
+def suite_to_html(suite):
+    engines = suite_engines(suite)
+    parts = [f"<h2>{escape(describe_suite(suite))}</h2>", html_table(ratio_table(suite))]
+    if suite["queries"]:
+        texts = [
+            [query, engine, result.get("text") or f"Cannot express: {result.get('inexpressible')}"]
+            for query, results in suite["queries"].items()
+            for engine, result in results.items()
+        ]
+        parts += [
+            query_chart(suite, query_engines(suite)),
+            html_table(query_table(suite)),
+            "<details><summary>Query texts of the last round</summary>",
+            html_table([["Query", "Engine", "Text"], *texts], "texts"),
+            "</details>",
+        ]
+    rates = {name: r["ingest"]["rows_per_s"] for name, r in engines.items() if "ingest" in r}
+    parts.append(bar_chart("Acknowledged rows per second, higher is better", rates))
+    if sizes := {name: r["bytes_per_row"] for name, r in engines.items() if "bytes_per_row" in r}:
+        parts.append(bar_chart("Bytes per row on disk, lower is better", sizes))
+    return "\n".join([*parts, html_table(ingest_table(suite))])
+
+
+def to_html(report):
+    return "\n".join(
+        [
+            '<!doctype html>\n<html lang="en">\n<meta charset="utf-8">',
+            '<meta name="viewport" content="width=device-width, initial-scale=1">',
+            f"<title>alluvium and its peers</title>\n<style>{CSS}</style>",
+            f"<h1>alluvium and its peers</h1>\n<p>{escape(describe_run(report))} All engines got "
+            "the same lines, and every timed result was checked against DuckDB. A ratio of times "
+            "below 1 means that alluvium is faster.</p>",
+            html_table(engine_table(report), "texts"),
+            html_table([["Errors"], *([error] for error in list_errors(report))], "texts"),
+            *map(suite_to_html, report["suites"].values()),
+            "</html>\n",
+        ]
+    )
+
+
+def write_files(report, directory):
+    """Writes report.json, report.html and, for the first suite that has queries, queries.svg."""
+    (directory / "report.json").write_text(json.dumps(report, indent=1) + "\n")
+    (directory / "report.html").write_text(to_html(report), encoding="utf-8")
+    (directory / "queries.svg").unlink(missing_ok=True)
+    if suite := next((s for s in report["suites"].values() if s["queries"]), None):
+        engines = [name for name in query_engines(suite) if BASELINE not in name]
+        versions = [f"{n} {v}" for n, v, _ in engine_table(report)[1:] if n in engines]
+        chart = query_chart(suite, engines, [describe_run(report), ", ".join(versions) + "."])
+        (directory / "queries.svg").write_text(chart, encoding="utf-8")
