@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use datafusion::arrow::datatypes::DataType;
 use serde::{Deserialize, Serialize};
 
-use super::prepared::{Placeholder, Prepared, too_many_bytes};
+use super::prepared::{Placeholder, PreparedStatement, too_many_bytes};
 use crate::Result;
 use crate::error::Error;
 use crate::options::{Dialect, Parameter};
@@ -48,14 +48,18 @@ pub struct Bound {
     pub(super) dialect: Dialect,
 }
 
-pub(super) fn bind(statement: &Prepared, values: &[Value], max_bytes: usize) -> Result<Bound> {
+pub(super) fn bind(
+    statement: &PreparedStatement,
+    values: &[Value],
+    max_bytes: usize,
+) -> Result<Bound> {
     bind_rows(statement, &[values], max_bytes)
 }
 
 /// Binds each of `rows` to its own copy of the statement's `VALUES` list. Any other statement takes
 /// exactly one row.
 pub(super) fn bind_rows(
-    statement: &Prepared,
+    statement: &PreparedStatement,
     rows: &[impl AsRef<[Value]>],
     max_bytes: usize,
 ) -> Result<Bound> {
@@ -182,7 +186,10 @@ fn literal(parameter: &Parameter) -> String {
 }
 
 /// Returns the statement with each placeholder cast to its type in `types`, where that is known.
-pub(super) fn with_typed_placeholders(statement: &Prepared, types: &[Option<DataType>]) -> Bound {
+pub(super) fn with_typed_placeholders(
+    statement: &PreparedStatement,
+    types: &[Option<DataType>],
+) -> Bound {
     let (mut sql, mut copied) = (String::new(), 0);
     for placeholder in &statement.placeholders {
         sql.push_str(&statement.sql[copied..placeholder.range.start]);

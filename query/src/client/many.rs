@@ -1,7 +1,7 @@
 //! Runs a command once for each row of values. The rows of `INSERT … VALUES` are combined into one
 //! statement, so that they share a write.
 
-use super::{Prepared, Session, Value, bind};
+use super::{PreparedStatement, Session, Value, bind};
 use crate::Result;
 use crate::error::Error;
 
@@ -14,7 +14,7 @@ impl Session {
     /// Fails like [`Session::execute`]. Earlier executions are not undone.
     pub async fn execute_many(
         &self,
-        statement: &Prepared,
+        statement: &PreparedStatement,
         mut rows: &[Vec<Value>],
         earlier_rows: u64,
     ) -> Result<u64> {
@@ -33,7 +33,11 @@ impl Session {
         Ok(affected)
     }
 
-    async fn execute_rows(&self, statement: &Prepared, rows: &[Vec<Value>]) -> Result<u64> {
+    async fn execute_rows(
+        &self,
+        statement: &PreparedStatement,
+        rows: &[Vec<Value>],
+    ) -> Result<u64> {
         let bound = bind::bind_rows(statement, rows, self.engine.max_sql_bytes())?;
         let outcome = self.execute_command(&bound).await?;
         Ok(outcome.rows().unwrap_or(0))

@@ -32,7 +32,7 @@ use tokio::sync::{Notify, mpsc};
 
 pub use self::bind::{Bound, Value};
 pub use self::kind::{Control, StatementKind};
-pub use self::prepared::Prepared;
+pub use self::prepared::PreparedStatement;
 use crate::catalog::is_readable;
 use crate::engine::Engine;
 use crate::error::Error;
@@ -200,7 +200,7 @@ impl Session {
     ///
     /// Fails if the text is too long or cannot be tokenized. Other mistakes are reported when a
     /// statement is described or executed.
-    pub fn prepare_all(&self, sql: &str) -> Result<Vec<Prepared>> {
+    pub fn prepare_all(&self, sql: &str) -> Result<Vec<PreparedStatement>> {
         prepared::split(sql, self.options.dialect, self.engine.max_sql_bytes())
     }
 
@@ -210,7 +210,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails like [`Session::prepare_all`], or if `sql` has several statements.
-    pub fn prepare(&self, sql: &str) -> Result<Prepared> {
+    pub fn prepare(&self, sql: &str) -> Result<PreparedStatement> {
         let mut statements = self.prepare_all(sql)?;
         match statements.len() {
             0 | 1 => Ok(statements.pop().unwrap_or_default()),
@@ -228,7 +228,7 @@ impl Session {
     /// Fails if the statement is invalid or not permitted, or if a limit is exceeded.
     pub async fn describe(
         &self,
-        statement: &Prepared,
+        statement: &PreparedStatement,
         declared: &[Option<DataType>],
     ) -> Result<Description> {
         let known = statement.known_types(declared);
@@ -267,7 +267,7 @@ impl Session {
     /// # Errors
     ///
     /// Fails if a value is missing or the values are too large.
-    pub fn bind(&self, statement: &Prepared, values: &[Value]) -> Result<Bound> {
+    pub fn bind(&self, statement: &PreparedStatement, values: &[Value]) -> Result<Bound> {
         bind::bind(statement, values, self.engine.max_sql_bytes())
     }
 

@@ -23,7 +23,7 @@ const MAX_NAME_BYTES: usize = 128;
 
 /// One statement, ready to be described or bound.
 #[derive(Clone, Debug, Default)]
-pub struct Prepared {
+pub struct PreparedStatement {
     pub(super) sql: String,
     pub(super) placeholders: Vec<Placeholder>,
     /// The dialect to run it in: the session's, or `Native` if that makes no difference.
@@ -56,7 +56,7 @@ pub(super) struct Placeholder {
     hint: Option<DataType>,
 }
 
-impl Prepared {
+impl PreparedStatement {
     /// Returns what the statement does.
     pub fn kind(&self) -> &StatementKind {
         &self.kind
@@ -130,7 +130,11 @@ impl OffsetCursor<'_> {
     }
 }
 
-pub(super) fn split(sql: &str, dialect: Dialect, max_bytes: usize) -> Result<Vec<Prepared>> {
+pub(super) fn split(
+    sql: &str,
+    dialect: Dialect,
+    max_bytes: usize,
+) -> Result<Vec<PreparedStatement>> {
     if sql.len() > max_bytes {
         return Err(too_many_bytes(max_bytes));
     }
@@ -181,15 +185,15 @@ fn prepare(
     tokens: &[TokenWithSpan],
     dialect: Dialect,
     cursor: &mut OffsetCursor<'_>,
-) -> Result<Prepared> {
+) -> Result<PreparedStatement> {
     if dialect == Dialect::Postgres
         && let Some(sql) = kind::show_setting_query(tokens)
     {
-        return Ok(Prepared {
+        return Ok(PreparedStatement {
             sql,
             dialect,
             kind: StatementKind::Query,
-            ..Prepared::default()
+            ..PreparedStatement::default()
         });
     }
     let first_byte = cursor.advance(tokens[0].span.start);
@@ -235,7 +239,7 @@ fn prepare(
         }
     }
     let end_byte = cursor.advance(tokens[tokens.len() - 1].span.end);
-    Ok(Prepared {
+    Ok(PreparedStatement {
         sql: sql[first_byte..end_byte].to_owned(),
         placeholders,
         dialect: match compat::needs_rewrite(dialect, tokens) {

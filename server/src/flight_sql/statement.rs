@@ -13,7 +13,7 @@ use bytes::Bytes;
 use cluster::Access;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use query::client::{Bound, Prepared, Session, StatementKind, Value};
+use query::client::{Bound, PreparedStatement, Session, StatementKind, Value};
 use query::{CommandOutcome, Dialect, Engine, Parameter, RunOptions};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
@@ -64,11 +64,11 @@ pub(super) struct Statement {
     outcome: Option<CommandOutcome>,
 }
 
-fn is_command(statement: &Prepared) -> bool {
+fn is_command(statement: &PreparedStatement) -> bool {
     matches!(statement.kind(), StatementKind::Command { .. })
 }
 
-fn check_value_count(statement: &Prepared, given: usize) -> Result<()> {
+fn check_value_count(statement: &PreparedStatement, given: usize) -> Result<()> {
     let expected = statement.parameter_names().len();
     match given > expected {
         true => Err(Status::invalid_argument(format!(
@@ -166,7 +166,7 @@ impl Statement {
     }
 
     /// Returns the prepared statement if it is a command.
-    fn prepare_command(&self, session: &Session) -> Result<Option<Prepared>> {
+    fn prepare_command(&self, session: &Session) -> Result<Option<PreparedStatement>> {
         if self.is_influxql() {
             return Ok(None);
         }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use pgwire::messages::response::{EmptyQueryResponse, NoticeResponse};
-use query::client::{Bound, Control, Prepared, StatementKind};
+use query::client::{Bound, Control, PreparedStatement, StatementKind};
 
 use super::connection::Connection;
 use super::error::{FEATURE_NOT_SUPPORTED, PgError, Result, response_fields};
@@ -35,7 +35,7 @@ impl Connection {
     /// Executes any statement but a query.
     pub(super) async fn execute_without_rows(
         &mut self,
-        statement: &Prepared,
+        statement: &PreparedStatement,
         bound: &Bound,
     ) -> Result<()> {
         match statement.kind() {
@@ -65,7 +65,10 @@ impl Connection {
     }
 
     /// Rejects a statement that may remove data while a transaction block is open.
-    pub(super) fn ensure_allowed_in_transaction(&self, statement: &Prepared) -> Result<()> {
+    pub(super) fn ensure_allowed_in_transaction(
+        &self,
+        statement: &PreparedStatement,
+    ) -> Result<()> {
         match statement.kind() {
             StatementKind::Command {
                 tag,

@@ -7,7 +7,7 @@ use model::ErrorKind;
 use pgwire::error::PgWireError;
 use pgwire::messages::response::ErrorResponse;
 use query::Error;
-use query::client::Prepared;
+use query::client::PreparedStatement;
 use query::error::SqlErrorCause;
 
 pub(super) const FEATURE_NOT_SUPPORTED: &str = "0A000";
@@ -61,7 +61,7 @@ impl PgError {
     }
 
     /// Converts an error of `statement`, with its position in the client's text.
-    pub(super) fn in_statement(error: Error, statement: &Prepared) -> PgError {
+    pub(super) fn in_statement(error: Error, statement: &PreparedStatement) -> PgError {
         let position = error
             .position()
             .and_then(|position| statement.character_number(position));

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use pgwire::api::Type;
 use pgwire::messages::data::{NoData, ParameterDescription};
 use pgwire::messages::extendedquery::{BindComplete, CloseComplete, ParseComplete};
-use query::client::{Bound, Description, Prepared, Session, StatementKind};
+use query::client::{Bound, Description, PreparedStatement, Session, StatementKind};
 
 use super::connection::Connection;
 use super::error::{PROGRAM_LIMIT_EXCEEDED, PgError, Result};
@@ -29,7 +29,7 @@ const MAX_PORTALS: usize = 64;
 
 /// A prepared statement.
 pub(super) struct Statement {
-    prepared: Prepared,
+    prepared: PreparedStatement,
     /// The type of each parameter, if the client specified it.
     declared_types: Vec<Option<Type>>,
     /// The types of all parameters. They never change once the client may know them.
