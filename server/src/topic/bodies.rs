@@ -2,7 +2,8 @@
 //!
 //! The messages of one topic are joined, which keeps their order and shares one sync among them.
 //! A joined body is written completely or not at all. If it is rejected, it is halved until each
-//! invalid message is alone, so that every message gets its own outcome.
+//! invalid message is alone, so that every message gets its own outcome. A message that may
+//! end inside a record is never followed by another, which would become part of that record.
 
 use std::ops::Range;
 
@@ -43,7 +44,7 @@ impl Bodies {
             let messages = self.pending.pop()?;
             match &self.payloads[messages.clone()] {
                 [payload] => return Some((messages, payload.clone())),
-                payloads if payloads.iter().map(Bytes::len).sum::<usize>() <= MAX_JOINED_BYTES => {
+                payloads if can_join(payloads) => {
                     let slices: Vec<&[u8]> = payloads.iter().map(|p| &p[..]).collect();
                     return Some((messages, Bytes::from(slices.join(&b'\n'))));
                 }
@@ -61,6 +62,35 @@ impl Bodies {
     }
 }
 
+fn can_join(payloads: &[Bytes]) -> bool {
+    let mut all_but_last = payloads.iter().rev().skip(1);
+    payloads.iter().map(Bytes::len).sum::<usize>() <= MAX_JOINED_BYTES
+        && all_but_last.all(|payload| ends_between_records(payload))
+}
+
+/// Returns whether `payload` certainly ends outside any string or bracket, both as JSON and as line
+/// protocol.
+fn ends_between_records(payload: &[u8]) -> bool {
+    let (mut depth, mut is_in_string, mut is_escaped) = (0_isize, false, false);
+    // Names in line protocol may contain quotes, so counting is not enough. But if it ends in a
+    // string, its last quote follows `=`.
+    let mut may_open_field = false;
+    for (at, byte) in payload.iter().enumerate() {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'\\' => is_escaped = true,
+            b'"' => {
+                is_in_string = !is_in_string;
+                may_open_field = payload[..at].ends_with(b"=");
+            }
+            b'{' | b'[' if !is_in_string => depth += 1,
+            b'}' | b']' if !is_in_string => depth -= 1,
+            _ => {}
+        }
+    }
+    depth == 0 && !(is_in_string || is_escaped || may_open_field)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -69,6 +99,19 @@ mod tests {
     fn groups_keep_the_order_of_their_messages() {
         let groups = group_by_topic(&["b", "a", "b", "a", "c"]);
         assert_eq!(groups, [vec![1, 3], vec![0, 2], vec![4]]);
+    }
+
+    #[test]
+    fn record_cannot_span_messages() {
+        for (payloads, first_body) in [
+            ([r#"a s="trunc"#, "a v=1 2", r#"a s=" 3"#], 0..1),
+            ([r#"a,t=" s="trunc"#, "a v=1 2", r#"" 3"#], 0..1),
+            ([r#"{"time":1,"v":"#, r#"{"time":2,"v":2}"#, "}"], 0..1),
+            ([r#"a s="{\"""#, r#"{"v":["}"]}"#, "a v=1"], 0..3),
+        ] {
+            let mut bodies = Bodies::new(payloads.map(Bytes::from).to_vec());
+            assert_eq!(bodies.next_body().unwrap().0, first_body, "{payloads:?}");
+        }
     }
 
     #[test]
