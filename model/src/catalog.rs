@@ -76,7 +76,7 @@ impl DatabaseSchema {
 }
 
 /// The options of a database that decide which points it accepts, and where they are stored.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseOptions {
     /// Whether every schema conflict rejects its line, instead of being resolved where possible.
     pub strict_schema: bool,
@@ -86,10 +86,13 @@ pub struct DatabaseOptions {
     /// keeps new files local.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier_after_ns: Option<i64>,
+    /// The name of the default InfluxDB 1 retention policy; `None` for `autogen`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_policy: Option<Arc<str>>,
 }
 
 /// A new value for one of the [`DatabaseOptions`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DatabaseOption {
     /// See [`DatabaseOptions::strict_schema`].
     StrictSchema(bool),
@@ -97,6 +100,8 @@ pub enum DatabaseOption {
     FutureLimit(Option<i64>),
     /// See [`DatabaseOptions::tier_after_ns`].
     TierAfter(Option<i64>),
+    /// See [`DatabaseOptions::default_policy`].
+    DefaultPolicy(Option<Arc<str>>),
 }
 
 impl DatabaseOptions {
@@ -106,6 +111,7 @@ impl DatabaseOptions {
             DatabaseOption::StrictSchema(is_strict) => self.strict_schema = is_strict,
             DatabaseOption::FutureLimit(limit) => self.future_limit_ns = limit,
             DatabaseOption::TierAfter(age) => self.tier_after_ns = age,
+            DatabaseOption::DefaultPolicy(name) => self.default_policy = name,
         }
     }
 }

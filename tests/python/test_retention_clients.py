@@ -60,6 +60,18 @@ def test_default_policy_lengthens_a_retention_but_never_shortens_it(node):
     assert retention_days(node, "d") is None
 
 
+def test_altering_the_default_policy_alters_the_database(node):
+    client = v1_client(node, "r")
+    client.query("CREATE DATABASE r WITH DURATION 1d NAME p", method="POST")
+    for days in (365, 30):
+        client.alter_retention_policy("p", duration=f"{days}d")
+        assert (retention_days(node, "r"), retention_days(node, "r/p")) == (days, days)
+    client.create_retention_policy("q", "1d", 1, default=True)
+    for policy, days, expected in [("q", 2, 30), ("p", 90, 30), ("q", 60, 60)]:
+        client.alter_retention_policy(policy, duration=f"{days}d")
+        assert retention_days(node, "r") == expected
+
+
 def test_retention_policy_needs_a_post(node):
     statement = "ALTER RETENTION POLICY autogen ON home DURATION 1h"
     assert node.request("/query", q=statement)[0] == 405

@@ -258,8 +258,12 @@ impl Command {
         match self {
             Command::Register(node) if node.zone.is_some() => ClusterVersion::V6,
             Command::SetDatabaseOptions { options, .. }
-                if (options.iter())
-                    .any(|option| matches!(option, DatabaseOption::TierAfter(_))) =>
+                if (options.iter()).any(|option| {
+                    matches!(
+                        option,
+                        DatabaseOption::TierAfter(_) | DatabaseOption::DefaultPolicy(_)
+                    )
+                }) =>
             {
                 ClusterVersion::V8
             }

@@ -178,7 +178,9 @@ impl ClusterState {
             return CommandResult::DatabaseNotFound;
         }
         let current = &mut self.database_mut(database).options;
-        options.iter().for_each(|option| current.set(*option));
+        options
+            .iter()
+            .for_each(|option| current.set(option.clone()));
         CommandResult::Done
     }
 

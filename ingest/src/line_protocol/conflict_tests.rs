@@ -11,7 +11,7 @@ const LINES: LineProtocolDecoder = LineProtocolDecoder::Influx;
 /// the reasons of the rejections.
 fn write_both_ways(options: DatabaseOptions, lines: &[&str]) -> (Vec<String>, Vec<String>) {
     let (mut together, mut apart) = (TestDatabase::default(), TestDatabase::default());
-    together.set_options(options);
+    together.set_options(options.clone());
     apart.set_options(options);
     let (rows, rejected) = together.write(&LINES, lines.join("\n"));
     // One parser, so that later lines reach the fast path.

@@ -4,7 +4,10 @@
 //! ([`policy_database`]). Only `ALTER RETENTION POLICY … DURATION` shortens a retention, because
 //! clients send the other statements at every start (docs/design/decisions/0029-file-import.md).
 
+use std::sync::Arc;
+
 use cluster::{Cluster, Permission};
+use model::DatabaseOption;
 use model::schema::{is_default_policy, policy_database, validate_database_name};
 
 use super::context::Context;
@@ -20,9 +23,13 @@ pub(super) async fn create_database(
     retention_ns: Option<i64>,
     policy: Option<&str>,
 ) -> Result<()> {
+    let is_new = retention_of(context.cluster(), name).is_none();
     ensure_database(context.cluster(), name, retention_ns).await?;
     // Writes that use this policy go to a separate database.
     if let Some(policy) = policy.filter(|policy| !is_default_policy(policy)) {
+        if is_new {
+            set_default_policy(context.cluster(), name, policy).await?;
+        }
         let name = policy_database(name, policy);
         // A client that cannot write to that database does not need it.
         let access = &context.options.access;
@@ -76,8 +83,19 @@ pub(super) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result
         let name = policy.database.clone();
         return Err(Error::DatabaseNotFound { name });
     };
-    let target = policy_database(&policy.database, name);
-    let retention_ns = match (policy.action, retention_of(cluster, &target)) {
+    let was_default =
+        default_policy_of(cluster, &policy.database).as_deref() == Some(name.as_str());
+    let alters_default = was_default && matches!(policy.action, PolicyAction::SetDuration(_));
+    let mut target = policy_database(&policy.database, name);
+    if alters_default {
+        let access = &context.options.access;
+        access.check(Permission::Admin, Some(&policy.database))?;
+        if retention_of(cluster, &target).is_none() {
+            target.clone_from(&policy.database);
+        }
+    }
+    let previous = retention_of(cluster, &target);
+    let retention_ns = match (policy.action, previous) {
         (PolicyAction::Create(requested), None) => {
             ensure_database(cluster, &target, requested).await?;
             requested
@@ -96,10 +114,16 @@ pub(super) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result
         }
         (PolicyAction::Create(_) | PolicyAction::KeepDuration, Some(existing)) => existing,
     };
-    if !policy.is_default || target == policy.database || retention_ns == default_retention {
+    if policy.is_default {
+        set_default_policy(cluster, &policy.database, name).await?;
+    }
+    let is_default = policy.is_default || alters_default;
+    if !is_default || target == policy.database || retention_ns == default_retention {
         return Ok(());
     }
-    if retention_ns.unwrap_or(i64::MAX) < default_retention.unwrap_or(i64::MAX) {
+    // A database with another retention than its default policy holds rows of an earlier one.
+    let may_shorten = alters_default && previous == Some(default_retention);
+    if !may_shorten && retention_ns.unwrap_or(i64::MAX) < default_retention.unwrap_or(i64::MAX) {
         tracing::warn!(
             database = %policy.database,
             policy = %name,
@@ -112,6 +136,22 @@ pub(super) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result
         .set_retention(&policy.database, retention_ns)
         .await?;
     Ok(())
+}
+
+/// Records the name of the default policy of `database`.
+async fn set_default_policy(cluster: &Cluster, database: &str, policy: &str) -> Result<()> {
+    let name: Option<Arc<str>> = (!is_default_policy(policy)).then(|| policy.into());
+    if name != default_policy_of(cluster, database) {
+        let options = [DatabaseOption::DefaultPolicy(name)];
+        let service = cluster.catalog_service();
+        service.set_database_options(database, &options).await?;
+    }
+    Ok(())
+}
+
+fn default_policy_of(cluster: &Cluster, database: &str) -> Option<Arc<str>> {
+    let catalog = cluster.catalog();
+    catalog.database(database)?.options.default_policy.clone()
 }
 
 /// Returns the retention of a database in nanoseconds, or `None` if the database does not exist.
