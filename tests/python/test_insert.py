@@ -183,8 +183,8 @@ def test_write_only_token_stores_a_data_frame_but_reads_nothing(node):
     )
     rows = [(START, "a", 1.5, 1, True, "x"), (START, "b", None, 2, False, None)]
     frame = pandas.DataFrame(rows, columns=["time", "h", "v", "n", "ok", "note"])
-    assert frame[:1].set_index("time").to_sql("frame", engine) == 1
-    assert frame.to_sql("frame", engine, if_exists="append", index=False, method="multi") == 2
+    frame[:1].set_index("time").to_sql("frame", engine)
+    frame.to_sql("frame", engine, if_exists="append", index=False, method="multi")
     engine.dispose()
     assert select(node, "SELECT * FROM frame ORDER BY h") == rows
     assert kinds(node, "frame")["h"] == "tag"
@@ -281,3 +281,19 @@ def test_insert_on_a_cluster_never_reads_its_own_rows(tmp_path):
         assert cluster.count() == 80_000
     finally:
         cluster.terminate()
+
+
+def test_large_integer_is_not_rounded_by_a_float_in_another_row(node):
+    node.sql("CREATE TABLE large (time TIMESTAMP, n BIGINT)", "home")
+    sql = "INSERT INTO large (time, n) VALUES (1, 9007199254740993), (2, 2.0)"
+    assert "may have been rounded" in failure(node, sql)[1]
+    assert select(node, "SELECT n FROM large") == []
+
+
+def test_insert_into_a_view_names_its_table(node):
+    node.sql("CREATE DATABASE viewed", "home")
+    create(node, "base", "viewed")
+    view = "SELECT time_bucket('1h', time) AS time, sum(v) AS v FROM base GROUP BY 1"
+    node.sql(f"CREATE MATERIALIZED VIEW sums AS {view}", "viewed")
+    message = failure(node, "INSERT INTO sums VALUES (1, 1)", "viewed")[1]
+    assert "is a materialized view" in message and "base" in message

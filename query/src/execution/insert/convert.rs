@@ -3,14 +3,15 @@
 //! A string is parsed, as PostgreSQL parses a literal. A number is never rounded to an integer: if
 //! it does not fit, the write path applies its rules for schema conflicts.
 
-use datafusion::arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
 use datafusion::arrow::compute::{
     CastOptions, cast_with_options, filter_record_batch, is_not_null, or,
 };
-use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, Float64Type, TimeUnit};
 use datafusion::arrow::error::ArrowError;
 use datafusion::common::DataFusionError;
 use model::ColumnType;
+use model::schema::MAX_EXACT_INTEGER;
 
 use crate::Result;
 use crate::error::Error;
@@ -82,6 +83,17 @@ fn convert(values: &ArrayRef, role: Role) -> Result<Option<ArrayRef>, ArrowError
 /// Casts numbers to `target` if that changes none of them. Otherwise they keep their kind.
 fn convert_numbers(values: &ArrayRef, target: &DataType) -> Result<ArrayRef, ArrowError> {
     let source = values.data_type();
+    // One float in `VALUES` makes the whole column float, which may have rounded its integers.
+    if source.is_floating() && target.is_integer() {
+        let floats = cast(values, &DataType::Float64)?;
+        let mut numbers = floats.as_primitive::<Float64Type>().iter().flatten();
+        if let Some(large) = numbers.find(|number| number.abs() >= MAX_EXACT_INTEGER as f64) {
+            return Err(ArrowError::CastError(format!(
+                "the float {large:?} is 2^53 or more in magnitude and may have been rounded; \
+                 write all values of the column as integers"
+            )));
+        }
+    }
     if let Ok(converted) = cast(values, target)
         && cast(&converted, source).is_ok_and(|back| back.to_data() == values.to_data())
     {

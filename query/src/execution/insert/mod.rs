@@ -91,6 +91,13 @@ impl QueryExecution {
         let existing = match &insert.destination {
             Destination::Existing { columns } => {
                 let name = insert.table.table.as_str();
+                if let Some((source, _)) = schema.and_then(|schema| schema.view(name)) {
+                    return Err(Error::sql(format!(
+                        "{name} is a materialized view and cannot be written: insert into its \
+                         table {}",
+                        source.name
+                    )));
+                }
                 let table = schema.and_then(|schema| schema.tables.get(name));
                 let table = table.ok_or_else(|| Error::table_not_found(database, name))?;
                 Some(target::Candidates::new(table, columns)?)
