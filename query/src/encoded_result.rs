@@ -88,7 +88,9 @@ pub async fn encode(
     format: Format,
 ) -> Result<EncodedResult, Error> {
     let source = match format {
-        Format::LineProtocol => Box::pin(source_table(results.query_ctx(), sql)).await?,
+        Format::LineProtocol | Format::Parquet => {
+            Box::pin(source_table(results.query_ctx(), sql)).await?
+        }
         _ => None,
     };
     let encoder = format.encoder_with_source(results.schema(), source.as_ref())?;

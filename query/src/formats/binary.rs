@@ -16,6 +16,7 @@ use parquet::file::properties::WriterProperties;
 use super::{Encoder, encode_error};
 use crate::Result;
 use crate::arrow_util::compact::compact_batch;
+use crate::sql::source_table::SourceTable;
 
 /// Maximum rows and bytes of a row group in a result. A row group is buffered until it is written.
 const ROW_GROUP_ROWS: usize = 128 << 10;
@@ -94,14 +95,36 @@ fn to_parquet_field(field: &FieldRef) -> FieldRef {
     Arc::new(field.as_ref().clone().with_data_type(data_type))
 }
 
+/// Marks a text column as a tag or a field with the metadata of InfluxDB 3, for `alluvium write`.
+fn mark_role(field: FieldRef, source: Option<&SourceTable>) -> FieldRef {
+    let values = match field.data_type() {
+        DataType::Dictionary(_, values) => values.as_ref(),
+        plain => plain,
+    };
+    let is_text = matches!(
+        values,
+        DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View
+    );
+    let Some(source) = source.filter(|_| is_text) else {
+        return field;
+    };
+    let role = match source.tags.contains(field.name()) {
+        true => "iox::column_type::tag",
+        false => "iox::column_type::field::string",
+    };
+    let mut metadata = field.metadata().clone();
+    metadata.insert("iox::column::type".to_owned(), role.to_owned());
+    Arc::new(field.as_ref().clone().with_metadata(metadata))
+}
+
 impl ParquetEncoder {
-    pub(super) fn new(schema: &SchemaRef) -> Result<ParquetEncoder> {
+    pub(super) fn new(schema: &SchemaRef, source: Option<&SourceTable>) -> Result<ParquetEncoder> {
         let buffer = SharedBuffer::default();
         let schema = Arc::new(Schema::new_with_metadata(
             schema
                 .fields()
                 .iter()
-                .map(to_parquet_field)
+                .map(|field| mark_role(to_parquet_field(field), source))
                 .collect::<Fields>(),
             schema.metadata().clone(),
         ));

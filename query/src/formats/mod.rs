@@ -101,7 +101,7 @@ impl Format {
         self.encoder_with_source(schema, None)
     }
 
-    /// Creates an encoder for `schema`. Only line protocol needs `source`.
+    /// Creates an encoder for `schema`. Line protocol needs `source`, and Parquet records its tags.
     ///
     /// Formats that identify columns by name reject duplicate names, because a reader would lose
     /// one of the columns.
@@ -132,7 +132,7 @@ impl Format {
             Format::Json => Box::new(text::JsonEncoder::array()),
             Format::JsonLines => Box::new(text::JsonEncoder::lines()),
             Format::Csv => Box::new(text::CsvEncoder::new(schema)),
-            Format::Parquet => Box::new(binary::ParquetEncoder::new(schema)?),
+            Format::Parquet => Box::new(binary::ParquetEncoder::new(schema, source)?),
             Format::Arrow => Box::new(binary::ArrowEncoder::new(schema)?),
             Format::Table => Box::new(pretty::TableEncoder::new(schema)),
             Format::LineProtocol => {
