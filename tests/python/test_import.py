@@ -144,10 +144,59 @@ def test_csv_needs_a_table_and_warns_of_overwritten_rows(node):
     text = "time,floor,v\n1,1,1\n1,2,2.5\n"
     assert "--table" in write(node, "floors", text, code=2)
     assert "'flor'" in write(node, "floors", text, "--table", "a", "--tags", "flor", code=2)
-    assert "1 of the first 2 rows overwrite" in write(node, "floors", text, "--table", "a")
+    assert "1 of the first 2 rows overwrite" in write(node, "floors", text, "--table=a", "--tags=")
     # With one record per batch, `v` starts as an integer column and is widened.
     write(node, "floors", text, "--table", "b", "--tags", "floor", "--batch", 1)
     assert lines(node, "floors", "b") == [f"b,floor=1 v=1.0 {10**9}", f"b,floor=2 v=2.5 {10**9}"]
+
+
+def test_tags_are_extended_until_the_rows_are_distinct(node):
+    rows = [f"t,device_id=1,floor={f},room={r} v=1.0 1000" for f, r in ["1a", "2a", "2b"]]
+    write(node, "numeric", "\n".join(rows))
+    write(node, "numeric2", export(node, "numeric", "SELECT * FROM t", "csv"), "--table", "t")
+    assert lines(node, "numeric2", "t") == rows
+
+
+@pytest.mark.parametrize("format", ["csv", "json", "parquet"])
+def test_inferred_tags_never_merge_different_rows(node, format):
+    rows = [{"time": 1, "floor": floor, "v": 0.5} for floor in (1, 1, 2)]
+    data, number = {
+        "csv": ("time,floor,v\n1,1,0.5\n1,1,0.5\n1,2,0.5\n", 4),
+        "json": ("\n".join(map(json.dumps, rows)), 3),
+        "parquet": (parquet_bytes(pyarrow.Table.from_pylist(rows)), 3),
+    }[format]
+    stderr = write(node, f"merge_{format}", data, "--table", "t", "--batch", 1, code=4)
+    assert f"record {number} would overwrite" in stderr and "--tags" in stderr
+
+
+def test_missing_numbers_are_absent(node):
+    text = "time,c,n\n1,20.5,1\n2,N/A,2\n3,21.5,3\n4,warm,4\n"
+    assert "input:5: invalid float 'warm'" in write(node, "gaps", text, "--table", "t", code=4)
+    table = pyarrow.table({"time": [5], "c": [float("nan")], "n": [5]})
+    write(node, "gaps", parquet_bytes(table), "--table", "t")
+    rows = node.sql("SELECT c, n FROM t ORDER BY time", "gaps")
+    assert [(row.get("c"), row["n"]) for row in rows] == [(20.5, 1), (None, 2), (21.5, 3), (None, 5)]
+
+
+def test_parquet_export_keeps_string_fields(node):
+    rows = ['a,room=x note="n",v=1.0 1000', 'b note="n",v=1.0 1000']
+    write(node, "strings", "\n".join(rows))
+    for table, row in zip("ab", rows):
+        data = export(node, "strings", f"SELECT * FROM {table}", "parquet")
+        write(node, "strings2", data, "--table", table)
+        assert lines(node, "strings2", table) == [row]
+
+
+def test_json_documents_store_their_valid_records(node):
+    text = '[{"time":1,"v":1},{"time":2,"v":NaN},{"time":3,"v":3}]'
+    assert "input:2: " in write(node, "documents", text, "--table", "t", code=4)
+    write(node, "documents", json.dumps({"time": 4, "v": 4}, indent=2), "--table", "t")
+    assert lines(node, "documents", "t") == [f"t v={n}.0 {n * 10**9}" for n in (1, 3, 4)]
+
+
+def test_unnamed_index_of_pandas_is_the_time(node):
+    write(node, "pandas", ",room,v\n1970-01-01 00:00:01,a,0.5\n", "--table", "t")
+    assert lines(node, "pandas", "t") == ["t,room=a v=0.5 1000000000"]
 
 
 def test_annotated_csv_names_its_tables_tags_and_types(node):

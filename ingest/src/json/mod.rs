@@ -46,6 +46,12 @@ impl JsonDecoder {
             constant_tags: Vec::new(),
         }
     }
+
+    /// Returns the text of each record of `body`, valid or not, as decoding numbers them.
+    pub fn split_records(body: &[u8]) -> impl Iterator<Item = &[u8]> {
+        let (mut records, mut members) = (Records::new(body, body.len()), Vec::new());
+        std::iter::from_fn(move || Some(records.next_record(&mut members)?.0))
+    }
 }
 
 impl Decoder for JsonDecoder {

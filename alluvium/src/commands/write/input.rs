@@ -25,7 +25,8 @@ enum Format {
     },
     AnnotatedCsv,
     JsonLines,
-    JsonArray,
+    /// An array, or pretty-printed objects.
+    JsonDocument,
     Parquet,
 }
 
@@ -49,7 +50,7 @@ pub(super) fn read(path: Option<&Path>, context: &ReadContext) -> anyhow::Result
         Format::Csv { delimiter } => csv::read_plain(input, delimiter, context),
         Format::AnnotatedCsv => csv::read_annotated(input, context),
         Format::JsonLines => json::read_lines(input, context),
-        Format::JsonArray => json::read_array(input, context),
+        Format::JsonDocument => json::read_document(input, context),
         Format::Parquet => {
             let table = context.require_table("Parquet")?;
             let (file, raw_bytes) = match file {
@@ -135,8 +136,8 @@ fn detect(head: &[u8], name: &str) -> Format {
         .unwrap_or_default();
     let compact: String = line.chars().filter(|c| *c != ' ').take(2).collect();
     match (extension, compact.as_str()) {
-        (_, "[" | "[{" | "[]") => Format::JsonArray,
-        (Some("json" | "jsonl" | "ndjson"), _) | (_, "{" | "{\"" | "{}") => Format::JsonLines,
+        (_, "[" | "[{" | "[]" | "{") => Format::JsonDocument,
+        (Some("json" | "jsonl" | "ndjson"), _) | (_, "{\"" | "{}") => Format::JsonLines,
         (Some("csv" | "tsv"), _) => Format::Csv { delimiter },
         // Every line of line protocol has a field.
         _ if count > 0 && !line.contains('=') && !line.starts_with('#') => {
@@ -172,7 +173,7 @@ mod tests {
             ),
             ("#datatype measurement\nm\n", "", Format::AnnotatedCsv),
             ("\n{ \"a\": 1, \"b\": 2 }\n", "", Format::JsonLines),
-            ("[\n  {\"a\": 1}]", "a.json", Format::JsonArray),
+            ("[\n  {\"a\": 1}]", "a.json", Format::JsonDocument),
             ("PAR1\u{15}\u{4}", "", Format::Parquet),
         ] {
             let head = read_head(text.as_bytes()).unwrap();

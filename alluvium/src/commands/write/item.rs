@@ -171,6 +171,11 @@ impl ReadContext {
         self.precision.as_deref().unwrap_or("auto")
     }
 
+    /// Returns whether neither `--tags` nor an existing table determines the tags.
+    pub(super) fn infers_tags(&self) -> bool {
+        self.tags.is_none() && self.existing.columns.is_empty()
+    }
+
     /// Returns whether `--tags` or the server's schema makes a column a tag.
     pub(super) fn is_declared_tag(&self, name: &str) -> bool {
         name == self.existing.routing_tag

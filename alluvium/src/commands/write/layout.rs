@@ -4,7 +4,7 @@
 //! `--tags`, the text columns at the start of a file therefore become tags of a new table. That is
 //! where `SELECT *` puts them (docs/design/decisions/0029-file-import.md).
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 use model::escape::is_valid_name;
 use model::schema::TIME_COLUMN;
@@ -27,9 +27,12 @@ pub(super) type Row = Vec<Option<String>>;
 pub(super) enum Content {
     /// Text that the file's metadata declares to be a tag.
     Tag,
+    /// Text that the file's metadata declares to be a field.
+    Field,
     /// Text, or only NULLs of an unknown type.
     Text,
     Timestamp,
+    Float,
     Other,
 }
 
@@ -56,7 +59,7 @@ impl Sample<'_> {
             return Err(ExitError::Usage(message).into());
         }
         let time = self.time_column(context.time_column.as_deref());
-        let is_inferred = context.tags.is_none() && context.existing.columns.is_empty();
+        let is_inferred = context.infers_tags();
         let is_declared = |column: usize| context.is_declared_tag(&self.names[column]);
         let inferred = match is_inferred {
             true => self.infer_tags(time, &is_declared),
@@ -78,6 +81,8 @@ impl Sample<'_> {
         match time.map(|time| self.count_repeated_keys(time, &tags)) {
             None => note(NO_TIME_COLUMN.to_owned())?,
             Some(0) => {}
+            // The reader fails at the first such row.
+            Some(_) if is_inferred => {}
             Some(repeated) => note(format!(
                 "{repeated} of the first {} rows overwrite an earlier row with the same time and \
                  tags; list the columns that identify a series with --tags",
@@ -97,13 +102,16 @@ impl Sample<'_> {
                 .position(|n| n.eq_ignore_ascii_case(wanted))
         };
         let by_name = TIME_NAMES.into_iter().find_map(find);
-        by_name.or_else(|| self.contents.iter().position(|c| *c == Content::Timestamp))
+        let timestamps = (0..self.names.len()).filter(|c| self.contents[*c] == Content::Timestamp);
+        by_name.or_else(|| timestamps.min_by_key(|column| self.names[*column].is_empty()))
     }
 
-    /// Returns the tags of the file's metadata, or else the leading text columns.
+    /// Returns the tags of the file's metadata, or else the leading text columns. If rows would
+    /// then overwrite each other, adds the fewest following columns that prevent it.
     fn infer_tags(&self, time: Option<usize>, is_declared: &dyn Fn(usize) -> bool) -> Vec<usize> {
-        let columns = (0..self.names.len()).filter(|column| Some(*column) != time);
-        if self.contents.contains(&Content::Tag) {
+        let columns =
+            (0..self.names.len()).filter(|c| Some(*c) != time && !self.names[*c].is_empty());
+        if self.contents.contains(&Content::Tag) || self.contents.contains(&Content::Field) {
             return columns
                 .filter(|c| self.contents[*c] == Content::Tag)
                 .collect();
@@ -113,7 +121,8 @@ impl Sample<'_> {
                 .iter()
                 .filter_map(move |row| row[column].as_deref())
         };
-        let candidates: Vec<usize> = columns.filter(|column| !is_declared(*column)).collect();
+        let (declared, candidates): (Vec<usize>, Vec<usize>) =
+            columns.partition(|column| is_declared(*column));
         // Every row needs a field, so its last value cannot be a tag.
         let last_values = self
             .rows
@@ -121,7 +130,7 @@ impl Sample<'_> {
             .filter_map(|row| candidates.iter().rposition(|column| row[*column].is_some()));
         let mut tags: Vec<usize> = candidates[..last_values.min().unwrap_or(0)].to_vec();
         let can_be_tag = |column: usize| {
-            self.contents[column] == Content::Text
+            matches!(self.contents[column], Content::Text | Content::Other)
                 && is_valid_name(&self.names[column])
                 && !self.names[column].contains(',')
                 && cells(column).all(is_valid_name)
@@ -131,23 +140,34 @@ impl Sample<'_> {
                 .take_while(|column| can_be_tag(**column))
                 .count(),
         );
+        let is_text = |column: &&usize| self.contents[**column] == Content::Text;
+        let mut count = tags.iter().take_while(is_text).count();
         // A column without values may be a numeric field, unless a tag follows it.
-        while tags
-            .last()
-            .is_some_and(|last| cells(*last).next().is_none())
-        {
-            tags.pop();
+        while count > 0 && cells(tags[count - 1]).next().is_none() {
+            count -= 1;
         }
+        if let Some(time) = time {
+            let counts: Vec<usize> = (count..=tags.len()).collect();
+            let first_unique = counts.partition_point(|count| {
+                let key = [&declared[..], &tags[..*count]].concat();
+                self.count_repeated_keys(time, &key) > 0
+            });
+            count = counts.get(first_unique).copied().unwrap_or(count);
+        }
+        tags.truncate(count);
         tags
     }
 
-    /// Counts the rows whose time and tags equal those of an earlier row.
+    /// Counts the rows that have the time and tags of an earlier row, but other values.
     fn count_repeated_keys(&self, time: usize, tags: &[usize]) -> usize {
-        let mut keys = HashSet::new();
+        let mut keys = HashMap::new();
         let mut repeated = 0;
         for row in self.rows.iter().filter(|row| row[time].is_some()) {
             let key: Vec<&Option<String>> = tags.iter().map(|tag| &row[*tag]).collect();
-            repeated += usize::from(!keys.insert((&row[time], key)));
+            if let Some(earlier) = keys.insert((&row[time], key), *row) {
+                let differs = |c: usize| !self.names[c].is_empty() && earlier[c] != row[c];
+                repeated += usize::from((0..row.len()).any(differs));
+            }
         }
         repeated
     }

@@ -17,6 +17,7 @@
 //! | `input` | decompression and format detection |
 //! | `line_protocol`, `csv`, `json`, `parquet` | the readers |
 //! | `layout` | the time column and the tags of CSV and Parquet |
+//! | `keys` | detects rows that inferred tags would merge |
 //! | `item` | the options and the output of a reader |
 //! | `batcher`, `grammar` | split text at record boundaries |
 
@@ -28,6 +29,7 @@ mod grammar;
 mod input;
 mod item;
 mod json;
+mod keys;
 mod layout;
 mod line_protocol;
 mod parquet;

@@ -6,9 +6,11 @@ use std::fs::File;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use anyhow::{Context, anyhow};
-use arrow::array::{Array, RecordBatch};
-use arrow::datatypes::{DataType, Schema};
+use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
+use arrow::compute::nullif;
+use arrow::datatypes::{DataType, Float32Type, Float64Type, Schema};
 use arrow::ipc::writer::StreamWriter;
+use arrow::row::{RowConverter, Rows, SortField};
 use arrow::util::display::{ArrayFormatter, FormatOptions};
 use model::schema::TIME_COLUMN;
 use parquet::arrow::arrow_reader::{
@@ -17,6 +19,7 @@ use parquet::arrow::arrow_reader::{
 
 use super::batcher::MAX_BATCH_BYTES;
 use super::item::{Batch, BodyFormat, Item, Positions, ReadContext, Target};
+use super::keys::KeyCheck;
 use super::layout::{Content, Row, Sample};
 
 /// Number of values per request, unless `--batch` is given. That is about 4 MiB.
@@ -25,6 +28,8 @@ const BATCH_CELLS: usize = 1 << 19;
 const SAMPLE_ROWS: usize = 5_000;
 /// The key and the value of the field metadata with which InfluxDB 3 marks a tag.
 const INFLUXDB_TAG: (&str, &str) = ("iox::column::type", "iox::column_type::tag");
+/// The value with which it marks a string field.
+const INFLUXDB_STRING_FIELD: &str = "iox::column_type::field::string";
 
 /// Sends the rows of `file` to `table`. `progress` receives the fraction that has been read.
 pub(super) fn read(
@@ -45,6 +50,7 @@ pub(super) fn read(
         .unwrap_or(BATCH_CELLS.div_ceil(columns));
     let total_rows = metadata.metadata().file_metadata().num_rows().max(1) as f64;
     let (mut target, mut position) = (None, 1_u64);
+    let mut keys = context.infers_tags().then(KeyCheck::default);
     for (index, row_group) in metadata.metadata().row_groups().iter().enumerate() {
         let end = position.saturating_add(row_group.num_rows().max(0) as u64);
         let mut reader =
@@ -55,7 +61,7 @@ pub(super) fn read(
         while position < end {
             let next = guard(|| Ok(reader.next().context("its rows end early")??));
             let rows = match next {
-                Ok(rows) => rows,
+                Ok(rows) => replace_nan_with_null(&rows)?,
                 Err(error) => {
                     context.emit(Item::Rejected {
                         position,
@@ -70,6 +76,9 @@ pub(super) fn read(
                 Some(target) => target,
                 none => none.insert(choose_target(&rows, annotated.schema(), table, context)?),
             };
+            if let Some(keys) = &mut keys {
+                check_keys(keys, &rows, position, target, context)?;
+            }
             emit_rows(&rows, position, target, context)?;
             position += rows.num_rows() as u64;
             progress((position - 1) as f64 / total_rows);
@@ -82,6 +91,60 @@ pub(super) fn read(
 /// Runs a step of the Parquet reader, which panics on some corrupt files.
 fn guard<T>(step: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
     catch_unwind(AssertUnwindSafe(step)).unwrap_or_else(|_| Err(anyhow!("the decoder failed")))
+}
+
+/// Makes NaN, which often marks a missing value, NULL, so that the rest of its row is stored.
+fn replace_nan_with_null(rows: &RecordBatch) -> anyhow::Result<RecordBatch> {
+    let mut columns = Vec::with_capacity(rows.num_columns());
+    for (field, column) in rows.schema_ref().fields().iter().zip(rows.columns()) {
+        let is_nan = match column.data_type() {
+            DataType::Float32 => Some(BooleanArray::from_unary(
+                column.as_primitive::<Float32Type>(),
+                f32::is_nan,
+            )),
+            DataType::Float64 => Some(BooleanArray::from_unary(
+                column.as_primitive::<Float64Type>(),
+                f64::is_nan,
+            )),
+            _ => None,
+        };
+        let column = match is_nan {
+            Some(is_nan) => nullif(column.as_ref(), &is_nan)?,
+            None => column.clone(),
+        };
+        columns.push((field.name(), column, true));
+    }
+    Ok(RecordBatch::try_from_iter_with_nullable(columns)?)
+}
+
+/// Adds the rows that have a time to `keys`. The first of `rows` is at `position`.
+fn check_keys(
+    keys: &mut KeyCheck,
+    rows: &RecordBatch,
+    position: u64,
+    target: &Target,
+    context: &ReadContext,
+) -> anyhow::Result<()> {
+    let Some(time) = rows.column_by_name(&target.time_column) else {
+        return Ok(());
+    };
+    let encode = |columns: &[ArrayRef]| -> anyhow::Result<Rows> {
+        let fields = columns
+            .iter()
+            .map(|c| SortField::new(c.data_type().clone()));
+        Ok(RowConverter::new(fields.collect())?.convert_columns(columns)?)
+    };
+    let tags = target
+        .tags
+        .iter()
+        .filter_map(|tag| rows.column_by_name(tag));
+    let key_columns: Vec<ArrayRef> = tags.chain([time]).cloned().collect();
+    let (key_rows, whole_rows) = (encode(&key_columns)?, encode(rows.columns())?);
+    for index in (0..rows.num_rows()).filter(|index| time.is_valid(*index)) {
+        let (key, row) = (key_rows.row(index), whole_rows.row(index));
+        keys.add(position + index as u64, key, row, context)?;
+    }
+    Ok(())
 }
 
 /// Chooses the time column and the tags. `annotated` is the schema with the writer's metadata.
@@ -99,7 +162,9 @@ fn choose_target(
         names.push(field.name().clone());
         contents.push(match column.data_type() {
             DataType::Utf8 if role == Some(INFLUXDB_TAG.1) => Content::Tag,
+            DataType::Utf8 if role == Some(INFLUXDB_STRING_FIELD) => Content::Field,
             DataType::Utf8 => Content::Text,
+            other if other.is_numeric() && !other.is_integer() => Content::Float,
             DataType::Timestamp(..) | DataType::Date32 => Content::Timestamp,
             _ => Content::Other,
         });

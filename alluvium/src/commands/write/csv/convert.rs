@@ -83,8 +83,12 @@ impl RowFormat {
             };
             let is_text = field == Some(ColumnType::Str);
             if let Some(cell) = cell.filter(|cell| is_text || !cell.trim().is_empty()) {
+                let field = field.unwrap_or_else(|| infer_type([cell]));
+                if field != ColumnType::Str && is_missing_value(cell.trim()) {
+                    continue;
+                }
                 push_key(out, separator, name)?;
-                push_value(out, name, field.unwrap_or_else(|| infer_type([cell])), cell)?;
+                push_value(out, name, field, cell)?;
                 separator = ',';
             }
         }
@@ -111,7 +115,8 @@ pub(super) struct LineBuffer {
     text: String,
     /// The position of the record that each line of `text` comes from. A string can span lines.
     positions: Vec<u64>,
-    records: u64,
+    /// Number of converted records.
+    pub(super) records: u64,
 }
 
 impl LineBuffer {
@@ -190,24 +195,34 @@ fn parse_bool(text: &str) -> Option<bool> {
     (is("true") || is("false")).then(|| is("true"))
 }
 
-/// Returns the narrowest type that holds all `cells` without loss. Blank ones are ignored, and if
-/// there are no others the type is string.
+/// Returns whether `text` is a usual spelling of a missing number.
+fn is_missing_value(text: &str) -> bool {
+    let words = ["N/A", "NA", "null", "NaN"];
+    words.iter().any(|word| text.eq_ignore_ascii_case(word))
+}
+
+/// Returns the type of a column. If most of its values are numbers, that is the narrowest type that
+/// holds them without loss. Blank cells are ignored, and if there are no others the type is string.
 pub(super) fn infer_type<'a>(cells: impl IntoIterator<Item = &'a str>) -> ColumnType {
     let cells = cells.into_iter().map(str::trim);
     let cells: Vec<&str> = cells.filter(|cell| !cell.is_empty()).collect();
-    let all = |test: fn(&str) -> bool| cells.iter().all(|cell| test(cell));
-    if cells.is_empty() || !all(|cell| !is_identifier(cell)) {
+    // NaN counts as a number, because only a float column has it.
+    let (numbers, mut words): (Vec<&str>, Vec<&str>) = cells
+        .iter()
+        .copied()
+        .partition(|cell| cell.parse::<f64>().is_ok());
+    words.retain(|word| !is_missing_value(word));
+    let all = |test: fn(&str) -> bool| numbers.iter().all(|cell| test(cell));
+    if numbers.is_empty() && !words.is_empty() && words.iter().all(|w| parse_bool(w).is_some()) {
+        ColumnType::Bool
+    } else if numbers.len() <= words.len() || !all(|cell| !is_identifier(cell)) {
         ColumnType::Str
     } else if all(|cell| cell.parse::<i64>().is_ok()) {
         ColumnType::I64
     } else if all(|cell| cell.parse::<u64>().is_ok()) {
         ColumnType::U64
-    } else if all(|cell| cell.parse::<f64>().is_ok()) {
-        ColumnType::F64
-    } else if all(|cell| parse_bool(cell).is_some()) {
-        ColumnType::Bool
     } else {
-        ColumnType::Str
+        ColumnType::F64
     }
 }
 
@@ -235,6 +250,9 @@ mod tests {
             ("+4930", ColumnType::Str),
             ("89490200001234567890", ColumnType::Str),
             ("1,true", ColumnType::Str),
+            ("20.5,N/A,null", ColumnType::F64),
+            ("1,2,warm", ColumnType::I64),
+            ("NA,NA", ColumnType::Str),
         ] {
             assert_eq!(infer_type(cells.split(',')), expected, "{cells}");
         }

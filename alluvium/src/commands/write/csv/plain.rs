@@ -15,6 +15,7 @@ use super::convert::{Column, LineBuffer, Role, RowFormat, infer_type};
 use super::records::{Record, split_records};
 use crate::commands::write::grammar::Grammar;
 use crate::commands::write::item::{Item, ReadContext};
+use crate::commands::write::keys::KeyCheck;
 use crate::commands::write::layout::{Content, Row, Sample};
 
 pub(in crate::commands::write) fn read_plain(
@@ -25,6 +26,7 @@ pub(in crate::commands::write) fn read_plain(
     context.require_table("CSV")?;
     let mut batches = context.batcher(input, Grammar::Csv { delimiter });
     let (mut header, mut has_layout) = (None, false);
+    let mut keys = context.infers_tags().then(KeyCheck::default);
     while let Some(batch) = batches.next_batch()? {
         let all_records = split_records(&batch, delimiter);
         let mut records = all_records.as_slice();
@@ -47,11 +49,40 @@ pub(in crate::commands::write) fn read_plain(
         }
         let mut lines = LineBuffer::default();
         for record in records {
+            let converted = lines.records;
             lines.push(record, format, context)?;
+            if let (Some(keys), Ok(row)) = (&mut keys, &record.cells)
+                && lines.records > converted
+            {
+                check_key(keys, record.position, row, format, context)?;
+            }
         }
         lines.emit(context)?;
     }
     Ok(())
+}
+
+/// Adds a valid row to `keys`, unless it gets its arrival time.
+fn check_key(
+    keys: &mut KeyCheck,
+    position: u64,
+    row: &Row,
+    format: &RowFormat,
+    context: &ReadContext,
+) -> anyhow::Result<()> {
+    let (mut key, mut fields, mut has_time) = (Vec::new(), Vec::new(), false);
+    for (column, cell) in format.columns.iter().zip(row) {
+        has_time |= column.role == Role::Time;
+        match column.role {
+            Role::Time | Role::Tag => key.push(cell.as_deref().unwrap_or_default()),
+            Role::Ignored => {}
+            _ => fields.push(cell),
+        }
+    }
+    match has_time {
+        true => keys.add(position, key, fields, context),
+        false => Ok(()),
+    }
 }
 
 /// Returns a format in which every named column is a field.
@@ -61,11 +92,9 @@ fn parse_header(record: &Record<'_>, context: &ReadContext) -> anyhow::Result<Ro
         .as_ref()
         .map_err(|reason| anyhow!("invalid CSV header: {reason}"))?;
     let (mut columns, mut seen) = (Vec::new(), HashSet::new());
-    for (index, cell) in cells.iter().enumerate() {
+    for cell in cells {
         let name = cell.as_deref().unwrap_or_default().trim();
         let role = if name.is_empty() {
-            let note = format!("column {} has no name and is skipped", index + 1);
-            context.emit(Item::Note(note))?;
             Role::Ignored
         } else if seen.insert(name) {
             Role::Field(context.existing.columns.get(name).copied().flatten())
@@ -106,7 +135,10 @@ fn assign_time_and_tags(
         names.push(column.name.clone());
         contents.push(match column.role {
             Role::Field(Some(ColumnType::Str)) if is_date => Content::Timestamp,
+            // pandas writes its index first, without a name.
+            Role::Ignored if index == 0 && is_date => Content::Timestamp,
             Role::Field(Some(ColumnType::Str) | None) => Content::Text,
+            Role::Field(Some(ColumnType::F64)) => Content::Float,
             _ => Content::Other,
         });
     }
@@ -121,6 +153,12 @@ fn assign_time_and_tags(
     }
     if let Some(time) = layout.time {
         format.columns[time].role = Role::Time;
+    }
+    for (index, column) in format.columns.iter().enumerate() {
+        if column.role == Role::Ignored {
+            let note = format!("column {} has no name and is skipped", index + 1);
+            context.emit(Item::Note(note))?;
+        }
     }
     Ok(())
 }
