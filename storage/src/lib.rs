@@ -18,6 +18,7 @@
 //! | [`compaction`] | Merging files into fewer files |
 //! | [`tombstone`] | Deletes, and the hiding of their rows until compaction removes them |
 //! | [`materialized`] | The stored state of materialized views |
+//! | [`calendar`] | Boundaries of time buckets, including months and local time |
 //! | [`snapshot`] | The state at the flushed index, for replica catch-up |
 //! | [`scan`], [`merge`] | Consistent, sorted and merged reads of memtables and files |
 //! | `scan_request` | Scan parameters and output schemas |
@@ -31,6 +32,7 @@
 //! | [`error`] | The error type |
 
 mod batch_size;
+pub mod calendar;
 mod codec;
 pub mod compaction;
 pub mod error;

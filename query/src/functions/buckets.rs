@@ -1,26 +1,11 @@
-//! Boundaries of time buckets, including calendar months and local time.
-//!
-//! In a time zone, a bucket starts whenever the local clock shows a multiple of the width or jumps
-//! over one. A repeated hour is therefore two buckets of one hour. A day is always one bucket, even
-//! if its midnight is repeated. Without a zone, the boundaries are those of `date_bin`.
-//!
-//! Times are nanoseconds since the Unix epoch. They are `i128`, because a bucket may extend beyond
-//! the range of a timestamp.
+//! The arguments of `time_bucket`, and the [`Calendar`] that they define.
 
-use chrono::{DateTime, Datelike, Months, Offset, TimeZone, Utc};
-use datafusion::arrow::array::TimestampNanosecondArray;
+use std::ops::Deref;
+
 use datafusion::arrow::array::timezone::Tz;
 use datafusion::arrow::datatypes::{DataType, IntervalMonthDayNano, TimeUnit};
 use datafusion::common::{Result, ScalarValue, plan_datafusion_err, plan_err};
-use model::Timestamp;
-
-const SECOND: i128 = 1_000_000_000;
-const DAY: i128 = Timestamp::DAY as i128;
-const WEEK: i128 = 7 * DAY;
-/// 2000-01-03, where weeks start in a time zone, as in TimescaleDB.
-const FIRST_MONDAY: i128 = 10_959 * DAY;
-/// Maximum width in months. Like the maximum fixed width, it is 292 years.
-const MAX_MONTHS: i32 = 292 * 12;
+use storage::calendar::Calendar;
 
 /// The third argument of `time_bucket`.
 #[derive(Clone, Copy, Debug)]
@@ -56,20 +41,9 @@ impl Alignment {
     }
 }
 
+/// The buckets of one call.
 #[derive(Clone, Copy, Debug)]
-enum Width {
-    Nanoseconds(i128),
-    Months(i128),
-}
-
-/// A division of time into consecutive buckets.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Buckets {
-    width: Width,
-    /// The start of bucket 0, in local time.
-    origin: i128,
-    zone: Option<Tz>,
-}
+pub(crate) struct Buckets(Calendar);
 
 impl Buckets {
     /// Creates buckets of a positive `width`.
@@ -78,138 +52,25 @@ impl Buckets {
     ///
     /// Fails if the width mixes months with other units, or exceeds 292 years.
     pub(crate) fn new(width: IntervalMonthDayNano, alignment: Alignment) -> Result<Buckets> {
-        let nanoseconds = i128::from(width.days) * DAY + i128::from(width.nanoseconds);
-        let width = match (width.months, i64::try_from(nanoseconds)) {
-            (0, Ok(1..)) => Width::Nanoseconds(nanoseconds),
-            (months @ 1..=MAX_MONTHS, Ok(0)) => Width::Months(months.into()),
-            _ => {
-                return plan_err!(
-                    "invalid bucket width: use either whole months or days and smaller units, up \
-                     to 292 years"
-                );
-            }
+        let calendar = match alignment {
+            Alignment::Origin(origin) => Calendar::new(width, origin, None),
+            Alignment::Zone(zone) => Calendar::new(width, 0, Some(zone)),
         };
-        let (origin, zone) = match alignment {
-            Alignment::Origin(origin) => (i128::from(origin), None),
-            Alignment::Zone(zone) if nanoseconds > 0 && nanoseconds % WEEK == 0 => {
-                (FIRST_MONDAY, Some(zone))
-            }
-            Alignment::Zone(zone) => (0, Some(zone)),
-        };
-        Ok(Buckets {
-            width,
-            origin,
-            zone,
-        })
-    }
-
-    /// Returns the start of the bucket of each time, or NULL if that precedes the first timestamp.
-    pub(crate) fn starts_of(&self, times: &TimestampNanosecondArray) -> TimestampNanosecondArray {
-        // Rows are mostly in time order, so the previous row's bucket usually applies.
-        let mut bucket = 0..0;
-        times
-            .iter()
-            .map(|time| {
-                let time = i128::from(time?);
-                if !bucket.contains(&time) {
-                    let start = self.start_of(time);
-                    bucket = start..self.next_start(start);
-                }
-                i64::try_from(bucket.start).ok()
-            })
-            .collect()
-    }
-
-    /// Returns the start of every bucket that overlaps the inclusive range from `first` to `last`.
-    pub(crate) fn starts_between(&self, first: i64, last: i64) -> impl Iterator<Item = i64> {
-        let start = (first <= last).then(|| self.start_of(first.into()));
-        std::iter::successors(start, move |start| Some(self.next_start(*start)))
-            .take_while(move |start| *start <= i128::from(last))
-            .filter_map(|start| i64::try_from(start).ok())
-    }
-
-    fn start_of(&self, time: i128) -> i128 {
-        let (offset, index) = (self.utc_offset(time), self.index_of(time));
-        let mut start = self.local_start(index) - offset;
-        let has_clock_change = self.utc_offset(start) != offset;
-        if has_clock_change {
-            start = bisect(start, time, |time| self.utc_offset(time) == offset);
-        }
-        let is_whole_days = !matches!(self.width, Width::Nanoseconds(width) if width % DAY != 0);
-        match (has_clock_change || is_whole_days) && self.index_of(start - 1) >= index {
-            true => self.start_of(start - 1),
-            false => start,
-        }
-    }
-
-    /// Returns the start of the bucket after the one that starts at `start`.
-    fn next_start(&self, start: i128) -> i128 {
-        let guess = self.local_start(self.index_of(start) + 1) - self.utc_offset(start);
-        let is_later = |time: i128| self.start_of(time) > start;
-        match self.zone.is_none() || (is_later(guess) && !is_later(guess - 1)) {
-            true => guess,
-            // No clock has changed by more than a day.
-            false => bisect(start, guess + 2 * DAY, is_later),
-        }
-    }
-
-    /// Returns the number of whole widths from the origin to the local time at `time`.
-    fn index_of(&self, time: i128) -> i128 {
-        let local = time + self.utc_offset(time);
-        match self.width {
-            Width::Nanoseconds(width) => (local - self.origin).div_euclid(width),
-            Width::Months(width) => {
-                let month = |time: i128| {
-                    let date = to_datetime(time);
-                    i128::from(date.year()) * 12 + i128::from(date.month0())
-                };
-                let index = (month(local) - month(self.origin)).div_euclid(width);
-                index - i128::from(self.local_start(index) > local)
-            }
-        }
-    }
-
-    /// Returns the local time that is `index` widths after the origin.
-    fn local_start(&self, index: i128) -> i128 {
-        match self.width {
-            Width::Nanoseconds(width) => self.origin + index * width,
-            Width::Months(width) => {
-                let months = Months::new((index * width).unsigned_abs() as u32);
-                let origin = to_datetime(self.origin);
-                let start = if index < 0 {
-                    origin - months
-                } else {
-                    origin + months
-                };
-                i128::from(start.timestamp()) * SECOND + self.origin.rem_euclid(SECOND)
-            }
-        }
-    }
-
-    fn utc_offset(&self, time: i128) -> i128 {
-        self.zone.map_or(0, |zone| {
-            let offset = zone.offset_from_utc_datetime(&to_datetime(time).naive_utc());
-            i128::from(offset.fix().local_minus_utc()) * SECOND
+        calendar.map(Buckets).ok_or_else(|| {
+            plan_datafusion_err!(
+                "invalid bucket width: use either whole months or days and smaller units, up to \
+                 292 years"
+            )
         })
     }
 }
 
-/// Converts a time, rounded down to seconds.
-fn to_datetime(time: i128) -> DateTime<Utc> {
-    DateTime::from_timestamp(time.div_euclid(SECOND) as i64, 0)
-        .expect("the limit on widths keeps all times within a thousand years of the epoch")
-}
+impl Deref for Buckets {
+    type Target = Calendar;
 
-/// Returns a time at which `predicate` becomes true. It must be false at `low` and true at `high`.
-fn bisect(mut low: i128, mut high: i128, predicate: impl Fn(i128) -> bool) -> i128 {
-    while high - low > 1 {
-        let middle = low + (high - low) / 2;
-        match predicate(middle) {
-            true => high = middle,
-            false => low = middle,
-        }
+    fn deref(&self) -> &Calendar {
+        &self.0
     }
-    high
 }
 
 #[cfg(test)]

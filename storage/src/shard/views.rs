@@ -13,6 +13,7 @@ use model::view::bucket_start;
 use model::{Catalog, LogIndex, TableId, TableSchema, Timestamp};
 
 use super::{Shard, full_scan_request};
+use crate::calendar::Calendar;
 use crate::flush::DayPartitionedWriter;
 use crate::manifest::{FileMeta, ManifestEdit, times_of_day};
 use crate::materialized::{ViewProgress, ViewRefresh, Views};
@@ -38,7 +39,7 @@ impl Shard {
     /// the view is unknown or the shard is being split. The next call may start after the edit's
     /// [`times`](ViewRefresh::times).
     ///
-    /// Frozen buckets before `expire_before` are removed.
+    /// Frozen buckets are removed once the whole bucket of the view is before `expire_before`.
     ///
     /// # Errors
     ///
@@ -82,7 +83,8 @@ impl Shard {
         let first_dirty = *TimeSet::union(still_dirty.into_iter()).hull().start();
         let frozen_before = bucket_start(cutoff.min(first_dirty), spec.width);
         let frozen_before = frozen_before.max(progress.frozen_before);
-        let expired_before = bucket_start(expire_before.0.min(frozen_before), spec.width);
+        let expired_before = view_bucket_start(table, expire_before.0.min(frozen_before));
+        let expired_before = bucket_start(expired_before, spec.width);
         if !progress.dirty().overlaps(&(from..=last))
             && frozen_before == progress.frozen_before
             && expired_before <= progress.expired_before
@@ -146,6 +148,14 @@ impl Shard {
         }
         Ok(written)
     }
+}
+
+/// Rounds `time` down to a bucket of the view whose state is `table`, so that retention never leaves
+/// a part of one. Returns the minimum, which expires nothing, if the buckets are unknown.
+fn view_bucket_start(table: &TableSchema, time: i64) -> i64 {
+    let calendar = (table.as_view()).and_then(|(_, view)| Calendar::of_view(&view.definition));
+    let start = calendar.and_then(|calendar| i64::try_from(calendar.start_of(time.into())).ok());
+    start.unwrap_or(i64::MIN)
 }
 
 /// The range from the first to the last dirty bucket of some days.
