@@ -179,10 +179,12 @@ def test_influxdb_2_client_deletes_by_range_and_predicate(node):
     with influxdb_client.InfluxDBClient(node.url, ADMIN, org="any") as client:
         api = client.delete_api()
         api.delete(*hours, '_measurement="v2a" AND h="p"', "home")
-        api.delete("0001-01-01T00:00:00Z", hours[0], '(h="q") and unknown!="x"', "home")
+        api.delete("0001-01-01T00:00:00Z", hours[0], '(h="q") and h!="x"', "home")
         for predicate, bucket, status in [
             ('h="p" OR h="q"', "home", 400),
             ('_field="v"', "home", 400),
+            ('_measurement="v2b" and v!="1"', "home", 400),
+            ('_measurement="v2b" and unknown!="x"', "home", 400),
             ("", "missing", 404),
         ]:
             with pytest.raises(influxdb_client.rest.ApiException) as error:

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use chrono::DateTime;
 use cluster::Permission;
+use model::ColumnKind;
 
 use super::condition::{conjuncts, from_where, quote_identifier};
 use super::context::Context;
@@ -138,6 +139,9 @@ async fn delete_rows(
     condition: Option<&Expr>,
     range: TimeRange,
 ) -> Result<()> {
+    if let Some(condition) = condition {
+        check_keys(tables, condition, false)?;
+    }
     for table in tables {
         if let Some(filters) = conjuncts(&table.schema, condition, range)? {
             let sql = format!("DELETE{}", from_where(&table.schema, &filters));
@@ -145,6 +149,37 @@ async fn delete_rows(
         }
     }
     Ok(())
+}
+
+/// Rejects the keys that would be taken for a missing tag and thus match every row: a field that is
+/// used as a tag, and an unknown key in a negated comparison.
+fn check_keys(tables: &[Table], expr: &Expr, is_negated: bool) -> Result<()> {
+    match expr {
+        Expr::Binary(operator, left, right) => {
+            let is_negated = matches!(operator, Operator::NotEqual | Operator::NotMatches);
+            check_keys(tables, left, is_negated)?;
+            check_keys(tables, right, is_negated)
+        }
+        Expr::Column(key, qualifier) => {
+            let mut columns = tables.iter().filter_map(|table| table.schema.column(key));
+            if is_negated && !tables.is_empty() && columns.clone().next().is_none() {
+                return Err(Error::sql(format!(
+                    "invalid predicate: no selected table has the tag '{key}', so its negation \
+                     would match every row; check the name"
+                )));
+            }
+            if matches!(qualifier, Some(Qualifier::Kind(Kind::Tag)))
+                && columns.any(|column| matches!(column.kind, ColumnKind::Field(_)))
+            {
+                return Err(Error::sql(format!(
+                    "invalid predicate: '{key}' is a field, not a tag; delete by field values with \
+                     DELETE in SQL"
+                )));
+            }
+            Ok(())
+        }
+        _ => Ok(()),
+    }
 }
 
 async fn run(context: &Context, table: &Table, sql: &str) -> Result<()> {
