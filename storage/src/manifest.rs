@@ -103,6 +103,10 @@ pub struct FileMeta {
     /// delete after `to` was applied. Never above the flushed index.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deletes_applied: Option<LogIndex>,
+    /// Whether the file is known to have no integer beyond 2^53. It is set when the file is tiered,
+    /// so that widening a column does not need the object store.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_only_small_integers: bool,
 }
 
 /// Returns the key of the object that a manifest path names, relative to
@@ -734,6 +738,7 @@ pub(crate) mod tests {
             schema_version: 2,
             range_version: FIRST_VERSION,
             deletes_applied: None,
+            has_only_small_integers: false,
         }
     }
 

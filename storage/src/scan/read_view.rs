@@ -276,7 +276,9 @@ impl ReadView {
     /// that was overwritten or has expired. Blocks while it reads the footers of the table's files.
     pub fn large_integer(&self, table: TableId, column: ColumnId) -> Result<Option<i128>> {
         for file in self.files.get(&table).into_iter().flatten() {
-            if let Some(value) = self.parquet.open(file)?.large_integer(column) {
+            if !file.has_only_small_integers
+                && let Some(value) = self.parquet.open(file)?.large_integer(column)
+            {
                 return Ok(Some(value));
             }
         }

@@ -341,6 +341,12 @@ impl ParquetFile {
             .filter_map(move |(leaf, column)| column.filter(|_| !is_empty(leaf)))
     }
 
+    /// Returns whether any column has a [large integer](ParquetFile::large_integer).
+    pub(crate) fn has_large_integer(&self) -> bool {
+        let mut columns = self.leaves.iter().flatten();
+        columns.any(|&column| self.large_integer(column).is_some())
+    }
+
     /// Returns an integer of `column` beyond [`MAX_EXACT_INTEGER`], if there is one. Reads only the
     /// statistics.
     pub(crate) fn large_integer(&self, column: ColumnId) -> Option<i128> {

@@ -468,6 +468,7 @@ impl FileWriter {
             schema_version: self.spec.table.version,
             range_version: self.spec.range_version,
             deletes_applied: None,
+            has_only_small_integers: false,
         };
         let verified = synced.and_then(|()| self.files.verify(&meta));
         if let Err(error) = verified {
