@@ -63,6 +63,7 @@ pub(crate) struct TableLastCache {
     rows: RecordBatch,
     /// The series keys, one run per series.
     keys: SeriesRuns,
+    tags: KeyColumns,
 }
 
 impl TableLastCache {
@@ -86,11 +87,13 @@ impl TableLastCache {
         }
         let rows = concat_batches(&projected_schema(table, &columns), &batches)
             .expect("batches of one table have one schema");
-        let keys = SeriesRuns::with_keys(&rows, KeyColumns::for_table(table));
+        let tags = KeyColumns::for_table(table);
+        let keys = SeriesRuns::with_keys(&rows, tags);
         Ok(Some(TableLastCache {
             columns,
             rows,
             keys,
+            tags,
         }))
     }
 
@@ -116,6 +119,34 @@ impl TableLastCache {
             let end = keys.len().min(start + BLOCK_SERIES);
             condition.may_match_keys(keys.key(start), keys.key(end - 1))
                 && (start..end).any(is_match)
+        })
+    }
+
+    /// Returns the cache without the series whose flushed rows all meet `condition`. Returns `None`
+    /// if an earlier row, which only the files have, may replace a cached one.
+    pub(crate) fn without_deleted(&self, condition: &Condition) -> Option<TableLastCache> {
+        let times = self
+            .rows
+            .column(0)
+            .as_primitive::<TimestampNanosecondType>();
+        let mut remaining = Vec::new();
+        for (i, &time) in times.values().iter().enumerate() {
+            let deleted = condition.times(self.keys.key(i));
+            if !deleted.contains(time) {
+                remaining.push(i as u32);
+            } else if !deleted.covers(&(i64::MIN..=time)) {
+                return None;
+            }
+        }
+        let rows = take_record_batch(&self.rows, &UInt32Array::from(remaining))
+            .expect("indices are in range");
+        // Release the strings of the deleted rows.
+        let rows = copy_strings(&rows);
+        Some(TableLastCache {
+            columns: self.columns.clone(),
+            keys: SeriesRuns::with_keys(&rows, self.tags),
+            rows,
+            tags: self.tags,
         })
     }
 

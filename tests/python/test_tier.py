@@ -191,6 +191,25 @@ def test_outage_fails_only_queries_on_old_days(tiered, store):
     check_outage(tiered, unmounted(store.root))
 
 
+def test_column_is_widened_during_an_outage(tiered, store):
+    write(tiered, "d", readings(20))
+    tiered.sql("COMPACT")
+    assert tiered_paths(tiered.sql)
+    tiered.kill()
+    with unmounted(store.root):
+        tiered.start()
+        status, _, body = tiered.request("/write", "m,device_id=d0000 v=1.5", db="d")
+        assert status == 204, body
+
+
+def test_deleting_a_series_evicts_only_it_from_latest(tiered):
+    write(tiered, "d", readings(20))
+    tiered.sql("FLUSH")
+    tiered.sql("DELETE FROM m WHERE device_id = 'd0000'", db="d")
+    latest = tiered.sql("SELECT device_id FROM latest(m) ORDER BY 1", db="d")
+    assert [row["device_id"] for row in latest] == [f"d{d:04}" for d in range(1, 20)]
+
+
 def test_tier_after_needs_an_object_store(server):
     server.sql("CREATE DATABASE d")
     status, _, body = server.request("/sql", "ALTER DATABASE d SET tier_after = '7d'")

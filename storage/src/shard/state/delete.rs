@@ -47,7 +47,9 @@ impl ShardState {
         ApplyOutcome::Applied
     }
 
-    /// Removes the cached tables whose latest rows `tombstone` may hide, and schedules their load.
+    /// Evicts the series that `tombstone` deletes entirely. If it hides the latest row of any other,
+    /// removes the table from the cache and schedules its load.
+    ///
     /// Loads and flushes that are in progress no longer update the cache.
     fn invalidate_last_cache(&mut self, tombstone: &Tombstone) {
         self.last_delete = Some(tombstone.index);
@@ -57,7 +59,13 @@ impl ShardState {
                 return self.reset_last_cache();
             };
             let cached = self.last_cache.get(table);
-            if cached.is_some_and(|cached| cached.has_match(&predicate.condition)) {
+            let Some(cached) = cached.filter(|cached| cached.has_match(&predicate.condition))
+            else {
+                continue;
+            };
+            if let Some(remaining) = cached.without_deleted(&predicate.condition) {
+                self.last_cache.insert(table, Arc::new(remaining));
+            } else {
                 self.last_cache.remove(table);
                 self.pending_cache_loads.insert(table, 0);
             }
