@@ -162,6 +162,28 @@ def test_erasure_resumes_after_kills_at_random_times(start_server):
 
 
 @pytest.mark.slow
+def test_erasure_stays_pending_on_a_leader_without_the_object_store(start_server, tmp_path):
+    store = tmp_path / "store"
+    store.mkdir()
+    server = start_server("--shards", 1, "--object-store", store.as_uri())
+    write(server, lines("m", range(2)))
+    server.sql("ALTER DATABASE default SET tier_after = '1d'")
+    server.sql("COMPACT")
+    assert find_traces(store)
+    server.sql("DROP TABLE m")
+    server.kill()
+
+    server = start_server("--shards", 1)
+    server.sql(ERASE)
+    reason = "cannot be swept"
+    wait_until("the reason is logged", lambda: any(reason in line for line in server.output))
+    server.kill()
+
+    start_server("--shards", 1, "--object-store", store.as_uri()).sql(ERASE + " WAIT")
+    assert find_traces(store) == []
+
+
+@pytest.mark.slow
 def test_erasure_reaches_the_object_store_and_its_cache(start_server, tmp_path):
     store = tmp_path / "store"
     store.mkdir()

@@ -68,7 +68,7 @@ impl MaintenanceContext {
                 &mut requests,
                 backoff
                     .as_ref()
-                    .map_or(POLL_INTERVAL * 12, |backoff| backoff.delay),
+                    .map_or_else(|| self.idle_interval(), |backoff| backoff.delay),
             )
             .await
         {
@@ -129,6 +129,13 @@ impl MaintenanceContext {
                 tiering_backoff = self.tier_files(tiering_backoff, should_continue).await;
             }
         }
+    }
+
+    /// Returns the time between rounds. It is short during an erasure, whose tiered files are
+    /// skipped while the object store is unavailable.
+    fn idle_interval(&self) -> Duration {
+        let is_erasing = self.metadata.state().erasures.pending().next().is_some();
+        POLL_INTERVAL * if is_erasing { 1 } else { 12 }
     }
 
     /// Verifies as much file data as is due after `elapsed`, and returns the advanced scrubber.

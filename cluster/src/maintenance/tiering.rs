@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::{MaintenanceContext, RetryDelays};
 use crate::Result;
 use crate::data_dir::blocking::run_with_priority;
+use crate::state::command::Command;
 
 /// Minimum and maximum delay after a failure. Each attempt may upload an entire file.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -72,6 +73,10 @@ impl MaintenanceContext {
             return Ok(false);
         };
         self.replica.ensure_running()?;
+        if !self.metadata.state().has_used_tier {
+            let recorded = self.wait_for(self.metadata.propose(Command::RecordTierUse));
+            (recorded.await?).into_result("the use of the object store was not recorded", None)?;
+        }
         let (path, bytes) = (file.path.clone(), file.bytes);
         let upload = self.wait_for(async {
             let _permit = self.limiter.acquire_upload().await;

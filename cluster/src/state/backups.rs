@@ -128,6 +128,7 @@ impl ClusterState {
         self.splits = Arc::default();
         self.operations = Arc::default();
         self.backups = Arc::default();
+        self.has_used_tier = false;
         Arc::make_mut(&mut self.erasures).restart();
         // The age of the backup is not downtime that the retention clock must catch up on.
         self.persisted_time = None;

@@ -179,6 +179,8 @@ pub(crate) enum Command {
     },
     /// Resumes the retention that a restore has paused, in all databases.
     ResumeRetention,
+    /// Records that the object store may hold files of this cluster.
+    RecordTierUse,
     /// Starts or advances an erasure.
     Erasure(ErasureCommand),
     /// Persists the time of the retention clock, from which a restarted node resumes.
@@ -275,7 +277,9 @@ impl Command {
             | Command::DeclareColumnOrder { .. }
             | Command::SetDatabaseOptions { .. } => ClusterVersion::V7,
             Command::AlterTable { .. } | Command::AdvanceTableCutoff { .. } => ClusterVersion::V8,
-            Command::RecordBackup { .. } | Command::ResumeRetention => ClusterVersion::V8,
+            Command::RecordBackup { .. } | Command::ResumeRetention | Command::RecordTierUse => {
+                ClusterVersion::V8
+            }
             Command::Erasure(_) => ClusterVersion::V8,
             Command::CreateView { .. } | Command::DropView { .. } => ClusterVersion::V8,
             // The proposer has checked that every node supports the new version.

@@ -71,6 +71,9 @@ pub(crate) struct ClusterState {
     /// The restored databases whose cutoffs do not advance until an operator resumes retention.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) paused_retention: Arc<BTreeSet<model::DatabaseId>>,
+    /// Whether an upload to the object store has ever begun, so that erasures must sweep it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_used_tier: bool,
     /// Pending and recently completed erasures.
     #[serde(default, skip_serializing_if = "Erasures::is_empty")]
     pub(crate) erasures: Arc<Erasures>,
@@ -106,6 +109,7 @@ impl Default for ClusterState {
             operations: Arc::default(),
             backups: Arc::default(),
             paused_retention: Arc::default(),
+            has_used_tier: false,
             erasures: Arc::default(),
             recent_drops: Arc::default(),
             next_database: 1,
@@ -382,6 +386,10 @@ impl ClusterState {
             Command::CreateView { source, view } => self.create_view(*source, view),
             Command::DropView { id } => self.drop_view(*id),
             Command::RecordBackup { progress, at } => self.record_backup(progress, *at),
+            Command::RecordTierUse => {
+                self.has_used_tier = true;
+                CommandResult::Done
+            }
             Command::ResumeRetention => {
                 self.paused_retention = Arc::default();
                 CommandResult::Done

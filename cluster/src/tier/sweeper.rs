@@ -163,14 +163,21 @@ impl ObjectSweeper {
     }
 
     /// Deletes every unreferenced object of this cluster, and the remains of interrupted uploads to
-    /// a directory. Does nothing without an object store.
+    /// a directory. Does nothing if the cluster has never used an object store.
     ///
     /// # Errors
     ///
     /// Fails with a retryable error while the store, a node or a shard is unavailable, and while a
-    /// shard is being split.
+    /// shard is being split. Also fails if this node lacks the store that the cluster has used.
     pub(crate) async fn sweep_all(&self) -> Result<()> {
         let Some(store) = &self.store else {
+            if self.metadata.state().has_used_tier {
+                return Err(Error::Unavailable(format!(
+                    "the object store cannot be swept, because node {} runs without \
+                     --object-store: restart it with that option",
+                    self.context.node_id()
+                )));
+            }
             return Ok(());
         };
         store.ensure_exists().await?;
