@@ -17,6 +17,7 @@ mod terms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use datafusion::common::ScalarValue;
 use datafusion::datasource::provider_as_source;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::utils::{conjunction, split_conjunction};
@@ -77,6 +78,20 @@ impl<'a> Selection<'a> {
             });
         }
         Ok(selections)
+    }
+
+    /// Returns the plan of the times, `offset_ns` after those of the selected rows, that satisfy
+    /// `terms`.
+    fn shifted_times(&self, offset_ns: i64, terms: &[Expr]) -> Result<LogicalPlan> {
+        let table = self.scan.schema().qualified_field(0).0.cloned();
+        let time = ident(TIME_COLUMN) + lit(ScalarValue::new_interval_mdn(0, 0, offset_ns));
+        let mut plan = LogicalPlanBuilder::from(self.filtered(&self.conjuncts)?)
+            .project([time.alias("shifted")])?
+            .project([ident("shifted").alias_qualified(table, TIME_COLUMN)])?;
+        for term in terms {
+            plan = plan.filter(term.clone())?;
+        }
+        Ok(plan.build()?)
     }
 
     /// Returns the plan of the rows that satisfy `conjuncts`.
@@ -167,7 +182,7 @@ impl QueryExecution {
     }
 
     /// Replaces terms such as `time::DATE = '2026-01-31'` by the range from the first to the last
-    /// matching row.
+    /// matching row or bucket of a view. The terms hold at both ends, and thus throughout it.
     async fn resolve_rounded_times(
         &self,
         query_ctx: &Arc<QueryContext>,
@@ -178,20 +193,44 @@ impl QueryExecution {
         }
         let mut plain = selection.conjuncts.clone();
         plain.retain(terms::is_plain);
-        let (session, rows) = (&selection.session, selection.filtered(&plain)?);
-        let bound = |function: &str| {
-            let call = session.aggregate_functions()[function].call(vec![ident(TIME_COLUMN)]);
-            LogicalPlanBuilder::from(rows.clone())
-                .aggregate(Vec::<Expr>::new(), [call])?
-                .build()
-        };
-        let (first, last) = (bound("min")?, bound("max")?);
-        let first = Box::pin(self.evaluate_scalar(query_ctx, session, first)).await?;
-        let last = Box::pin(self.evaluate_scalar(query_ctx, session, last)).await?;
+        let rows = selection.filtered(&plain)?;
+        let (mut starts, mut ends) = (vec![rows.clone()], vec![rows]);
+        plain.retain(terms::selects_an_interval);
+        let frozen = selection.in_views(&query_ctx.catalog)?;
+        for (mut buckets, view) in frozen.into_iter().zip(&selection.table.views) {
+            buckets.conjuncts.retain(terms::is_plain);
+            starts.push(buckets.shifted_times(0, &plain)?);
+            ends.push(buckets.shifted_times(view.definition.width_ns - 1, &plain)?);
+        }
+        let session = &selection.session;
+        let first = Box::pin(self.time_bound(query_ctx, session, "min", starts)).await?;
+        let last = Box::pin(self.time_bound(query_ctx, session, "max", ends)).await?;
         let conjuncts = &mut selection.conjuncts;
         conjuncts.retain(|conjunct| !terms::selects_an_interval(conjunct));
         conjuncts.push(ident(TIME_COLUMN).between(lit(first), lit(last)));
         Ok(())
+    }
+
+    /// Returns the `min` or `max` of the times in all `inputs`, of which there is at least one.
+    async fn time_bound(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        function: &str,
+        inputs: Vec<LogicalPlan>,
+    ) -> Result<ScalarValue> {
+        let mut bound = ScalarValue::Null;
+        for input in inputs {
+            let call = session.aggregate_functions()[function].call(vec![ident(TIME_COLUMN)]);
+            let plan = LogicalPlanBuilder::from(input)
+                .aggregate(Vec::<Expr>::new(), [call])?
+                .build()?;
+            let time = self.evaluate_scalar(query_ctx, session, plan).await?;
+            if bound.is_null() || (!time.is_null() && (time < bound) == (function == "min")) {
+                bound = time;
+            }
+        }
+        Ok(bound)
     }
 
     /// Chooses the most compact form that selects exactly the matching rows.
