@@ -11,7 +11,8 @@ use super::repository::{FILE_DIR, Repository, file_key, index_key, is_file_name}
 use super::{format_count, format_files, notify};
 use crate::commands::interruptible;
 
-/// Keeps the backup `new_id` and the newest others, `keep` in total.
+/// Keeps the backup `new_id` and the newest others of its cluster, `keep` in total. The backups of
+/// other clusters remain.
 pub(super) async fn run(repository: &Repository, new_id: &str, keep: usize) -> anyhow::Result<()> {
     let lock = Lock::new(repository, LockKind::Prune, new_id);
     let prune = async {
@@ -44,9 +45,14 @@ async fn delete_backups(
     new_id: &str,
     keep: usize,
 ) -> anyhow::Result<usize> {
-    let mut ids = repository.ids().await?;
-    // The new backup does not sort last if a clock was wrong.
-    ids.retain(|id| id != new_id);
+    let cluster = repository.read_index(new_id).await?.cluster_id();
+    let mut ids = Vec::new();
+    for id in repository.ids().await? {
+        // The new backup does not sort last if a clock was wrong.
+        if id != new_id && repository.read_index(&id).await?.cluster_id() == cluster {
+            ids.push(id);
+        }
+    }
     ids.truncate(ids.len().saturating_sub(keep - 1));
     let keys = ids.iter().map(|id| index_key(id)).collect();
     repository.delete(keys).await?;
