@@ -99,7 +99,16 @@ pub(crate) async fn execute_command(
         }
         Command::DropTable { name, if_exists } => {
             let table_database = name.database.as_deref().unwrap_or(database);
-            match find_table(cluster, database, &name).await {
+            let lookup = find_table(cluster, database, &name).await;
+            let is_view = (cluster.catalog().database(table_database))
+                .is_some_and(|database| database.view(&name.table).is_some());
+            if is_view {
+                return Err(Error::sql(format!(
+                    "{} is a materialized view: use DROP MATERIALIZED VIEW",
+                    name.table
+                )));
+            }
+            match lookup {
                 Err(e) if if_exists && e.is_not_found() => {
                     return Ok(format!("table {} does not exist", name.table));
                 }

@@ -407,10 +407,16 @@ pub(crate) fn parse(
         "ALTER" if cursor.consume_keyword("TABLE") => {
             Command::AlterTable(alter_table::parse(&mut cursor)?)
         }
-        "CREATE" | "DROP" | "ALTER" | "UPDATE" | "MERGE" | "REPLACE" | "TRUNCATE" | "COPY"
-        | "SET" | "RESET" | "PREPARE" | "EXECUTE" | "DEALLOCATE" | "BEGIN" | "START" | "COMMIT"
-        | "ROLLBACK" | "GRANT" | "REVOKE" | "USE" | "LOAD" | "ATTACH" | "VACUUM" | "ANALYZE"
-        | "CALL" | "IMPORT" | "EXPORT" | "LOCK" | "UNLOAD" | "DECLARE" => {
+        "TRUNCATE" => {
+            return Err(Error::NotAllowed {
+                statement: "TRUNCATE".to_owned(),
+                hint: "remove all rows with DELETE FROM table".to_owned(),
+            });
+        }
+        "CREATE" | "DROP" | "ALTER" | "UPDATE" | "MERGE" | "REPLACE" | "COPY" | "SET" | "RESET"
+        | "PREPARE" | "EXECUTE" | "DEALLOCATE" | "BEGIN" | "START" | "COMMIT" | "ROLLBACK"
+        | "GRANT" | "REVOKE" | "USE" | "LOAD" | "ATTACH" | "VACUUM" | "ANALYZE" | "CALL"
+        | "IMPORT" | "EXPORT" | "LOCK" | "UNLOAD" | "DECLARE" => {
             return Err(not_allowed_error(&first));
         }
         _ => return Ok(None),
