@@ -40,8 +40,8 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
-    alluvium subscribe mqtt://broker --topic 'tele/{device_id}/SENSOR=home.tasmota'\n  \
-    alluvium subscribe mqtts://me@broker --topic 'zigbee2mqtt/{device_id}=home.zigbee'")]
+    alluvium subscribe mqtt://hub --topic 'tele/{device_id}/SENSOR=home.tasmota'\n  \
+    alluvium subscribe mqtts://me@hub --topic 'zigbee/{device_id}=home.zigbee'")]
 pub(crate) struct SubscribeArgs {
     /// URL of the broker: `mqtt://[USER@]HOST[:PORT]`, or `mqtts://` for TLS
     #[arg(value_name = "BROKER")]

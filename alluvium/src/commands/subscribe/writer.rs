@@ -62,22 +62,20 @@ impl<'a> Writer<'a> {
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect();
+        let mut parameters = vec![
+            ("db", template.database.as_str()),
+            ("table", template.table.as_str()),
+            ("precision", "auto"),
+        ];
+        parameters.extend(tags.iter().map(|tag| ("tag", tag.as_str())));
         let mut bodies = Bodies::new(payloads);
         while let Some((messages, body)) = bodies.next_body() {
-            let is_single = messages.len() == 1;
-            let mut parameters = vec![
-                ("db", template.database.as_str()),
-                ("table", template.table.as_str()),
-                ("precision", "auto"),
-                ("accept_partial", if is_single { "true" } else { "false" }),
-            ];
-            parameters.extend(tags.iter().map(|tag| ("tag", tag.as_str())));
             match self.write_body(&parameters, body).await? {
                 None => {}
-                Some(reason) if is_single => {
+                Some(Rejection::Body(_)) if messages.len() > 1 => bodies.split(messages),
+                Some(Rejection::Body(reason) | Rejection::Records(reason)) => {
                     report(&format!("rejected a message on '{topic}': {reason}"));
                 }
-                Some(_) => bodies.split(messages),
             }
         }
         Ok(())
@@ -88,7 +86,7 @@ impl<'a> Writer<'a> {
         &self,
         parameters: &[(&str, &str)],
         body: Bytes,
-    ) -> Result<Option<String>, Error> {
+    ) -> Result<Option<Rejection>, Error> {
         let (path, headers) = ("/api/v1/write/json", [("content-type", "application/json")]);
         let mut delays = RETRY_BACKOFF.build();
         loop {
@@ -104,12 +102,14 @@ impl<'a> Writer<'a> {
                     });
                 }
                 Ok(Err(Error::Rejected(response))) => match response.status.as_u16() {
-                    400 | 413 | 414 | 422 | 431 => return Ok(Some(rejection_reason(response))),
+                    400 | 413 | 414 | 422 | 431 => return Ok(Some(Rejection::from(response))),
                     408 | 429 | 500.. => response.to_string(),
                     _ => return Err(Error::Rejected(response)),
                 },
                 // The URL was checked at startup, so the topic has made it too long.
-                Ok(Err(Error::InvalidUrl { reason, .. })) => return Ok(Some(reason)),
+                Ok(Err(Error::InvalidUrl { reason, .. })) => {
+                    return Ok(Some(Rejection::Body(reason)));
+                }
                 Ok(Err(error @ Error::UntrustedCertificate { .. })) => return Err(error),
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => format!("no response within {REQUEST_TIMEOUT:?}"),
@@ -121,10 +121,20 @@ impl<'a> Writer<'a> {
     }
 }
 
-fn rejection_reason(response: ErrorResponse) -> String {
-    let rejected = RejectedLines::parse(&response.body);
-    let first = rejected.and_then(|rejected| rejected.listed.into_iter().next());
-    first.map_or(response.message, |record| {
-        format!("record {}: {}", record.line_number, record.error_message)
-    })
+/// A definitive rejection, with its reason.
+enum Rejection {
+    /// Nothing was stored.
+    Body(String),
+    /// The server has recorded the invalid records and stored the others.
+    Records(String),
+}
+
+impl From<ErrorResponse> for Rejection {
+    fn from(response: ErrorResponse) -> Rejection {
+        let rejected = RejectedLines::parse(&response.body);
+        match rejected.and_then(|rejected| rejected.listed.into_iter().next()) {
+            Some(record) => Rejection::Records(record.error_message),
+            None => Rejection::Body(response.message),
+        }
+    }
 }
