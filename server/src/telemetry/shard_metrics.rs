@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cluster::backup::BackupState;
 use cluster::{Cluster, ShardStatus, VoterStatus};
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 
 /// Collector for the `alluvium_shard_*` metrics. Cardinality is limited by the number of replicas
@@ -42,13 +42,19 @@ fn encode_gauges(
     }
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
     for (labels, value) in samples {
-        let mut sample = family.encode_family(&labels)?;
-        match value.fract() == 0.0 {
-            true => sample.encode_gauge(&(value as i64))?,
-            false => sample.encode_gauge(&value)?,
+        match labels.is_empty() {
+            true => encode_value(&mut family, value)?,
+            false => encode_value(&mut family.encode_family(&labels)?, value)?,
         }
     }
     Ok(())
+}
+
+fn encode_value(sample: &mut MetricEncoder<'_>, value: f64) -> std::fmt::Result {
+    match value.fract() == 0.0 {
+        true => sample.encode_gauge(&(value as i64)),
+        false => sample.encode_gauge(&value),
+    }
 }
 
 impl Collector for ShardMetrics {
