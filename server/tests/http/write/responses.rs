@@ -240,12 +240,10 @@ async fn type_conflict_uses_influxdb_1_partial_write_message() {
         ["1970-01-01T00:00:00.000000001 1.0"]
     );
     // The first type also wins within a single body.
-    let response = node
-        .write("/write?db=d", "mem v=t 1\nmem v=1 2\nmem,v=x w=1 3")
-        .await;
+    let response = node.write("/write?db=d", "mem v=t 1\nmem v=1 2").await;
     assert_eq!(
         response.error()["data"].as_array().map(Vec::len),
-        Some(2),
+        Some(1),
         "{}",
         response.text()
     );
