@@ -121,7 +121,7 @@ def check_lifecycle(server, store):
     old, recent = readings(10) | readings(11) | readings(30), readings(1)
     write(server, "d", old | recent)
     server.sql("COMPACT")
-    assert server.sql(LOCAL_OLD_FILES) == [{"n": 0}]
+    assert server.sql(LOCAL_OLD_FILES) == [{"n": 0}], "".join(server.output)
     assert store.objects("d") == tiered_paths(server.sql)
     assert store.rows("d") == old
     local = [str(path) for path in server.data_dir.rglob("*.parquet")]
