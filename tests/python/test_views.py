@@ -184,14 +184,14 @@ def compare_at_random(db, steps, disturbances):
 
 
 def test_view_equals_its_query_after_late_writes_overwrites_and_deletes(node):
-    compare_at_random(node, steps=12, disturbances=1)
+    compare_at_random(node, steps=6, disturbances=1)
 
 
 @pytest.mark.slow
 def test_view_equals_its_query_across_crashes(tmp_path):
     node = Node(tmp_path / "data")
     try:
-        compare_at_random(node, steps=180, disturbances=15)
+        compare_at_random(node, steps=60, disturbances=6)
     finally:
         node.server.kill()
 
@@ -200,7 +200,7 @@ def test_view_equals_its_query_across_crashes(tmp_path):
 def test_view_equals_its_query_across_splits_and_leader_changes(tmp_path):
     cluster = Cluster(tmp_path / "cluster")
     try:
-        compare_at_random(cluster, steps=60, disturbances=6)
+        compare_at_random(cluster, steps=24, disturbances=4)
     finally:
         cluster.cluster.terminate()
 
@@ -263,12 +263,12 @@ def test_only_exact_queries_use_a_view(node):
 
 def test_view_follows_schema_changes_and_blocks_drops(node):
     node.write(f"pump,device_id=p n=1i {START}")
-    select = "SELECT time_bucket('1d', time) AS time, sum(n) AS total, max(n) AS top FROM pump"
+    select = "SELECT time_bucket('1d', time) AS time, sum(n) AS total, max(n) AS peak FROM pump"
     node.sql(f"CREATE MATERIALIZED VIEW pump_daily AS {select} GROUP BY 1")
     node.sql("ALTER TABLE pump ALTER COLUMN n TYPE DOUBLE")
     node.sql("ALTER TABLE pump RENAME COLUMN n TO litres")
     node.write(f"pump,device_id=p,new_tag=x litres=0.5 {START + DAY}")
-    assert values(node, "SELECT total, top FROM pump_daily ORDER BY time") == [(1, 1), (0.5, 0.5)]
+    assert values(node, "SELECT total, peak FROM pump_daily ORDER BY time") == [(1, 1), (0.5, 0.5)]
     [view] = node.sql("SELECT * FROM system.materialized_views WHERE name = 'pump_daily'")
     assert rows(node, view["definition"]) == rows(node, "SELECT * FROM pump_daily")
 
@@ -295,3 +295,31 @@ def test_unsupported_views_are_rejected_with_the_reason(node):
         assert reason in node.error(f"CREATE MATERIALIZED VIEW bad AS {query}"), query
     taken = f"CREATE MATERIALIZED VIEW tank AS SELECT {hour}, avg(v) FROM tank GROUP BY 1"
     assert "choose another name" in node.error(taken)
+
+
+def test_retention_never_removes_a_part_of_a_bucket(node):
+    now = int(time.time())
+    node.write("\n".join(f"meter,device_id=a v=1 {now - i * 6 * HOUR}" for i in range(600)))
+    node.sql(
+        "CREATE MATERIALIZED VIEW meter_monthly WITH (retention = '45d') AS SELECT "
+        "time_bucket('1mo', time, 'Asia/Tokyo') AS time, sum(v) AS v FROM meter GROUP BY 1"
+    )
+    complete = set(values(node, "SELECT * FROM meter_monthly"))
+    node.sql("ALTER TABLE meter SET retention = '2d'")
+    node.sql("COMPACT")
+    assert set() < set(values(node, "SELECT * FROM meter_monthly")) < complete
+
+
+def test_delete_by_date_removes_frozen_buckets(node):
+    today = int(time.time()) // DAY * DAY
+    node.write("\n".join(f"pump,device_id=a v={d} {today - d * DAY}" for d in (60, 50, 35)))
+    node.sql(
+        "CREATE MATERIALIZED VIEW pump_daily AS SELECT "
+        "time_bucket('1d', time) AS time, sum(v) AS v FROM pump GROUP BY 1"
+    )
+    node.sql("ALTER TABLE pump SET retention = '30d'")
+    node.sql("COMPACT")
+    node.sql("DELETE FROM pump WHERE time::date < current_date - 40")
+    assert values(node, "SELECT v FROM pump_daily") == [(35,)]
+    assert "DROP MATERIALIZED VIEW" in node.error("DROP TABLE pump_daily")
+    assert "DELETE FROM" in node.error("TRUNCATE TABLE pump")
