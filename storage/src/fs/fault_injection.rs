@@ -484,9 +484,17 @@ impl FsState {
 
     fn sync_dir(&mut self, dir: &Path) -> io::Result<()> {
         self.count_io()?;
+        // A subdirectory goes with its last file, and that removal becomes durable too.
+        let is_in_removed_dir = |change: &DirChange| {
+            let (DirChange::Create(path, _) | DirChange::Remove(path)) = change else {
+                return false;
+            };
+            let child = path.ancestors().find(|child| child.parent() == Some(dir));
+            child.is_some_and(|child| !self.names.keys().any(|name| name.starts_with(child)))
+        };
         let (synced, remaining): (Vec<_>, Vec<_>) = std::mem::take(&mut self.unsynced_dir_changes)
             .into_iter()
-            .partition(|c| c.touches(dir));
+            .partition(|c| c.touches(dir) || is_in_removed_dir(c));
         self.unsynced_dir_changes = remaining;
         for change in synced {
             apply(&mut self.durable_names, &change);

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::path::Path;
 use std::sync::Arc;
 
 use super::Shard;
 use super::file_transfer::INCOMING_DIR;
+use crate::manifest::PARQUET_DIR;
 use crate::sst::path::is_in_database;
 use crate::{Error, Result};
 
@@ -19,8 +19,6 @@ use crate::{Error, Result};
 pub struct FileSweep {
     /// Paths relative to the shard directory.
     remaining: BTreeSet<String>,
-    /// The paths at the start, whose directories are synced at the end.
-    all: Vec<String>,
 }
 
 impl Shard {
@@ -37,8 +35,7 @@ impl Shard {
             path.starts_with(INCOMING_DIR)
                 || databases.iter().any(|name| is_in_database(path, name))
         });
-        let all = remaining.iter().cloned().collect();
-        Ok(FileSweep { remaining, all })
+        Ok(FileSweep { remaining })
     }
 
     /// Saves the manifest and deletes those files of `sweep` that no reader uses. Returns whether
@@ -51,10 +48,10 @@ impl Shard {
         if !sweep.remaining.is_empty() {
             return Ok(false);
         }
-        // A directory is removed with its last file, so its ancestors have changed too.
-        let dirs: BTreeSet<&Path> = (sweep.all.iter())
-            .flat_map(|path| Path::new(path).ancestors().skip(1))
-            .collect();
+        // Deletions are normally not synced, so a power loss could also bring back a file that was
+        // deleted before the sweep.
+        let mut dirs = self.parquet.list_dirs()?;
+        dirs.extend([PARQUET_DIR, INCOMING_DIR].map(str::to_owned));
         for dir in dirs {
             let dir = self.options.dir.join(dir);
             match self.options.fs.sync_dir(&dir) {

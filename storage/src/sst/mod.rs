@@ -364,12 +364,17 @@ impl ParquetFiles {
         Ok(paths)
     }
 
-    /// Removes empty day, table and database directories.
-    pub(crate) fn remove_empty_dirs(&self) -> Result<()> {
+    /// Lists the day, table and database directories, in that order, relative to the shard directory.
+    pub(crate) fn list_dirs(&self) -> Result<Vec<String>> {
         let databases = self.list_children(PARQUET_DIR)?;
         let tables = self.list_children_of_all(&databases)?;
         let days = self.list_children_of_all(&tables)?;
-        for dir in days.iter().chain(&tables).chain(&databases) {
+        Ok([days, tables, databases].concat())
+    }
+
+    /// Removes empty day, table and database directories.
+    pub(crate) fn remove_empty_dirs(&self) -> Result<()> {
+        for dir in &self.list_dirs()? {
             self.remove_if_empty(Path::new(dir));
         }
         Ok(())
