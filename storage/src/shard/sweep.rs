@@ -5,7 +5,7 @@
 //! the directory until the files are gone. It does not interrupt readers.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::sync::Arc;
 
 use super::Shard;
@@ -55,7 +55,7 @@ impl Shard {
         for dir in dirs {
             let dir = self.options.dir.join(dir);
             match self.options.fs.sync_dir(&dir) {
-                Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(error) if !matches!(error.kind(), NotFound | NotADirectory) => {
                     return Err(Error::io("sync", dir, error));
                 }
                 _ => {}
