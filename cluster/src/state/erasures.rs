@@ -230,32 +230,18 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node_info::{NodeInfo, NodeState, Roles};
+    use crate::node_info::{NodeInfo, NodeState};
     use crate::state::command::Command;
     use crate::{ClusterVersion, ShardMap};
 
     /// Returns a cluster of the nodes 1 to 3 with one replica of one shard, and a deleted erasure.
     fn erasing_cluster() -> ClusterState {
-        let node = |id: u64| NodeInfo {
-            id: NodeId(id),
-            name: format!("n{id}"),
-            roles: Roles::ALL,
-            http: String::new(),
-            rpc: String::new(),
-            incarnation: 1,
-            started: None,
-            version: String::new(),
-            max_cluster_version: ClusterVersion::LATEST,
-            zone: None,
-            state: NodeState::Active,
-            is_removed: false,
-        };
         let mut state = ClusterState::default();
         state.apply(&Command::Bootstrap {
             cluster: 1,
             shards: ShardMap::even(1),
             replication: 1,
-            nodes: (1..=3).map(node).collect(),
+            nodes: (1..=3).map(NodeInfo::for_test).collect(),
             version: ClusterVersion::LATEST,
         });
         let request = ErasureCommand::Request(ErasureRequest {
