@@ -23,7 +23,7 @@ pub(super) struct ConflictRules {
     pub(super) can_alter_columns: bool,
 }
 
-/// What must change before a record can be stored.
+/// The changes that are needed before a record can be stored.
 #[derive(Default)]
 pub(super) struct Resolution {
     /// The generated names, by column of the record. Tags are counted first, then fields.
