@@ -28,7 +28,7 @@ impl ClusterVersion {
     /// Adds the widening of integer columns, database options and a configurable column limit.
     pub(crate) const V7: ClusterVersion = ClusterVersion(7);
     /// Adds deletes, erasure, `ALTER TABLE`, backups, materialized views and the object-store tier.
-    pub(crate) const V8: ClusterVersion = ClusterVersion(8);
+    pub const V8: ClusterVersion = ClusterVersion(8);
     /// The latest version that this binary supports.
     pub const LATEST: ClusterVersion = ClusterVersion::V8;
 

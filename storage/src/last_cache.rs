@@ -152,16 +152,25 @@ impl TableLastCache {
 
     /// Returns whether the series with this key is cached.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.newest_time(key).is_some()
+    }
+
+    /// Returns the time of the latest row of the series with this key, if it is cached.
+    pub(crate) fn newest_time(&self, key: &[u8]) -> Option<i64> {
+        let times = self
+            .rows
+            .column(0)
+            .as_primitive::<TimestampNanosecondType>();
         let (mut low, mut high) = (0, self.keys.len());
         while low < high {
             let middle = low + (high - low) / 2;
             match self.keys.key(middle).cmp(key) {
                 Ordering::Less => low = middle + 1,
-                Ordering::Equal => return true,
+                Ordering::Equal => return Some(times.value(middle)),
                 Ordering::Greater => high = middle,
             }
         }
-        false
+        None
     }
 
     /// Returns the approximate memory use in bytes.

@@ -15,6 +15,7 @@
 //! | [`sst`] | Reading and writing Parquet files |
 //! | [`tier`] | Files in an object store, and their local cache |
 //! | [`manifest`] | The set of live files |
+//! | [`overlap`] | The record of which sources may share rows |
 //! | [`compaction`] | Merging files into fewer files |
 //! | [`tombstone`] | Deletes, and the hiding of their rows until compaction removes them |
 //! | [`materialized`] | The stored state of materialized views |
@@ -46,6 +47,7 @@ pub mod manifest;
 pub mod materialized;
 mod memtable;
 pub mod merge;
+pub mod overlap;
 #[cfg(feature = "planted-bugs")]
 pub mod planted_bugs;
 pub mod scan;
@@ -65,7 +67,7 @@ pub use error::Error;
 pub use hash_range::{HashRange, Split};
 pub use log_entry::{ApplyOutcome, Entry, ShardWrite};
 pub use manifest::SplitChild;
-pub use scan::{ReadView, ScanColumn, ScanRequest, TagFilter};
+pub use scan::{FieldFilter, ReadView, ScanColumn, ScanRequest, Statistic, TagFilter};
 pub use shard::{
     CatchUpResult, FileReceiver, FileSender, Scrubber, Shard, ShardOptions, ShardStats,
 };

@@ -29,6 +29,7 @@ use crate::codec::frame::{self, HEADER_BYTES};
 use crate::fs::FileSystem;
 use crate::hash_range::{FIRST_VERSION, HashRange};
 use crate::materialized::{ViewRefresh, ViewSpec, Views};
+use crate::overlap::Overlap;
 use crate::schema_fence::SchemaFences;
 use crate::tombstone::Tombstone;
 use crate::{Error, Result};
@@ -107,6 +108,9 @@ pub struct FileMeta {
     /// so that widening a column does not need the object store.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_only_small_integers: bool,
+    /// The times at which it may share rows with files that precede it in write order.
+    #[serde(default, skip_serializing_if = "Overlap::is_unknown")]
+    pub overlap: Overlap,
 }
 
 /// Returns the key of the object that a manifest path names, relative to
@@ -134,7 +138,7 @@ fn is_first_version(version: &Epoch) -> bool {
 impl FileMeta {
     /// Returns whether the entry uses a field that was added in format 4.
     fn needs_format_4(&self) -> bool {
-        self.is_tiered() || self.deletes_applied.is_some()
+        self.is_tiered() || self.deletes_applied.is_some() || !self.overlap.is_unknown()
     }
 
     /// Returns whether the file is in the object store instead of on the local disk.
@@ -739,6 +743,7 @@ pub(crate) mod tests {
             range_version: FIRST_VERSION,
             deletes_applied: None,
             has_only_small_integers: false,
+            overlap: Overlap::Unknown,
         }
     }
 

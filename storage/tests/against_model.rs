@@ -7,6 +7,8 @@
 
 #[path = "against_model/lifecycle.rs"]
 mod lifecycle;
+#[path = "against_model/unmerged.rs"]
+mod unmerged;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -73,6 +75,8 @@ struct Harness {
     sequence: u64,
     next_table: u32,
     last_cache_bytes: usize,
+    /// Number of different timestamps per hour. With many, most sources share no row.
+    times_per_hour: i64,
     /// Number of queries run, and how many of them the last-value cache could serve.
     queries: usize,
     cache_hits: usize,
@@ -92,7 +96,9 @@ fn open_as(dir: &tempfile::TempDir, last_cache_bytes: usize, replica: ReplicaId)
         compaction_budget: Default::default(),
         tier: None,
     };
-    Shard::open(options).unwrap()
+    let shard = Shard::open(options).unwrap();
+    shard.enable_overlap_records();
+    shard
 }
 
 fn initial_catalog() -> Catalog {
@@ -157,6 +163,7 @@ impl Harness {
             sequence: 0,
             next_table: 3,
             last_cache_bytes,
+            times_per_hour: [1, 300][seed as usize % 2],
             queries: 0,
             cache_hits: 0,
             rng,
@@ -227,7 +234,10 @@ impl Harness {
             0 => i64::MIN + self.rng.random_range(0..3),
             1 => i64::MAX - self.rng.random_range(0..3),
             2..20 => START + self.rng.random_range(0..4000) * HOUR,
-            _ => START + self.rng.random_range(0..60) * HOUR,
+            _ => {
+                let steps = self.rng.random_range(0..60 * self.times_per_hour);
+                START + steps * (HOUR / self.times_per_hour)
+            }
         }
     }
 
@@ -687,6 +697,7 @@ impl Harness {
             sorted(expected.clone()),
             "by time {request:?}"
         );
+        self.check_unmerged_reads(view, model, &request);
         assert!(view.estimate_rows(&request) >= expected.len() as u64);
         if let Some(batches) = view.latest(&request).unwrap() {
             assert_eq!(
@@ -732,6 +743,7 @@ impl Harness {
             projection,
             times,
             tags,
+            fields: Vec::new(),
             batch_rows: self.rng.random_range(1..200),
             cancelled: Arc::default(),
         }

@@ -23,7 +23,7 @@ use crate::data_dir::blocking::run_blocking;
 use crate::raft::group;
 use crate::replica::file_transfer::{self, MissingData};
 use crate::state::ClusterState;
-use crate::{Error, Result};
+use crate::{ClusterVersion, Error, Result};
 
 /// Maximum time for which points stay unflushed.
 const MAX_UNFLUSHED_AGE: Duration = Duration::from_secs(600);
@@ -457,6 +457,9 @@ impl MaintenanceContext {
     async fn write_files(&self, seal: bool, pending_edit: &mut PendingEdit) -> Result<bool> {
         if seal {
             self.propose(Entry::Seal).await?;
+        }
+        if self.metadata.version() >= ClusterVersion::V8 {
+            self.replica.store().enable_overlap_records();
         }
         let mut flushed = false;
         loop {

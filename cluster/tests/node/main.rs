@@ -122,6 +122,7 @@ async fn read_rows(node: &Cluster, table: &Arc<TableSchema>) -> Rows {
             ],
             times: i64::MIN..=i64::MAX,
             tags: Vec::new(),
+            fields: Vec::new(),
             batch_rows: 1_000,
             cancelled: Arc::default(),
         };

@@ -98,6 +98,7 @@ async fn read_view_is_immutable() {
         projection: Vec::new(),
         times: i64::MIN..=i64::MAX,
         tags: Vec::new(),
+        fields: Vec::new(),
         batch_rows: 100,
         cancelled: Arc::default(),
     };
@@ -120,6 +121,7 @@ async fn chunked_write_is_atomic() {
         projection: Vec::new(),
         times: i64::MIN..=i64::MAX,
         tags: Vec::new(),
+        fields: Vec::new(),
         batch_rows: 100_000,
         cancelled: Arc::default(),
     };

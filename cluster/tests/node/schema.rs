@@ -204,6 +204,7 @@ async fn recreated_table_has_no_rows_of_the_dropped_one() {
         projection: Vec::new(),
         times: i64::MIN..=i64::MAX,
         tags: Vec::new(),
+        fields: Vec::new(),
         batch_rows: 1,
         cancelled: Arc::default(),
     };

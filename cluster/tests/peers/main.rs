@@ -680,6 +680,7 @@ fn full_scan(table: &Arc<TableSchema>) -> ScanRequest {
         ],
         times: i64::MIN..=i64::MAX,
         tags: Vec::new(),
+        fields: Vec::new(),
         batch_rows: 1_000,
         cancelled: Arc::default(),
     }

@@ -27,6 +27,7 @@ use crate::flush::{DayPartitionedWriter, file_schema_for, filter_rows};
 use crate::hash_range::HashRange;
 use crate::manifest::{FileMeta, ManifestEdit};
 use crate::merge;
+use crate::overlap::Overlap;
 use crate::scan::{BatchIter, ScanColumn, ScanRequest, filter_by_hash_range};
 use crate::sst::{EncodingProfile, FileSpec, ParquetFiles};
 use crate::tombstone::{Tombstone, TombstoneFilter};
@@ -82,6 +83,10 @@ pub fn compact(
         return Err(error);
     }
     record_deletes_applied(&mut outputs, &plan.inputs, tombstones);
+    // A file that precedes an output also precedes the inputs from which it has rows.
+    let overlaps = plan.inputs.iter().map(|file| file.overlap);
+    let overlap = overlaps.fold(Overlap::Disjoint, Overlap::union);
+    outputs.iter_mut().for_each(|file| file.overlap = overlap);
     let (rows, bytes) = outputs
         .iter()
         .fold((0, 0), |(rows, bytes), f| (rows + f.rows, bytes + f.bytes));

@@ -17,6 +17,7 @@
 //! bounds that by sealing it.
 
 mod chunk;
+mod overlap;
 mod series_index;
 mod sorted;
 
@@ -29,6 +30,7 @@ use model::schema::MAX_EXACT_INTEGER;
 use model::{Bitmap, ColumnId, PointBatch, TableId, Timestamp, Values};
 
 use self::chunk::{CHUNK_ROWS, COPY_ON_WRITE_ROWS, Chunk, MAX_CHUNKS};
+use self::overlap::OverlapChecks;
 use self::series_index::{KeyBlock, SeriesIndex};
 pub(crate) use self::sorted::SortedRows;
 
@@ -64,6 +66,7 @@ pub(crate) struct TableRows {
     bytes: usize,
     /// The highest schema version that any row was written with.
     schema_version: u32,
+    checks: Arc<OverlapChecks>,
 }
 
 impl Memtable {
@@ -143,6 +146,7 @@ impl TableRows {
             rows: 0,
             bytes: TABLE_OVERHEAD_BYTES,
             schema_version: 0,
+            checks: Arc::default(),
         }
     }
 

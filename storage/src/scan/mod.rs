@@ -3,16 +3,20 @@
 //!
 //! Rows are sorted by (series key, time) and deduplicated field by field (guarantees 1, 2 and 9 of
 //! docs/design/guarantees.md). Only time, tags, the routing hash and tombstones are filtered below
-//! the merge. The query engine evaluates field predicates.
+//! the merge. Field filters apply only to a source that is not merged, so the query engine evaluates
+//! field predicates again.
 //!
 //! A scan reads only the sources that may match, and merges only those whose key ranges overlap.
 //! Other sources are passed through in key order. For callers that do not need series order,
-//! [`ReadView::scan_by_time`] also avoids merging sources with disjoint time ranges.
+//! [`ReadView::scan_by_time`] also avoids merging sources with disjoint time ranges, and
+//! [`ReadView::scan_unordered`] merges only those that may share a row.
 
 mod buckets;
 mod hash_range_filter;
+mod overlap;
 pub(crate) mod read_view;
 mod sources;
+mod summary;
 mod time_ranges;
 
 pub use self::buckets::BucketScope;
@@ -20,5 +24,6 @@ pub(crate) use self::hash_range_filter::filter_by_hash_range;
 pub use self::read_view::ReadView;
 pub use self::time_ranges::ScanDirection;
 pub use crate::scan_request::{
-    BatchIter, ScanColumn, ScanRequest, TagFilter, arrow_schema, full_layout, layout,
+    BatchIter, FieldFilter, ScanColumn, ScanRequest, Statistic, TagFilter, arrow_schema,
+    full_layout, layout, summary_schema,
 };

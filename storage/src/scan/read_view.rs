@@ -198,6 +198,7 @@ impl ReadView {
             SourceData::File(file) if file.day.is_none() => {
                 let times = ScanRequest {
                     projection: vec![ScanColumn::Time],
+                    fields: Vec::new(),
                     ..request.clone()
                 };
                 // An error is reported later, when the file is read.

@@ -224,6 +224,8 @@ pub(super) fn merge_request(request: &ScanRequest) -> ScanRequest {
     }
     ScanRequest {
         projection: layout(&request.table, fields),
+        // A version that fails a field filter may still contribute to a row that passes.
+        fields: Vec::new(),
         ..request.clone()
     }
 }

@@ -2,7 +2,9 @@
 //!
 //! Memtables, files and the last-value cache all take a [`ScanRequest`] and return a [`BatchIter`].
 
+mod field_filter;
 mod key_filter;
+mod statistic;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -13,12 +15,16 @@ use arrow::compute::cast;
 use arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit};
 use arrow::record_batch::RecordBatch;
 use model::{ColumnId, ColumnKind, ColumnType, TableSchema};
+use serde::{Deserialize, Serialize};
 
+pub use self::field_filter::FieldFilter;
 pub(crate) use self::key_filter::KeyFilter;
+pub(crate) use self::statistic::count_array;
+pub use self::statistic::{Statistic, summary_schema};
 use crate::{Error, Result};
 
 /// An output column of a scan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ScanColumn {
     /// The timestamp: Arrow `Timestamp(Nanosecond, None)`, UTC, never null.
     Time,
@@ -47,6 +53,9 @@ pub struct ScanRequest {
     pub times: RangeInclusive<i64>,
     /// Tag filters, all of which must match.
     pub tags: Vec<TagFilter>,
+    /// Filters on projected fields. A scan may omit rows that fail one, and does so where it needs
+    /// no merge (docs/design/guarantees.md#1). The caller must still filter the result.
+    pub fields: Vec<FieldFilter>,
     /// Target number of rows per output batch.
     pub batch_rows: usize,
     /// Cancellation flag, shared by clones. Once it is set, the scan fails before reading another
@@ -62,6 +71,7 @@ impl ScanRequest {
             projection: full_layout(table),
             times: i64::MIN..=i64::MAX,
             tags: Vec::new(),
+            fields: Vec::new(),
             batch_rows,
             cancelled: Arc::default(),
         }

@@ -36,7 +36,7 @@ mod views;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use model::{Catalog, Cutoffs, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term};
@@ -138,6 +138,8 @@ pub struct Shard {
     save_lock: Mutex<()>,
     rename_lock: Arc<Mutex<()>>,
     row_counts: Mutex<RowCountCache>,
+    /// Whether flushes set [`FileMeta::overlap`].
+    records_overlap: AtomicBool,
     state: Arc<Mutex<ShardState>>,
 }
 
@@ -194,6 +196,7 @@ impl Shard {
             save_lock: Mutex::default(),
             rename_lock: Arc::default(),
             row_counts: Mutex::default(),
+            records_overlap: AtomicBool::new(false),
             state: Arc::new(Mutex::new(state)),
             options,
         })
@@ -312,6 +315,12 @@ impl Shard {
         self.state.lock().has_unflushed(table)
     }
 
+    /// Makes later flushes set [`FileMeta::overlap`]. All replicas must know that field, which was
+    /// added in cluster version 8.
+    pub fn enable_overlap_records(&self) {
+        self.records_overlap.store(true, Ordering::Relaxed);
+    }
+
     /// Writes the oldest sealed memtable to synced, verified files and returns the edit to propose,
     /// or `None` if no memtable is sealed. Rows of tables dropped from the catalog are discarded.
     ///
@@ -374,12 +383,15 @@ impl Shard {
             })
         });
         let (term, end) = sealed.end;
-        let files = flush::flush(
+        let mut files = flush::flush(
             &self.parquet,
             (sealed.start, end),
             sealed.range_version,
             tables,
         )?;
+        if self.records_overlap.load(Ordering::Relaxed) {
+            self.view().record_overlap(end, catalog, &mut files);
+        }
         let last_cache = self.last_cache_after_flush(&view, &sealed, catalog)?;
         // Encode now, so that writes do not wait for it when the edit is applied.
         sealed.idempotency_bytes();

@@ -19,6 +19,7 @@ pub mod path;
 mod pruning;
 mod purger;
 mod reader;
+mod summary;
 mod tag_encoder;
 mod tiered;
 mod writer;

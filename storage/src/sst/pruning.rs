@@ -1,19 +1,20 @@
 //! Row group and page pruning, based on the statistics in the footer. Performs no I/O.
 //!
 //! Pruning is conservative: it may keep rows that do not match, but never drops one that does
-//! (`tests/files/reading.rs` compares it with a full scan). Only time and tags are used, because
-//! field predicates are valid only after the merge (docs/design/guarantees.md#1).
+//! (`tests/files/reading.rs` compares it with a full scan). A request has field filters only
+//! if the file is not merged with another source (docs/design/guarantees.md#1).
 
 use std::ops::{Range, RangeInclusive};
 
 use parquet::arrow::arrow_reader::RowSelection;
-use parquet::file::metadata::{ParquetMetaData, RowGroupMetaData};
+use parquet::basic::SortOrder;
+use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, RowGroupMetaData};
 use parquet::file::page_index::column_index::ColumnIndexMetaData;
 use parquet::file::statistics::Statistics;
 
-use crate::scan_request::TagFilter;
+use crate::scan_request::{FieldFilter, TagFilter};
 
-/// A scan's time and tag filters, with columns resolved to leaf indexes in the file.
+/// A scan's filters, with columns resolved to leaf indexes in the file.
 #[derive(Debug)]
 pub(crate) struct PruningPredicate<'a> {
     /// The time range to read.
@@ -23,6 +24,8 @@ pub(crate) struct PruningPredicate<'a> {
     /// Leaf index and filter of each filtered tag. The caller resolves filters on tags that the
     /// file does not have.
     pub(crate) tags: Vec<(usize, &'a TagFilter)>,
+    /// Leaf index and filter of each filtered field.
+    pub(crate) fields: Vec<(usize, &'a FieldFilter)>,
 }
 
 /// Returns the row groups that may contain matching rows.
@@ -45,18 +48,70 @@ fn may_match(group: &RowGroupMetaData, predicate: &PruningPredicate<'_>) -> bool
         },
         _ => true,
     };
-    time && predicate
-        .tags
-        .iter()
-        .all(|(leaf, filter)| match group.column(*leaf).statistics() {
-            Some(statistics) => tag_may_match(
-                filter,
-                statistics.min_bytes_opt(),
-                statistics.max_bytes_opt(),
-                statistics.null_count_opt().is_none_or(|n| n > 0),
-            ),
-            None => true,
-        })
+    let mut fields = predicate.fields.iter();
+    time && fields.all(|(leaf, filter)| chunk_may_match(group.column(*leaf), filter))
+        && predicate
+            .tags
+            .iter()
+            .all(|(leaf, filter)| match group.column(*leaf).statistics() {
+                Some(statistics) => tag_may_match(
+                    filter,
+                    statistics.min_bytes_opt(),
+                    statistics.max_bytes_opt(),
+                    statistics.null_count_opt().is_none_or(|n| n > 0),
+                ),
+                None => true,
+            })
+}
+
+/// Returns whether the column chunk of a field may have a value that passes `filter`.
+fn chunk_may_match(chunk: &ColumnChunkMetaData, filter: &FieldFilter) -> bool {
+    let Some(statistics) = chunk.statistics() else {
+        return true;
+    };
+    let bounds = match statistics {
+        Statistics::Double(s) => [s.min_opt(), s.max_opt()].map(|v| v.copied()),
+        Statistics::Int64(s) => [s.min_opt(), s.max_opt()].map(|v| v.map(|v| to_float(*v, chunk))),
+        Statistics::Boolean(s) => [s.min_opt(), s.max_opt()].map(|v| v.map(|v| f64::from(*v))),
+        _ => [None, None],
+    };
+    statistics.null_count_opt() != Some(chunk.num_values() as u64)
+        && field_may_match(filter, bounds)
+}
+
+/// Returns whether a page of the column chunk of a field may have a value that passes `filter`.
+fn field_page_may_match(
+    chunk: &ColumnChunkMetaData,
+    index: &ColumnIndexMetaData,
+    page: usize,
+    filter: &FieldFilter,
+) -> bool {
+    let bounds = match index {
+        ColumnIndexMetaData::DOUBLE(i) => {
+            [i.min_value(page), i.max_value(page)].map(|v| v.copied())
+        }
+        ColumnIndexMetaData::INT64(i) => {
+            [i.min_value(page), i.max_value(page)].map(|v| v.map(|v| to_float(*v, chunk)))
+        }
+        ColumnIndexMetaData::BOOLEAN(i) => {
+            [i.min_value(page), i.max_value(page)].map(|v| v.map(|v| f64::from(*v)))
+        }
+        _ => return true,
+    };
+    !index.is_null_page(page) && field_may_match(filter, bounds)
+}
+
+fn field_may_match(filter: &FieldFilter, [min, max]: [Option<f64>; 2]) -> bool {
+    min.zip(max)
+        .is_none_or(|(min, max)| filter.may_match_range(min, max))
+}
+
+/// Converts a bound of an integer column. Parquet stores unsigned integers as signed ones.
+fn to_float(bits: i64, chunk: &ColumnChunkMetaData) -> f64 {
+    match chunk.column_descr().sort_order() {
+        SortOrder::UNSIGNED => bits.cast_unsigned() as f64,
+        _ => bits as f64,
+    }
 }
 
 /// `min` and `max` may be truncated. They are still valid lower and upper bounds.
@@ -86,13 +141,18 @@ pub(crate) fn prune_pages(
     for &group in groups {
         let rows = meta.row_group(group).num_rows() as usize;
         let mut selected: Vec<Range<usize>> = std::iter::once(0..rows).collect();
-        let leaves = std::iter::once((predicate.time_leaf, None)).chain(
-            predicate
-                .tags
-                .iter()
-                .map(|(leaf, filter)| (*leaf, Some(*filter))),
-        );
-        for (leaf, filter) in leaves {
+        let tags = predicate
+            .tags
+            .iter()
+            .map(|(leaf, tag)| (*leaf, Some(*tag), None));
+        let fields = predicate
+            .fields
+            .iter()
+            .map(|(leaf, field)| (*leaf, None, Some(*field)));
+        let leaves = std::iter::once((predicate.time_leaf, None, None))
+            .chain(tags)
+            .chain(fields);
+        for (leaf, tag, field) in leaves {
             let (Some(index), Some(offset)) = (columns[group].get(leaf), offsets[group].get(leaf))
             else {
                 continue;
@@ -102,8 +162,11 @@ pub(crate) fn prune_pages(
                 .iter()
                 .map(|p| p.first_row_index as usize)
                 .collect();
-            let matching =
-                (0..starts.len()).filter(|&page| page_may_match(index, page, predicate, filter));
+            let chunk = meta.row_group(group).column(leaf);
+            let matching = (0..starts.len()).filter(|&page| match field {
+                Some(field) => field_page_may_match(chunk, index, page, field),
+                None => page_may_match(index, page, predicate, tag),
+            });
             let matching =
                 matching.map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
             selected = intersect(&selected, &coalesce(matching));

@@ -66,7 +66,7 @@ pub struct ParquetFile {
     object: Option<Arc<TieredFile>>,
     len: u64,
     pages: Arc<[PageChecksum]>,
-    arrow: ArrowReaderMetadata,
+    pub(super) arrow: ArrowReaderMetadata,
     /// The column stored in each leaf; `None` is the time column.
     leaves: Vec<Option<ColumnId>>,
     /// For each leaf, the highest average string bytes per row of any page. Determines the batch
@@ -558,7 +558,7 @@ impl ParquetFile {
         )))
     }
 
-    fn leaf_index(&self, column: ScanColumn) -> Option<usize> {
+    pub(super) fn leaf_index(&self, column: ScanColumn) -> Option<usize> {
         let id = match column {
             ScanColumn::Time => None,
             ScanColumn::Column(id) => Some(id),
@@ -566,7 +566,7 @@ impl ParquetFile {
         self.leaves.iter().position(|leaf| *leaf == id)
     }
 
-    /// Resolves the request's filters for this file. Returns `None` if a filter requires a tag that
+    /// Resolves the request's filters for this file. Returns `None` if a filter requires a column that
     /// the file does not have.
     fn pruning_predicate<'a>(
         &self,
@@ -583,10 +583,18 @@ impl ParquetFile {
                 None => return Ok(None),
             }
         }
+        let mut fields = Vec::new();
+        for filter in &request.fields {
+            match self.leaf_index(ScanColumn::Column(filter.column)) {
+                Some(leaf) => fields.push((leaf, filter)),
+                None => return Ok(None),
+            }
+        }
         Ok(Some(PruningPredicate {
             times: request.times.clone(),
             time_leaf,
             tags,
+            fields,
         }))
     }
 

@@ -33,6 +33,7 @@ use super::{ParquetFiles, path};
 use crate::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes, rows_within};
 use crate::fs::WriteFile;
 use crate::manifest::FileMeta;
+use crate::overlap::Overlap;
 use crate::scan_request::{ScanColumn, arrow_field, full_layout};
 use crate::series_keys::KeyColumns;
 use crate::{Error, Result};
@@ -469,6 +470,7 @@ impl FileWriter {
             range_version: self.spec.range_version,
             deletes_applied: None,
             has_only_small_integers: false,
+            overlap: Overlap::Unknown,
         };
         let verified = synced.and_then(|()| self.files.verify(&meta));
         if let Err(error) = verified {

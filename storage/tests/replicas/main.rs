@@ -8,6 +8,7 @@ mod corruption;
 mod deletes;
 mod edits;
 mod last_cache;
+mod overlap;
 mod random;
 mod receive;
 mod scans;

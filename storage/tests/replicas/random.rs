@@ -40,6 +40,7 @@ struct Replica {
 impl Replica {
     fn new(id: u128, disk: FaultInjectionFileSystem, replay_end: u64) -> Replica {
         let shard = open_on(&disk, id).unwrap();
+        shard.enable_overlap_records();
         let next = shard.flushed().0.map_or(0, |(_, index)| index.0 + 1);
         Replica {
             id,
@@ -563,6 +564,13 @@ fn assert_view_has(view: &ReadView, expected: &Tables, id: u128) {
     for table in TABLES {
         let expected = expected.get(&table).cloned().unwrap_or_default();
         assert_eq!(read(view, table), expected, "table {table} on replica {id}");
+        if !expected.is_empty() {
+            assert_eq!(
+                read_unordered(view, table),
+                expected,
+                "unordered table {table} on replica {id}"
+            );
+        }
     }
 }
 

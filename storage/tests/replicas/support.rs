@@ -183,6 +183,16 @@ pub(crate) fn read(view: &ReadView, table: u32) -> Rows {
     }
 }
 
+/// Returns all rows of a table in a read view, merging only the sources that may share a row.
+pub(crate) fn read_unordered(view: &ReadView, table: u32) -> Rows {
+    let catalog = catalog();
+    let table = catalog.table(TableId(table)).unwrap().1;
+    rows_in(
+        view.scan_unordered(&ScanRequest::full_table(table, 50))
+            .unwrap(),
+    )
+}
+
 /// Collects the rows of a scan of all columns.
 pub(crate) fn rows_in(batches: storage::scan::BatchIter) -> Rows {
     let mut rows = Rows::new();

@@ -302,6 +302,7 @@ impl TestNode {
                 .collect(),
             times: i64::MIN..=i64::MAX,
             tags: Vec::new(),
+            fields: Vec::new(),
             batch_rows: 1_000,
             cancelled: Arc::default(),
         };

@@ -1,0 +1,68 @@
+//! Bounds on the value of a field, by which a source that is not merged skips rows.
+
+use arrow::array::{Array, AsArray};
+use arrow::buffer::BooleanBuffer;
+use arrow::datatypes::{DataType, Float64Type, Int64Type, UInt64Type};
+use model::ColumnId;
+
+/// Restricts a numeric or boolean field to a range.
+///
+/// Values are compared as floats, with 0 for false and 1 for true. Rounding an integer preserves
+/// its order, so one range also serves files from before the field was widened.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct FieldFilter {
+    /// The field.
+    pub column: ColumnId,
+    /// The smallest value that passes. NULL never passes.
+    pub min: f64,
+    /// The largest value that passes.
+    pub max: f64,
+}
+
+impl FieldFilter {
+    /// Returns whether `value` passes.
+    #[inline]
+    pub fn matches(&self, value: f64) -> bool {
+        self.may_match_range(value, value)
+    }
+
+    /// Returns whether a value from `min` to `max` may pass.
+    #[inline]
+    pub(crate) fn may_match_range(&self, min: f64, max: f64) -> bool {
+        // Branch-free, so that loops are vectorized.
+        (self.min <= max) & (min <= self.max)
+    }
+
+    /// Returns the rows of `column` that pass. Any string passes.
+    pub fn evaluate(&self, column: &dyn Array) -> BooleanBuffer {
+        let rows = column.len();
+        let passes = match column.data_type() {
+            DataType::Float64 => {
+                let values: &[f64] = column.as_primitive::<Float64Type>().values();
+                BooleanBuffer::collect_bool(rows, |row| self.matches(values[row]))
+            }
+            DataType::Int64 => {
+                let values: &[i64] = column.as_primitive::<Int64Type>().values();
+                BooleanBuffer::collect_bool(rows, |row| self.matches(values[row] as f64))
+            }
+            DataType::UInt64 => {
+                let values: &[u64] = column.as_primitive::<UInt64Type>().values();
+                BooleanBuffer::collect_bool(rows, |row| self.matches(values[row] as f64))
+            }
+            DataType::Boolean => {
+                let values = column.as_boolean().values();
+                match (self.matches(0.0), self.matches(1.0)) {
+                    (false, false) => BooleanBuffer::new_unset(rows),
+                    (false, true) => values.clone(),
+                    (true, false) => !values,
+                    (true, true) => BooleanBuffer::new_set(rows),
+                }
+            }
+            _ => BooleanBuffer::new_set(rows),
+        };
+        match column.nulls() {
+            Some(nulls) => &passes & nulls.inner(),
+            None => passes,
+        }
+    }
+}
