@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use cluster::{Access, Clock};
@@ -84,6 +84,16 @@ pub enum Optimizations {
     On,
     /// Read and compute everything. Used as the reference in tests.
     Off,
+}
+
+impl Optimizations {
+    /// Returns whether the optimization `name` is in use. To measure the effect of single ones, list
+    /// them in the environment variable `ALLUVIUM_DISABLED_OPTIMIZATIONS`, separated by commas.
+    pub(crate) fn enables(self, name: &str) -> bool {
+        static DISABLED: LazyLock<String> =
+            LazyLock::new(|| std::env::var("ALLUVIUM_DISABLED_OPTIMIZATIONS").unwrap_or_default());
+        self == Optimizations::On && DISABLED.split(',').all(|disabled| disabled != name)
+    }
 }
 
 /// Policy for shards that cannot be read.

@@ -36,6 +36,7 @@ use crate::materialized_view::rewrite::UseMaterializedViews;
 use crate::names::CATALOG;
 use crate::optimizer::last_value::LastValuePushdown;
 use crate::optimizer::run_aggregate::RunAggregation;
+use crate::optimizer::summary::SummaryPushdown;
 use crate::optimizer::time_ordered_limit::TimeOrderedLimit;
 use crate::options::{Optimizations, QueryOptions};
 use crate::runtime::memory::spill;
@@ -264,6 +265,9 @@ fn physical_optimizer_rules(
         // The first rule must stay first. The later ones insert operators between aggregates and
         // scans.
         rules.insert(1, Arc::new(LastValuePushdown));
+        if optimizations.enables("summaries") {
+            rules.insert(2, Arc::new(SummaryPushdown));
+        }
     }
     rules
 }

@@ -18,7 +18,7 @@ def test_long_strings_are_not_coalesced_into_huge_batches_when_repartitioned(ser
     )
     server.sql("FLUSH")
     (explained,) = server.sql(
-        "EXPLAIN ANALYZE SELECT max(length(note)) FROM log WHERE device_id = 'a'"
+        "EXPLAIN ANALYZE SELECT max(length(note)) FROM log WHERE device_id = 'a' AND note != 'b'"
     )
     repartitioned, filtered = (
         int(re.search(operator + r".*output_batches=(\d+)", explained["plan"])[1])

@@ -25,7 +25,7 @@ use crate::compat::postgres::PG_CATALOG;
 use crate::context::QueryContext;
 use crate::materialized_view::provider::view_provider;
 use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES, resolve_system_table};
-use crate::options::Dialect;
+use crate::options::{Dialect, Optimizations};
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// Returns whether queries may name `database`. The default database is always readable, even on a
@@ -140,13 +140,16 @@ impl CatalogProvider for DatabaseCatalog {
             }));
         }
         let database = self.query_ctx.catalog.database(name)?.clone();
-        Some(Arc::new(DatabaseSchemaProvider(database)))
+        Some(Arc::new(DatabaseSchemaProvider(
+            database,
+            self.query_ctx.optimizations,
+        )))
     }
 }
 
 /// Schema provider for the tables of one database.
 #[derive(Debug)]
-struct DatabaseSchemaProvider(Arc<DatabaseSchema>);
+struct DatabaseSchemaProvider(Arc<DatabaseSchema>, Optimizations);
 
 #[async_trait]
 impl SchemaProvider for DatabaseSchemaProvider {
@@ -164,7 +167,8 @@ impl SchemaProvider for DatabaseSchemaProvider {
             return view_provider(&self.0, source, view).map(Some);
         }
         Ok(table.map(|t| {
-            Arc::new(ShardedTable::new(self.0.clone(), t, ScanKind::All)) as Arc<dyn TableProvider>
+            let table = ShardedTable::new(self.0.clone(), t, ScanKind::All);
+            Arc::new(table.with_exact_filters(self.1)) as Arc<dyn TableProvider>
         }))
     }
 

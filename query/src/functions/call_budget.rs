@@ -45,7 +45,7 @@ pub(crate) fn insert_budget_checks(plan: LogicalPlan) -> Result<LogicalPlan> {
         return Ok(plan);
     }
     let plan = plan.transform_up(|plan_node| {
-        // The filters of a scan are only analyzed, never evaluated.
+        // The filters of a scan are only analyzed, never evaluated as expressions.
         if plan_node.inputs().is_empty() {
             return Ok(Transformed::no(plan_node));
         }

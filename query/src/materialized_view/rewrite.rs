@@ -30,8 +30,8 @@ use super::patterns::{
 use crate::scan::pruning::exact_time_range;
 use crate::scan::table_provider::ShardedTable;
 
-/// The rule. It runs after expressions are simplified, and before filters and projections are pushed
-/// down.
+/// The rule. It runs after expressions are simplified, and in each pass before filters and
+/// projections are pushed down.
 #[derive(Debug)]
 pub(crate) struct UseMaterializedViews;
 
@@ -76,7 +76,11 @@ impl<'a> AggregateQuery<'a> {
         let (mut input, mut filters) = (aggregate.input.as_ref(), Vec::new());
         let (database, table) = loop {
             input = match input {
-                LogicalPlan::TableScan(scan) => break scanned_table(scan)?,
+                LogicalPlan::TableScan(scan) => {
+                    // An earlier pass of the optimizer may have moved filters into the scan.
+                    filters.extend(scan.filters.iter().flat_map(split_conjunction));
+                    break scanned_table(scan)?;
+                }
                 LogicalPlan::SubqueryAlias(alias) => alias.input.as_ref(),
                 LogicalPlan::Filter(filter) => {
                     filters.extend(split_conjunction(&filter.predicate));
@@ -189,20 +193,30 @@ impl<'a> AggregateQuery<'a> {
                 .alias(alias.alias.clone()),
             LogicalPlan::Filter(filter) => {
                 let states = self.scan_states(&filter.input, state_table)?;
-                let mut terms = split_conjunction(&filter.predicate);
-                terms.retain(|term| exact_time_range(term, &self.table).is_none());
-                match conjunction(terms.into_iter().cloned()) {
-                    Some(predicate) => states.filter(predicate),
-                    None => Ok(states),
-                }
+                self.filter_states(states, std::slice::from_ref(&filter.predicate))
             }
             LogicalPlan::TableScan(scan) => {
                 let (database, times) = (self.database.clone(), self.times.clone());
                 let provider = ShardedTable::summarizing(database, state_table.clone(), times);
                 let source = provider_as_source(Arc::new(provider));
-                LogicalPlanBuilder::scan(scan.table_name.clone(), source, None)
+                let states = LogicalPlanBuilder::scan(scan.table_name.clone(), source, None)?;
+                self.filter_states(states, &scan.filters)
             }
             _ => internal_err!("unexpected operator below an aggregate that a view answers"),
+        }
+    }
+
+    /// Applies `filters` to `states`, except for the bounds on the time, which the scan applies.
+    fn filter_states(
+        &self,
+        states: LogicalPlanBuilder,
+        filters: &[Expr],
+    ) -> Result<LogicalPlanBuilder> {
+        let terms = filters.iter().flat_map(split_conjunction);
+        let terms = terms.filter(|term| exact_time_range(term, &self.table).is_none());
+        match conjunction(terms.cloned()) {
+            Some(predicate) => states.filter(predicate),
+            None => Ok(states),
         }
     }
 }

@@ -2,4 +2,5 @@
 
 pub(crate) mod last_value;
 pub(crate) mod run_aggregate;
+pub(crate) mod summary;
 pub(crate) mod time_ordered_limit;

@@ -16,7 +16,7 @@ use crate::scan::exec::ShardScanExec;
 use crate::scan::pruning;
 
 /// Returns `plan` with the literals `from` replaced by `to`. Returns `None` unless each changed
-/// literal occurs exactly once in a filter and once in the pruning bounds.
+/// literal occurs exactly once in the pruning bounds, and at most once in a filter.
 pub(super) fn bind_literals(
     query_ctx: &QueryContext,
     plan: Arc<dyn ExecutionPlan>,
@@ -39,7 +39,7 @@ pub(super) fn bind_literals(
         .data;
     let is_bound = |index: usize| {
         from[index] == to[index]
-            || (binder.filter_matches[index], binder.pruning_matches[index]) == (1, 1)
+            || (binder.pruning_matches[index] == 1 && binder.filter_matches[index] <= 1)
     };
     (0..from.len()).all(is_bound).then_some(plan)
 }

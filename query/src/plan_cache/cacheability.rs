@@ -23,7 +23,7 @@ use crate::scan::table_provider::ShardedTable;
 /// `repeat('x', 100000)` many times.
 const MAX_CONSTANTS_BYTES: usize = 16 << 10;
 /// Operators that have no state across executions, or that clear it when reset.
-const RESETTABLE_OPERATORS: [&str; 11] = [
+const RESETTABLE_OPERATORS: [&str; 12] = [
     "ShardScanExec",
     "FilterExec",
     "ProjectionExec",
@@ -35,6 +35,7 @@ const RESETTABLE_OPERATORS: [&str; 11] = [
     "LocalLimitExec",
     "SortPreservingMergeExec",
     "EmptyExec",
+    "ResetPropertiesExec",
 ];
 
 /// Returns whether the plan reads only user tables and calls only immutable functions, apart from
@@ -167,10 +168,13 @@ fn compared_column(expr: &Expr, values: &[&LiteralValue]) -> Option<String> {
 
 /// Returns whether all operators of the plan can be reset for another execution.
 ///
-/// A plan that sorts or aggregates must read at most one shard, because distributing it may require
-/// planning the statement again.
+/// A plan that sorts or aggregates must read at most one shard or have no ordered scan, because
+/// distributing it may otherwise require planning the statement again.
 pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
-    let is_single_shard = scanned_shards(plan).len() < 2;
+    let has_ordered_scan = plan.exists(|operator| {
+        Ok(operator.is::<ShardScanExec>() && operator.properties().output_ordering().is_some())
+    });
+    let is_final = scanned_shards(plan).len() < 2 || matches!(has_ordered_scan, Ok(false));
     let can_reset = |operator: &Arc<dyn ExecutionPlan>| -> Result<bool> {
         let is_sort = operator.is::<SortExec>();
         // Any other operator with a dynamic filter keeps the filter's last value.
@@ -183,7 +187,7 @@ pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
         }
         Ok(!has_dynamic_filter
             && (RESETTABLE_OPERATORS.contains(&operator.name())
-                || (is_single_shard && (is_sort || operator.is::<AggregateExec>()))))
+                || (is_final && (is_sort || operator.is::<AggregateExec>()))))
     };
     plan.exists(|operator| Ok(!can_reset(operator)?))
         .is_ok_and(|has_stateful| !has_stateful)

@@ -25,8 +25,8 @@ use datafusion_proto::protobuf::PhysicalExprNode;
 use model::{ColumnId, ColumnKind, Epoch, NodeId, ShardId, TableId};
 use prost::Message;
 use serde::{Deserialize, Serialize};
-use storage::scan::{BucketScope, ScanDirection};
-use storage::{ScanColumn, ScanRequest, TagFilter};
+use storage::scan::{BucketScope, ScanDirection, summary_schema};
+use storage::{FieldFilter, ScanColumn, ScanRequest, Statistic, TagFilter};
 
 use crate::context::QueryContext;
 use crate::error::Error;
@@ -59,6 +59,13 @@ pub(crate) struct ScanSpec {
     columns: Vec<Option<ColumnId>>,
     times: (i64, i64),
     tags: Vec<(ColumnId, Vec<Option<String>>)>,
+    /// Field filters, with the bits of their bounds. An older node ignores them, which is correct
+    /// too.
+    #[serde(default)]
+    fields: Vec<(ColumnId, u64, u64)>,
+    /// The statistics to return in place of rows. Requires cluster version 8.
+    #[serde(default)]
+    summary: Option<Vec<Statistic>>,
     batch_rows: usize,
     shards: Vec<ShardId>,
     /// Range version of each shard at planning time.
@@ -115,6 +122,12 @@ impl ScanSpec {
                 .iter()
                 .map(|t| (t.column, t.values.clone()))
                 .collect(),
+            fields: request
+                .fields
+                .iter()
+                .map(|field| (field.column, field.min.to_bits(), field.max.to_bits()))
+                .collect(),
+            summary: scan_config.summary.as_deref().map(<[Statistic]>::to_vec),
             batch_rows: request.batch_rows,
             shards: scan_config.shards.clone(),
             versions: scan_config
@@ -217,6 +230,25 @@ impl ScanSpec {
                 message: format!("invalid scan from peer: unknown tag of table {}", self.name),
             });
         }
+        let is_projected_field =
+            |id: &ColumnId| !is_tag(id) && projection.contains(&ScanColumn::Column(*id));
+        let is_valid_summary = |statistics: &[Statistic]| {
+            !statistics.is_empty() && statistics.iter().all(|s| s.is_valid_for(&table))
+        };
+        if !self.fields.iter().all(|(id, ..)| is_projected_field(id))
+            || !self.summary.as_deref().is_none_or(is_valid_summary)
+        {
+            return Err(Error::Internal {
+                message: format!(
+                    "invalid scan from peer: unknown field of table {}",
+                    self.name
+                ),
+            });
+        }
+        let schema = match &self.summary {
+            Some(statistics) => summary_schema(&table, statistics),
+            None => schema,
+        };
         if self.partitions < self.shards.len() {
             return Err(Error::Internal {
                 message: "invalid scan from peer: more shards than partitions".to_owned(),
@@ -239,9 +271,19 @@ impl ScanSpec {
                     .into_iter()
                     .map(|(column, values)| TagFilter { column, values })
                     .collect(),
+                fields: self
+                    .fields
+                    .into_iter()
+                    .map(|(column, min, max)| FieldFilter {
+                        column,
+                        min: f64::from_bits(min),
+                        max: f64::from_bits(max),
+                    })
+                    .collect(),
                 batch_rows: self.batch_rows,
                 cancelled: Arc::default(),
             },
+            summary: self.summary.map(Arc::from),
             schema,
             shards: self.shards,
             versions: self.versions,

@@ -11,19 +11,20 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use cluster::Cluster;
+use cluster::{Cluster, ClusterVersion};
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::compute::SortOptions;
 use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::stats::Precision;
 use datafusion::common::tree_node::TreeNodeRecursion;
-use datafusion::common::{Result, Statistics};
+use datafusion::common::{Result, ScalarValue, Statistics};
 use datafusion::execution::memory_pool::MemoryConsumer;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::expressions::{Column, DynamicFilterTracking};
 use datafusion::physical_expr::{
-    EquivalenceProperties, Partitioning, PhysicalExpr, PhysicalSortExpr,
+    AcrossPartitions, ConstExpr, EquivalenceProperties, Partitioning, PhysicalExpr,
+    PhysicalSortExpr,
 };
 use datafusion::physical_plan::execution_plan::{Boundedness, EmissionType};
 use datafusion::physical_plan::filter_pushdown::{
@@ -38,8 +39,8 @@ use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, Pla
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, TryStreamExt};
 use model::{Epoch, NodeId, ShardId, TableSchema, Timestamp};
-use storage::scan::ScanDirection;
-use storage::{ScanColumn, ScanRequest};
+use storage::scan::{ScanDirection, summary_schema};
+use storage::{ScanColumn, ScanRequest, Statistic};
 
 use crate::context::{OrderingUse, QueryContext};
 use crate::error::Error;
@@ -72,6 +73,9 @@ pub(crate) struct ScanConfig {
     pub name: String,
     pub kind: ScanKind,
     pub request: ScanRequest,
+    /// The statistics that the scan returns in place of rows, for several parts of each shard. If
+    /// set, `schema` has their columns instead of those of the projection.
+    pub summary: Option<Arc<[Statistic]>>,
     pub schema: SchemaRef,
     /// The shards, one per partition. Any further partitions are empty.
     pub shards: Vec<ShardId>,
@@ -135,6 +139,7 @@ impl ShardScanExec {
             name,
             kind,
             request,
+            summary: None,
             schema,
             partitions: shards.len(),
             shards,
@@ -180,13 +185,16 @@ impl ShardScanExec {
             config.shards.len() <= config.partitions,
             "each shard has a partition"
         );
-        let equivalence = match config.ordered && config.time_order.is_none() {
+        let mut equivalence = match config.ordered && config.time_order.is_none() {
             true => EquivalenceProperties::new_with_orderings(
                 config.schema.clone(),
                 storage_ordering(&config.request, &config.schema),
             ),
             false => EquivalenceProperties::new(config.schema.clone()),
         };
+        equivalence
+            .add_constants(constant_tags(&config))
+            .expect("the constants are columns of the scan");
         let partitioning = Partitioning::UnknownPartitioning(config.partitions);
         let properties = PlanProperties::new(
             equivalence,
@@ -249,6 +257,25 @@ impl ShardScanExec {
             },
             self.cluster.clone(),
         )
+    }
+
+    /// Returns the scan that outputs partial results of `statistics` in place of its rows, unless it
+    /// omits rows or some node of the cluster would not understand it.
+    pub(crate) fn with_summary(&self, statistics: Vec<Statistic>) -> Option<ShardScanExec> {
+        let is_supported = self.config.kind == ScanKind::All
+            && self.config.limit.is_none()
+            && self.config.summary.is_none()
+            && self.cluster.metadata().version() >= ClusterVersion::V8;
+        is_supported.then(|| {
+            let config = ScanConfig {
+                schema: summary_schema(&self.config.request.table, &statistics),
+                summary: Some(statistics.into()),
+                ordered: false,
+                row_estimates: Vec::new(),
+                ..self.config.clone()
+            };
+            ShardScanExec::new(config, self.cluster.clone())
+        })
     }
 
     /// Returns the direction, the index of the time column and the dynamic filter, if the scan is
@@ -319,6 +346,7 @@ impl ShardScanExec {
             .projection
             .iter()
             .position(|c| *c == ScanColumn::Time)
+            .filter(|_| self.config.summary.is_none())
     }
 }
 
@@ -327,13 +355,39 @@ pub(crate) fn is_dynamic_filter(filter: &Arc<dyn PhysicalExpr>) -> bool {
     DynamicFilterTracking::classify(filter).contains_dynamic_filter()
 }
 
+/// Returns the projected tags that the scan restricts to one value.
+fn constant_tags(config: &ScanConfig) -> Vec<ConstExpr> {
+    let request = &config.request;
+    let constant = |filter: &storage::TagFilter| {
+        let [value] = &filter.values[..] else {
+            return None;
+        };
+        let mut projection = request.projection.iter();
+        let index = projection.position(|column| *column == ScanColumn::Column(filter.column))?;
+        Some(ConstExpr::new(
+            Arc::new(Column::new(config.schema.field(index).name(), index)),
+            AcrossPartitions::Uniform(Some(ScalarValue::Utf8View(Some(value.clone()?)))),
+        ))
+    };
+    match config.summary {
+        Some(_) => Vec::new(),
+        None => request.tags.iter().filter_map(constant).collect(),
+    }
+}
+
 /// Returns the longest prefix of the storage order that the projection contains: the tags in key
-/// order with nulls first, then the time.
+/// order with nulls first, then the time. A tag that is restricted to one value need not be
+/// projected.
 fn storage_ordering(request: &ScanRequest, schema: &SchemaRef) -> Option<Vec<PhysicalSortExpr>> {
     let key = request
         .table
         .tags()
         .into_iter()
+        .filter(|tag| {
+            let mut filters = request.tags.iter();
+            request.projection.contains(&ScanColumn::Column(tag.id))
+                || !filters.any(|filter| filter.column == tag.id && filter.values.len() == 1)
+        })
         .map(|c| ScanColumn::Column(c.id))
         .chain([ScanColumn::Time]);
     let options = SortOptions {
@@ -495,6 +549,7 @@ impl ExecutionPlan for ShardScanExec {
                     kind: self.config.kind,
                     by_day,
                     request: self.config.request.clone(),
+                    summary: self.config.summary.clone(),
                     time_order: self.time_ordered_params(),
                     limiter,
                     lag,
@@ -576,6 +631,7 @@ impl OutputLimiter {
 impl DisplayAs for ShardScanExec {
     fn fmt_as(&self, _t: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.config.kind {
+            ScanKind::All if self.config.summary.is_some() => "summary",
             ScanKind::All => "rows",
             ScanKind::Buckets(_) => "materialized view",
             ScanKind::Latest => "latest row of each series",
@@ -615,6 +671,11 @@ impl DisplayAs for ShardScanExec {
                 ", {}",
                 format_tag_filter(&self.config.request.table, tag)
             )?;
+        }
+        for field in &self.config.request.fields {
+            let column = self.config.request.table.column_by_id(field.column);
+            let name = column.map_or("?", |column| &column.name);
+            write!(f, ", {name} in {:?}..={:?}", field.min, field.max)?;
         }
         match self.time_ordered_params().map(|(direction, ..)| direction) {
             Some(ScanDirection::Newest) => write!(f, ", newest first")?,

@@ -41,11 +41,8 @@ impl TableFunctionImpl for LatestFunction {
         let Some((database, table)) = lookup else {
             return Err(Error::table_not_found(database, &name.name).into_datafusion());
         };
-        Ok(Arc::new(ShardedTable::new(
-            database.clone(),
-            table.clone(),
-            ScanKind::Latest,
-        )))
+        let table = ShardedTable::new(database.clone(), table.clone(), ScanKind::Latest);
+        Ok(Arc::new(table.with_exact_filters(query_ctx.optimizations)))
     }
 }
 

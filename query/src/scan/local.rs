@@ -22,7 +22,7 @@ use datafusion::physical_plan::metrics::Gauge;
 use futures::stream;
 use model::{Epoch, ShardId};
 use storage::scan::{BatchIter, ScanDirection};
-use storage::{ReadView, ScanRequest};
+use storage::{ReadView, ScanRequest, Statistic};
 use tokio::task::JoinHandle;
 
 use super::exec::OutputLimiter;
@@ -54,6 +54,8 @@ pub(crate) struct LocalScan {
     /// Whether days may be read one after the other instead of being merged by series.
     pub(crate) by_day: bool,
     pub(crate) request: ScanRequest,
+    /// The statistics to return in place of rows.
+    pub(crate) summary: Option<Arc<[Statistic]>>,
     /// Direction, time column index and dynamic filter of a time-ordered scan.
     pub(crate) time_order: Option<(ScanDirection, usize, DynamicTimeFilter)>,
     pub(super) limiter: OutputLimiter,
@@ -91,8 +93,10 @@ impl LocalScan {
             };
             let (time_order, short_batch_rows) =
                 (self.time_order.clone(), self.short_batch_threshold());
+            let summary = self.summary.clone();
             on_blocking_thread(move || {
                 let opened = match time_order {
+                    _ if let Some(statistics) = &summary => view.summarize(&request, statistics),
                     None => open_scan(&view, kind, by_day, optimizations, &request),
                     Some((direction, time, time_filter)) => {
                         scan_time_ranges(view, request, direction, time, time_filter)

@@ -6,5 +6,6 @@ pub(crate) mod latest;
 mod local;
 pub(crate) mod plan_util;
 pub(crate) mod pruning;
+mod pushdown;
 pub(crate) mod table_provider;
 pub(crate) mod time_filter;

@@ -1,9 +1,9 @@
 //! Scan pruning: derives the shards, the time range and the tag values that a scan must read.
 //!
 //! The bounds contain every row that can pass the scan's filters. Bounds that are too wide only
-//! cost time, but bounds that are too narrow would lose rows. The filters themselves stay above the
-//! scan, and unrecognized ones are ignored, so new SQL functions are correct by default. This
-//! module does no I/O.
+//! cost time, but bounds that are too narrow would lose rows. Unless its bounds are known to be
+//! exact (`scan::pushdown`), a filter stays above the scan. Unrecognized filters are ignored, so new
+//! SQL functions are correct by default. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

@@ -1,7 +1,7 @@
 //! DataFusion's `TableProvider` for user tables. It plans a scan with one partition per shard.
 //!
-//! Filters are only used as pruning hints (see `scan::pruning`) and stay above the scan. Only a
-//! pruning bug can therefore lose rows, and an unrecognized filter only costs time.
+//! The scan applies time ranges and lists of tag values itself (see `scan::pushdown`). All other
+//! filters are only hints and stay above it, so an unrecognized filter only costs time.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use crate::context::QueryContext;
 use crate::options::Optimizations;
 use crate::scan::exec::ShardScanExec;
 use crate::scan::pruning::{self, ScanBounds};
+use crate::scan::pushdown::{exactly_filtered_tag, field_filter};
 
 /// The rows that a scan returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +49,8 @@ pub(crate) struct ShardedTable {
     schema: SchemaRef,
     /// The exact times of the source rows that a scan with [`BucketScope::Rows`] summarizes.
     source_times: RangeInclusive<i64>,
+    /// Whether time and tag filters may be removed from the plan above the scan.
+    has_exact_filters: bool,
 }
 
 impl ShardedTable {
@@ -63,6 +66,15 @@ impl ShardedTable {
             kind,
             schema,
             source_times: i64::MIN..=i64::MAX,
+            has_exact_filters: false,
+        }
+    }
+
+    /// Lets the scan take over time and tag filters, if the query's `optimizations` allow it.
+    pub(crate) fn with_exact_filters(self, optimizations: Optimizations) -> ShardedTable {
+        ShardedTable {
+            has_exact_filters: optimizations.enables("exact_filters"),
+            ..self
         }
     }
 
@@ -91,8 +103,24 @@ impl ShardedTable {
     /// Returns the pruning bounds for `filters`.
     fn bounds(&self, query_ctx: &QueryContext, filters: &[Expr]) -> ScanBounds {
         match query_ctx.optimizations {
-            Optimizations::Off => ScanBounds::unbounded(),
-            Optimizations::On => ScanBounds::from_filters(filters, &self.table),
+            Optimizations::Off if !self.has_exact_filters => ScanBounds::unbounded(),
+            _ => ScanBounds::from_filters(filters, &self.table),
+        }
+    }
+
+    fn filter_pushdown(&self, filter: &Expr) -> TableProviderFilterPushDown {
+        // The other kinds choose or combine rows before a filter on the time or a field applies.
+        let reads_all_rows = self.kind == ScanKind::All;
+        let is_exact = exactly_filtered_tag(filter, &self.table).is_some()
+            || (reads_all_rows && pruning::exact_time_range(filter, &self.table).is_some());
+        if self.has_exact_filters && is_exact {
+            TableProviderFilterPushDown::Exact
+        } else if pruning::can_prune(filter, &self.table)
+            || (reads_all_rows && field_filter(filter, &self.table).is_some())
+        {
+            TableProviderFilterPushDown::Inexact
+        } else {
+            TableProviderFilterPushDown::Unsupported
         }
     }
 }
@@ -134,13 +162,7 @@ impl TableProvider for ShardedTable {
         &self,
         filters: &[&Expr],
     ) -> Result<Vec<TableProviderFilterPushDown>> {
-        let pushdown = filters
-            .iter()
-            .map(|f| match pruning::can_prune(f, &self.table) {
-                true => TableProviderFilterPushDown::Inexact,
-                false => TableProviderFilterPushDown::Unsupported,
-            });
-        Ok(pushdown.collect())
+        Ok(filters.iter().map(|f| self.filter_pushdown(f)).collect())
     }
 
     async fn scan(
@@ -172,9 +194,19 @@ impl TableProvider for ShardedTable {
         if shards.is_empty() {
             return Ok(Arc::new(EmptyExec::new(schema)));
         }
+        let projection: Vec<ScanColumn> = projection.iter().map(|&i| columns[i]).collect();
+        let filters_fields =
+            self.kind == ScanKind::All && query_ctx.optimizations.enables("field_filters");
+        let fields = filters
+            .iter()
+            .filter_map(|filter| field_filter(filter, &self.table))
+            .filter(|field| {
+                filters_fields && projection.contains(&ScanColumn::Column(field.column))
+            })
+            .collect();
         let request = ScanRequest {
             table: self.table.clone(),
-            projection: projection.iter().map(|&i| columns[i]).collect(),
+            projection,
             times: match self.kind {
                 ScanKind::Buckets(BucketScope::Rows) => self.source_times.clone(),
                 ScanKind::All
@@ -185,6 +217,7 @@ impl TableProvider for ShardedTable {
                 ScanKind::Latest => i64::MIN..=i64::MAX,
             },
             tags: bounds.tags(),
+            fields,
             batch_rows: state.config().batch_size(),
             cancelled: Arc::default(),
         };

@@ -4,6 +4,7 @@
 mod limits;
 mod node;
 mod nodes;
+mod overlap;
 mod plans;
 mod randomized;
 mod rejections;

@@ -134,7 +134,7 @@ pub(crate) fn move_fallible_terms_last(plan: LogicalPlan) -> Result<Transformed<
 /// not decided.
 pub(crate) fn short_circuit_predicates(plan: &LogicalPlan) -> Result<LogicalPlan> {
     let plan = plan.clone().transform_up(|plan_node| match plan_node {
-        // Scan filters are used only for pruning.
+        // A scan evaluates no filter that can fail.
         LogicalPlan::TableScan(_) => Ok(Transformed::no(plan_node)),
         LogicalPlan::Filter(filter) => split_filter(filter).map(Transformed::yes),
         plan_node if has_connective(&plan_node)? => {
