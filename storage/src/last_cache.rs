@@ -24,6 +24,9 @@ use crate::scan_request::{
 use crate::series_keys::KeyColumns;
 use crate::tombstone::Condition;
 
+/// Number of series that are ruled out together by their key range.
+const BLOCK_SERIES: usize = 1024;
+
 /// The last-value cache of one shard, by table. Clones are copy-on-write.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LastCache {
@@ -104,8 +107,6 @@ impl TableLastCache {
 
     /// Returns whether any cached row meets `condition`.
     pub(crate) fn has_match(&self, condition: &Condition) -> bool {
-        /// Number of series that are ruled out together by their key range.
-        const BLOCK_SERIES: usize = 1024;
         let times = self
             .rows
             .column(0)
@@ -198,7 +199,12 @@ impl TableLastCache {
             .as_primitive::<TimestampNanosecondType>()
             .values();
         let is_selected = |i: &usize| times[*i] >= start && filter.matches(self.keys.key(*i));
-        let selected: Vec<u32> = (0..self.keys.len())
+        let keys = &self.keys;
+        let selected: Vec<u32> = (0..keys.len())
+            .step_by(BLOCK_SERIES)
+            .map(|first| first..keys.len().min(first + BLOCK_SERIES))
+            .filter(|block| filter.may_match_range(keys.key(block.start), keys.key(block.end - 1)))
+            .flatten()
             .filter(is_selected)
             .map(|i| i as u32)
             .collect();

@@ -12,7 +12,7 @@ use datafusion::arrow::compute::{concat_batches, take_record_batch};
 use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
 use datafusion::common::{Result, plan_err};
 use datafusion::logical_expr::Expr;
-use storage::scan::BatchIter;
+use storage::scan::{BatchIter, LatestRow};
 use storage::{ReadView, ScanColumn, ScanRequest, compact_batch};
 
 use crate::context::QueryContext;
@@ -53,9 +53,9 @@ pub(crate) fn latest_rows(
     request: &ScanRequest,
 ) -> storage::Result<BatchIter> {
     if optimizations == Optimizations::On
-        && let Some(latest) = cached_rows(view, request)?
+        && let Some(latest) = view.latest(request)?
     {
-        return Ok(latest);
+        return Ok(Box::new(latest.into_iter().map(Ok)));
     }
     let output_columns = request.projection.clone();
     let mut request = request.clone();
@@ -85,33 +85,18 @@ pub(crate) fn latest_rows(
     }))
 }
 
-/// Returns the latest row of each series from the last-value cache, or `None` if the cache cannot
-/// serve the request.
+/// Returns the rows of a scan that may omit older ones, or `None` if the scan is of another kind or
+/// the last-value cache cannot serve it.
 pub(crate) fn cached_rows(
     view: &ReadView,
+    kind: ScanKind,
     request: &ScanRequest,
 ) -> storage::Result<Option<BatchIter>> {
-    Ok(view
-        .latest(request)?
-        .map(|batches| Box::new(batches.into_iter().map(Ok)) as BatchIter))
-}
-
-/// Like [`cached_rows`], but returns `None` if a row lacks one of the requested fields, whose
-/// latest value is then in an older row.
-pub(crate) fn complete_cached_rows(
-    view: &ReadView,
-    request: &ScanRequest,
-) -> storage::Result<Option<BatchIter>> {
-    let tags = request.table.tags();
-    let is_tag = |column: &ScanColumn| tags.iter().any(|tag| ScanColumn::Column(tag.id) == *column);
-    let is_complete = |batch: &RecordBatch| {
-        let mut columns = request.projection.iter().zip(batch.columns());
-        columns.all(|(column, values)| values.null_count() == 0 || is_tag(column))
-    };
-    Ok(view
-        .latest(request)?
-        .filter(|batches| batches.iter().all(is_complete))
-        .map(|batches| Box::new(batches.into_iter().map(Ok)) as BatchIter))
+    match kind {
+        ScanKind::LatestIfCached => view.scan_latest(request, LatestRow::Any),
+        ScanKind::LatestIfComplete => view.scan_latest(request, LatestRow::Complete),
+        ScanKind::All | ScanKind::Latest | ScanKind::Buckets(_) => Ok(None),
+    }
 }
 
 /// Keeps the last row of each run of equal keys. The final row of a batch is held back until its

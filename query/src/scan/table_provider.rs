@@ -30,11 +30,11 @@ pub(crate) enum ScanKind {
     All,
     /// The latest row of each series: `latest(TABLE)`.
     Latest,
-    /// The latest row of each series if it is cached, otherwise all rows. For results that older
-    /// rows cannot change (see `optimizer::last_value`).
+    /// At least the latest row of each series within the time range. For results that older rows
+    /// cannot change (see `optimizer::last_value`).
     LatestIfCached,
-    /// Like `LatestIfCached`, but all rows if one of the latest rows lacks a projected field. For
-    /// results that depend on the latest non-NULL values.
+    /// Like `LatestIfCached`, but back to the latest row that has all projected fields. For results
+    /// that depend on the latest non-NULL values.
     LatestIfComplete,
     /// The partial aggregates of a materialized view, whose state table is being scanned.
     Buckets(BucketScope),
@@ -220,6 +220,7 @@ impl TableProvider for ShardedTable {
             fields,
             batch_rows: state.config().batch_size(),
             cancelled: Arc::default(),
+            page_cache: None,
         };
         let name = format!("{}.{}", self.database.name, self.table.name);
         let scan =
