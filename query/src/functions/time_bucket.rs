@@ -176,7 +176,7 @@ impl ScalarUDFImpl for TimeBucket {
         };
         match &mut args.args[..] {
             [_, ColumnarValue::Array(times)] => {
-                if let Some(buckets) = compute_buckets(interval, times) {
+                if let Some(buckets) = compute_buckets(interval, 0, times) {
                     return Ok(ColumnarValue::Array(buckets));
                 }
             }
@@ -233,24 +233,35 @@ fn local_buckets(buckets: &Buckets, times: &ColumnarValue) -> Result<ColumnarVal
 }
 
 /// Fast path for `date_bin`, which divides once per row. Rows are mostly in time order, so this
-/// divides only when a row leaves the previous row's bucket.
+/// divides only when a row is neither in the previous row's bucket nor in the next one.
 ///
 /// Returns `None` to fall back to `date_bin` for calendar months, non-nanosecond timestamps,
-/// invalid intervals, and buckets that start before the minimum timestamp.
-fn compute_buckets(interval: IntervalMonthDayNano, times: &ArrayRef) -> Option<ArrayRef> {
+/// invalid intervals, and buckets whose bounds or distance from `origin` overflow.
+pub(crate) fn compute_buckets(
+    interval: IntervalMonthDayNano,
+    origin: i64,
+    times: &ArrayRef,
+) -> Option<ArrayRef> {
     let times = times.as_primitive_opt::<TimestampNanosecondType>()?;
     let days = i64::from(interval.days).checked_mul(Timestamp::DAY)?;
     let width = days
         .checked_add(interval.nanoseconds)
         .filter(|&width| interval.months == 0 && width > 0)?;
-    let mut bucket = 0..0;
-    let mut starts = Vec::with_capacity(times.len());
-    for time in times.values() {
+    // An empty range that ends where a bucket starts.
+    let mut bucket = origin..origin;
+    let mut starts = vec![0_i64; times.len()];
+    for (output, time) in starts.iter_mut().zip(times.values().iter()) {
         if !bucket.contains(time) {
-            let start = time.checked_sub(time.rem_euclid(width))?;
-            bucket = start..start.saturating_add(width);
+            let start = match (bucket.end..bucket.end.saturating_add(width)).contains(time) {
+                true => bucket.end,
+                false => time.checked_sub(time.checked_sub(origin)?.rem_euclid(width))?,
+            };
+            bucket = start..start.checked_add(width)?;
+            start
+                .checked_sub(origin)
+                .and(bucket.end.checked_sub(origin))?;
         }
-        starts.push(bucket.start);
+        *output = bucket.start;
     }
     let starts = TimestampNanosecondArray::new(starts.into(), times.nulls().cloned());
     Some(Arc::new(starts.with_data_type(times.data_type().clone())))

@@ -5,141 +5,227 @@
 //! the order would matter (an integer sum that may overflow, or a comparison with NaN or -0), and
 //! for uncommon types.
 
+use std::cell::OnceCell;
 use std::ops::Range;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{
-    Array, ArrayRef, AsArray, Int64Array, PrimitiveArray, RecordBatch, UInt64Array,
+    Array, ArrayRef, AsArray, Int64Array, PrimitiveArray, RecordBatch, UInt32Array, UInt64Array,
 };
 use datafusion::arrow::buffer::NullBuffer;
-use datafusion::arrow::datatypes::{ArrowPrimitiveType, DataType, Float64Type, Int64Type};
+use datafusion::arrow::compute::take_arrays;
+use datafusion::arrow::datatypes::{
+    ArrowPrimitiveType, DataType, Float64Type, Int64Type, TimestampNanosecondType,
+};
 use datafusion::common::Result;
-use datafusion::logical_expr::{ColumnarValue, GroupsAccumulator};
+use datafusion::logical_expr::GroupsAccumulator;
+use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::aggregate::AggregateFunctionExpr;
 
 /// Number of values accumulated in parallel.
 const LANES: usize = 8;
+/// Minimum average run length. Merging a state per shorter run costs more than adding its values.
+const MIN_REDUCED_RUN_ROWS: usize = 6;
 
 /// The runs of one batch.
 pub(super) struct Runs {
-    /// Row range of each run, in order.
-    pub(super) rows: Vec<Range<usize>>,
+    /// The first row of each run, followed by the number of rows.
+    bounds: Vec<u32>,
     /// Group index of each run.
-    pub(super) groups: Vec<usize>,
-    /// Total number of groups.
-    pub(super) total_groups: usize,
+    groups: Vec<usize>,
+    total_groups: usize,
+    /// Group index of each row, once a function needs it.
+    row_groups: OnceCell<Vec<usize>>,
 }
 
 impl Runs {
-    /// Accumulates the argument of `call` over `batch` into the groups of the runs.
+    pub(super) fn new(bounds: Vec<u32>, groups: Vec<usize>, total_groups: usize) -> Runs {
+        Runs {
+            bounds,
+            groups,
+            total_groups,
+            row_groups: OnceCell::new(),
+        }
+    }
+
+    /// Accumulates `call` over the rows of `batch` that pass `filter` into the groups of the runs.
     pub(super) fn accumulate(
         &self,
         batch: &RecordBatch,
         call: &AggregateFunctionExpr,
+        filter: Option<&Arc<dyn PhysicalExpr>>,
         accumulator: &mut dyn GroupsAccumulator,
     ) -> Result<()> {
-        let function = call.fun().name();
-        let argument = call.expressions().swap_remove(0).evaluate(batch)?;
-        // `count(*)` is planned as `count(1)`.
-        if function == "count" && matches!(&argument, ColumnarValue::Scalar(one) if !one.is_null())
-        {
-            return accumulator.merge_batch(
-                &[count_array(self.rows.iter().map(Range::len))],
-                &self.groups,
-                self.total_groups,
-            );
+        let evaluate = |expr: &Arc<dyn PhysicalExpr>| -> Result<ArrayRef> {
+            expr.evaluate(batch)?.into_array(batch.num_rows())
+        };
+        let expressions = call.expressions();
+        let sort_keys = call.order_bys().iter().map(|key| &key.expr);
+        let arguments = expressions.iter().chain(sort_keys).map(evaluate);
+        let arguments = arguments.collect::<Result<Vec<ArrayRef>>>()?;
+        if filter.is_none() && batch.num_rows() >= MIN_REDUCED_RUN_ROWS * self.groups.len() {
+            if let [values] = &arguments[..]
+                && let Some(states) = self.partial_states(call.fun().name(), values)
+            {
+                return accumulator.merge_batch(&states, &self.groups, self.total_groups);
+            }
+            if let Some(rows) = self.selected_rows(call, &arguments) {
+                let selected = take_arrays(&arguments, &rows, None)?;
+                return accumulator.update_batch(&selected, &self.groups, None, self.total_groups);
+            }
         }
-        let values = argument.into_array(batch.num_rows())?;
-        if let Some(states) = self.partial_states(function, &values) {
-            return accumulator.merge_batch(&states, &self.groups, self.total_groups);
+        let filter = filter.map(evaluate).transpose()?;
+        let filter = filter.as_ref().map(|filter| filter.as_boolean());
+        accumulator.update_batch(&arguments, self.row_groups(), filter, self.total_groups)
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = Range<usize>> {
+        self.bounds
+            .windows(2)
+            .map(|run| run[0] as usize..run[1] as usize)
+    }
+
+    fn row_groups(&self) -> &[usize] {
+        let rows = self.bounds[self.groups.len()] as usize;
+        if rows == self.groups.len() {
+            return &self.groups;
         }
-        let mut group_indices = Vec::with_capacity(values.len());
-        for (rows, group) in self.rows.iter().zip(&self.groups) {
-            group_indices.resize(rows.end, *group);
+        let row_groups = self.row_groups.get_or_init(|| {
+            let mut row_groups = Vec::with_capacity(rows);
+            for (run, group) in self.ranges().zip(&self.groups) {
+                row_groups.resize(run.end, *group);
+            }
+            row_groups
+        });
+        row_groups.as_slice()
+    }
+
+    /// Returns the only row of each run that can be the result of `call`, if it is `first_value` or
+    /// `last_value` in the order of a timestamp. Like the accumulator, it prefers the first of
+    /// equals.
+    fn selected_rows(
+        &self,
+        call: &AggregateFunctionExpr,
+        arguments: &[ArrayRef],
+    ) -> Option<UInt32Array> {
+        let ([key], [_, times]) = (call.order_bys(), arguments) else {
+            return None;
+        };
+        let selects_newest = match call.fun().name() {
+            "first_value" => key.options.descending,
+            "last_value" => !key.options.descending,
+            _ => return None,
+        };
+        let times = times.as_primitive_opt::<TimestampNanosecondType>()?;
+        if call.ignore_nulls() || times.null_count() > 0 {
+            return None;
         }
-        accumulator.update_batch(&[values], &group_indices, None, self.total_groups)
+        let times: &[i64] = times.values();
+        // Inverting the bits reverses the order.
+        let mask = -i64::from(selects_newest);
+        let select = |run: Range<usize>| {
+            let row = run.min_by_key(|row| times[*row] ^ mask);
+            row.expect("runs are not empty") as u32
+        };
+        Some(UInt32Array::from_iter_values(self.ranges().map(select)))
     }
 
     /// Returns the partial state of `function` for each run, or `None` if the result would depend
     /// on the order of accumulation.
     fn partial_states(&self, function: &str, values: &ArrayRef) -> Option<Vec<ArrayRef>> {
-        let nulls = values
-            .logical_nulls()
-            .filter(|nulls| nulls.null_count() > 0);
-        let count = |rows: &Range<usize>| match &nulls {
-            Some(nulls) => rows.len() - nulls.slice(rows.start, rows.len()).null_count(),
-            None => rows.len(),
+        if !matches!(function, "avg" | "count" | "max" | "min" | "sum") {
+            return None;
+        }
+        let null_rows: Vec<u32> = match values.logical_nulls() {
+            Some(nulls) => (!nulls.inner()).set_indices_u32().collect(),
+            None => Vec::new(),
         };
-        let counts: Vec<usize> = self.rows.iter().map(count).collect();
+        let counts = self.value_counts(&null_rows);
         // A run without any non-null value has a null state.
-        let validity = nulls.as_ref().map(|_| {
-            counts
-                .iter()
-                .map(|count| *count > 0)
-                .collect::<NullBuffer>()
-        });
+        let validity: Option<NullBuffer> =
+            (!null_rows.is_empty()).then(|| counts.iter().map(|count| *count > 0).collect());
+        let input = RunValues {
+            runs: self,
+            values,
+            null_rows: &null_rows,
+            validity: &validity,
+        };
         let reduced = match (function, values.data_type()) {
-            ("count", _) => return Some(vec![count_array(counts.into_iter())]),
-            ("avg" | "sum", DataType::Float64) => {
-                self.fold_runs::<Float64Type>(values, validity.clone(), 0.0, |a, b| a + b)
+            ("count", _) => {
+                let counts = counts.into_iter().map(|count| count as i64);
+                return Some(vec![
+                    Arc::new(Int64Array::from_iter_values(counts)) as ArrayRef
+                ]);
             }
-            ("max", DataType::Float64) if are_totally_ordered(values) => self
-                .fold_runs::<Float64Type>(values, validity.clone(), f64::NEG_INFINITY, |a, b| {
-                    if b > a { b } else { a }
-                }),
-            ("min", DataType::Float64) if are_totally_ordered(values) => self
-                .fold_runs::<Float64Type>(values, validity.clone(), f64::INFINITY, |a, b| {
-                    if b < a { b } else { a }
-                }),
+            ("avg" | "sum", DataType::Float64) => input.fold::<Float64Type>(0.0, |a, b| a + b),
+            ("max", DataType::Float64) if are_totally_ordered(values) => {
+                input.fold::<Float64Type>(f64::NEG_INFINITY, |a, b| if b > a { b } else { a })
+            }
+            ("min", DataType::Float64) if are_totally_ordered(values) => {
+                input.fold::<Float64Type>(f64::INFINITY, |a, b| if b < a { b } else { a })
+            }
             ("sum", DataType::Int64) if sum_cannot_overflow(values) => {
-                self.fold_runs::<Int64Type>(values, validity.clone(), 0, |a, b| a + b)
+                input.fold::<Int64Type>(0, |a, b| a + b)
             }
-            ("max", DataType::Int64) => {
-                self.fold_runs::<Int64Type>(values, validity.clone(), i64::MIN, i64::max)
-            }
-            ("min", DataType::Int64) => {
-                self.fold_runs::<Int64Type>(values, validity.clone(), i64::MAX, i64::min)
-            }
+            ("max", DataType::Int64) => input.fold::<Int64Type>(i64::MIN, i64::max),
+            ("min", DataType::Int64) => input.fold::<Int64Type>(i64::MAX, i64::min),
             _ => return None,
         };
         if function != "avg" {
             return Some(vec![reduced]);
         }
-        let counts = UInt64Array::new(
-            counts.into_iter().map(|count| count as u64).collect(),
-            validity,
-        );
+        let counts = UInt64Array::new(counts.into(), validity);
         Some(vec![Arc::new(counts) as ArrayRef, reduced])
     }
 
+    /// Returns the number of rows of each run that are not in `null_rows`, which are ascending.
+    fn value_counts(&self, null_rows: &[u32]) -> Vec<u64> {
+        let mut counts: Vec<u64> = self.ranges().map(|run| run.len() as u64).collect();
+        let mut run = 0;
+        for row in null_rows {
+            while self.bounds[run + 1] <= *row {
+                run += 1;
+            }
+            counts[run] -= 1;
+        }
+        counts
+    }
+}
+
+/// The argument of a function over the runs of a batch.
+struct RunValues<'a> {
+    runs: &'a Runs,
+    values: &'a ArrayRef,
+    null_rows: &'a [u32],
+    /// Whether each run has a value.
+    validity: &'a Option<NullBuffer>,
+}
+
+impl RunValues<'_> {
     /// Reduces each run with `add`, whose neutral element is `identity`.
-    fn fold_runs<T: ArrowPrimitiveType>(
+    fn fold<T: ArrowPrimitiveType>(
         &self,
-        values: &ArrayRef,
-        validity: Option<NullBuffer>,
         identity: T::Native,
         add: impl Fn(T::Native, T::Native) -> T::Native,
     ) -> ArrayRef {
-        let values = values.as_primitive::<T>();
-        let filled: Vec<T::Native>;
-        let values: &[T::Native] = match values.nulls() {
-            None => values.values(),
-            Some(nulls) => {
-                filled = values
-                    .values()
-                    .iter()
-                    .zip(nulls)
-                    .map(|(value, is_valid)| if is_valid { *value } else { identity })
-                    .collect();
-                &filled
+        let mut values: &[T::Native] = self.values.as_primitive::<T>().values();
+        let mut filled: Vec<T::Native>;
+        if !self.null_rows.is_empty() {
+            filled = values.to_vec();
+            for row in self.null_rows {
+                filled[*row as usize] = identity;
             }
-        };
+            values = &filled;
+        }
         let folded: Vec<T::Native> = self
-            .rows
-            .iter()
-            .map(|rows| fold(&values[rows.clone()], identity, &add))
+            .runs
+            .ranges()
+            .map(|run| fold(&values[run], identity, &add))
             .collect();
-        Arc::new(PrimitiveArray::<T>::new(folded.into(), validity))
+        Arc::new(PrimitiveArray::<T>::new(
+            folded.into(),
+            self.validity.clone(),
+        ))
     }
 }
 
@@ -155,12 +241,6 @@ fn fold<N: Copy>(values: &[N], identity: N, add: impl Fn(N, N) -> N) -> N {
         .iter()
         .chain(rest)
         .fold(identity, |reduced, value| add(reduced, *value))
-}
-
-fn count_array(counts: impl Iterator<Item = usize>) -> ArrayRef {
-    Arc::new(Int64Array::from_iter_values(
-        counts.map(|count| count as i64),
-    ))
 }
 
 /// Returns whether `<` and `>` order these floats as the accumulators do. They do not for NaN and
@@ -194,11 +274,7 @@ mod tests {
 
     #[test]
     fn order_sensitive_input_falls_back_to_the_accumulator() {
-        let runs = Runs {
-            rows: vec![0..2, 2..3],
-            groups: vec![0, 1],
-            total_groups: 2,
-        };
+        let runs = Runs::new(vec![0, 2, 3], vec![0, 1], 2);
         let floats = |values: [f64; 3]| Arc::new(Float64Array::from(values.to_vec())) as ArrayRef;
         let integers = |values: [i64; 3]| Arc::new(Int64Array::from(values.to_vec())) as ArrayRef;
         for (function, values, is_vectorized) in [

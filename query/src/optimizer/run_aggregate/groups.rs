@@ -1,34 +1,32 @@
 //! Aggregation of one input partition by runs.
 
-use std::fmt;
-use std::ops::Range;
 use std::sync::Arc;
 
+use cluster::ClusterVersion;
 use datafusion::arrow::array::{ArrayRef, RecordBatch, UInt32Array};
-use datafusion::arrow::compute::kernels::partition::partition;
 use datafusion::arrow::compute::take_arrays;
-use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::common::Result;
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryReservation};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::logical_expr::{EmitTo, GroupsAccumulator};
+use datafusion::physical_plan::ExecutionPlan;
+use datafusion::physical_plan::aggregates::AggregateExec;
 use datafusion::physical_plan::aggregates::group_values::{GroupValues, new_group_values};
 use datafusion::physical_plan::aggregates::order::GroupOrdering;
-use datafusion::physical_plan::aggregates::{AggregateExec, evaluate_group_by};
 use datafusion::physical_plan::metrics::{BaselineMetrics, ExecutionPlanMetricsSet};
-use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
-use datafusion::physical_plan::streaming::{PartitionStream, StreamingTableExec};
-use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
 use futures::StreamExt;
-use futures::stream::{self, Fuse};
-use parking_lot::Mutex;
+use futures::stream::Fuse;
 
 use super::accumulate::Runs;
+use super::group_cache::GroupCache;
+use super::keys::{evaluate_date_bin, run_bounds};
+use crate::context::QueryContext;
+use crate::optimizer::substitute::{Plan, resume_with};
+use crate::options::Optimizations;
+use crate::workarounds::aggregate::exact_percentiles::counting_accumulator;
 
-/// Minimum average run length. Detecting shorter runs costs more than it saves.
-const MIN_AVG_RUN_ROWS: usize = 4;
-/// Number of input rows after which the average run length is trusted.
-const SAMPLE_ROWS: usize = 4_096;
+/// Average run length from which one lookup by value per run costs too little to be cached.
+const LONG_RUN_ROWS: usize = 32;
 
 /// The aggregation state of one partition.
 pub(super) struct RunAggregateStream {
@@ -37,10 +35,14 @@ pub(super) struct RunAggregateStream {
     /// The input. After the fallback, the output of the regular operator instead.
     input: Fuse<SendableRecordBatchStream>,
     has_fallen_back: bool,
-    /// Number of input rows and runs so far.
+    /// Number of input rows so far, and of the lookups in `keys` for them.
     rows: usize,
-    runs: usize,
+    lookups: usize,
     keys: Box<dyn GroupValues>,
+    /// Whether time buckets and the groups of short runs are found with integers only.
+    uses_key_codes: bool,
+    /// `None` if a key has no code, or if `order` must see every key.
+    cache: Option<GroupCache>,
     /// Tracks which groups are complete, based on the input ordering.
     order: GroupOrdering,
     /// Number of complete groups that triggers an emit. It starts at one, because a `LIMIT` may
@@ -61,16 +63,22 @@ impl RunAggregateStream {
         metrics: &ExecutionPlanMetricsSet,
     ) -> Result<RunAggregateStream> {
         let order = GroupOrdering::try_new(aggregate.input_order_mode())?;
-        let keys = new_group_values(
-            aggregate
-                .group_expr()
-                .group_schema(&aggregate.input().schema())?,
-            &order,
-        )?;
+        let key_schema = aggregate
+            .group_expr()
+            .group_schema(&aggregate.input().schema())?;
+        let uses_key_codes = Optimizations::On.enables("key_codes");
+        let has_cache = uses_key_codes
+            && matches!(order, GroupOrdering::None)
+            && GroupCache::supports(&key_schema);
+        let keys = new_group_values(key_schema, &order)?;
+        let counts_values = can_count_values(&context);
         let accumulators = aggregate
             .aggr_expr()
             .iter()
-            .map(|call| call.create_groups_accumulator())
+            .map(|call| match call.fun().name() {
+                "percentile_cont" if counts_values => Ok(counting_accumulator()),
+                _ => call.create_groups_accumulator(),
+            })
             .collect::<Result<Vec<_>>>()?;
         let memory = MemoryConsumer::new(format!("RunAggregate[{partition}]"))
             .with_can_spill(true)
@@ -82,8 +90,10 @@ impl RunAggregateStream {
                 .fuse(),
             has_fallen_back: false,
             rows: 0,
-            runs: 0,
+            lookups: 0,
             keys,
+            uses_key_codes,
+            cache: has_cache.then(GroupCache::default),
             order,
             emit_threshold: 1,
             accumulators,
@@ -112,21 +122,16 @@ impl RunAggregateStream {
             let _timer = elapsed.timer();
             match batch {
                 Some(groups) if self.has_fallen_back => self.ready = Some(groups),
+                Some(batch) if batch.num_rows() == 0 => {}
+                Some(batch) if self.saves_lookups() => self.aggregate_batch(&batch)?,
                 Some(batch) => {
-                    let keys =
-                        evaluate_group_by(self.aggregate.group_expr(), &batch)?.swap_remove(0);
-                    let runs = partition(&keys)?.ranges();
-                    self.rows += batch.num_rows();
-                    self.runs += runs.len();
-                    if self.rows < SAMPLE_ROWS || self.rows >= MIN_AVG_RUN_ROWS * self.runs {
-                        self.aggregate_batch(&batch, &keys, runs)?;
-                        continue;
-                    }
                     if !self.keys.is_empty() {
                         self.emit_remaining()?;
                     }
+                    let regular: Plan = self.aggregate.clone();
                     self.input =
-                        fall_back(&self.aggregate, batch, self.input, self.context.clone())?.fuse();
+                        resume_with(&regular, vec![batch], self.input, self.context.clone())?
+                            .fuse();
                     self.has_fallen_back = true;
                 }
                 None if self.keys.is_empty() => {
@@ -142,34 +147,58 @@ impl RunAggregateStream {
         self.context.session_config().batch_size()
     }
 
+    /// Returns whether the algorithm suits the input so far. The thresholds are those at which the
+    /// regular operator stops grouping, which is the best choice if most rows are groups.
+    fn saves_lookups(&self) -> bool {
+        let options = &self.context.session_config().options().execution;
+        self.rows < options.skip_partial_aggregation_probe_rows_threshold
+            || self.lookups as f64
+                <= self.rows as f64 * options.skip_partial_aggregation_probe_ratio_threshold
+    }
+
+    /// Splits a batch into runs and finds or creates their groups.
+    fn find_runs(&mut self, batch: &RecordBatch) -> Result<Runs> {
+        let mut keys: Vec<ArrayRef> = Vec::new();
+        for (key, _) in self.aggregate.group_expr().expr() {
+            let buckets = self.uses_key_codes.then(|| evaluate_date_bin(key, batch));
+            keys.push(match buckets.flatten() {
+                Some(buckets) => buckets,
+                None => key.evaluate(batch)?.into_array(batch.num_rows())?,
+            });
+        }
+        let bounds = run_bounds(&keys)?;
+        let starts = &bounds[..bounds.len() - 1];
+        let (groups, lookups) = match &mut self.cache {
+            Some(cache) if batch.num_rows() < LONG_RUN_ROWS * starts.len() => {
+                cache.find_groups(&keys, starts, self.keys.as_mut())?
+            }
+            _ => {
+                if starts.len() < batch.num_rows() {
+                    keys = take_arrays(&keys, &UInt32Array::from(starts.to_vec()), None)?;
+                }
+                let (previous_total, mut groups) = (self.keys.len(), Vec::new());
+                self.keys.intern(&keys, &mut groups)?;
+                if self.keys.len() > previous_total {
+                    self.order.new_groups(&keys, &groups, self.keys.len())?;
+                }
+                (groups, starts.len())
+            }
+        };
+        self.rows += batch.num_rows();
+        self.lookups += lookups;
+        Ok(Runs::new(bounds, groups, self.keys.len()))
+    }
+
     /// Aggregates a batch. Emits the complete groups once there are enough, or all groups if the
     /// memory reservation fails.
-    fn aggregate_batch(
-        &mut self,
-        batch: &RecordBatch,
-        keys: &[ArrayRef],
-        rows: Vec<Range<usize>>,
-    ) -> Result<()> {
-        let run_starts = UInt32Array::from_iter_values(rows.iter().map(|rows| rows.start as u32));
-        let keys = take_arrays(keys, &run_starts, None)?;
-        let (previous_total, mut groups) = (self.keys.len(), Vec::with_capacity(rows.len()));
-        self.keys.intern(&keys, &mut groups)?;
-        let total = self.keys.len();
-        if total > previous_total {
-            self.order.new_groups(&keys, &groups, total)?;
-        }
-        let runs = Runs {
-            rows,
-            groups,
-            total_groups: total,
-        };
-        for (call, accumulator) in self
-            .aggregate
-            .aggr_expr()
-            .iter()
+    fn aggregate_batch(&mut self, batch: &RecordBatch) -> Result<()> {
+        let runs = self.find_runs(batch)?;
+        let calls = self.aggregate.aggr_expr().iter();
+        for ((call, filter), accumulator) in calls
+            .zip(self.aggregate.filter_expr())
             .zip(&mut self.accumulators)
         {
-            runs.accumulate(batch, call, accumulator.as_mut())?;
+            runs.accumulate(batch, call, filter.as_ref(), accumulator.as_mut())?;
         }
         let reaches_threshold =
             |done: &EmitTo| matches!(done, EmitTo::First(groups) if *groups >= self.emit_threshold);
@@ -198,6 +227,7 @@ impl RunAggregateStream {
 
     fn memory_size(&self) -> usize {
         self.keys.size()
+            + self.cache.as_ref().map_or(0, GroupCache::size)
             + self
                 .accumulators
                 .iter()
@@ -207,6 +237,9 @@ impl RunAggregateStream {
 
     /// Removes groups and returns them as partial states.
     fn emit(&mut self, emit_to: EmitTo) -> Result<RecordBatch> {
+        if let Some(cache) = &mut self.cache {
+            *cache = GroupCache::default();
+        }
         let mut columns = self.keys.emit(emit_to)?;
         for accumulator in &mut self.accumulators {
             columns.extend(accumulator.state(emit_to)?);
@@ -222,51 +255,10 @@ impl RunAggregateStream {
     }
 }
 
-/// Runs the regular operator on `batch` and the rest of `input`.
-fn fall_back(
-    aggregate: &Arc<AggregateExec>,
-    batch: RecordBatch,
-    input: Fuse<SendableRecordBatchStream>,
-    context: Arc<TaskContext>,
-) -> Result<SendableRecordBatchStream> {
-    let schema = aggregate.input().schema();
-    let rows = stream::iter([Ok(batch)]).chain(input);
-    let rows: SendableRecordBatchStream =
-        Box::pin(RecordBatchStreamAdapter::new(schema.clone(), rows));
-    let rest: Arc<dyn PartitionStream> = Arc::new(RemainingInput {
-        schema: schema.clone(),
-        rows: Mutex::new(Some(rows)),
-    });
-    let rest = StreamingTableExec::try_new(schema, vec![rest], None, None, false, None)?;
-    // The remaining rows keep the input's ordering.
-    let options = ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep);
-    aggregate
-        .clone()
-        .replace_children(vec![Arc::new(rest)], options)?
-        .execute(0, context)
-}
-
-/// Exposes a stream that has already started as the input of an operator.
-struct RemainingInput {
-    schema: SchemaRef,
-    rows: Mutex<Option<SendableRecordBatchStream>>,
-}
-
-impl PartitionStream for RemainingInput {
-    fn schema(&self) -> &SchemaRef {
-        &self.schema
-    }
-
-    fn execute(&self, _context: Arc<TaskContext>) -> SendableRecordBatchStream {
-        self.rows
-            .lock()
-            .take()
-            .expect("an operator executes its input only once")
-    }
-}
-
-impl fmt::Debug for RemainingInput {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RemainingInput")
-    }
+/// Returns whether the state of a percentile may have counts, which older nodes cannot merge.
+fn can_count_values(context: &TaskContext) -> bool {
+    QueryContext::from_config(context.session_config()).is_ok_and(|query_ctx| {
+        query_ctx.optimizations.enables("counted_percentiles")
+            && query_ctx.cluster.metadata().version() >= ClusterVersion::V8
+    })
 }

@@ -1,17 +1,17 @@
-//! `GROUP BY` over ordered input, with one group lookup per run of consecutive rows with equal
+//! `GROUP BY` directly above a scan, with one group lookup per run of consecutive rows with equal
 //! keys.
 //!
-//! A scan returns rows ordered by tags and time, so `time_bucket('1h', time)`, with or without
-//! tags, is constant over runs of dozens to hundreds of rows. DataFusion hashes every row and
-//! accumulates the values one by one. [`RunAggregation`] replaces such a partial aggregate with
-//! [`RunAggregateExec`], which emits the same groups in the same order and state format, so the
-//! final aggregate remains DataFusion's.
+//! Files return the rows of a series together and in time order, so tags and time buckets are
+//! constant over runs of dozens to hundreds of rows. DataFusion hashes the strings of every row and
+//! accumulates the values one by one. [`RunAggregation`] gives such a partial aggregate another
+//! algorithm, which emits the same groups and states, so the final aggregate remains DataFusion's.
 //!
 //! - The accumulators are DataFusion's own. Floats are summed in a different order, which can
 //!   change the last digit, just as when they come from several shards.
+//! - Where runs are short, as in a memtable, groups are found by fixed-size codes of their keys.
 //! - Memory is reserved in the pool. If the reservation fails, groups are emitted early and the
 //!   final aggregate merges them.
-//! - If the runs are short, the regular operator takes over for the remaining rows.
+//! - If most rows need a lookup by value anyway, the regular operator takes over.
 //!
 //! The operator is serialized as the regular aggregate, and the receiving node applies the rule
 //! again.
@@ -19,41 +19,53 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `groups` | aggregation of one partition |
+//! | `keys` | evaluation of the group keys, and their runs |
+//! | `group_cache` | lookup of groups by the codes of their keys |
 //! | `accumulate` | vectorized accumulation of the values of a run |
 
 mod accumulate;
+mod group_cache;
 mod groups;
+mod keys;
 
-use std::fmt;
 use std::sync::Arc;
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNode};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
-use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::aggregate::AggregateFunctionExpr;
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::aggregates::{AggregateExec, AggregateMode};
 use datafusion::physical_plan::coop::CooperativeExec;
-use datafusion::physical_plan::execution_plan::CardinalityEffect;
 use datafusion::physical_plan::filter::FilterExec;
-use datafusion::physical_plan::metrics::{ExecutionPlanMetricsSet, MetricsSet};
+use datafusion::physical_plan::metrics::ExecutionPlanMetricsSet;
 use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::repartition::RepartitionExec;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
-use datafusion::physical_plan::{
-    ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, Partitioning,
-    PlanProperties, ReplaceChildrenOptions,
-};
+use datafusion::physical_plan::{ExecutionPlan, Partitioning};
 use futures::stream;
 
 use self::groups::RunAggregateStream;
+use super::substitute::{Algorithm, Plan, substitute};
 use crate::scan::exec::ShardScanExec;
 use crate::scan::table_provider::ScanKind;
 
-/// Aggregate functions whose input may be accumulated in any order.
-const SUPPORTED_FUNCTIONS: [&str; 5] = ["avg", "count", "max", "min", "sum"];
+/// The aggregate functions that are tested with this algorithm.
+const SUPPORTED_FUNCTIONS: [&str; 12] = [
+    "avg",
+    "count",
+    "first",
+    "first_value",
+    "last",
+    "last_value",
+    "max",
+    "median",
+    "min",
+    "percentile_cont",
+    "stddev",
+    "sum",
+];
 
 /// The optimizer rule. Like `TimeOrderedLimit`, it must run before DataFusion pushes dynamic
 /// filters down to the scans.
@@ -61,11 +73,7 @@ const SUPPORTED_FUNCTIONS: [&str; 5] = ["avg", "count", "max", "min", "sum"];
 pub(crate) struct RunAggregation;
 
 impl PhysicalOptimizerRule for RunAggregation {
-    fn optimize(
-        &self,
-        plan: Arc<dyn ExecutionPlan>,
-        _config: &ConfigOptions,
-    ) -> Result<Arc<dyn ExecutionPlan>> {
+    fn optimize(&self, plan: Plan, _config: &ConfigOptions) -> Result<Plan> {
         with_run_aggregates(plan)
     }
 
@@ -78,22 +86,20 @@ impl PhysicalOptimizerRule for RunAggregation {
     }
 }
 
-/// Replaces each eligible partial aggregate in `plan` with a [`RunAggregateExec`].
+/// Makes each eligible partial aggregate in `plan` work by runs.
 pub(crate) fn with_run_aggregates(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
     let plan = plan.transform_up(|operator| {
-        Ok(
-            match operator
-                .downcast_ref::<AggregateExec>()
-                .filter(|aggregate| is_eligible(aggregate))
-            {
-                Some(aggregate) => Transformed::yes(
-                    Arc::new(RunAggregateExec::new(aggregate)) as Arc<dyn ExecutionPlan>
-                ),
-                None => Transformed::no(operator),
-            },
-        )
+        let replacement = operator
+            .downcast_ref::<AggregateExec>()
+            .filter(|aggregate| is_eligible(aggregate))
+            .map(by_runs);
+        Ok(replacement.map_or_else(|| Transformed::no(operator), Transformed::yes))
     })?;
     Ok(plan.data)
+}
+
+fn by_runs(aggregate: &AggregateExec) -> Plan {
+    substitute(Arc::new(aggregate.clone()), Arc::new(RunAlgorithm))
 }
 
 fn is_eligible(aggregate: &AggregateExec) -> bool {
@@ -102,7 +108,6 @@ fn is_eligible(aggregate: &AggregateExec) -> bool {
     let is_supported = |call: &Arc<AggregateFunctionExpr>| {
         SUPPORTED_FUNCTIONS.contains(&call.fun().name())
             && !call.is_distinct()
-            && call.order_bys().is_empty()
             && call.groups_accumulator_supported()
     };
     *aggregate.mode() == AggregateMode::Partial
@@ -113,13 +118,12 @@ fn is_eligible(aggregate: &AggregateExec) -> bool {
             .iter()
             .all(|(key, _)| key.data_type(&schema).is_ok_and(|kind| !kind.is_nested()))
         && aggregate.aggr_expr().iter().all(is_supported)
-        && aggregate.filter_expr().iter().all(Option::is_none)
         && aggregate.limit_options().is_none()
         && preserves_scan_order(input)
 }
 
 /// Returns whether `operator` returns the rows of a scan in scan order, possibly filtered.
-fn preserves_scan_order(operator: &Arc<dyn ExecutionPlan>) -> bool {
+fn preserves_scan_order(operator: &Plan) -> bool {
     if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
         return scan.config().kind == ScanKind::All;
     }
@@ -132,98 +136,29 @@ fn preserves_scan_order(operator: &Arc<dyn ExecutionPlan>) -> bool {
     preserves_order && preserves_scan_order(operator.children()[0])
 }
 
-/// A partial aggregate that looks up the group once per run. It downcasts to the regular
-/// `AggregateExec`, and is serialized as one.
+/// Computes a partial aggregate with one group lookup per run.
 #[derive(Debug)]
-struct RunAggregateExec {
-    aggregate: Arc<AggregateExec>,
-    metrics: ExecutionPlanMetricsSet,
-}
+struct RunAlgorithm;
 
-impl RunAggregateExec {
-    fn new(aggregate: &AggregateExec) -> RunAggregateExec {
-        RunAggregateExec {
-            aggregate: Arc::new(aggregate.clone()),
-            metrics: ExecutionPlanMetricsSet::new(),
-        }
-    }
-}
-
-impl DisplayAs for RunAggregateExec {
-    fn fmt_as(&self, kind: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.aggregate.fmt_as(kind, f)?;
-        match kind {
-            DisplayFormatType::Default | DisplayFormatType::Verbose => f.write_str(", by runs"),
-            DisplayFormatType::TreeRender => Ok(()),
-        }
-    }
-}
-
-impl ExecutionPlan for RunAggregateExec {
-    fn name(&self) -> &str {
-        self.aggregate.name()
-    }
-
-    fn downcast_delegate(&self) -> Option<&dyn ExecutionPlan> {
-        Some(&*self.aggregate)
-    }
-
-    fn properties(&self) -> &Arc<PlanProperties> {
-        self.aggregate.properties()
-    }
-
-    fn children(&self) -> Vec<&Arc<dyn ExecutionPlan>> {
-        self.aggregate.children()
-    }
-
-    fn cardinality_effect(&self) -> CardinalityEffect {
-        self.aggregate.cardinality_effect()
-    }
-
-    fn apply_expressions(
-        &self,
-        f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
-    ) -> Result<TreeNodeRecursion> {
-        self.aggregate.apply_expressions(f)
-    }
-
-    fn replace_children(
-        self: Arc<Self>,
-        children: Vec<Arc<dyn ExecutionPlan>>,
-        options: ReplaceChildrenOptions,
-    ) -> Result<Arc<dyn ExecutionPlan>> {
-        let aggregate = self.aggregate.clone().replace_children(children, options)?;
-        Ok(Arc::new(RunAggregateExec::new(
-            aggregate
-                .downcast_ref::<AggregateExec>()
-                .expect("replacing the children of an aggregate yields an aggregate"),
-        )))
-    }
-
-    #[allow(deprecated)] // The trait still requires it; DataFusion calls `replace_children`.
-    fn with_new_children(
-        self: Arc<Self>,
-        children: Vec<Arc<dyn ExecutionPlan>>,
-    ) -> Result<Arc<dyn ExecutionPlan>> {
-        self.replace_children(
-            children,
-            ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
-        )
-    }
-
-    fn metrics(&self) -> Option<MetricsSet> {
-        Some(self.metrics.clone_inner())
+impl Algorithm for RunAlgorithm {
+    fn label(&self) -> &'static str {
+        "by runs"
     }
 
     fn execute(
         &self,
+        operator: &Plan,
         partition: usize,
         context: Arc<TaskContext>,
+        metrics: &ExecutionPlanMetricsSet,
     ) -> Result<SendableRecordBatchStream> {
+        let aggregate = operator
+            .downcast_ref::<AggregateExec>()
+            .expect("the algorithm is given to aggregates only");
         let groups =
-            RunAggregateStream::new(self.aggregate.clone(), partition, context, &self.metrics)?;
+            RunAggregateStream::new(Arc::new(aggregate.clone()), partition, context, metrics)?;
         Ok(Box::pin(RecordBatchStreamAdapter::new(
-            self.schema(),
+            operator.schema(),
             stream::try_unfold(groups, RunAggregateStream::next_batch),
         )))
     }

@@ -1,7 +1,9 @@
 //! Checks that run aggregation produces the same groups as DataFusion's aggregate on a variety of
 //! inputs.
 
-use datafusion::arrow::array::{ArrayRef, Float64Array, Int64Array, RecordBatch, StringViewArray};
+use datafusion::arrow::array::{
+    ArrayRef, Float64Array, Int64Array, RecordBatch, StringViewArray, StringViewBuilder,
+};
 use datafusion::arrow::compute::SortOptions;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use datafusion::arrow::util::pretty::pretty_format_batches;
@@ -21,6 +23,8 @@ use futures::TryStreamExt;
 use super::*;
 use crate::workarounds;
 
+/// Number of rows after which the algorithm decides whether it suits the input.
+const PROBE_ROWS: usize = 4_096;
 const KEYS: [&str; 2] = ["device", "hour"];
 const CALLS: [(&str, &str); 10] = [
     ("count", "*"),
@@ -60,7 +64,15 @@ const DEFAULT_CASE: Case = Case {
     emits_early: false,
 };
 
-const CASES: [Case; 7] = [
+/// Nearly every row has another key, so the regular operator takes over.
+const FALLBACK_CASE: Case = Case {
+    hours: 5_000,
+    max_run_rows: 1,
+    emits_early: true,
+    ..DEFAULT_CASE
+};
+
+const CASES: [Case; 9] = [
     DEFAULT_CASE,
     Case {
         has_special_floats: true,
@@ -89,12 +101,16 @@ const CASES: [Case; 7] = [
         emits_early: true,
         ..DEFAULT_CASE
     },
-    // Falls back to the regular operator.
+    // Groups are found by the codes of their keys.
     Case {
-        max_run_rows: 3,
-        emits_early: true,
+        max_run_rows: 1,
         ..DEFAULT_CASE
     },
+    Case {
+        max_run_rows: 5,
+        ..DEFAULT_CASE
+    },
+    FALLBACK_CASE,
 ];
 
 fn schema() -> SchemaRef {
@@ -109,6 +125,16 @@ fn schema() -> SchemaRef {
             .map(|(name, kind)| Field::new(name, kind, true))
             .to_vec(),
     ))
+}
+
+/// Returns a column in which equal strings have equal views if runs are short, as in a memtable.
+fn device_column(devices: &[Option<String>], case: &Case) -> StringViewArray {
+    let mut builder = match case.max_run_rows {
+        ..=5 => StringViewBuilder::new().with_deduplicate_strings(),
+        _ => StringViewBuilder::new(),
+    };
+    builder.extend(devices.iter().map(Option::as_deref));
+    builder.finish()
 }
 
 fn rows(case: &Case) -> Vec<RecordBatch> {
@@ -145,7 +171,7 @@ fn rows(case: &Case) -> Vec<RecordBatch> {
             }
         }
         let columns: Vec<ArrayRef> = vec![
-            Arc::new(StringViewArray::from_iter(devices)),
+            Arc::new(device_column(&devices, case)),
             Arc::new(Int64Array::from(hours)),
             Arc::new(Float64Array::from(floats)),
             Arc::new(Int64Array::from(integers)),
@@ -205,9 +231,14 @@ fn context(memory_limit: usize) -> Arc<TaskContext> {
         .with_memory_pool(Arc::new(GreedyMemoryPool::new(memory_limit)))
         .build_arc()
         .unwrap();
+    let mut config = SessionConfig::new().with_batch_size(100);
+    config
+        .options_mut()
+        .execution
+        .skip_partial_aggregation_probe_rows_threshold = PROBE_ROWS;
     Arc::new(
         TaskContext::default()
-            .with_session_config(SessionConfig::new().with_batch_size(100))
+            .with_session_config(config)
             .with_runtime(env),
     )
 }
@@ -251,12 +282,9 @@ async fn groups_match_the_regular_aggregate() {
             .await
             .unwrap();
         let expected = finalize(&partial, expected).await;
-        let states = collect(
-            Arc::new(RunAggregateExec::new(&partial)),
-            context(case.memory_limit),
-        )
-        .await
-        .unwrap();
+        let states = collect(by_runs(&partial), context(case.memory_limit))
+            .await
+            .unwrap();
         let emitted: usize = states.iter().map(RecordBatch::num_rows).sum();
         assert_eq!(finalize(&partial, states).await, expected, "{case:?}");
         assert_eq!(
@@ -274,12 +302,9 @@ async fn first_groups_are_emitted_as_soon_as_they_are_complete() {
         sorted_by: 2,
         ..DEFAULT_CASE
     });
-    let states = collect(
-        Arc::new(RunAggregateExec::new(&partial)),
-        context(usize::MAX),
-    )
-    .await
-    .unwrap();
+    let states = collect(by_runs(&partial), context(usize::MAX))
+        .await
+        .unwrap();
     // The input has more than 100 batches, with about one group each.
     let emitted: Vec<usize> = states.iter().map(RecordBatch::num_rows).collect();
     assert!(emitted[0] < 10 && emitted.len() < 15, "{emitted:?}");
@@ -288,15 +313,16 @@ async fn first_groups_are_emitted_as_soon_as_they_are_complete() {
 #[tokio::test]
 async fn groups_stay_reserved_until_the_last_is_emitted() {
     // Covers both the end of the input and the fallback to the regular operator.
-    for max_run_rows in [20, 3] {
+    let many_groups = Case {
+        hours: 500,
+        max_run_rows: 20,
+        ..DEFAULT_CASE
+    };
+    for case in [many_groups, FALLBACK_CASE] {
         let context = context(usize::MAX);
         let pool = context.memory_pool().clone();
-        let partial = partial_aggregate(&Case {
-            hours: 500,
-            max_run_rows,
-            ..DEFAULT_CASE
-        });
-        let mut states = RunAggregateExec::new(&partial).execute(0, context).unwrap();
+        let partial = partial_aggregate(&case);
+        let mut states = by_runs(&partial).execute(0, context).unwrap();
         let first = states.try_next().await.unwrap().unwrap();
         // A slice keeps its whole batch alive.
         let batch_bytes = first.get_array_memory_size();

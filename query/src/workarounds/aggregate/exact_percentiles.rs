@@ -5,13 +5,13 @@
 //!
 //! `SELECT percentile_cont(0.9) WITHIN GROUP (ORDER BY value) FROM generate_series(1, 10)`
 //!
-//! Stock DataFusion returns 9.099999 instead of 9.1. The intermediate state is one list of values
-//! per group.
+//! Stock DataFusion returns 9.099999 instead of 9.1. The intermediate state is one list per
+//! group (see `percentile_values`).
 
 use std::sync::Arc;
 
 use datafusion::arrow::array::{
-    ArrayRef, AsArray, BooleanArray, Float64Array, ListArray, RecordBatch,
+    Array, ArrayRef, AsArray, BooleanArray, Float64Array, Float64Builder, ListArray, RecordBatch,
 };
 use datafusion::arrow::buffer::OffsetBuffer;
 use datafusion::arrow::compute::cast;
@@ -28,6 +28,7 @@ use datafusion::logical_expr::{
     Signature,
 };
 
+use super::percentile_values::PercentileValues;
 use crate::workarounds::passes_filter;
 
 /// Replaces DataFusion's `percentile_cont`.
@@ -38,6 +39,20 @@ pub(crate) fn register(session: &mut SessionState) {
     session
         .register_udaf(Arc::new(AggregateUDF::new_from_impl(PercentileUdaf(inner))))
         .expect("registering a function cannot fail");
+}
+
+/// Returns an accumulator for the partial states of any percentile without `DISTINCT`. It counts
+/// repeated values, which needs cluster version 8.
+pub(crate) fn counting_accumulator() -> Box<dyn GroupsAccumulator> {
+    Box::new(PercentileAccumulator {
+        quantile: 0.0,
+        is_distinct: false,
+        data_type: DataType::Float64,
+        groups: Vec::new(),
+        bytes: 0,
+        is_sliding: false,
+        counts_values: true,
+    })
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -72,9 +87,10 @@ impl PercentileUdaf {
             quantile,
             is_distinct,
             data_type,
-            values: vec![Vec::new(); num_groups],
+            groups: vec![PercentileValues::default(); num_groups],
             bytes: 0,
             is_sliding: false,
+            counts_values: false,
         })
     }
 }
@@ -154,33 +170,38 @@ struct PercentileAccumulator {
     is_distinct: bool,
     /// Result type.
     data_type: DataType,
-    values: Vec<Vec<f64>>,
-    /// Total capacity of `values`, in bytes.
+    groups: Vec<PercentileValues>,
+    /// Total allocated memory of `groups`, in bytes.
     bytes: usize,
     /// Whether the single group is a sliding window frame, whose values must stay in arrival order
     /// to be retracted.
     is_sliding: bool,
+    /// Whether repeated values are replaced with counts.
+    counts_values: bool,
 }
 
 impl PercentileAccumulator {
     fn add(&mut self, group: usize, values: impl IntoIterator<Item = f64>) {
-        let group_values = &mut self.values[group];
-        let old_capacity = group_values.capacity();
-        group_values.extend(values);
+        let group = &mut self.groups[group];
+        let (old_bytes, old_capacity) = (group.bytes(), group.values.capacity());
+        group.values.extend(values);
         // Deduplicate whenever the vector grows, leaving capacity for exactly twice the distinct
         // values.
-        if self.is_distinct && !self.is_sliding && group_values.capacity() > old_capacity {
-            sort_and_dedup(group_values);
-            group_values.shrink_to(2 * group_values.len());
-            group_values.reserve_exact(group_values.len());
+        if self.is_distinct && !self.is_sliding && group.values.capacity() > old_capacity {
+            let values = &mut group.values;
+            sort_and_dedup(values);
+            values.shrink_to(2 * values.len());
+            values.reserve_exact(values.len());
         }
-        self.bytes = self.bytes + group_values.capacity() * size_of::<f64>()
-            - old_capacity * size_of::<f64>();
+        if self.counts_values {
+            group.count_repeated();
+        }
+        self.bytes = self.bytes + group.bytes() - old_bytes;
     }
 
-    fn take_groups(&mut self, emit_to: EmitTo) -> Vec<Vec<f64>> {
-        let emitted = emit_to.take_needed(&mut self.values);
-        self.bytes -= emitted.iter().map(Vec::capacity).sum::<usize>() * size_of::<f64>();
+    fn take_groups(&mut self, emit_to: EmitTo) -> Vec<PercentileValues> {
+        let emitted = emit_to.take_needed(&mut self.groups);
+        self.bytes -= emitted.iter().map(PercentileValues::bytes).sum::<usize>();
         emitted
     }
 }
@@ -190,33 +211,25 @@ fn sort_and_dedup(values: &mut Vec<f64>) {
     values.dedup_by(|a, b| a == b || a.total_cmp(b).is_eq());
 }
 
-/// Interpolates linearly between the two nearest values. Reorders `values`.
-fn percentile(values: &mut Vec<f64>, quantile: f64, is_distinct: bool) -> Option<f64> {
+/// Interpolates linearly between the two nearest values. Reorders the values of `group`.
+fn percentile(group: &mut PercentileValues, quantile: f64, is_distinct: bool) -> Option<f64> {
     if is_distinct {
-        sort_and_dedup(values);
+        sort_and_dedup(&mut group.values);
     }
-    let rank = quantile * values.len().checked_sub(1)? as f64;
-    let (_, &mut lower, above) = values.select_nth_unstable_by(rank as usize, f64::total_cmp);
-    let weight = rank.fract();
-    Some(
-        match above
-            .iter()
-            .copied()
-            .min_by(f64::total_cmp)
-            .filter(|upper| weight > 0.0 && *upper != lower)
-        {
-            None => lower,
-            Some(upper) if (upper - lower).is_finite() => lower + (upper - lower) * weight,
-            Some(upper) => lower * (1.0 - weight) + upper * weight,
-        },
-    )
+    let (lower, upper, weight) = group.nearest(quantile)?;
+    Some(if weight == 0.0 || upper == lower {
+        lower
+    } else if (upper - lower).is_finite() {
+        lower + (upper - lower) * weight
+    } else {
+        lower * (1.0 - weight) + upper * weight
+    })
 }
 
 fn build_lists(
-    values: impl Iterator<Item = f64>,
+    values: Float64Array,
     lengths: impl Iterator<Item = usize>,
 ) -> Result<Vec<ArrayRef>> {
-    let values = Float64Array::from_iter_values(values);
     i32::try_from(values.len()).map_err(|_| {
         exec_datafusion_err!(
             "too many values for percentile_cont; use approx_percentile_cont, which needs \
@@ -251,10 +264,22 @@ impl GroupsAccumulator for PercentileAccumulator {
         filter: Option<&BooleanArray>,
         num_groups: usize,
     ) -> Result<()> {
-        self.values.resize_with(num_groups, Vec::new);
-        filtered_values(&cast(&values[0], &DataType::Float64)?, filter)
-            .zip(group_indices)
-            .for_each(|(value, group)| self.add(*group, value));
+        self.groups
+            .resize_with(num_groups, PercentileValues::default);
+        let floats = cast(&values[0], &DataType::Float64)?;
+        let floats = floats.as_primitive::<Float64Type>();
+        let takes_all_rows = floats.null_count() == 0 && filter.is_none();
+        let mut start = 0;
+        for run in group_indices.chunk_by(usize::eq) {
+            let rows = start..start + run.len();
+            start = rows.end;
+            if takes_all_rows {
+                self.add(run[0], floats.values()[rows].iter().copied());
+            } else {
+                let rows = rows.filter(|row| floats.is_valid(*row) && passes_filter(filter, *row));
+                self.add(run[0], rows.map(|row| floats.value(row)));
+            }
+        }
         Ok(())
     }
 
@@ -264,16 +289,17 @@ impl GroupsAccumulator for PercentileAccumulator {
         group_indices: &[usize],
         num_groups: usize,
     ) -> Result<()> {
-        self.values.resize_with(num_groups, Vec::new);
+        self.groups
+            .resize_with(num_groups, PercentileValues::default);
         let lists = states[0].as_list::<i32>();
-        let values = lists.values().as_primitive::<Float64Type>().values();
-        for (offsets, group) in lists.offsets().windows(2).zip(group_indices) {
-            self.add(
-                *group,
-                values[offsets[0] as usize..offsets[1] as usize]
-                    .iter()
-                    .copied(),
-            );
+        let items = lists.values().as_primitive::<Float64Type>();
+        for (offsets, &group) in lists.offsets().windows(2).zip(group_indices) {
+            let old_bytes = self.groups[group].bytes();
+            let values = self.groups[group]
+                .merge_counts(items, offsets[0] as usize..offsets[1] as usize)
+                .ok_or_else(|| exec_datafusion_err!("invalid partial state of percentile_cont"))?;
+            self.bytes = self.bytes + self.groups[group].bytes() - old_bytes;
+            self.add(group, values.iter().copied());
         }
         Ok(())
     }
@@ -288,8 +314,13 @@ impl GroupsAccumulator for PercentileAccumulator {
 
     fn state(&mut self, emit_to: EmitTo) -> Result<Vec<ArrayRef>> {
         let emitted = self.take_groups(emit_to);
-        let lengths: Vec<usize> = emitted.iter().map(Vec::len).collect();
-        build_lists(emitted.into_iter().flatten(), lengths.into_iter())
+        let mut items =
+            Float64Builder::with_capacity(emitted.iter().map(|group| group.values.len()).sum());
+        let lengths: Vec<usize> = emitted
+            .into_iter()
+            .map(|group| group.write_state(&mut items))
+            .collect();
+        build_lists(items.finish(), lengths.into_iter())
     }
 
     fn convert_to_state(
@@ -299,13 +330,13 @@ impl GroupsAccumulator for PercentileAccumulator {
     ) -> Result<Vec<ArrayRef>> {
         let floats = cast(&values[0], &DataType::Float64)?;
         build_lists(
-            filtered_values(&floats, filter).flatten(),
+            Float64Array::from_iter_values(filtered_values(&floats, filter).flatten()),
             filtered_values(&floats, filter).map(|value| usize::from(value.is_some())),
         )
     }
 
     fn size(&self) -> usize {
-        self.values.capacity() * size_of::<Vec<f64>>() + self.bytes
+        self.groups.capacity() * size_of::<PercentileValues>() + self.bytes
     }
 }
 
@@ -324,7 +355,9 @@ impl Accumulator for PercentileAccumulator {
     }
 
     fn retract_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        self.values[0].drain(..values[0].len() - values[0].logical_null_count());
+        self.groups[0]
+            .values
+            .drain(..values[0].len() - values[0].logical_null_count());
         Ok(())
     }
 
@@ -334,9 +367,9 @@ impl Accumulator for PercentileAccumulator {
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
         let values = if self.is_sliding {
-            &mut self.values[0].clone()
+            &mut self.groups[0].clone()
         } else {
-            &mut self.values[0]
+            &mut self.groups[0]
         };
         ScalarValue::Float64(percentile(values, self.quantile, self.is_distinct))
             .cast_to(&self.data_type)
@@ -344,7 +377,7 @@ impl Accumulator for PercentileAccumulator {
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
         let list = GroupsAccumulator::state(self, EmitTo::All)?;
-        self.values.push(Vec::new());
+        self.groups.push(PercentileValues::default());
         Ok(vec![ScalarValue::List(Arc::new(list[0].as_list().clone()))])
     }
 
@@ -363,9 +396,10 @@ mod tests {
             quantile: 0.5,
             is_distinct: true,
             data_type: DataType::Float64,
-            values: vec![Vec::new()],
+            groups: vec![PercentileValues::default()],
             bytes: 0,
             is_sliding: false,
+            counts_values: false,
         };
         (0..100_000).for_each(|n| accumulator.add(0, [f64::from(n % 10)]));
         assert!(

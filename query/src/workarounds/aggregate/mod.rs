@@ -11,6 +11,7 @@
 //! | `null_sum` | `sum` over a `UNION` that starts with NULL |
 //! | `min_max`, `struct_min_max` | `min` and `max` of NaN, and of structs with NULL fields |
 //! | `variance`, `exact_percentiles` | Precision of variance, correlation, regression, percentiles |
+//! | `percentile_values` | The state of `exact_percentiles` |
 //! | `distinct_accumulators` | `bit_xor`, `array_agg` and `string_agg` with `DISTINCT` |
 //! | `count_distinct`, `string_accumulators` | Unreported memory for strings in many groups |
 //! | `ordered_array_agg` | Quadratic memory for an ordered `array_agg` of lists or structs |
@@ -24,6 +25,7 @@ pub(crate) mod exact_percentiles;
 pub(crate) mod min_max;
 pub(crate) mod null_sum;
 mod ordered_array_agg;
+mod percentile_values;
 pub(crate) mod string_accumulators;
 mod struct_min_max;
 pub(crate) mod variance;

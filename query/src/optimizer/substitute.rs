@@ -1,0 +1,182 @@
+//! A wrapper that runs one of DataFusion's operators with another algorithm.
+//!
+//! The wrapper has the properties of the operator, downcasts to it and is serialized as it. The
+//! rest of the planner and other nodes therefore need not know the algorithm. An algorithm that
+//! meets unsuitable input hands the remaining rows to the operator itself ([`resume_with`]).
+
+use std::fmt;
+use std::sync::Arc;
+
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::common::Result;
+use datafusion::common::tree_node::TreeNodeRecursion;
+use datafusion::execution::{SendableRecordBatchStream, TaskContext};
+use datafusion::physical_expr::PhysicalExpr;
+use datafusion::physical_plan::execution_plan::CardinalityEffect;
+use datafusion::physical_plan::metrics::{ExecutionPlanMetricsSet, MetricsSet};
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
+use datafusion::physical_plan::streaming::{PartitionStream, StreamingTableExec};
+use datafusion::physical_plan::{
+    ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties,
+    ReplaceChildrenOptions,
+};
+use futures::{Stream, StreamExt, stream};
+use parking_lot::Mutex;
+
+/// An operator with its inputs.
+pub(super) type Plan = Arc<dyn ExecutionPlan>;
+
+/// Another way to compute the output of an operator. It has no state across executions.
+pub(super) trait Algorithm: fmt::Debug + Send + Sync + 'static {
+    /// Returns the words that `EXPLAIN` appends to the operator.
+    fn label(&self) -> &'static str;
+
+    /// Computes one output partition of `operator`.
+    fn execute(
+        &self,
+        operator: &Plan,
+        partition: usize,
+        context: Arc<TaskContext>,
+        metrics: &ExecutionPlanMetricsSet,
+    ) -> Result<SendableRecordBatchStream>;
+}
+
+/// Makes `operator` use `algorithm`.
+pub(super) fn substitute(operator: Plan, algorithm: Arc<dyn Algorithm>) -> Plan {
+    Arc::new(SubstituteExec {
+        operator,
+        algorithm,
+        metrics: ExecutionPlanMetricsSet::new(),
+    })
+}
+
+/// Runs `operator` on `buffered` and then on `rest`, instead of on one partition of its input. The
+/// rows must have the input's ordering if the operator uses it.
+pub(super) fn resume_with(
+    operator: &Plan,
+    buffered: Vec<RecordBatch>,
+    rest: impl Stream<Item = Result<RecordBatch>> + Send + 'static,
+    context: Arc<TaskContext>,
+) -> Result<SendableRecordBatchStream> {
+    let schema = operator.children()[0].schema();
+    let rows = stream::iter(buffered.into_iter().map(Ok)).chain(rest);
+    let rows: SendableRecordBatchStream =
+        Box::pin(RecordBatchStreamAdapter::new(schema.clone(), rows));
+    let input: Arc<dyn PartitionStream> = Arc::new(RemainingInput {
+        schema: schema.clone(),
+        rows: Mutex::new(Some(rows)),
+    });
+    let input = StreamingTableExec::try_new(schema, vec![input], None, None, false, None)?;
+    let options = ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep);
+    operator
+        .clone()
+        .replace_children(vec![Arc::new(input)], options)?
+        .execute(0, context)
+}
+
+#[derive(Debug)]
+struct SubstituteExec {
+    operator: Plan,
+    algorithm: Arc<dyn Algorithm>,
+    metrics: ExecutionPlanMetricsSet,
+}
+
+impl DisplayAs for SubstituteExec {
+    fn fmt_as(&self, kind: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.operator.fmt_as(kind, f)?;
+        match kind {
+            DisplayFormatType::Default | DisplayFormatType::Verbose => {
+                write!(f, ", {}", self.algorithm.label())
+            }
+            DisplayFormatType::TreeRender => Ok(()),
+        }
+    }
+}
+
+impl ExecutionPlan for SubstituteExec {
+    fn name(&self) -> &str {
+        self.operator.name()
+    }
+
+    fn downcast_delegate(&self) -> Option<&dyn ExecutionPlan> {
+        Some(self.operator.as_ref())
+    }
+
+    fn properties(&self) -> &Arc<PlanProperties> {
+        self.operator.properties()
+    }
+
+    fn children(&self) -> Vec<&Plan> {
+        self.operator.children()
+    }
+
+    fn cardinality_effect(&self) -> CardinalityEffect {
+        self.operator.cardinality_effect()
+    }
+
+    fn apply_expressions(
+        &self,
+        f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
+    ) -> Result<TreeNodeRecursion> {
+        self.operator.apply_expressions(f)
+    }
+
+    fn replace_children(
+        self: Arc<Self>,
+        children: Vec<Plan>,
+        options: ReplaceChildrenOptions,
+    ) -> Result<Plan> {
+        let operator = self.operator.clone().replace_children(children, options)?;
+        Ok(substitute(operator, self.algorithm.clone()))
+    }
+
+    #[allow(deprecated)] // The trait still requires it; DataFusion calls `replace_children`.
+    fn with_new_children(self: Arc<Self>, children: Vec<Plan>) -> Result<Plan> {
+        self.replace_children(
+            children,
+            ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
+        )
+    }
+
+    /// Returns the metrics of the algorithm, or else those of the operator.
+    fn metrics(&self) -> Option<MetricsSet> {
+        Some(self.metrics.clone_inner())
+            .filter(|metrics| metrics.iter().next().is_some())
+            .or_else(|| self.operator.metrics())
+    }
+
+    fn execute(
+        &self,
+        partition: usize,
+        context: Arc<TaskContext>,
+    ) -> Result<SendableRecordBatchStream> {
+        self.algorithm
+            .execute(&self.operator, partition, context, &self.metrics)
+    }
+}
+
+/// Exposes a stream that has already started as the input of an operator.
+struct RemainingInput {
+    schema: SchemaRef,
+    rows: Mutex<Option<SendableRecordBatchStream>>,
+}
+
+impl PartitionStream for RemainingInput {
+    fn schema(&self) -> &SchemaRef {
+        &self.schema
+    }
+
+    fn execute(&self, _context: Arc<TaskContext>) -> SendableRecordBatchStream {
+        self.rows
+            .lock()
+            .take()
+            .expect("an operator executes its input only once")
+    }
+}
+
+impl fmt::Debug for RemainingInput {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RemainingInput")
+    }
+}
