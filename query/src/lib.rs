@@ -23,7 +23,7 @@
 //! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
 //! | `asof_join`, `gap_fill` | `ASOF JOIN`; `time_bucket_gapfill`, `locf` and `interpolate` |
 //! | `materialized_view` | definitions of views, their plans, and their use for queries on tables |
-//! | `optimizer` | time-ordered limits, last-value aggregates and run aggregates |
+//! | `optimizer` | time-ordered limits, last values, summaries, and aggregates and sorts by device |
 //! | `scan` | table provider, pruning, the shard scan operator and `latest()` |
 //! | `cancellation` | cancellation checks in operators and rules that do not yield |
 //! | `workarounds` | fixes for cases in which DataFusion deviates from SQL semantics |

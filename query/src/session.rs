@@ -34,13 +34,16 @@ use crate::functions::time_bucket::NormalizeBucketArguments;
 use crate::gap_fill::{GapFillPlanner, PlanGapFill};
 use crate::materialized_view::rewrite::UseMaterializedViews;
 use crate::names::CATALOG;
+use crate::optimizer::device_sort::DeviceSort;
 use crate::optimizer::last_value::LastValuePushdown;
+use crate::optimizer::local_groups::LocalGroups;
 use crate::optimizer::run_aggregate::RunAggregation;
 use crate::optimizer::summary::SummaryPushdown;
 use crate::optimizer::time_ordered_limit::TimeOrderedLimit;
 use crate::options::{Optimizations, QueryOptions};
 use crate::runtime::memory::spill;
 use crate::scan::latest::LatestFunction;
+use crate::scan::resources::ScanResources;
 use crate::workarounds::aggregate::string_accumulators::cast_view_arguments;
 use crate::workarounds::functional_deps::RemoveInvalidKeys;
 use crate::workarounds::predicate::short_circuit::short_circuit_predicates;
@@ -65,6 +68,7 @@ pub(crate) struct SessionCache {
     partitions: usize,
     memory_bytes: usize,
     max_gap_fill_buckets: usize,
+    scan_resources: Arc<ScanResources>,
     base_config: SessionConfig,
     /// A session that serves only as a function registry.
     functions: OnceLock<SessionState>,
@@ -72,16 +76,24 @@ pub(crate) struct SessionCache {
 }
 
 impl SessionCache {
-    pub(crate) fn new(env: Arc<RuntimeEnv>, options: &QueryOptions) -> SessionCache {
+    pub(crate) fn new(
+        env: Arc<RuntimeEnv>,
+        options: &QueryOptions,
+        scan_resources: ScanResources,
+    ) -> SessionCache {
         let (partitions, memory_bytes) =
             (options.threads.max(MIN_PARTITIONS), options.memory_bytes);
-        let mut base_config = SessionConfig::new().with_target_partitions(partitions);
+        let scan_resources = Arc::new(scan_resources);
+        let mut base_config = SessionConfig::new()
+            .with_target_partitions(partitions)
+            .with_extension(scan_resources.clone());
         spill::configure(base_config.options_mut(), memory_bytes);
         SessionCache {
             env,
             partitions,
             memory_bytes,
             max_gap_fill_buckets: options.max_gap_fill_buckets,
+            scan_resources,
             base_config,
             functions: OnceLock::new(),
             cache: Mutex::default(),
@@ -91,6 +103,13 @@ impl SessionCache {
     /// Returns the memory pool shared by all queries.
     pub(crate) fn pool(&self) -> &dyn MemoryPool {
         self.env.memory_pool.as_ref()
+    }
+
+    /// Removes all pages from the page cache.
+    pub(crate) fn clear_page_cache(&self) {
+        if let Some(cache) = &self.scan_resources.page_cache {
+            cache.clear();
+        }
     }
 
     /// Returns the session for one query.
@@ -113,7 +132,7 @@ impl SessionCache {
     /// Returns the session for a stage from another node, with the given configuration.
     pub(crate) fn stage_session(&self, config: SessionConfig) -> SessionState {
         let mut state = self.base_session(&"".into(), Optimizations::On);
-        *state.config_mut() = config;
+        *state.config_mut() = config.with_extension(self.scan_resources.clone());
         spill::configure(state.config_mut().options_mut(), self.memory_bytes);
         state
     }
@@ -164,6 +183,7 @@ impl SessionCache {
             .with_create_default_catalog_and_schema(false)
             .with_default_catalog_and_schema(CATALOG, database)
             .with_information_schema(true)
+            .with_extension(self.scan_resources.clone())
             .with_target_partitions(self.partitions);
         let options = config.options_mut();
         options.sql_parser.enable_ident_normalization = false;
@@ -268,6 +288,13 @@ fn physical_optimizer_rules(
         if optimizations.enables("summaries") {
             rules.insert(2, Arc::new(SummaryPushdown));
         }
+    }
+    // These must stay last: no rule may rebuild the operators that they wrap.
+    if optimizations.enables("device_sort") {
+        rules.push(Arc::new(DeviceSort));
+    }
+    if optimizations.enables("local_groups") {
+        rules.push(Arc::new(LocalGroups));
     }
     rules
 }

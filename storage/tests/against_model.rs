@@ -5,6 +5,8 @@
 //! A failure prints its seed. `ALLUVIUM_SEED=… cargo test -p storage --test against_model` runs
 //! only that case. With `ALLUVIUM_SECONDS=600`, consecutive seeds run for ten minutes.
 
+#[path = "against_model/latest.rs"]
+mod latest;
 #[path = "against_model/lifecycle.rs"]
 mod lifecycle;
 #[path = "against_model/unmerged.rs"]
@@ -698,6 +700,7 @@ impl Harness {
             "by time {request:?}"
         );
         self.check_unmerged_reads(view, model, &request);
+        latest::check_latest_in_range(view, model, &request);
         assert!(view.estimate_rows(&request) >= expected.len() as u64);
         if let Some(batches) = view.latest(&request).unwrap() {
             assert_eq!(
@@ -746,6 +749,7 @@ impl Harness {
             fields: Vec::new(),
             batch_rows: self.rng.random_range(1..200),
             cancelled: Arc::default(),
+            page_cache: None,
         }
     }
 

@@ -52,15 +52,6 @@ pub(crate) struct ContextParams {
     pub trace: Option<HeaderValue>,
 }
 
-/// The way in which a query benefits from input that is ordered by a column.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum OrderingUse {
-    /// An aggregate need not hold all groups in memory.
-    GroupBy,
-    /// A full sort is avoided.
-    Sort,
-}
-
 /// The context of one attempt of a query.
 pub(crate) struct QueryContext {
     pub cluster: Arc<Cluster>,
@@ -98,9 +89,9 @@ pub(crate) struct QueryContext {
     /// below window functions: DataFusion reverses those that need the opposite order, and some of
     /// them then return wrong values.
     pub declares_order: AtomicBool,
-    /// The columns that the query sorts or groups by. A scan in the order of such a column may
-    /// merge more files at once.
-    pub ordering_uses: Mutex<BTreeMap<String, OrderingUse>>,
+    /// The leading keys by which the query sorts rows that are not aggregated. A scan merges its
+    /// sources to declare an ordering only if that starts with one of them.
+    pub sort_keys: Mutex<BTreeSet<String>>,
     /// The error with which a node rejected its stage of the plan.
     pub plan_rejection: SetOnce<WireError>,
     /// The node that reads each shard.
@@ -179,7 +170,7 @@ impl QueryContext {
             now: params.now,
             batch_rows: params.batch_rows,
             declares_order: AtomicBool::new(true),
-            ordering_uses: Mutex::default(),
+            sort_keys: Mutex::default(),
             placement: ArcSwap::from_pointee(params.placement),
             is_remote: false,
             users: AtomicUsize::new(1),

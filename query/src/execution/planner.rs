@@ -2,7 +2,7 @@
 //!
 //! Uncorrelated scalar subqueries are evaluated first and replaced by their values.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -23,8 +23,8 @@ use futures::future::try_join_all;
 use super::QueryExecution;
 use super::scalar_subqueries::{SubqueryResults, find_scalar_subqueries};
 use crate::compat::postgres::PG_CATALOG;
+use crate::context::QueryContext;
 use crate::context::placement::ExecutionMode;
-use crate::context::{OrderingUse, QueryContext};
 use crate::distributed::{collect_remote_stats, explain_distributed};
 use crate::error::Error;
 use crate::options::{BATCH_ROWS, Dialect, Optimizations};
@@ -157,7 +157,7 @@ impl QueryExecution {
         query_ctx
             .declares_order
             .store(benefits_from_scan_order(&plan)?, Ordering::Relaxed);
-        *query_ctx.ordering_uses.lock() = ordering_uses(&plan)?;
+        *query_ctx.sort_keys.lock() = sort_keys(&plan)?;
         let plan = not_in::rewrite_subquery_predicates(plan)?;
         let (plan, has_inlined) = self
             .inline_scalar_subqueries(query_ctx, session, plan)
@@ -367,33 +367,24 @@ fn benefits_from_scan_order(plan: &LogicalPlan) -> Result<bool> {
     Ok(sorts_or_groups && !has_windows)
 }
 
-/// Returns the leading sort keys and the group keys of the plan and its subqueries, under every
-/// name that they have between the scan and their use.
-fn ordering_uses(plan: &LogicalPlan) -> Result<BTreeMap<String, OrderingUse>> {
+/// Returns the leading keys of the sorts that have no aggregate below them, under every name that
+/// they have between the scan and the sort. Groups are cheaper to sort than rows are to merge.
+fn sort_keys(plan: &LogicalPlan) -> Result<BTreeSet<String>> {
     let column_name = |expr: &Expr| expr.try_as_col().map(|column| column.name.clone());
-    let mut names = BTreeMap::new();
-    // Top-down: a name is used before its alias is defined, and the use closest to the scan wins.
+    let mut names: BTreeSet<String> = BTreeSet::new();
+    // Top-down: a name is used before its alias is defined.
     plan.apply_with_subqueries(|node| {
         match node {
-            LogicalPlan::Sort(sort) => names.extend(
-                sort.expr
-                    .first()
-                    .and_then(|key| column_name(&key.expr))
-                    .map(|name| (name, OrderingUse::Sort)),
-            ),
-            LogicalPlan::Aggregate(groups) => names.extend(
-                groups
-                    .group_expr
-                    .iter()
-                    .filter_map(column_name)
-                    .map(|name| (name, OrderingUse::GroupBy)),
-            ),
+            LogicalPlan::Sort(sort) => {
+                names.extend(sort.expr.first().and_then(|key| column_name(&key.expr)));
+            }
+            LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_) => names.clear(),
             LogicalPlan::Projection(projection) => {
                 for expr in &projection.expr {
                     if let Expr::Alias(alias) = expr
-                        && let Some(&usage) = names.get(&alias.name)
+                        && names.contains(&alias.name)
                     {
-                        names.extend(column_name(&alias.expr).map(|name| (name, usage)));
+                        names.extend(column_name(&alias.expr));
                     }
                 }
             }

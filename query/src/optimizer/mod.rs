@@ -1,6 +1,9 @@
 //! Optimizer rules for time-series queries.
 
+pub(crate) mod device_sort;
 pub(crate) mod last_value;
+pub(crate) mod local_groups;
 pub(crate) mod run_aggregate;
+mod substitute;
 pub(crate) mod summary;
 pub(crate) mod time_ordered_limit;

@@ -9,9 +9,11 @@ use datafusion::datasource::source_as_provider;
 use datafusion::logical_expr::utils::split_conjunction;
 use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator, Volatility};
 use datafusion::physical_expr::expressions::Literal;
+use datafusion::physical_expr::window::StandardWindowExpr;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::aggregates::AggregateExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
+use datafusion::physical_plan::windows::BoundedWindowAggExec;
 use model::schema::TIME_COLUMN;
 
 use super::{LiteralValue, LiteralValues};
@@ -185,9 +187,16 @@ pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
                 Ok(TreeNodeRecursion::Continue)
             })?;
         }
+        // An aggregate over a window is bound to the cancellation of one query.
+        let is_window = operator
+            .downcast_ref::<BoundedWindowAggExec>()
+            .is_some_and(|window| {
+                let mut calls = window.window_expr().iter();
+                calls.all(|call| call.as_any().is::<StandardWindowExpr>())
+            });
         Ok(!has_dynamic_filter
             && (RESETTABLE_OPERATORS.contains(&operator.name())
-                || (is_final && (is_sort || operator.is::<AggregateExec>()))))
+                || (is_final && (is_sort || is_window || operator.is::<AggregateExec>()))))
     };
     plan.exists(|operator| Ok(!can_reset(operator)?))
         .is_ok_and(|has_stateful| !has_stateful)

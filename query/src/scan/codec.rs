@@ -258,6 +258,8 @@ impl ScanSpec {
             name: self.name,
             kind: match (self.latest, self.at_least_latest) {
                 (true, _) => ScanKind::Latest,
+                // Only an older node asks for the latest rows in order. All rows are correct too.
+                _ if self.ordered => ScanKind::All,
                 (false, true) => ScanKind::LatestIfCached,
                 (false, false) if self.latest_if_complete => ScanKind::LatestIfComplete,
                 (false, false) => self.buckets.map_or(ScanKind::All, ScanKind::Buckets),
@@ -282,6 +284,7 @@ impl ScanSpec {
                     .collect(),
                 batch_rows: self.batch_rows,
                 cancelled: Arc::default(),
+                page_cache: None,
             },
             summary: self.summary.map(Arc::from),
             schema,
@@ -290,6 +293,7 @@ impl ScanSpec {
             partitions: self.partitions,
             nodes: self.nodes,
             row_estimates: Vec::new(),
+            local_decoders: None,
             limit: self.limit,
             ordered: self.ordered,
             time_order: self.newest_first.map(|newest| {

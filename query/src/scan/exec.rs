@@ -39,10 +39,10 @@ use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, Pla
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, TryStreamExt};
 use model::{Epoch, NodeId, ShardId, TableSchema, Timestamp};
-use storage::scan::{ScanDirection, summary_schema};
+use storage::scan::{ParallelScan, ScanDirection, summary_schema};
 use storage::{ScanColumn, ScanRequest, Statistic};
 
-use crate::context::{OrderingUse, QueryContext};
+use crate::context::QueryContext;
 use crate::error::Error;
 use crate::options::{Optimizations, PartialResults};
 use crate::rpc::client;
@@ -50,15 +50,13 @@ use crate::scan::codec::ScanSpec;
 use crate::scan::table_provider::ScanKind;
 use crate::scan::time_filter::DynamicTimeFilter;
 
-use super::local::LocalScan;
+use super::local::{LocalScan, ReadOrder};
+use super::resources::ScanResources;
 
-/// Maximum number of column decoders that a scan opens at once for an ordering that the query does
-/// not use: a few hundred MB.
+/// Maximum number of column decoders that a scan opens at once for an ordering that only speeds up
+/// a window: a few hundred MB. Sorts can spill, but decoders cannot.
 const MAX_DECODERS: usize = 1_024;
-/// The limit for an ordering that speeds up an aggregate. Aggregates can spill, but decoders
-/// cannot.
-const MAX_DECODERS_FOR_GROUPS: usize = 4 * MAX_DECODERS;
-/// The limit for an ordering that avoids a full sort.
+/// The limit for an ordering that the query sorts by.
 const MAX_DECODERS_FOR_SORT: usize = 16 * MAX_DECODERS;
 
 /// Name of the operator metric for rows read.
@@ -86,6 +84,9 @@ pub(crate) struct ScanConfig {
     pub nodes: BTreeMap<ShardId, NodeId>,
     /// Upper bound on the row count of each shard, if known.
     pub row_estimates: Vec<Option<u64>>,
+    /// Number of column decoders that reading in series order needs. It is known only on the node
+    /// that planned the scan, and only if all shards were on that node.
+    pub local_decoders: Option<usize>,
     pub limit: Option<usize>,
     /// Whether the scan declares its ordering by tags and time. Ignored for a time-ordered scan.
     pub ordered: bool,
@@ -145,6 +146,10 @@ impl ShardScanExec {
             shards,
             versions,
             nodes: BTreeMap::new(),
+            local_decoders: row_estimates
+                .iter()
+                .all(Option::is_some)
+                .then_some(decoders),
             row_estimates,
             limit: None,
             ordered: query_ctx.optimizations == Optimizations::On
@@ -154,20 +159,15 @@ impl ShardScanExec {
             time_filter: DynamicTimeFilter::default(),
         };
         let scan = ShardScanExec::new(config, query_ctx.cluster.clone());
-        let max_decoders = match scan
-            .config
-            .request
-            .table
-            .tags()
-            .first()
-            .and_then(|tag| query_ctx.ordering_uses.lock().get(&*tag.name).copied())
-        {
-            None => MAX_DECODERS,
-            Some(OrderingUse::GroupBy) => MAX_DECODERS_FOR_GROUPS,
-            Some(OrderingUse::Sort) => MAX_DECODERS_FOR_SORT,
-        };
-        // An ordered scan reads all days at once; an unordered one reads them one at a time.
-        Ok(match decoders > max_decoders && !scan.can_read_by_day() {
+        let is_sorted_by_tag = scan
+            .properties
+            .output_ordering()
+            .and_then(|order| order.first().expr.downcast_ref::<Column>())
+            .is_some_and(|tag| query_ctx.sort_keys.lock().contains(tag.name()));
+        let is_worth_merging = decoders <= MAX_DECODERS_FOR_SORT
+            && (is_sorted_by_tag || !query_ctx.optimizations.enables("unordered_groups"));
+        // An ordered scan merges all sources at once; an unordered one reads them one at a time.
+        Ok(match !is_worth_merging && !scan.can_read_by_day() {
             true => ShardScanExec::new(
                 ScanConfig {
                     ordered: false,
@@ -214,6 +214,10 @@ impl ShardScanExec {
         &self.config
     }
 
+    pub(crate) fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
     /// Returns the shards that the scan reads.
     pub(crate) fn shards(&self) -> &[ShardId] {
         &self.config.shards
@@ -239,8 +243,15 @@ impl ShardScanExec {
         {
             return None;
         }
+        // Searching older rows for every series costs more than ending at the first match.
+        let is_settled_by_cache = self.config.kind == ScanKind::LatestIfCached
+            && *self.config.request.times.end() == i64::MAX;
         Some(ShardScanExec::new(
             ScanConfig {
+                kind: match is_settled_by_cache {
+                    true => ScanKind::LatestIfCached,
+                    false => ScanKind::All,
+                },
                 time_order: Some(direction),
                 ..self.config.clone()
             },
@@ -248,11 +259,29 @@ impl ShardScanExec {
         ))
     }
 
+    /// Returns the scan that declares its ordering by tags and time, if that is known to be cheap.
+    pub(crate) fn with_series_order(&self) -> Option<ShardScanExec> {
+        let config = &self.config;
+        let is_possible = config.kind == ScanKind::All
+            && config.summary.is_none()
+            && config.time_order.is_none()
+            && config.local_decoders? <= MAX_DECODERS;
+        is_possible.then(|| {
+            let config = ScanConfig {
+                ordered: true,
+                ..config.clone()
+            };
+            ShardScanExec::new(config, self.cluster.clone())
+        })
+    }
+
     /// Returns the scan for a consumer whose result depends only on the latest row of each series.
+    /// It declares no ordering.
     pub(crate) fn with_latest_kind(&self, kind: ScanKind) -> ShardScanExec {
         ShardScanExec::new(
             ScanConfig {
                 kind,
+                ordered: false,
                 ..self.config.clone()
             },
             self.cluster.clone(),
@@ -307,6 +336,26 @@ impl ShardScanExec {
         self.properties
             .output_ordering()
             .is_none_or(|order| order.iter().all(is_preserved))
+    }
+
+    /// Returns the cheapest order of reading a shard that keeps the declared ordering. The shards
+    /// share `threads`.
+    fn read_order(&self, optimizations: Optimizations, threads: usize) -> ReadOrder {
+        if optimizations == Optimizations::Off || !self.can_read_by_day() {
+            return ReadOrder::BySeries;
+        }
+        if self.properties.output_ordering().is_some() || !optimizations.enables("disjoint_sources")
+        {
+            return ReadOrder::ByDay;
+        }
+        let is_parallel = self.config.limit.is_none() && optimizations.enables("parallel_scan");
+        ReadOrder::Any(ParallelScan {
+            max_streams: match is_parallel {
+                true => threads.div_ceil(self.config.shards.len()),
+                false => 1,
+            },
+            skips_sorting: optimizations.enables("unsorted_memtables"),
+        })
     }
 
     /// Describes the location of the shards, for `EXPLAIN`.
@@ -541,14 +590,20 @@ impl ExecutionPlan for ShardScanExec {
             Some(node) if node == query_ctx.placement().local_node() => {
                 let lag = MetricBuilder::new(&self.metrics).gauge(LAG_MS, partition);
                 let version = self.config.versions.get(&shard).copied();
-                let by_day = query_ctx.optimizations == Optimizations::On && self.can_read_by_day();
+                let resources = context.session_config().get_extension::<ScanResources>();
+                let (resources, optimizations) =
+                    (resources.unwrap_or_default(), query_ctx.optimizations);
+                let page_cache = resources.page_cache.clone();
                 let read = LocalScan {
                     query_ctx,
                     shard,
                     version,
                     kind: self.config.kind,
-                    by_day,
-                    request: self.config.request.clone(),
+                    order: self.read_order(optimizations, resources.threads),
+                    request: ScanRequest {
+                        page_cache: page_cache.filter(|_| optimizations.enables("page_cache")),
+                        ..self.config.request.clone()
+                    },
                     summary: self.config.summary.clone(),
                     time_order: self.time_ordered_params(),
                     limiter,

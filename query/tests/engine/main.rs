@@ -1,6 +1,7 @@
 //! Integration tests of the query crate: a single node, and clusters, which must return the same
 //! results as a single node. The HTTP tests of `server` share `node` and `test_cluster`.
 
+mod grouping;
 mod limits;
 mod node;
 mod nodes;

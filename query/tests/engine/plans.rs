@@ -82,28 +82,16 @@ async fn pattern_with_escaped_alternatives_prunes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn grouping_by_series_and_bucket_uses_the_scan_order() {
+async fn grouping_does_not_ask_for_the_scan_order() {
     let node = populated_node().await;
-    for bucket in [
-        "date_bin(INTERVAL '1 minute', time)",
-        "time_bucket('1m', time)",
+    for sql in [
+        "SELECT device_id, os, time_bucket('1m', time) AS t, avg(v) FROM phone GROUP BY 1, 2, 3",
+        "SELECT device_id, count(*) FROM phone GROUP BY device_id ORDER BY device_id",
+        "SELECT DISTINCT device_id FROM phone WHERE v > 1 ORDER BY device_id",
     ] {
-        let plan = explain(
-            &node,
-            &format!(
-                "EXPLAIN SELECT device_id, os, {bucket} AS t, avg(v) FROM phone GROUP BY \
-                     device_id, os, t"
-            ),
-        )
-        .await;
-        assert!(plan.contains("ordering_mode=Sorted"), "{plan}");
+        let plan = explain(&node, &format!("EXPLAIN {sql}")).await;
+        assert!(!plan.contains("ordering_mode"), "{plan}");
     }
-    let plan = explain(
-        &node,
-        "EXPLAIN SELECT device_id, count(*) FROM phone GROUP BY device_id",
-    )
-    .await;
-    assert!(plan.contains("ordering_mode=Sorted"), "{plan}");
     node.cluster.shutdown().await;
 }
 
@@ -202,25 +190,6 @@ async fn wide_tables_merge_days_only_if_series_order_is_required() {
         let plan = explain(&node, &format!("EXPLAIN {sql}")).await;
         assert!(!plan.contains("SortExec"), "{plan}");
     }
-    let sums = (0..200)
-        .map(|i| format!("sum(f{i})"))
-        .collect::<Vec<_>>()
-        .join(", ");
-    let groups =
-        format!("EXPLAIN SELECT device_id, {sums} FROM w GROUP BY device_id ORDER BY device_id");
-    assert!(
-        explain(&node, &groups)
-            .await
-            .contains("ordering_mode=Sorted")
-    );
-    node.write(&(6..21).map(day).collect::<String>()).await;
-    node.query("COMPACT").await;
-    assert!(
-        !explain(&node, &groups)
-            .await
-            .contains("ordering_mode=Sorted"),
-        "beyond this many days the aggregate should buffer its groups"
-    );
     node.cluster.shutdown().await;
 }
 
@@ -244,10 +213,11 @@ async fn run_aggregation_applies_directly_above_a_scan() {
             true,
         ),
         ("SELECT avg(v), max(v) FROM phone", false),
-        ("SELECT os, stddev(v) FROM phone GROUP BY os", false),
+        ("SELECT os, stddev(v) FROM phone GROUP BY os", true),
+        ("SELECT os, array_agg(v) FROM phone GROUP BY os", false),
         (
             "SELECT os, count(*) FILTER (WHERE v > 1) FROM phone GROUP BY os",
-            false,
+            true,
         ),
         (
             "SELECT os, device_id, count(*) FROM phone GROUP BY ROLLUP(os, device_id)",
@@ -564,6 +534,23 @@ async fn last_value_cache_is_used_only_if_older_rows_cannot_matter() {
         (
             "SELECT device_id, last_value(v ORDER BY time) IGNORE NULLS FROM phone GROUP BY \
              device_id",
+            true,
+        ),
+        (
+            "SELECT last_value(nullif(v, 1) ORDER BY time) IGNORE NULLS FROM phone",
+            false,
+        ),
+        (
+            "SELECT first_value(time ORDER BY time DESC, v DESC) FILTER (WHERE v IS NOT NULL), last(v, \
+             time) FROM phone",
+            true,
+        ),
+        (
+            "SELECT v FROM phone WHERE device_id = 'p7' ORDER BY time DESC LIMIT 1",
+            true,
+        ),
+        (
+            "SELECT v FROM phone WHERE device_id = 'p7' ORDER BY time DESC LIMIT 2",
             false,
         ),
         (
@@ -590,7 +577,7 @@ async fn last_value_cache_is_used_only_if_older_rows_cannot_matter() {
         ("SELECT v, max(time) FROM phone GROUP BY v", false),
         (
             "SELECT device_id, max(time) FROM phone WHERE time < now() GROUP BY device_id",
-            false,
+            true,
         ),
         (
             "SELECT device_id, max(time) FROM phone WHERE v > 1 GROUP BY device_id",

@@ -45,7 +45,13 @@ impl TestRng {
     }
 }
 
-const QUERIES: [&str; 20] = [
+const QUERIES: [&str; 23] = [
+    "SELECT device_id, os, last_value(v ORDER BY time) AS v, max(time) AS t FROM phone WHERE time \
+     <= '1970-01-01T20:00:00Z' GROUP BY device_id, os ORDER BY device_id, os",
+    "SELECT device_id, last(v, time), last(s, time) FROM phone WHERE time > '1970-01-01T03:00:00Z' \
+     AND time < '1970-01-02T03:00:00Z' GROUP BY device_id ORDER BY device_id",
+    "SELECT device_id, os, time, lag(v) OVER (PARTITION BY device_id ORDER BY time DESC, os) AS v \
+     FROM phone ORDER BY device_id, os, time",
     "SELECT * FROM phone ORDER BY device_id, os, time",
     "SELECT * FROM latest(phone) ORDER BY device_id, os",
     "SELECT count(*), count(v), sum(n), min(time), max(s) FROM phone",

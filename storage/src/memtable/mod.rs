@@ -20,6 +20,7 @@ mod chunk;
 mod overlap;
 mod series_index;
 mod sorted;
+mod unsorted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -33,6 +34,7 @@ use self::chunk::{CHUNK_ROWS, COPY_ON_WRITE_ROWS, Chunk, MAX_CHUNKS};
 use self::overlap::OverlapChecks;
 use self::series_index::{KeyBlock, SeriesIndex};
 pub(crate) use self::sorted::SortedRows;
+pub(crate) use self::unsorted::UnsortedScan;
 
 /// Fixed overhead in bytes charged per table.
 const TABLE_OVERHEAD_BYTES: usize = 1024;
@@ -66,6 +68,8 @@ pub(crate) struct TableRows {
     bytes: usize,
     /// The highest schema version that any row was written with.
     schema_version: u32,
+    /// Whether some series has no routing tag.
+    lacks_routing_tag: bool,
     checks: Arc<OverlapChecks>,
 }
 
@@ -146,6 +150,7 @@ impl TableRows {
             rows: 0,
             bytes: TABLE_OVERHEAD_BYTES,
             schema_version: 0,
+            lacks_routing_tag: false,
             checks: Arc::default(),
         }
     }
@@ -155,6 +160,7 @@ impl TableRows {
         let (id, is_new) = index.find_or_add(&mut self.keys, key);
         if is_new {
             self.series += 1;
+            self.lacks_routing_tag |= key.first() != Some(&1);
             self.bytes += key.len() + SERIES_OVERHEAD_BYTES;
         }
         id
@@ -224,6 +230,11 @@ impl TableRows {
     /// Returns the highest schema version that any row was written with.
     pub(crate) fn schema_version(&self) -> u32 {
         self.schema_version
+    }
+
+    /// Returns whether some series has no routing tag.
+    pub(crate) fn lacks_routing_tag(&self) -> bool {
+        self.lacks_routing_tag
     }
 
     /// Returns the fields that may be non-null in some row.

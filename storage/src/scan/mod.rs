@@ -13,7 +13,9 @@
 
 mod buckets;
 mod hash_range_filter;
+mod latest;
 mod overlap;
+mod parallel;
 pub(crate) mod read_view;
 mod sources;
 mod summary;
@@ -21,6 +23,8 @@ mod time_ranges;
 
 pub use self::buckets::BucketScope;
 pub(crate) use self::hash_range_filter::filter_by_hash_range;
+pub use self::latest::LatestRow;
+pub use self::parallel::ParallelScan;
 pub use self::read_view::ReadView;
 pub use self::time_ranges::ScanDirection;
 pub use crate::scan_request::{

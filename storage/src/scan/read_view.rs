@@ -24,7 +24,7 @@ use crate::memtable::{MemtableSnapshot, TableRows};
 use crate::merge::{merge, projection_indices};
 use crate::scan_request::{KeyFilter, chain_streams};
 use crate::schema_fence::SchemaFences;
-use crate::sst::ParquetFiles;
+use crate::sst::{FilePart, ParquetFiles};
 use crate::tombstone::{Tombstone, TombstoneFilter};
 use crate::{Error, Result};
 
@@ -125,7 +125,12 @@ impl ReadView {
     pub fn scan(&self, request: &ScanRequest) -> Result<BatchIter> {
         let request = self.prepare_request(request)?;
         let groups = group_overlapping(self.collect_sources(&request), ScanSource::key_range);
-        Ok(read_groups(groups, self.parquet.clone(), request))
+        Ok(read_groups(
+            groups,
+            self.parquet.clone(),
+            request,
+            FilePart::SORTED,
+        ))
     }
 
     /// Reads the same rows as [`scan`](ReadView::scan), for callers that do not need series order.
@@ -188,7 +193,7 @@ impl ReadView {
             .into_iter()
             .flat_map(|group| group_overlapping(group, ScanSource::key_range))
             .collect();
-        read_groups(groups, self.parquet.clone(), request)
+        read_groups(groups, self.parquet.clone(), request, FilePart::STORED)
     }
 
     /// Returns whether a source may have rows for the requested devices. A `late/` file is probed,
@@ -271,6 +276,17 @@ impl ReadView {
             )),
         });
         batches.collect::<Result<_>>().map(Some)
+    }
+
+    /// Returns whether the table may have rows without the routing tag. Unlike the rows of a device,
+    /// those can be in several shards. Based on statistics only.
+    pub fn may_lack_routing_tag(&self, table: TableId) -> bool {
+        // Keys without the routing tag sort first.
+        let mut files = self.files.get(&table).into_iter().flatten();
+        files.any(|file| file.min_key.first() != Some(&1))
+            || self
+                .memtable_rows(table)
+                .any(|rows| rows.lacks_routing_tag())
     }
 
     /// Returns a stored integer of `column` beyond 2^53, if there is one. It may belong to a row
@@ -434,17 +450,22 @@ impl ReadView {
             .filter(may_match)
     }
 
+    /// Returns `file` as a source of `request`.
+    pub(super) fn file_source(&self, file: &Arc<FileMeta>, request: &ScanRequest) -> ScanSource {
+        ScanSource {
+            data: SourceData::File(file.clone()),
+            hash_filter: self.hash_filter_for(file.range_version),
+            tombstones: self.file_tombstones(file, request),
+        }
+    }
+
     /// Returns all sources that may have matching rows, in write order.
     fn collect_sources(&self, request: &ScanRequest) -> Vec<ScanSource> {
         if request.times.is_empty() {
             return Vec::new();
         }
-        let file = |file: &Arc<FileMeta>| ScanSource {
-            data: SourceData::File(file.clone()),
-            hash_filter: self.hash_filter_for(file.range_version),
-            tombstones: self.file_tombstones(file, request),
-        };
-        let mut sources: Vec<ScanSource> = self.matching_files(request).map(file).collect();
+        let files = self.matching_files(request);
+        let mut sources: Vec<ScanSource> = files.map(|f| self.file_source(f, request)).collect();
         for memtable in &self.memtables {
             if let Some(rows) = memtable
                 .tables

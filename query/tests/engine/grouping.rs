@@ -1,0 +1,138 @@
+//! Groups, windows and latest rows by device: their plans, and their results on enough rows for the
+//! algorithms to take effect.
+
+use query::{Optimizations, RunOptions};
+
+use crate::node::{NodeConfig, TestNode};
+
+const SECOND: i64 = 1_000_000_000;
+const DEVICES: i64 = 6;
+
+/// Starts a node whose plans have one partition per shard.
+async fn start_node() -> TestNode {
+    let config = NodeConfig {
+        name: "n1".to_owned(),
+        shards: 2,
+        peers: None,
+        seed: 7,
+    };
+    TestNode::setup(config, |options| options.threads = 2).await
+}
+
+/// Returns one line per device and step of ten seconds. Each device changes its `os` at step 1,000.
+/// Sums of the values are exact in any order.
+fn lines(steps: std::ops::Range<i64>) -> String {
+    let line = |step: i64, device: i64| {
+        let os = if step < 1_000 { "b" } else { "a" };
+        let optional = match (step + device) % 7 {
+            0 => String::new(),
+            n => format!(",w={n}i"),
+        };
+        format!(
+            "phone,device_id=a-long-device-name-{device},os={os} v={}{optional} {}\n",
+            (step * 7 + device) % 40,
+            step * 10 * SECOND + device
+        )
+    };
+    steps
+        .flat_map(|step| (0..DEVICES).map(move |device| line(step, device)))
+        .collect()
+}
+
+const QUERIES: [&str; 9] = [
+    "SELECT device_id, count(*), count(w), avg(v), max(w), min(v) FROM phone GROUP BY 1 ORDER BY 1",
+    "SELECT os, date_bin(INTERVAL '7 minutes', time, TIMESTAMP '1970-01-01T00:01:00Z') AS t, \
+     sum(w), count(*) FILTER (WHERE v > 9) FROM phone GROUP BY 1, 2 ORDER BY 1, 2",
+    "SELECT os, quantile_cont(v, 0.951) AS p, median(w), round(stddev(v), 6) FROM phone GROUP BY 1 \
+     ORDER BY 1",
+    "SELECT device_id, last_value(v ORDER BY time), first_value(w ORDER BY time), first(w, time), \
+     last(w, time) FROM phone GROUP BY 1 ORDER BY 1",
+    "SELECT device_id, count(*) AS n FROM (SELECT device_id, date_bin(INTERVAL '20 seconds', time) \
+     FROM phone WHERE device_id IS NOT NULL GROUP BY 1, 2 HAVING avg(v) > 20) GROUP BY 1 ORDER BY 1",
+    "SELECT count(*), sum(v * n) FROM (SELECT v, row_number() OVER (PARTITION BY device_id ORDER BY \
+     time DESC) AS n FROM phone)",
+    "SELECT device_id, time FROM phone WHERE v = 3 ORDER BY device_id, time",
+    "SELECT device_id, last(w, time), max(time) FROM phone WHERE time < '1970-01-01T03:00:05Z' \
+     GROUP BY 1 ORDER BY 1",
+    "SELECT time, v FROM phone ORDER BY time DESC LIMIT 1",
+];
+
+async fn assert_all_match_unoptimized(node: &TestNode, state: &str) {
+    for sql in QUERIES {
+        let unoptimized = RunOptions {
+            optimizations: Optimizations::Off,
+            ..RunOptions::default()
+        };
+        assert_eq!(
+            node.query(sql).await,
+            node.try_query(sql, unoptimized).await.unwrap(),
+            "{state}: {sql}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn results_by_device_match_the_unoptimized_plans() {
+    let node = start_node().await;
+    node.write(&lines(0..3_000)).await;
+    node.query("FLUSH").await;
+    node.write(&lines(3_000..3_600)).await;
+    assert_all_match_unoptimized(&node, "files and memtables").await;
+
+    // Rows without a device are in both shards, and the plans of some queries are cached by now.
+    let unrouted: String = (0..20)
+        .map(|n| format!("phone,os=c{n} v=3,w=1i {}\n", n * SECOND + DEVICES))
+        .collect();
+    node.write(&unrouted).await;
+    node.write(&lines(990..1_010).replace(" v=", " v=1")).await;
+    node.query(
+        "DELETE FROM phone WHERE time >= '1970-01-01T02:50:00Z' AND time < '1970-01-01T03:10:00Z'",
+    )
+    .await;
+    assert_all_match_unoptimized(&node, "overwritten, deleted and unrouted rows").await;
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_keys_with_the_device_skip_the_repartition() {
+    let node = start_node().await;
+    node.write(&lines(0..10)).await;
+    let by_device = "SELECT device_id, max(v) AS m FROM phone GROUP BY 1";
+    let window = "SELECT lag(v) OVER (PARTITION BY device_id ORDER BY time) FROM phone";
+    let join = format!("SELECT * FROM ({by_device}) a JOIN ({by_device}) b USING (device_id)");
+    for (sql, is_skipped, is_sorted_by_device) in [
+        (by_device, true, false),
+        (window, true, true),
+        ("SELECT os, max(v) FROM phone GROUP BY 1", false, false),
+        (join.as_str(), false, false),
+    ] {
+        let plan = node.query(&format!("EXPLAIN {sql}")).await;
+        assert_eq!(plan.contains(", skipped"), is_skipped, "{plan}");
+        assert_eq!(plan.contains(", by device"), is_sorted_by_device, "{plan}");
+    }
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn latest_rows_before_an_upper_bound_are_found_without_a_full_scan() {
+    let node = start_node().await;
+    node.write(&lines(0..500)).await;
+    node.query("FLUSH").await;
+    // All rows are before the first bound. The second one has six rows per device in its last
+    // minute.
+    for (end, max_rows) in [("02:00:00", DEVICES), ("01:00:00", 6 * DEVICES)] {
+        let sql = format!(
+            "SELECT device_id, last(v, time) FROM phone WHERE time < '1970-01-01T{end}Z' GROUP BY 1"
+        );
+        let options = RunOptions::default();
+        let mut result = node.engine.run("default", &sql, options).await.unwrap();
+        let mut groups = 0;
+        while let Some(batch) = result.next().await {
+            groups += batch.unwrap().num_rows() as i64;
+        }
+        let scanned = result.summary().rows_scanned as i64;
+        assert_eq!(groups, DEVICES, "{sql}");
+        assert!(scanned <= max_rows, "{sql}: {scanned} rows");
+    }
+    node.cluster.shutdown().await;
+}
