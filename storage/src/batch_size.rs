@@ -95,6 +95,22 @@ pub fn compact_batch(batch: RecordBatch) -> RecordBatch {
     }
 }
 
+/// Like [`compact_batch`], for one column. Buffers that are small compared with the views stay, so
+/// that equal strings keep identical views.
+pub(crate) fn compact_strings(column: ArrayRef) -> ArrayRef {
+    let Some(strings) = column.as_string_view_opt() else {
+        return column;
+    };
+    let retained_bytes: usize = strings.data_buffers().iter().map(Buffer::capacity).sum();
+    let is_wasteful = retained_bytes > 2 * strings.len() * size_of::<u128>()
+        && retained_bytes > 2 * strings.total_buffer_bytes_used();
+    if is_wasteful {
+        Arc::new(strings.gc())
+    } else {
+        column
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use arrow::array::{Int64Array, StringViewArray};

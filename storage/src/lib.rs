@@ -13,6 +13,7 @@
 //! | `last_cache` | The latest flushed row of each series |
 //! | [`flush`] | Writing memtables to files |
 //! | [`sst`] | Reading and writing Parquet files |
+//! | [`page_cache`] | Decoded pages of files, for queries |
 //! | [`tier`] | Files in an object store, and their local cache |
 //! | [`manifest`] | The set of live files |
 //! | [`overlap`] | The record of which sources may share rows |
@@ -48,6 +49,7 @@ pub mod materialized;
 mod memtable;
 pub mod merge;
 pub mod overlap;
+pub mod page_cache;
 #[cfg(feature = "planted-bugs")]
 pub mod planted_bugs;
 pub mod scan;

@@ -9,6 +9,8 @@
 mod latest;
 #[path = "against_model/lifecycle.rs"]
 mod lifecycle;
+#[path = "against_model/parallel.rs"]
+mod parallel;
 #[path = "against_model/unmerged.rs"]
 mod unmerged;
 
@@ -378,6 +380,7 @@ impl Harness {
     }
 
     fn compact(&mut self) {
+        self.shard.set_tiling(parallel::tiling_at(self.log.len()));
         let full = self.rng.random_bool(0.5);
         let automatic_modes = [
             CompactionMode::Incremental,
@@ -700,6 +703,7 @@ impl Harness {
             "by time {request:?}"
         );
         self.check_unmerged_reads(view, model, &request);
+        parallel::check_parallel_scans(view, model, &request);
         latest::check_latest_in_range(view, model, &request);
         assert!(view.estimate_rows(&request) >= expected.len() as u64);
         if let Some(batches) = view.latest(&request).unwrap() {
@@ -749,7 +753,7 @@ impl Harness {
             fields: Vec::new(),
             batch_rows: self.rng.random_range(1..200),
             cancelled: Arc::default(),
-            page_cache: None,
+            page_cache: (!self.queries.is_multiple_of(3)).then(parallel::page_cache),
         }
     }
 

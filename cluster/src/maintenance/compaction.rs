@@ -9,6 +9,7 @@ use storage::Scrubber;
 use storage::Shard;
 use storage::compaction::CompactionMode;
 use storage::log_entry::ApplyOutcome;
+use storage::sst::Tiling;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
 
@@ -18,7 +19,7 @@ use super::{
     Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
     edit_size, notify_waiters,
 };
-use crate::{Error, Result};
+use crate::{ClusterVersion, Error, Result};
 
 /// A day partition that has received no file for this long, or up to twice as long, is idle. An
 /// active one receives a file every ten minutes.
@@ -168,6 +169,9 @@ impl MaintenanceContext {
             if self.is_stopping() {
                 return Err(Error::ShuttingDown);
             }
+            if self.metadata.version() >= ClusterVersion::V8 && !is_tiling_disabled() {
+                self.replica.store().set_tiling(Tiling::Auto);
+            }
             let started = Instant::now();
             let build = move |store: &Shard, catalog: &Catalog| store.compact(catalog, table, mode);
             let edit = match self
@@ -196,6 +200,12 @@ impl MaintenanceContext {
             }
         }
     }
+}
+
+/// Returns whether tiling is switched off for a measurement, like the optimizations of queries.
+fn is_tiling_disabled() -> bool {
+    let disabled = std::env::var("ALLUVIUM_DISABLED_OPTIMIZATIONS").unwrap_or_default();
+    disabled.split(',').any(|name| name == "tiling")
 }
 
 #[cfg(test)]

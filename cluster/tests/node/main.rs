@@ -125,6 +125,7 @@ async fn read_rows(node: &Cluster, table: &Arc<TableSchema>) -> Rows {
             fields: Vec::new(),
             batch_rows: 1_000,
             cancelled: Arc::default(),
+            page_cache: None,
         };
         for batch in view.scan(&request).unwrap() {
             let batch = batch.unwrap();

@@ -101,6 +101,7 @@ async fn read_view_is_immutable() {
         fields: Vec::new(),
         batch_rows: 100,
         cancelled: Arc::default(),
+        page_cache: None,
     };
     let count: usize = view
         .scan(&request)
@@ -124,6 +125,7 @@ async fn chunked_write_is_atomic() {
         fields: Vec::new(),
         batch_rows: 100_000,
         cancelled: Arc::default(),
+        page_cache: None,
     };
     let count = |view: storage::ReadView| {
         view.scan(&request)

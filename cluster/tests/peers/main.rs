@@ -683,6 +683,7 @@ fn full_scan(table: &Arc<TableSchema>) -> ScanRequest {
         fields: Vec::new(),
         batch_rows: 1_000,
         cancelled: Arc::default(),
+        page_cache: None,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The memtable: applied points that have not been flushed to a file yet.
 //!
 //! A single writer appends. A reader takes a [snapshot](Memtable::snapshot) in constant time and
-//! reads it in (series key, time) order while the writer continues. A snapshot is immutable: the
+//! reads it, sorted or in arrival order, while the writer continues. A snapshot is immutable: the
 //! writer either copies the last chunk, if it is small, or starts a new one. Rows are stored in
 //! arrival order. Duplicate rows are resolved on read, where the later write wins field by field.
 //!

@@ -3,13 +3,14 @@
 //!
 //! Rows are sorted by (series key, time) and deduplicated field by field (guarantees 1, 2 and 9 of
 //! docs/design/guarantees.md). Only time, tags, the routing hash and tombstones are filtered below
-//! the merge. Field filters apply only to a source that is not merged, so the query engine evaluates
-//! field predicates again.
+//! the merge. Field filters apply only to a source that is not merged, so the query engine
+//! evaluates field predicates again.
 //!
 //! A scan reads only the sources that may match, and merges only those whose key ranges overlap.
 //! Other sources are passed through in key order. For callers that do not need series order,
 //! [`ReadView::scan_by_time`] also avoids merging sources with disjoint time ranges, and
-//! [`ReadView::scan_unordered`] merges only those that may share a row.
+//! [`ReadView::scan_unordered`] merges only those that may share a row. [`ReadView::scan_parallel`]
+//! divides that work among several threads.
 
 mod buckets;
 mod hash_range_filter;

@@ -16,14 +16,12 @@ use model::point::KeyTags;
 use model::{Catalog, ColumnKind, LogIndex, TableId, TableSchema};
 
 use super::read_view::LiveFiles;
-use super::sources::coalesce_batches;
-use super::{BatchIter, ReadView, ScanRequest, TagFilter, layout};
+use super::{BatchIter, ParallelScan, ReadView, ScanRequest, TagFilter, layout};
 use crate::Result;
 use crate::manifest::FileMeta;
 use crate::memtable::TableRows;
 use crate::merge::SeriesRuns;
 use crate::overlap::Overlap;
-use crate::scan_request::chain_streams;
 use crate::series_keys::KeyColumns;
 
 /// A lookup may read the keys of this many file rows per row of the memtable, which costs a small
@@ -60,15 +58,11 @@ impl ReadView {
     /// Reads the same rows as [`scan`](ReadView::scan) in no particular order, merging only sources
     /// that may share a row. Blocks while it examines new memtable rows.
     pub fn scan_unordered(&self, request: &ScanRequest) -> Result<BatchIter> {
-        // Merging the rows of a few devices costs less than examining all new rows.
-        if request.selects_devices() {
-            return self.scan_by_time(request);
-        }
-        let request = self.prepare_request(request)?;
-        let (view, batch_rows) = (self.clone(), request.batch_rows);
-        let groups = self.independent_groups(&request).into_iter();
-        let rows = groups.map(move |group| view.read_source_group(&group, &request));
-        Ok(coalesce_batches(chain_streams(rows), batch_rows))
+        let options = ParallelScan {
+            max_streams: 1,
+            skips_sorting: true,
+        };
+        Ok(self.scan_parallel(request, options)?.swap_remove(0))
     }
 
     /// Returns the sources that may have rows of a [prepared](ReadView::prepare_request) request,

@@ -326,7 +326,7 @@ impl ReadView {
     }
 
     /// Returns the maximum number of file columns that [`scan`](ReadView::scan) decodes
-    /// concurrently. Each holds a page and a decompressor, a few hundred KB.
+    /// concurrently. Each holds a decoded page or band and a decompressor, a few hundred KB.
     pub fn max_decoders(&self, request: &ScanRequest) -> usize {
         self.prepare_request(request).map_or(0, |request| {
             self.matching_files(&request).count() * merge_request(&request).projection.len()

@@ -13,7 +13,7 @@ use crate::manifest::FileMeta;
 use crate::memtable::SortedRows;
 use crate::merge::merge;
 use crate::scan_request::{chain_streams, layout};
-use crate::sst::ParquetFiles;
+use crate::sst::{FilePart, ParquetFiles};
 use crate::tombstone::TombstoneFilter;
 
 /// Total size of the input batches of one merge, in multiples of the requested batch size.
@@ -63,12 +63,22 @@ impl ScanSource {
             || !(self.tombstones.is_empty() || self.uses_deletion_vector(request))
     }
 
-    /// Reads the source. The request must use the merge layout if the source
+    /// Reads the source in sorted order. The request must use the merge layout if the source
     /// [needs it](ScanSource::needs_merge_layout).
     pub(super) fn read(
         self,
         parquet: &Arc<ParquetFiles>,
         request: &ScanRequest,
+    ) -> Result<BatchIter> {
+        self.read_part(parquet, request, FilePart::SORTED)
+    }
+
+    /// Like [`read`](ScanSource::read), but reads only `part` of a file.
+    fn read_part(
+        self,
+        parquet: &Arc<ParquetFiles>,
+        request: &ScanRequest,
+        part: FilePart,
     ) -> Result<BatchIter> {
         let (by_position, by_key) = match self.uses_deletion_vector(request) {
             true => (self.tombstones, TombstoneFilter::default()),
@@ -76,7 +86,7 @@ impl ScanSource {
         };
         let rows: BatchIter = match self.data {
             SourceData::File(file) => {
-                let rows = parquet.scan_except(&file, request, &by_position)?;
+                let rows = parquet.scan_except(&file, request, part, &by_position)?;
                 Box::new(PinnedFileScan { rows, _file: file })
             }
             SourceData::Memory(rows) => rows.read(request),
@@ -139,11 +149,12 @@ pub(super) fn read_groups(
     groups: Vec<Vec<ScanSource>>,
     parquet: Arc<ParquetFiles>,
     request: ScanRequest,
+    part: FilePart,
 ) -> BatchIter {
     chain_streams(
         groups
             .into_iter()
-            .map(move |group| read_group(group, &parquet, &request)),
+            .map(move |group| read_group(group, &parquet, &request, part)),
     )
 }
 
@@ -178,21 +189,27 @@ pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter 
     }))
 }
 
-fn read_group(
+/// Reads `part` of each file of a group, and the whole of each memtable. A merge is always sorted.
+pub(super) fn read_group(
     mut group: Vec<ScanSource>,
     parquet: &Arc<ParquetFiles>,
     request: &ScanRequest,
+    part: FilePart,
 ) -> Result<BatchIter> {
     if group.len() == 1 && !group[0].needs_merge_layout(request) {
-        return group.swap_remove(0).read(parquet, request);
+        return group.swap_remove(0).read_part(parquet, request, part);
     }
+    let part = FilePart {
+        is_sorted: part.is_sorted || group.len() > 1,
+        ..part
+    };
     let input_request = ScanRequest {
         batch_rows: merge_input_rows(request.batch_rows, group.len()),
         ..merge_request(request)
     };
     let sources = group
         .into_iter()
-        .map(|source| source.read(parquet, &input_request))
+        .map(|source| source.read_part(parquet, &input_request, part))
         .collect::<Result<Vec<BatchIter>>>()?;
     Ok(merge(
         &input_request.table,

@@ -74,7 +74,7 @@ impl ReadView {
             };
             to_batch(statistics.iter().map(value).collect())
         };
-        let rows = self.read_source_group(group, request)?;
+        let rows = self.read_group_unordered(group, request)?;
         Ok(Box::new(rows.map(move |batch| batch.map(&summarize))))
     }
 

@@ -21,6 +21,7 @@ pub use self::field_filter::FieldFilter;
 pub(crate) use self::key_filter::KeyFilter;
 pub(crate) use self::statistic::count_array;
 pub use self::statistic::{Statistic, summary_schema};
+use crate::page_cache::PageCache;
 use crate::{Error, Result};
 
 /// An output column of a scan.
@@ -61,6 +62,8 @@ pub struct ScanRequest {
     /// Cancellation flag, shared by clones. Once it is set, the scan fails before reading another
     /// page.
     pub cancelled: Arc<AtomicBool>,
+    /// The cache through which pages of files are read. Only queries use one.
+    pub page_cache: Option<Arc<PageCache>>,
 }
 
 impl ScanRequest {
@@ -74,6 +77,7 @@ impl ScanRequest {
             fields: Vec::new(),
             batch_rows,
             cancelled: Arc::default(),
+            page_cache: None,
         }
     }
 
@@ -127,8 +131,8 @@ impl ScanRequest {
     }
 }
 
-/// The output of a scan: batches sorted by (series key, time), except for a scan by time. Iterating
-/// blocks on disk I/O, so use a blocking thread.
+/// The output of a scan: batches sorted by (series key, time), unless the scan says otherwise.
+/// Iterating blocks on disk I/O, so use a blocking thread.
 pub type BatchIter = Box<dyn Iterator<Item = Result<RecordBatch>> + Send>;
 
 /// Concatenates streams, opening each when the previous one ends. The result ends after the first

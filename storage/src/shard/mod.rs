@@ -56,7 +56,7 @@ use crate::manifest::{FileMeta, Manifest, ManifestEdit};
 use crate::scan::{ReadView, ScanRequest};
 use crate::schema_fence::SchemaFences;
 use crate::snapshot::Snapshot;
-use crate::sst::{DROP_GRACE_PERIOD, LOW_SPACE_DROP_GRACE_PERIOD, ParquetFiles};
+use crate::sst::{DROP_GRACE_PERIOD, LOW_SPACE_DROP_GRACE_PERIOD, ParquetFiles, Tiling};
 use crate::tier::Tier;
 use crate::tombstone::Tombstone;
 use crate::{Error, Result};
@@ -405,6 +405,12 @@ impl Shard {
             files,
             replica: self.options.replica,
         }))
+    }
+
+    /// Sets the policy for tiling the files of later compactions. Every replica must be able to
+    /// read the result.
+    pub fn set_tiling(&self, tiling: Tiling) {
+        self.parquet.set_tiling(tiling);
     }
 
     /// Runs the next compaction of `table`, or of any table if it is `None`. Returns the edit to

@@ -1,8 +1,8 @@
 //! Background scrubbing. Slowly rereads all of a shard's files, to detect bit rot while other
 //! replicas still have intact copies.
 //!
-//! Reads go through the page cache, so data that is still cached is checked on disk only in a later
-//! cycle. Tiered files are left to the object store.
+//! Reads go through the kernel's page cache, so data that is still cached is checked on disk only
+//! in a later cycle. Tiered files are left to the object store.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! Splits a row group into ranges that are each decoded with one batch size.
+//! Splits a row group into ranges that are each returned with one batch size.
 //!
-//! The largest rows determine the batch size, and a decoder has a fixed batch size. With one
-//! decoder per file, a few megabyte-sized strings would shrink every batch to four rows. Uses only
-//! the offset index and performs no I/O.
+//! The largest rows determine the batch size. With one size per file, a few megabyte-sized strings
+//! would shrink every batch to four rows. Uses only the offset index and performs no I/O.
 
 use std::ops::Range;
 
@@ -10,8 +9,8 @@ use parquet::file::metadata::ParquetMetaData;
 
 use crate::batch_size::rows_per_batch;
 
-/// The cost of creating a decoder, expressed in batches.
-const BATCHES_PER_DECODER: usize = 16;
+/// Adjacent ranges are joined if that adds at most this many batches.
+const MAX_ADDED_BATCHES: usize = 16;
 
 /// A range of rows in a row group and its batch size.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,13 +56,6 @@ fn string_pages(metadata: &ParquetMetaData, group: usize, leaf: usize) -> Vec<(u
         .zip(string_bytes)
         .map(|((start, end), &bytes)| (start as usize, per_row(bytes, end - start)))
         .collect()
-}
-
-/// Returns the highest average string bytes per row of any page of a leaf.
-pub(super) fn max_string_bytes_per_row(metadata: &ParquetMetaData, leaf: usize) -> u64 {
-    let pages =
-        (0..metadata.num_row_groups()).flat_map(|group| string_pages(metadata, group, leaf));
-    pages.map(|(_, bytes)| bytes).max().unwrap_or(0)
 }
 
 /// Splits a row group for a reader of `leaves`. Each row takes `fixed_bytes` in addition to its
@@ -117,7 +109,7 @@ fn split_rows(
                 rows: last.rows.start..end,
                 batch_rows: last.batch_rows.min(next.batch_rows),
             };
-            if merged.batches() <= last.batches() + next.batches() + BATCHES_PER_DECODER {
+            if merged.batches() <= last.batches() + next.batches() + MAX_ADDED_BATCHES {
                 *last = merged;
                 continue;
             }

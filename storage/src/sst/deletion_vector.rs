@@ -8,10 +8,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use model::LogIndex;
-use parquet::arrow::arrow_reader::RowSelection;
 use parquet::file::metadata::ParquetMetaData;
 
-use super::{FILE_CACHE, ParquetFile, ParquetFiles};
+use super::{FILE_CACHE, FilePart, ParquetFile, ParquetFiles, pruning};
 use crate::Result;
 use crate::manifest::FileMeta;
 use crate::scan_request::{ScanRequest, layout};
@@ -26,50 +25,34 @@ const BATCH_ROWS: usize = 8 * 1024;
 pub(crate) struct DeletionVector {
     /// See [`TombstoneFilter::indexes`].
     tombstones: Vec<LogIndex>,
-    /// Sorted, disjoint ranges of row numbers.
+    /// Sorted, disjoint ranges of row numbers, in stored order.
     rows: Vec<Range<usize>>,
 }
 
 impl DeletionVector {
-    pub(super) fn is_empty(&self) -> bool {
-        self.rows.is_empty()
-    }
-
-    /// Removes the deleted rows from a selection of the rows of `groups`, which are numbered
-    /// consecutively. `None` selects all rows.
+    /// Removes the deleted rows from `ranges`, which are sorted ranges of the rows of `group`.
     pub(super) fn exclude_from(
         &self,
-        selection: Option<RowSelection>,
+        ranges: Vec<Range<usize>>,
         metadata: &ParquetMetaData,
-        groups: &[usize],
-    ) -> Option<RowSelection> {
-        if self.is_empty() {
-            return selection;
+        group: usize,
+    ) -> Vec<Range<usize>> {
+        if self.rows.is_empty() {
+            return ranges;
         }
         let rows_in = |group: usize| metadata.row_group(group).num_rows() as usize;
-        let (mut kept, mut next, mut total) = (Vec::new(), 0, 0);
-        for &group in groups {
-            let first: usize = (0..group).map(rows_in).sum();
-            let end = first + rows_in(group);
-            let overlapping = self.rows[self.rows.partition_point(|rows| rows.end <= first)..]
-                .iter()
-                .take_while(|rows| rows.start < end);
-            for rows in overlapping {
-                kept.push(next..total + (rows.start.max(first) - first));
-                next = total + (rows.end.min(end) - first);
-            }
-            total += end - first;
+        let first: usize = (0..group).map(rows_in).sum();
+        let end = first + rows_in(group);
+        let deleted = self.rows[self.rows.partition_point(|rows| rows.end <= first)..]
+            .iter()
+            .take_while(|rows| rows.start < end);
+        let (mut kept, mut next) = (Vec::new(), 0);
+        for rows in deleted {
+            kept.push(next..rows.start.saturating_sub(first));
+            next = rows.end.min(end) - first;
         }
-        if kept.is_empty() {
-            return selection;
-        }
-        kept.push(next..total);
-        kept.retain(|rows| !rows.is_empty());
-        let kept = RowSelection::from_consecutive_ranges(kept.into_iter(), total);
-        Some(match selection {
-            Some(selection) => selection.intersection(&kept),
-            None => kept,
-        })
+        kept.push(next..end - first);
+        pruning::intersect(&ranges, &kept)
     }
 }
 
@@ -99,7 +82,7 @@ impl ParquetFiles {
         };
         let tags = KeyColumns::for_table(&request.table);
         let (mut rows, mut offset) = (Vec::<Range<usize>>::new(), 0);
-        for batch in file.scan(&all_keys)? {
+        for batch in file.scan_part(&all_keys, FilePart::STORED, Arc::default())? {
             let batch = batch?;
             for deleted in filter.deleted_rows(&batch, tags) {
                 match rows.last_mut() {

@@ -3,12 +3,14 @@
 //! Flushes limit sustained write throughput and their files live for minutes, so they use the
 //! fastest encodings. Compacted files are long-lived and read often, so the first rows of each
 //! column are encoded and compressed with every suitable encoding, and the smallest result wins.
+//! The same sample decides whether the file is tiled (see `tiling`).
 //! See `docs/design/file-formats.md` for measurements.
 
 use std::io;
 use std::sync::Arc;
 
-use arrow::array::ArrayRef;
+use arrow::array::{ArrayRef, RecordBatch};
+use arrow::compute::concat_batches;
 use arrow::datatypes::{DataType, Field, Schema};
 use model::{ColumnKind, ColumnType, TableSchema};
 use parquet::arrow::ArrowSchemaConverter;
@@ -20,15 +22,28 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPrope
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::ColumnPath;
 
+use super::tiling::{self, TileShape};
 use crate::scan_request::{ScanColumn, full_layout};
+use crate::series_keys::KeyColumns;
 
 /// Maximum rows per row group, the unit buffered while a file is written.
 pub(crate) const ROW_GROUP_ROWS: usize = 128 * 1024;
-/// Maximum rows per page, the unit that a query reads, verifies and decodes.
+/// Maximum rows per page, the unit that a query reads, verifies and decodes. In a tiled file, only
+/// the pages of tags are this large.
 pub(super) const PAGE_ROWS: usize = 16 * 1024;
 /// Rows sampled to choose encodings. One page is enough to distinguish drifting floats from
 /// repeating ones.
 pub(crate) const SAMPLE_ROWS: usize = PAGE_ROWS;
+
+/// The zstd levels that are sampled for a sorted file. On fleet data, level 3 is 3% smaller than
+/// level 1 but makes compaction use 25% more CPU.
+const SORTED_LEVELS: &[i32] = &[1];
+/// The levels for a tiled file, where level 3 recovers part of the growth of some columns.
+const TILED_LEVELS: &[i32] = &[1, 3];
+/// Maximum size of a tiled file, relative to the sorted one.
+const MAX_TILED_GROWTH: f64 = 1.1;
+/// Bytes that the checksum table and the offset index take per page.
+const PAGE_INDEX_BYTES: usize = 32;
 
 /// The trade-off between encoding speed and file size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +61,21 @@ pub(crate) enum ColumnEncoding {
     Dictionary,
     /// The given encoding, without a dictionary.
     NonDictionary(Encoding),
+}
+
+/// The encoding and compression of one column.
+#[derive(Clone, Copy, Debug)]
+struct ColumnFormat {
+    encoding: ColumnEncoding,
+    compression: Compression,
+}
+
+/// The way in which the rows of one file are stored.
+#[derive(Clone, Debug)]
+pub(super) struct FileFormat {
+    columns: Vec<ColumnFormat>,
+    /// `None` if the file is sorted.
+    pub(super) tiles: Option<TileShape>,
 }
 
 const PLAIN: ColumnEncoding = ColumnEncoding::NonDictionary(Encoding::PLAIN);
@@ -92,11 +122,12 @@ pub(super) fn compression(profile: EncodingProfile, kind: EncodingKind) -> Compr
         // written, but cost a third of the flush time.
         (EncodingProfile::Fast, Some(ColumnKind::Field(ColumnType::Str))) => Compression::LZ4_RAW,
         (EncodingProfile::Fast, _) => Compression::UNCOMPRESSED,
-        // On fleet data, level 3 is 3% smaller than level 1 but makes compaction use 25% more CPU.
-        (EncodingProfile::Compact, _) => {
-            Compression::ZSTD(ZstdLevel::try_new(1).expect("1 is a valid zstd level"))
-        }
+        (EncodingProfile::Compact, _) => zstd_at(SORTED_LEVELS[0]),
     }
+}
+
+fn zstd_at(level: i32) -> Compression {
+    Compression::ZSTD(ZstdLevel::try_new(level).expect("the zstd level is valid"))
 }
 
 fn column_kinds(table: &TableSchema) -> Vec<EncodingKind> {
@@ -107,54 +138,106 @@ fn column_kinds(table: &TableSchema) -> Vec<EncodingKind> {
     full_layout(table).into_iter().map(kind).collect()
 }
 
-/// Returns the fastest encoding for each column.
-pub(crate) fn default_encodings(table: &TableSchema) -> Vec<ColumnEncoding> {
-    column_kinds(table)
-        .into_iter()
-        .map(fastest_encoding)
-        .collect()
+/// Returns the format with the fastest encoding for each column.
+pub(super) fn fastest_format(table: &TableSchema) -> FileFormat {
+    let format = |kind| ColumnFormat {
+        encoding: fastest_encoding(kind),
+        compression: compression(EncodingProfile::Fast, kind),
+    };
+    FileFormat {
+        columns: column_kinds(table).into_iter().map(format).collect(),
+        tiles: None,
+    }
 }
 
-/// Returns the smallest encoding for each column, measured on `columns`, the first rows of the
-/// file.
-pub(crate) fn choose_by_sampling(
+/// Returns the smallest format for a file that starts with the rows of `sample`. If they include a
+/// whole band and `may_tile` is set, it is the finest tiling that stays within
+/// [`MAX_TILED_GROWTH`].
+pub(super) fn choose_by_sampling(
     table: &TableSchema,
     schema: &Schema,
-    columns: &[Vec<ArrayRef>],
-) -> Result<Vec<ColumnEncoding>, ParquetError> {
-    let mut chosen = Vec::with_capacity(columns.len());
-    for ((kind, field), arrays) in column_kinds(table)
-        .into_iter()
-        .zip(schema.fields())
-        .zip(columns)
-    {
-        let candidates = candidates(kind);
-        let mut best = (u64::MAX, candidates[0]);
-        if candidates.len() > 1 {
-            for &choice in candidates {
-                let size = encoded_size(field, kind, arrays, choice)?;
-                if size < best.0 {
-                    best = (size, choice);
+    sample: &[RecordBatch],
+    may_tile: bool,
+) -> Result<FileFormat, ParquetError> {
+    let (sorted, sorted_bytes) = smallest_format(table, schema, &head(sample, SAMPLE_ROWS), None)?;
+    let rows: usize = sample.iter().map(RecordBatch::num_rows).sum();
+    if !may_tile || rows < tiling::BAND_ROWS {
+        return Ok(sorted);
+    }
+    let band = concat_batches(&sample[0].schema(), &head(sample, tiling::BAND_ROWS))?;
+    for shape in tiling::candidate_shapes(&band, KeyColumns::for_table(table)) {
+        let slices = tiling::slice_band(&band, shape.page_rows);
+        let (tiled, tiled_bytes) = smallest_format(table, schema, &slices, Some(shape))?;
+        if tiled_bytes <= MAX_TILED_GROWTH * sorted_bytes {
+            return Ok(tiled);
+        }
+    }
+    Ok(sorted)
+}
+
+/// Returns the first `rows` rows of `batches`.
+fn head(batches: &[RecordBatch], mut rows: usize) -> Vec<RecordBatch> {
+    let mut head = Vec::new();
+    for batch in batches {
+        let count = batch.num_rows().min(rows);
+        rows -= count;
+        head.extend((count > 0).then(|| batch.slice(0, count)));
+    }
+    head
+}
+
+/// Returns the smallest format for `batches`, and its bytes per row. Tags have only one format and
+/// take little space, so they are not measured.
+fn smallest_format(
+    table: &TableSchema,
+    schema: &Schema,
+    batches: &[RecordBatch],
+    tiles: Option<TileShape>,
+) -> Result<(FileFormat, f64), ParquetError> {
+    let (page_rows, levels) = match tiles {
+        Some(shape) => (shape.page_rows, TILED_LEVELS),
+        None => (PAGE_ROWS, SORTED_LEVELS),
+    };
+    let rows: usize = batches.iter().map(RecordBatch::num_rows).sum();
+    let (mut columns, mut bytes) = (Vec::new(), 0);
+    for (leaf, kind) in column_kinds(table).into_iter().enumerate() {
+        let mut best = ColumnFormat {
+            encoding: candidates(kind)[0],
+            compression: compression(EncodingProfile::Compact, kind),
+        };
+        if !matches!(kind, Some(ColumnKind::Tag { .. })) {
+            let arrays: Vec<ArrayRef> = batches.iter().map(|b| b.column(leaf).clone()).collect();
+            let mut best_bytes = u64::MAX;
+            for &level in levels {
+                for &encoding in candidates(kind) {
+                    let format = ColumnFormat {
+                        encoding,
+                        compression: zstd_at(level),
+                    };
+                    let size = encoded_size(&schema.fields()[leaf], &arrays, format, page_rows)?;
+                    if size < best_bytes {
+                        (best, best_bytes) = (format, size);
+                    }
                 }
             }
+            bytes += best_bytes + (rows.div_ceil(page_rows) * PAGE_INDEX_BYTES) as u64;
         }
-        chosen.push(best.1);
+        columns.push(best);
     }
-    Ok(chosen)
+    Ok((FileFormat { columns, tiles }, bytes as f64 / rows as f64))
 }
 
 fn encoded_size(
     field: &Arc<Field>,
-    kind: EncodingKind,
     arrays: &[ArrayRef],
-    choice: ColumnEncoding,
+    format: ColumnFormat,
+    page_rows: usize,
 ) -> Result<u64, ParquetError> {
     let schema = Arc::new(Schema::new(vec![field.clone()]));
     let builder = WriterProperties::builder()
-        .set_compression(compression(EncodingProfile::Compact, kind))
-        .set_data_page_row_count_limit(PAGE_ROWS)
+        .set_data_page_row_count_limit(page_rows)
         .set_statistics_enabled(EnabledStatistics::None);
-    let properties = Arc::new(with_encoding(builder, field, choice).build());
+    let properties = Arc::new(with_format(builder, field, format).build());
     let parquet_schema = ArrowSchemaConverter::new().convert(&schema)?;
     let writer =
         SerializedFileWriter::new(io::sink(), parquet_schema.root_schema_ptr(), properties)?;
@@ -171,13 +254,14 @@ fn encoded_size(
     Ok(column.close()?.close().bytes_written)
 }
 
-fn with_encoding(
+fn with_format(
     builder: WriterPropertiesBuilder,
     field: &Field,
-    choice: ColumnEncoding,
+    format: ColumnFormat,
 ) -> WriterPropertiesBuilder {
     let path = ColumnPath::new(vec![field.name().clone()]);
-    match choice {
+    let builder = builder.set_column_compression(path.clone(), format.compression);
+    match format.encoding {
         ColumnEncoding::Dictionary => builder.set_column_dictionary_enabled(path, true),
         ColumnEncoding::NonDictionary(encoding) => builder
             .set_column_dictionary_enabled(path.clone(), false)
@@ -185,12 +269,11 @@ fn with_encoding(
     }
 }
 
-/// Returns the writer properties for a file with the given encodings.
-pub(crate) fn writer_properties(
+/// Returns the writer properties for a file of the given format.
+pub(super) fn writer_properties(
     table: &TableSchema,
     schema: &Schema,
-    encodings: &[ColumnEncoding],
-    profile: EncodingProfile,
+    format: &FileFormat,
 ) -> WriterProperties {
     // Rows are sorted by tags in key order, then time; time is the first column, tags follow in key
     // order.
@@ -200,32 +283,34 @@ pub(crate) fn writer_properties(
         descending: false,
         nulls_first: true,
     });
+    let page_rows = format.tiles.map_or(PAGE_ROWS, |shape| shape.page_rows);
     let mut builder = WriterProperties::builder()
         .set_created_by(concat!("alluvium ", env!("CARGO_PKG_VERSION")).to_owned())
         .set_max_row_group_row_count(Some(ROW_GROUP_ROWS))
-        .set_data_page_row_count_limit(PAGE_ROWS)
-        .set_write_batch_size(PAGE_ROWS / 4)
+        .set_data_page_row_count_limit(page_rows)
+        .set_write_batch_size(page_rows.min(PAGE_ROWS / 4))
         .set_statistics_enabled(EnabledStatistics::Page)
         .set_write_page_header_statistics(false)
-        .set_sorting_columns(Some(sorting.collect()));
-    for ((field, kind), &choice) in schema
+        .set_sorting_columns(format.tiles.is_none().then(|| sorting.collect()));
+    for ((field, kind), &column) in schema
         .fields()
         .iter()
         .zip(column_kinds(table))
-        .zip(encodings)
+        .zip(&format.columns)
     {
         debug_assert!(
             !matches!(field.data_type(), DataType::Struct(_)),
             "columns are never nested"
         );
-        builder = with_encoding(builder, field, choice);
-        let path = ColumnPath::new(vec![field.name().clone()]);
-        if kind == Some(ColumnKind::Field(ColumnType::Str)) {
-            // For some strings the library finds no short upper bound, and page statistics would
-            // add a megabyte per page to the footer.
-            builder = builder.set_column_statistics_enabled(path.clone(), EnabledStatistics::Chunk);
+        builder = with_format(builder, field, column);
+        // For some strings the library finds no short upper bound, and page statistics would add a
+        // megabyte per page to the footer. Those of the many pages of a tiled file would double it.
+        if let Some(ColumnKind::Field(field_type)) = kind
+            && (field_type == ColumnType::Str || format.tiles.is_some())
+        {
+            let path = ColumnPath::new(vec![field.name().clone()]);
+            builder = builder.set_column_statistics_enabled(path, EnabledStatistics::Chunk);
         }
-        builder = builder.set_column_compression(path, compression(profile, kind));
     }
     builder.build()
 }

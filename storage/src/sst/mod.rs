@@ -1,12 +1,12 @@
 //! The Parquet files of a shard. They are immutable and sorted, and are verified on every read.
 //!
 //! A file holds the rows of one table for one day or, under `late/`, for several days with few
-//! rows. Rows are sorted by (series key, time) and deduplicated. Any Parquet reader can read the
-//! files: columns have their SQL names, time is `TIMESTAMP(NANOS)` without a time zone, strings are
-//! plain `STRING`, and a column has the same type in all files, except that files written before it
-//! was widened hold integers. The layout is documented in
-//! `writer`, [`path`](mod@path) and `page_checksums`. The manifest, not this module, determines
-//! which files are live.
+//! rows. Rows are deduplicated and sorted by (series key, time), except within the bands of a tiled
+//! file (see `tiling`). Any Parquet reader can read the files: columns have their SQL names, time
+//! is `TIMESTAMP(NANOS)` without a time zone, strings are plain `STRING`, and a column has the same
+//! type in all files, except that files written before it was widened hold integers. The layout is
+//! documented in `writer`, [`path`](mod@path) and `page_checksums`. The manifest, not this module,
+//! determines which files are live.
 
 mod batch_ranges;
 mod corruption;
@@ -19,9 +19,11 @@ pub mod path;
 mod pruning;
 mod purger;
 mod reader;
+mod scan;
 mod summary;
 mod tag_encoder;
 mod tiered;
+mod tiling;
 mod writer;
 
 use std::collections::BTreeSet;
@@ -47,6 +49,8 @@ pub use inspect::{ColumnReport, FileReport, inspect};
 pub(crate) use purger::{DROP_GRACE_PERIOD, FilePurger, LOW_SPACE_DROP_GRACE_PERIOD};
 pub(crate) use reader::read_error;
 pub use reader::{ParquetFile, is_catching_decode_panics};
+pub(crate) use scan::FilePart;
+pub use tiling::{TileShape, Tiling};
 pub(crate) use writer::truncate_bounds;
 pub use writer::{FileSpec, FileWriter};
 
@@ -75,6 +79,7 @@ pub struct ParquetFiles {
     dir_lock: Mutex<()>,
     closing: Arc<AtomicBool>,
     tier: Option<Arc<Tier>>,
+    tiling: Mutex<Tiling>,
 }
 
 impl ParquetFiles {
@@ -104,6 +109,7 @@ impl ParquetFiles {
             dir_lock: Mutex::default(),
             closing: Arc::default(),
             tier,
+            tiling: Mutex::default(),
         })
     }
 
@@ -120,6 +126,11 @@ impl ParquetFiles {
     /// See [`Shard::closing`](crate::Shard::closing).
     pub(crate) fn closing(&self) -> &Arc<AtomicBool> {
         &self.closing
+    }
+
+    /// Sets the policy for the compacted files that are created from now on.
+    pub fn set_tiling(&self, tiling: Tiling) {
+        *self.tiling.lock() = tiling;
     }
 
     fn allocate_file_number(&self) -> u64 {
@@ -139,12 +150,17 @@ impl ParquetFiles {
             return Ok(file);
         }
         // Open without holding the lock, so that a slow disk does not block scans of cached files.
-        // Two scans may open the same file; the second replaces the first.
         let mut file = self.open_uncached(meta)?;
         file.fs = (!meta.is_tiered()).then(|| self.fs.clone());
         let file = Arc::new(file);
         let bytes = file.memory_bytes();
-        let evicted = FILE_CACHE.lock().insert(key, file.clone(), bytes);
+        let mut cache = FILE_CACHE.lock();
+        // If another scan was faster, share its file, which owns the cached pages.
+        if let Some(other) = cache.get(&key) {
+            return Ok(other);
+        }
+        let evicted = cache.insert(key, file.clone(), bytes);
+        drop(cache);
         // Close the descriptors of evicted files even if they are still being read. A merge of many
         // files would otherwise leave none for connections and WALs.
         evicted.iter().for_each(|file| file.release_handle());
@@ -175,22 +191,23 @@ impl ParquetFiles {
         meta: &FileMeta,
         request: &ScanRequest,
     ) -> Result<BatchIter> {
-        self.scan_except(meta, request, &TombstoneFilter::default())
+        self.scan_except(meta, request, FilePart::SORTED, &TombstoneFilter::default())
     }
 
-    /// Like [`scan`](ParquetFiles::scan), but skips the rows that `tombstones` hides, by means of a
-    /// deletion vector. The request may have any projection.
+    /// Like [`scan`](ParquetFiles::scan), but reads only `part`, and skips the rows that
+    /// `tombstones` hides by means of a deletion vector. The request may have any projection.
     pub(crate) fn scan_except(
         self: &Arc<Self>,
         meta: &FileMeta,
         request: &ScanRequest,
+        part: FilePart,
         tombstones: &TombstoneFilter,
     ) -> Result<BatchIter> {
         let rows = self
             .open(meta)
             .and_then(|file| {
                 let deleted = self.deletion_vector(meta, &file, tombstones, request)?;
-                file.scan_except(request, &deleted)
+                file.scan_part(request, part, deleted)
             })
             .map_err(|error| self.corruption.record_error(&meta.path, error))?;
         let (files, path) = (self.clone(), meta.path.clone());

@@ -6,7 +6,6 @@
 
 use std::ops::{Range, RangeInclusive};
 
-use parquet::arrow::arrow_reader::RowSelection;
 use parquet::basic::SortOrder;
 use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, RowGroupMetaData};
 use parquet::file::page_index::column_index::ColumnIndexMetaData;
@@ -128,58 +127,64 @@ fn tag_may_match(
     })
 }
 
-/// Selects the rows of `groups`, numbered consecutively, that are in pages which may match. Returns
-/// `None` if every page must be read.
+/// Returns the rows of a row group that are in pages which may match.
 pub(crate) fn prune_pages(
     meta: &ParquetMetaData,
-    groups: &[usize],
+    group: usize,
     predicate: &PruningPredicate<'_>,
-) -> Option<RowSelection> {
-    let (columns, offsets) = (meta.column_index()?, meta.offset_index()?);
-    let mut ranges: Vec<Range<usize>> = Vec::new();
-    let (mut row_offset, mut selects_all) = (0, true);
-    for &group in groups {
-        let rows = meta.row_group(group).num_rows() as usize;
-        let mut selected: Vec<Range<usize>> = std::iter::once(0..rows).collect();
-        let tags = predicate
-            .tags
+) -> Vec<Range<usize>> {
+    let rows = meta.row_group(group).num_rows() as usize;
+    let mut selected: Vec<Range<usize>> = std::iter::once(0..rows).collect();
+    let (Some(columns), Some(offsets)) = (meta.column_index(), meta.offset_index()) else {
+        return selected;
+    };
+    let tags = predicate
+        .tags
+        .iter()
+        .map(|(leaf, tag)| (*leaf, Some(*tag), None));
+    let fields = predicate
+        .fields
+        .iter()
+        .map(|(leaf, field)| (*leaf, None, Some(*field)));
+    let leaves = std::iter::once((predicate.time_leaf, None, None))
+        .chain(tags)
+        .chain(fields);
+    for (leaf, tag, field) in leaves {
+        let (Some(index), Some(offset)) = (columns[group].get(leaf), offsets[group].get(leaf))
+        else {
+            continue;
+        };
+        let starts: Vec<usize> = offset
+            .page_locations()
             .iter()
-            .map(|(leaf, tag)| (*leaf, Some(*tag), None));
-        let fields = predicate
-            .fields
-            .iter()
-            .map(|(leaf, field)| (*leaf, None, Some(*field)));
-        let leaves = std::iter::once((predicate.time_leaf, None, None))
-            .chain(tags)
-            .chain(fields);
-        for (leaf, tag, field) in leaves {
-            let (Some(index), Some(offset)) = (columns[group].get(leaf), offsets[group].get(leaf))
-            else {
-                continue;
-            };
-            let starts: Vec<usize> = offset
-                .page_locations()
-                .iter()
-                .map(|p| p.first_row_index as usize)
-                .collect();
-            let chunk = meta.row_group(group).column(leaf);
-            let matching = (0..starts.len()).filter(|&page| match field {
-                Some(field) => field_page_may_match(chunk, index, page, field),
-                None => page_may_match(index, page, predicate, tag),
-            });
-            let matching =
-                matching.map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
-            selected = intersect(&selected, &coalesce(matching));
-        }
-        selects_all &= selected.len() == 1 && selected[0] == (0..rows);
-        ranges.extend(
-            selected
-                .into_iter()
-                .map(|r| r.start + row_offset..r.end + row_offset),
-        );
-        row_offset += rows;
+            .map(|p| p.first_row_index as usize)
+            .collect();
+        let chunk = meta.row_group(group).column(leaf);
+        let matching = (0..starts.len()).filter(|&page| match field {
+            Some(field) => field_page_may_match(chunk, index, page, field),
+            None => page_may_match(index, page, predicate, tag),
+        });
+        let matching =
+            matching.map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
+        selected = intersect(&selected, &coalesce(matching));
     }
-    (!selects_all).then(|| RowSelection::from_consecutive_ranges(ranges.into_iter(), row_offset))
+    selected
+}
+
+/// Returns whether all rows of a page of the time column are in the predicate's time range.
+pub(crate) fn is_page_within_times(
+    meta: &ParquetMetaData,
+    group: usize,
+    page: usize,
+    predicate: &PruningPredicate<'_>,
+) -> bool {
+    let columns = meta.column_index();
+    match columns.and_then(|columns| columns[group].get(predicate.time_leaf)) {
+        Some(ColumnIndexMetaData::INT64(index)) => [index.min_value(page), index.max_value(page)]
+            .into_iter()
+            .all(|bound| bound.is_some_and(|time| predicate.times.contains(time))),
+        _ => false,
+    }
 }
 
 fn page_may_match(
@@ -226,7 +231,7 @@ fn coalesce(ranges: impl Iterator<Item = Range<usize>>) -> Vec<Range<usize>> {
 }
 
 /// Intersects two sorted lists of ranges.
-fn intersect(a: &[Range<usize>], b: &[Range<usize>]) -> Vec<Range<usize>> {
+pub(super) fn intersect(a: &[Range<usize>], b: &[Range<usize>]) -> Vec<Range<usize>> {
     let (mut i, mut j) = (0, 0);
     let mut intersection = Vec::new();
     while let (Some(x), Some(y)) = (a.get(i), b.get(j)) {

@@ -1,34 +1,23 @@
-//! The Parquet file reader: loads the tail, prunes, and decodes the remaining pages, verifying each
-//! one.
+//! An open Parquet file: loads and verifies its tail, and reads its bytes. `scan` decodes the rows.
 //!
-//! It returns only matching rows, sorted by (series key, time), in this crate's Arrow types.
 //! Corruption is reported with the file and offset. A panic in the Parquet library is treated as
 //! corruption.
 
 use std::cell::Cell;
 use std::fmt;
 use std::io::{self, Cursor};
+use std::num::NonZeroUsize;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use arrow::array::{
-    Array, ArrayRef, AsArray, BooleanArray, RecordBatch, RecordBatchOptions, new_null_array,
-};
-use arrow::buffer::BooleanBuffer;
-use arrow::datatypes::{DataType, Schema, SchemaRef, TimestampNanosecondType};
-use arrow::error::ArrowError;
+use arrow::datatypes::{DataType, Schema};
 use bytes::Bytes;
 use model::ColumnId;
 use model::schema::MAX_EXACT_INTEGER;
 use parking_lot::Mutex;
 use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
-use parquet::arrow::ProjectionMask;
-use parquet::arrow::arrow_reader::{
-    ArrowPredicate, ArrowPredicateFn, ArrowReaderMetadata, ArrowReaderOptions,
-    ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder, RowFilter, RowSelection,
-};
+use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions};
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
 use parquet::file::reader::{ChunkReader, Length};
@@ -36,24 +25,19 @@ use parquet::file::statistics::Statistics;
 use rustix::io::Errno;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::batch_ranges;
 use super::deletion_vector::DeletionVector;
 use super::page_checksums::{self, PageChecksum};
-use super::pruning::{self, PruningPredicate};
-use crate::batch_size::{VALUE_BYTES, compact_batch, rows_per_batch};
+use super::pruning::PruningPredicate;
+use super::tiling;
 use crate::fs::{FileSystem, ReadAt};
 use crate::manifest::FileMeta;
-use crate::scan_request::{
-    BatchIter, ScanColumn, ScanRequest, TagFilter, chain_streams, projected_schema, widen_to,
-};
+use crate::page_cache::PageSlot;
+use crate::scan_request::{ScanColumn, ScanRequest};
 use crate::tier::TieredFile;
 use crate::{Error, Result};
 
 /// The magic bytes at the start of every Parquet file.
 const MAGIC: &[u8; 4] = b"PAR1";
-/// If large strings shrink a file's batches by this factor or more, the file is read in
-/// [`batch_ranges`].
-const BATCH_SHRINK_FACTOR: usize = 8;
 
 /// An open Parquet file, with its footer and page checksums in memory.
 pub struct ParquetFile {
@@ -63,17 +47,18 @@ pub struct ParquetFile {
     /// released.
     pub(super) fs: Option<Arc<dyn FileSystem>>,
     /// The object from which pages are read, if the file is tiered.
-    object: Option<Arc<TieredFile>>,
-    len: u64,
+    pub(super) object: Option<Arc<TieredFile>>,
+    pub(super) len: u64,
     pages: Arc<[PageChecksum]>,
     pub(super) arrow: ArrowReaderMetadata,
     /// The column stored in each leaf; `None` is the time column.
     leaves: Vec<Option<ColumnId>>,
-    /// For each leaf, the highest average string bytes per row of any page. Determines the batch
-    /// size.
-    string_bytes_per_row: Vec<u64>,
-    min_time: i64,
-    max_time: i64,
+    /// The rows per band, if the file is [tiled](tiling).
+    pub(super) band_rows: Option<usize>,
+    /// For each column chunk that a scan has read through the page cache, the slots of its pages.
+    page_slots: Box<[OnceLock<Arc<[PageSlot]>>]>,
+    pub(super) min_time: i64,
+    pub(super) max_time: i64,
     /// The deletion vector that was computed last.
     pub(super) deletion_vector: Mutex<Arc<DeletionVector>>,
 }
@@ -213,11 +198,7 @@ impl FileTail {
                 .parse_and_finish(self)
                 .map_err(|e| format!("invalid footer: {e}"))
         })?;
-        let keys = metadata.file_metadata().key_value_metadata();
-        let value = keys
-            .and_then(|keys| keys.iter().find(|k| k.key == page_checksums::FOOTER_KEY))
-            .and_then(|k| k.value.as_deref());
-        let at = value
+        let at = footer_value(&metadata, page_checksums::FOOTER_KEY)
             .and_then(|v| v.parse::<u64>().ok())
             .and_then(|at| at.checked_sub(self.start));
         let table = at.and_then(|at| self.bytes.get(at as usize..));
@@ -287,9 +268,11 @@ impl ParquetFile {
             })?;
             leaves.push(id.checked_sub(1).map(|id| ColumnId(id as u16)));
         }
-        let string_bytes_per_row = (0..leaves.len())
-            .map(|leaf| batch_ranges::max_string_bytes_per_row(arrow.metadata(), leaf))
-            .collect();
+        let band_rows = footer_value(arrow.metadata(), tiling::FOOTER_KEY)
+            .map(|rows| rows.parse::<NonZeroUsize>().map(NonZeroUsize::get))
+            .transpose()
+            .map_err(|_| corrupt(&path, start, "the footer has an invalid band size"))?;
+        let chunks = arrow.metadata().num_row_groups() * leaves.len();
         let (min_time, max_time) = (meta.min_time, meta.max_time);
         Ok(ParquetFile {
             path: path.into(),
@@ -300,7 +283,8 @@ impl ParquetFile {
             pages: pages.into(),
             arrow,
             leaves,
-            string_bytes_per_row,
+            band_rows,
+            page_slots: (0..chunks).map(|_| OnceLock::new()).collect(),
             min_time,
             max_time,
             deletion_vector: Mutex::default(),
@@ -315,7 +299,7 @@ impl ParquetFile {
         }
     }
 
-    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+    pub(super) fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         let handle = self.handle.lock().clone();
         match handle {
             FileHandle::Open(file) => file.read_exact_at(bytes, offset),
@@ -443,7 +427,7 @@ impl ParquetFile {
         }
     }
 
-    fn find_page(&self, offset: u64, len: usize) -> Option<PageChecksum> {
+    pub(super) fn find_page(&self, offset: u64, len: usize) -> Option<PageChecksum> {
         let found = self.pages.binary_search_by_key(&offset, |page| page.offset);
         found
             .ok()
@@ -451,111 +435,16 @@ impl ParquetFile {
             .filter(|page| page.len as usize == len)
     }
 
-    /// Returns the offset at which the column chunk that contains `offset` ends.
-    fn column_chunk_end(&self, offset: u64) -> u64 {
-        let groups = self.arrow.metadata().row_groups().iter();
-        groups
-            .flat_map(|group| group.columns())
-            .map(|column| column.byte_range())
-            .find(|&(start, len)| (start..start + len).contains(&offset))
-            .map_or(offset, |(start, len)| start + len)
+    /// Returns the page cache's slots for a column chunk, which has `pages` data pages.
+    pub(super) fn page_slots(&self, group: usize, leaf: usize, pages: usize) -> Arc<[PageSlot]> {
+        self.page_slots[group * self.leaves.len() + leaf]
+            .get_or_init(|| (0..pages).map(|_| PageSlot::default()).collect())
+            .clone()
     }
 
     /// Returns the approximate memory use of the open file in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.arrow.metadata().memory_size() + self.pages.len() * size_of::<PageChecksum>()
-    }
-
-    /// Returns the matching rows, sorted by (series key, time). Columns missing from the file are
-    /// null.
-    ///
-    /// For large rows, batches are smaller than requested, so that each takes at most about 4 MiB
-    /// plus one page per column.
-    pub fn scan(self: &Arc<Self>, request: &ScanRequest) -> Result<BatchIter> {
-        self.scan_except(request, &DeletionVector::default())
-    }
-
-    /// Like [`scan`](ParquetFile::scan), but skips the rows in `deleted`.
-    pub(super) fn scan_except(
-        self: &Arc<Self>,
-        request: &ScanRequest,
-        deleted: &DeletionVector,
-    ) -> Result<BatchIter> {
-        request.ensure_not_widened(|id| {
-            self.leaf_index(ScanColumn::Column(id)).is_some_and(|leaf| {
-                *self.arrow.schema().field(leaf).data_type() == DataType::Float64
-            })
-        })?;
-        let metadata = self.arrow.metadata();
-        let Some(predicate) = self.pruning_predicate(request)? else {
-            return Ok(Box::new(std::iter::empty()));
-        };
-        let groups = pruning::prune_row_groups(metadata, &predicate);
-        if groups.is_empty() {
-            return Ok(Box::new(std::iter::empty()));
-        }
-        let leaves: Vec<usize> = request
-            .projection
-            .iter()
-            .filter_map(|column| self.leaf_index(*column))
-            .collect();
-        // Columns added after the file was written are all null, but still take memory.
-        let fixed_bytes = (request.projection.len() * VALUE_BYTES) as u64;
-        let min_batch_rows = rows_per_batch(
-            fixed_bytes
-                + leaves
-                    .iter()
-                    .map(|&leaf| self.string_bytes_per_row[leaf])
-                    .sum::<u64>(),
-            request.batch_rows,
-        );
-        let select_rows = |groups: &[usize]| {
-            let pages = pruning::prune_pages(metadata, groups, &predicate);
-            deleted.exclude_from(pages, metadata, groups)
-        };
-        if min_batch_rows * BATCH_SHRINK_FACTOR > rows_per_batch(fixed_bytes, request.batch_rows) {
-            return self.decode(
-                request,
-                &predicate,
-                &groups,
-                select_rows(&groups),
-                min_batch_rows,
-            );
-        }
-        let mut ranges = Vec::new();
-        for group in groups {
-            let (rows, pages) = (
-                metadata.row_group(group).num_rows() as usize,
-                select_rows(&[group]),
-            );
-            for range in batch_ranges::split_row_group(
-                metadata,
-                group,
-                &leaves,
-                fixed_bytes,
-                request.batch_rows,
-            ) {
-                let all = RowSelection::from_consecutive_ranges([range.rows].into_iter(), rows);
-                ranges.push((
-                    group,
-                    pages
-                        .as_ref()
-                        .map(|pages| pages.intersection(&all))
-                        .unwrap_or(all),
-                    range.batch_rows,
-                ));
-            }
-        }
-        ranges.retain(|(_, rows, _)| rows.selects_any());
-        let (file, request) = (self.clone(), request.clone());
-        Ok(chain_streams(ranges.into_iter().map(
-            move |(group, rows, batch_rows)| {
-                let predicate = file
-                    .pruning_predicate(&request)?
-                    .expect("the predicate was resolved before");
-                file.decode(&request, &predicate, &[group], Some(rows), batch_rows)
-            },
-        )))
     }
 
     pub(super) fn leaf_index(&self, column: ScanColumn) -> Option<usize> {
@@ -566,9 +455,9 @@ impl ParquetFile {
         self.leaves.iter().position(|leaf| *leaf == id)
     }
 
-    /// Resolves the request's filters for this file. Returns `None` if a filter requires a column that
-    /// the file does not have.
-    fn pruning_predicate<'a>(
+    /// Resolves the request's filters for this file. Returns `None` if a filter requires a column
+    /// that the file does not have.
+    pub(super) fn pruning_predicate<'a>(
         &self,
         request: &'a ScanRequest,
     ) -> Result<Option<PruningPredicate<'a>>> {
@@ -597,94 +486,12 @@ impl ParquetFile {
             fields,
         }))
     }
+}
 
-    /// Decodes the matching rows of `groups`, restricted to the selection `rows` if given.
-    fn decode(
-        self: &Arc<Self>,
-        request: &ScanRequest,
-        predicate: &PruningPredicate<'_>,
-        groups: &[usize],
-        rows: Option<RowSelection>,
-        batch_rows: usize,
-    ) -> Result<BatchIter> {
-        let leaves: Vec<Option<usize>> = request
-            .projection
-            .iter()
-            .map(|column| self.leaf_index(*column))
-            .collect();
-        let mut projected: Vec<usize> = leaves.iter().copied().flatten().collect();
-        projected.sort_unstable();
-        projected.dedup();
-        let position = |leaf: usize| {
-            projected
-                .binary_search(&leaf)
-                .expect("every leaf of the output is projected")
-        };
-        let sources = leaves.into_iter().map(|leaf| leaf.map(position)).collect();
-
-        let first_error = Arc::new(Mutex::new(None));
-        let reader = VerifyingReader {
-            file: self.clone(),
-            first_error: first_error.clone(),
-            cancelled: request.cancelled.clone(),
-            reads_ahead: predicate.tags.is_empty(),
-        };
-        let parquet_schema = self.arrow.metadata().file_metadata().schema_descr();
-        let needs_time_filter =
-            self.min_time < *request.times.start() || self.max_time > *request.times.end();
-        let skips_rows = needs_time_filter || !predicate.tags.is_empty() || rows.is_some();
-        let decoded = catch_corruption(&self.path, 0, || {
-            let mut builder =
-                ParquetRecordBatchReaderBuilder::new_with_metadata(reader, self.arrow.clone())
-                    .with_projection(ProjectionMask::leaves(
-                        parquet_schema,
-                        projected.iter().copied(),
-                    ))
-                    .with_batch_size(batch_rows);
-            if let Some(rows) = rows {
-                builder = builder.with_row_selection(rows);
-            }
-            let mut predicates: Vec<Box<dyn ArrowPredicate>> = Vec::new();
-            for (leaf, filter) in &predicate.tags {
-                predicates.push(tag_predicate(
-                    ProjectionMask::leaves(parquet_schema, [*leaf]),
-                    filter,
-                ));
-            }
-            if needs_time_filter {
-                predicates.push(time_predicate(
-                    ProjectionMask::leaves(parquet_schema, [predicate.time_leaf]),
-                    request.times.clone(),
-                ));
-            }
-            if !predicates.is_empty() {
-                builder = builder.with_row_filter(RowFilter::new(predicates));
-            }
-            builder
-                .with_row_groups(groups.to_vec())
-                .build()
-                .map_err(|e| e.to_string())
-        });
-        let decoded = match (decoded, first_error.lock().take()) {
-            (Ok(decoded), _) => decoded,
-            (Err(_), Some(error)) | (Err(error), None) => return Err(error),
-        };
-        let schema = projected_schema(&request.table, &request.projection);
-        let rows = FileRows {
-            file: self.clone(),
-            reader: Some(decoded),
-            first_error,
-            schema,
-            sources,
-        };
-        // A few selected rows retain their entire page, and the decoder references the page once
-        // per run, so memory accounting would count it repeatedly.
-        Ok(if skips_rows {
-            Box::new(rows.map(|batch| batch.map(compact_batch)))
-        } else {
-            Box::new(rows)
-        })
-    }
+/// Returns the value of a key in the footer.
+fn footer_value<'a>(metadata: &'a ParquetMetaData, key: &str) -> Option<&'a str> {
+    let mut entries = metadata.file_metadata().key_value_metadata()?.iter();
+    entries.find(|entry| entry.key == key)?.value.as_deref()
 }
 
 fn load_arrow_metadata(
@@ -706,175 +513,6 @@ fn load_arrow_metadata(
         });
     let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
     ArrowReaderMetadata::try_new(metadata, options.with_schema(schema))
-}
-
-fn time_predicate(
-    mask: ProjectionMask,
-    times: std::ops::RangeInclusive<i64>,
-) -> Box<dyn ArrowPredicate> {
-    Box::new(ArrowPredicateFn::new(mask, move |batch: RecordBatch| {
-        let column = batch
-            .column(0)
-            .as_primitive::<TimestampNanosecondType>()
-            .values();
-        let bits = BooleanBuffer::collect_bool(column.len(), |i| times.contains(&column[i]));
-        Ok(BooleanArray::new(bits, None))
-    }))
-}
-
-fn tag_predicate(mask: ProjectionMask, filter: &TagFilter) -> Box<dyn ArrowPredicate> {
-    let mut values: Vec<Option<String>> = filter.values.clone();
-    values.sort_unstable();
-    values.dedup();
-    Box::new(ArrowPredicateFn::new(mask, move |batch: RecordBatch| {
-        let column = batch.column(0).as_string_view();
-        let mut last: Option<(Option<&str>, bool)> = None;
-        let bits = BooleanBuffer::collect_bool(column.len(), |i| {
-            let value = column.is_valid(i).then(|| column.value(i));
-            // Rows of a series are adjacent, so reuse the previous result instead of searching.
-            match last {
-                Some((seen, matches)) if seen == value => matches,
-                _ => {
-                    let matches = values
-                        .binary_search_by(|v| v.as_deref().cmp(&value))
-                        .is_ok();
-                    last = Some((value, matches));
-                    matches
-                }
-            }
-        });
-        Ok(BooleanArray::new(bits, None))
-    }))
-}
-
-/// Serves complete, checksum-verified pages to the Parquet library.
-#[derive(Clone)]
-struct VerifyingReader {
-    file: Arc<ParquetFile>,
-    /// The first error, preserved because the library converts errors to strings.
-    first_error: Arc<Mutex<Option<Error>>>,
-    /// Cancellation flag. Checked here because the library reads the filter columns while it builds
-    /// the reader.
-    cancelled: Arc<AtomicBool>,
-    /// Whether a request for a tiered page also fetches the rest of its column chunk. A scan with a
-    /// tag filter needs only a few pages of each.
-    reads_ahead: bool,
-}
-
-impl VerifyingReader {
-    fn fail(&self, error: Error) -> ParquetError {
-        let message = error.to_string();
-        self.first_error.lock().get_or_insert(error);
-        ParquetError::General(message)
-    }
-}
-
-impl Length for VerifyingReader {
-    fn len(&self) -> u64 {
-        self.file.len
-    }
-}
-
-impl ChunkReader for VerifyingReader {
-    type T = Cursor<Bytes>;
-
-    fn get_read(&self, start: u64) -> std::result::Result<Self::T, ParquetError> {
-        Err(self.fail(corrupt(
-            &self.file.path,
-            start,
-            "the offset index is missing",
-        )))
-    }
-
-    fn get_bytes(&self, start: u64, length: usize) -> std::result::Result<Bytes, ParquetError> {
-        if self.cancelled.load(Ordering::Relaxed) {
-            return Err(self.fail(Error::Closed {
-                resource: format!("a scan of {}", self.file.path.display()),
-            }));
-        }
-        let Some(page) = self.file.find_page(start, length) else {
-            return Err(self.fail(corrupt(
-                &self.file.path,
-                start,
-                format!("no page of {length} bytes starts at this offset"),
-            )));
-        };
-        if let Some(object) = &self.file.object {
-            let read_ahead = || match self.reads_ahead {
-                true => self.file.column_chunk_end(start),
-                false => start,
-            };
-            return object
-                .read_page(start..start + length as u64, page.checksum, read_ahead)
-                .map_err(|error| self.fail(error));
-        }
-        let mut bytes = vec![0; length];
-        if let Err(error) = self.file.read_at(&mut bytes, start) {
-            return Err(self.fail(read_error("read", &self.file.path, start, error)));
-        }
-        if xxh3_64(&bytes) != page.checksum {
-            return Err(self.fail(corrupt(
-                &self.file.path,
-                start,
-                format!("checksum mismatch in a page of {length} bytes"),
-            )));
-        }
-        Ok(bytes.into())
-    }
-}
-
-/// The batches of one file scan.
-struct FileRows {
-    file: Arc<ParquetFile>,
-    reader: Option<ParquetRecordBatchReader>,
-    first_error: Arc<Mutex<Option<Error>>>,
-    schema: SchemaRef,
-    /// For each output column, its index in the decoded batch, or `None` if it is all null.
-    sources: Vec<Option<usize>>,
-}
-
-impl FileRows {
-    fn project(&self, decoded: RecordBatch) -> std::result::Result<RecordBatch, ArrowError> {
-        let rows = decoded.num_rows();
-        let columns: Vec<ArrayRef> = (self.sources.iter().zip(self.schema.fields()))
-            .map(|(source, field)| match source {
-                Some(i) => widen_to(decoded.column(*i).clone(), field.data_type()),
-                None => new_null_array(field.data_type(), rows),
-            })
-            .collect();
-        RecordBatch::try_new_with_options(
-            self.schema.clone(),
-            columns,
-            &RecordBatchOptions::new().with_row_count(Some(rows)),
-        )
-    }
-}
-
-impl Iterator for FileRows {
-    type Item = Result<RecordBatch>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let reader = self.reader.as_mut()?;
-        let next = catch_corruption(&self.file.path, 0, || {
-            reader.next().transpose().map_err(|e| e.to_string())
-        });
-        let output = match next {
-            Ok(Some(batch)) => self
-                .project(batch)
-                .map_err(|e| corrupt(&self.file.path, 0, e.to_string())),
-            Ok(None) => {
-                self.reader = None;
-                return None;
-            }
-            Err(error) => Err(self.first_error.lock().take().unwrap_or(error)),
-        };
-        if output.is_err() {
-            // End the stream after an error, so that a caller cannot mistake the remaining rows for
-            // a complete result.
-            self.reader = None;
-        }
-        Some(output)
-    }
 }
 
 #[cfg(test)]

@@ -7,14 +7,15 @@
 //! ```
 //!
 //! The tail is loaded with a single read when the file is opened. The caller must supply rows
-//! sorted by (series key, time) and deduplicated; debug builds check the order. Dropping an
-//! unfinished writer removes its file.
+//! sorted by (series key, time) and deduplicated; debug builds check the order. A compacted file
+//! may store them [tiled](tiling). Dropping an unfinished writer removes its file.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
+use arrow::array::{AsArray, RecordBatch};
+use arrow::compute::concat_batches;
 use arrow::datatypes::{Schema, SchemaRef, TimestampNanosecondType};
 use model::{ColumnKind, Epoch, LogIndex, TableSchema};
 use parquet::arrow::arrow_writer::{ArrowColumnWriter, ArrowRowGroupWriterFactory, compute_leaves};
@@ -26,9 +27,10 @@ use parquet::file::metadata::KeyValue;
 use parquet::file::writer::SerializedFileWriter;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::encoding::{self, EncodingProfile, ROW_GROUP_ROWS, SAMPLE_ROWS};
+use super::encoding::{self, EncodingProfile, FileFormat, ROW_GROUP_ROWS, SAMPLE_ROWS};
 use super::page_checksums::{self, PageChecksum};
 use super::tag_encoder::TagEncoder;
+use super::tiling::{self, TileShape, Tiling};
 use super::{ParquetFiles, path};
 use crate::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes, rows_within};
 use crate::fs::WriteFile;
@@ -96,6 +98,11 @@ const MAX_TAG_BYTES: usize = 8 << 20;
 const ROW_GROUP_BYTES: usize = 64 << 20;
 /// Maximum bytes of rows buffered before encodings are chosen.
 const MAX_SAMPLE_BYTES: usize = 16 << 20;
+/// Maximum number of bands in a row group of a tiled file.
+const BANDS_PER_GROUP: usize = ROW_GROUP_ROWS / tiling::BAND_ROWS;
+/// Size in bytes at which a band, and with it the row group, ends early. Readers that sort a tiled
+/// file hold one band in memory.
+const MAX_BAND_BYTES: usize = 2 * MAX_SAMPLE_BYTES;
 /// Maximum length in bytes of a file's key bound in the manifest.
 const MAX_BOUND_BYTES: usize = 256;
 /// Maximum total bytes of the key bounds of all files in one flush.
@@ -112,6 +119,25 @@ struct Encoder {
     group_rows: usize,
     tags: usize,
     tag_compression: Compression,
+    tiles: Option<TileShape>,
+}
+
+/// Rows that await encoding.
+#[derive(Default)]
+struct PendingRows {
+    batches: Vec<RecordBatch>,
+    rows: usize,
+    bytes: usize,
+}
+
+impl PendingRows {
+    fn push(&mut self, batch: RecordBatch) {
+        self.rows += batch.num_rows();
+        self.bytes += estimate_batch_bytes(&batch);
+        // The batch may be a few rows of this day that retain the buffers of large rows of other
+        // days.
+        self.batches.push(compact_batch(batch));
+    }
 }
 
 /// The writer for one column of a row group.
@@ -128,9 +154,9 @@ pub struct FileWriter {
     relative_path: String,
     path: PathBuf,
     file: Option<Box<dyn WriteFile>>,
-    /// Rows buffered until encodings are chosen.
-    sample: Vec<RecordBatch>,
-    sample_bytes: usize,
+    tiling: Tiling,
+    /// The sample until encodings are chosen, and then the current band of a tiled file.
+    pending: PendingRows,
     encoder: Option<Encoder>,
     pages: Vec<PageChecksum>,
     hash: Xxh3,
@@ -182,8 +208,8 @@ impl FileWriter {
             relative_path,
             path,
             file: Some(file),
-            sample: Vec::new(),
-            sample_bytes: 0,
+            tiling: *files.tiling.lock(),
+            pending: PendingRows::default(),
             encoder: None,
             pages: Vec::new(),
             hash: Xxh3::new(),
@@ -202,7 +228,7 @@ impl FileWriter {
 
     /// Returns the bytes buffered for the current row group.
     pub(crate) fn buffered_bytes(&self) -> usize {
-        self.sample_bytes + self.encoder.as_ref().map_or(0, Encoder::group_bytes)
+        self.pending.bytes + self.encoder.as_ref().map_or(0, Encoder::group_bytes)
     }
 
     /// Ends the current row group early to release its memory.
@@ -210,6 +236,7 @@ impl FileWriter {
         if self.encoder.is_none() && self.rows > 0 {
             self.choose_encodings()?;
         }
+        self.encode_band()?;
         if self.encoder.as_ref().is_some_and(|e| e.group_rows > 0) {
             self.finish_row_group()?;
         }
@@ -230,11 +257,12 @@ impl FileWriter {
         self.update_stats(batch);
         match (&mut self.encoder, self.spec.profile) {
             (None, EncodingProfile::Compact) => {
-                // The batch may be a few rows of this day that retain the buffers of large rows of
-                // other days.
-                self.sample.push(compact_batch(batch.clone()));
-                self.sample_bytes += estimate_batch_bytes(batch);
-                if self.rows >= SAMPLE_ROWS as u64 || self.sample_bytes >= MAX_SAMPLE_BYTES {
+                self.pending.push(batch.clone());
+                let sample_rows = match self.tiling {
+                    Tiling::Auto => tiling::BAND_ROWS,
+                    Tiling::Off | Tiling::Fixed(_) => SAMPLE_ROWS,
+                };
+                if self.pending.rows >= sample_rows || self.pending.bytes >= MAX_SAMPLE_BYTES {
                     self.choose_encodings()?;
                 }
                 Ok(())
@@ -290,41 +318,29 @@ impl FileWriter {
 
     /// Chooses the encodings and encodes the buffered rows.
     fn choose_encodings(&mut self) -> Result<()> {
-        let sample = std::mem::take(&mut self.sample);
-        self.sample_bytes = 0;
-        let encodings = match self.spec.profile {
-            EncodingProfile::Fast => encoding::default_encodings(&self.spec.table),
+        let (table, sample) = (&self.spec.table, std::mem::take(&mut self.pending).batches);
+        let format = match self.spec.profile {
+            EncodingProfile::Fast => encoding::fastest_format(table),
             EncodingProfile::Compact => {
-                let mut remaining = SAMPLE_ROWS;
-                let mut columns: Vec<Vec<ArrayRef>> = vec![Vec::new(); self.schema.fields().len()];
-                for batch in &sample {
-                    let rows = batch.num_rows().min(remaining);
-                    remaining -= rows;
-                    for (column, array) in columns.iter_mut().zip(batch.columns()) {
-                        column.push(array.slice(0, rows));
-                    }
+                let may_tile = self.tiling == Tiling::Auto;
+                let mut format =
+                    encoding::choose_by_sampling(table, &self.schema, &sample, may_tile)
+                        .map_err(|e| self.encode_error(e))?;
+                if let Tiling::Fixed(shape) = self.tiling {
+                    format.tiles = Some(shape);
                 }
-                encoding::choose_by_sampling(&self.spec.table, &self.schema, &columns)
-                    .map_err(|e| self.encode_error(e))?
+                format
             }
         };
         self.encoder = Some(
-            self.create_encoder(&encodings)
+            self.create_encoder(&format)
                 .map_err(|e| self.encode_error(e))?,
         );
         sample.iter().try_for_each(|batch| self.encode(batch))
     }
 
-    fn create_encoder(
-        &self,
-        encodings: &[encoding::ColumnEncoding],
-    ) -> std::result::Result<Encoder, ParquetError> {
-        let properties = encoding::writer_properties(
-            &self.spec.table,
-            &self.schema,
-            encodings,
-            self.spec.profile,
-        );
+    fn create_encoder(&self, format: &FileFormat) -> std::result::Result<Encoder, ParquetError> {
+        let properties = encoding::writer_properties(&self.spec.table, &self.schema, format);
         let parquet_schema = ArrowSchemaConverter::new().convert(&self.schema)?;
         let mut parquet = SerializedFileWriter::new(
             OutputBuffer::default(),
@@ -345,6 +361,7 @@ impl FileWriter {
             group_rows: 0,
             tags,
             tag_compression,
+            tiles: format.tiles,
         })
     }
 
@@ -352,17 +369,44 @@ impl FileWriter {
         let mut start = 0;
         while start < batch.num_rows() {
             let encoder = self.encoder.as_mut().expect("encodings are chosen");
-            let rows = (ROW_GROUP_ROWS - encoder.group_rows).min(batch.num_rows() - start);
+            let free_rows = match encoder.tiles {
+                Some(shape) => shape.band_rows - self.pending.rows,
+                None => ROW_GROUP_ROWS - encoder.group_rows,
+            };
+            let rows = free_rows.min(batch.num_rows() - start);
             let rows = rows_within(batch, start, rows, BATCH_BYTES);
-            let encoded = encoder.append(&self.schema, &batch.slice(start, rows));
-            let full = encoder.is_full();
-            encoded.map_err(|e| self.encode_error(e))?;
-            if full {
-                self.finish_row_group()?;
-            }
+            let part = batch.slice(start, rows);
             start += rows;
+            if encoder.tiles.is_none() {
+                let encoded = encoder.append(&self.schema, &part);
+                encoded.map_err(|e| self.encode_error(e))?;
+            } else {
+                self.pending.push(part);
+                if rows == free_rows {
+                    self.encode_band()?;
+                }
+            }
+            let is_full = self.encoder.as_ref().is_some_and(Encoder::is_full);
+            if is_full || self.pending.bytes >= MAX_BAND_BYTES {
+                self.flush_row_group()?;
+            }
         }
         Ok(())
+    }
+
+    /// Encodes the pending rows of a tiled file as one band. If they are too few, the caller must
+    /// end the row group.
+    fn encode_band(&mut self) -> Result<()> {
+        let batches = std::mem::take(&mut self.pending).batches;
+        let (Some(first), Some(encoder)) = (batches.first(), &mut self.encoder) else {
+            return Ok(());
+        };
+        let shape = encoder.tiles.expect("only a tiled file has pending rows");
+        let band = concat_batches(&first.schema(), &batches).expect("the batches have one schema");
+        let encoded = tiling::slice_band(&band, shape.page_rows)
+            .iter()
+            .try_for_each(|slice| encoder.append(&self.schema, slice));
+        encoded.map_err(|e| self.encode_error(e))
     }
 
     /// Closes the row group and writes it to the file.
@@ -550,7 +594,9 @@ impl Encoder {
     /// Returns whether the row group has reached a size limit.
     fn is_full(&self) -> bool {
         let has_large_dictionary = |writer: &ColumnWriter| matches!(writer, ColumnWriter::Tag(tag) if tag.dictionary_bytes() >= MAX_TAG_BYTES);
-        self.group_rows == ROW_GROUP_ROWS
+        let max_rows =
+            (self.tiles).map_or(ROW_GROUP_ROWS, |shape| shape.band_rows * BANDS_PER_GROUP);
+        self.group_rows == max_rows
             || self.group.iter().any(has_large_dictionary)
             || self.group_bytes() >= ROW_GROUP_BYTES
     }
@@ -610,7 +656,8 @@ impl Encoder {
             ("alluvium.table", spec.table.name.to_string()),
             ("alluvium.log", format!("{}..={}", spec.from, spec.to)),
         ];
-        for (key, value) in key_values {
+        let bands = (self.tiles).map(|shape| (tiling::FOOTER_KEY, shape.band_rows.to_string()));
+        for (key, value) in key_values.into_iter().chain(bands) {
             self.parquet
                 .append_key_value_metadata(KeyValue::new(key.to_owned(), value));
         }

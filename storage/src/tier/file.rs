@@ -38,13 +38,13 @@ impl TieredFile {
 
     /// Reads a page and verifies it against `checksum`, its xxh3-64.
     ///
-    /// On a cache miss, `read_ahead` returns the offset up to which the caller will read on, and
-    /// the same request fetches those bytes into the cache.
+    /// On a cache miss, `read_ahead` returns the offset up to which the caller will read on, at
+    /// most the offset that it is given. The same request fetches those bytes into the cache.
     pub(crate) fn read_page(
         &self,
         page: Range<u64>,
         checksum: u64,
-        read_ahead: impl FnOnce() -> u64,
+        read_ahead: impl FnOnce(u64) -> u64,
     ) -> Result<Bytes> {
         let cache = &self.tier.cache;
         let is_intact = |bytes: &[u8]| xxh3_64(bytes) == checksum;
@@ -53,7 +53,7 @@ impl TieredFile {
             return Ok(bytes);
         }
         let max_bytes = cache.max_range_bytes();
-        let end = read_ahead().min(page.start + max_bytes).max(page.end);
+        let end = read_ahead(page.start + max_bytes).max(page.end);
         let fetched = self.tier.read(&self.object.1, page.start..end)?;
         let bytes = &fetched[..(page.end - page.start) as usize];
         if !is_intact(bytes) {

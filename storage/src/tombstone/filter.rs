@@ -71,11 +71,12 @@ impl TombstoneFilter {
         tombstones.map(|tombstone| tombstone.index).collect()
     }
 
-    /// Returns the sorted, disjoint ranges of deleted rows in `batch`, which must be sorted and laid
-    /// out by [`crate::scan::layout`].
+    /// Returns the sorted, disjoint ranges of deleted rows in `batch`, which must be laid out by
+    /// [`crate::scan::layout`]. Consecutive rows of one series must be in time order.
     pub(crate) fn deleted_rows(&self, batch: &RecordBatch, tags: KeyColumns) -> Vec<Range<usize>> {
         let runs = SeriesRuns::with_keys(batch, tags);
-        let Some(last_run) = runs.len().checked_sub(1) else {
+        let keys = (0..runs.len()).map(|run| runs.key(run));
+        let Some((min_key, max_key)) = keys.clone().min().zip(keys.max()) else {
             return Vec::new();
         };
         // Most deletes name a few devices, which few batches contain.
@@ -83,7 +84,7 @@ impl TombstoneFilter {
             .predicates
             .iter()
             .map(|(tombstone, position)| &tombstone.predicates[*position].condition)
-            .filter(|condition| condition.may_match_keys(runs.key(0), runs.key(last_run)))
+            .filter(|condition| condition.may_match_keys(min_key, max_key))
             .collect();
         if conditions.is_empty() {
             return Vec::new();
@@ -108,8 +109,8 @@ impl TombstoneFilter {
         deleted
     }
 
-    /// Removes the deleted rows from `rows`. Unless the filter is empty, they must be sorted and
-    /// laid out by [`crate::scan::layout`].
+    /// Removes the deleted rows from `rows`. Unless the filter is empty, they must suit
+    /// [`deleted_rows`](TombstoneFilter::deleted_rows).
     pub(crate) fn apply(self, table: &TableSchema, rows: BatchIter) -> BatchIter {
         if self.is_empty() {
             return rows;

@@ -4,5 +4,7 @@
 mod compaction;
 mod corruption;
 mod faults;
+mod page_cache;
 mod reading;
 mod support;
+mod tiling;

@@ -46,7 +46,7 @@ impl TableRows {
     }
 
     /// Returns which series match the request's tag filters, or `None` if it has none.
-    fn selected_series(&self, request: &ScanRequest) -> Option<Vec<bool>> {
+    pub(super) fn selected_series(&self, request: &ScanRequest) -> Option<Vec<bool>> {
         let filter = KeyFilter::new(request);
         (!filter.is_empty()).then(|| {
             (0..self.series)

@@ -305,6 +305,7 @@ impl TestNode {
             fields: Vec::new(),
             batch_rows: 1_000,
             cancelled: Arc::default(),
+            page_cache: None,
         };
         let mut rows = Vec::new();
         for shard in self.cluster.metadata().shards() {

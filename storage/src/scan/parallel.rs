@@ -1,0 +1,147 @@
+//! Unordered scans that several threads read at once.
+//!
+//! The scan is divided into tasks: some row groups of a file, some chunks of a memtable, or a group
+//! of sources that must be merged. Each stream takes the next task when it has finished one, as in
+//! morsel-driven parallelism (Leis et al., 2014).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::overlap::{SourceGroup, SourceRef};
+use super::sources::{coalesce_batches, read_group};
+use super::{BatchIter, ReadView, ScanRequest};
+use crate::Result;
+use crate::memtable::{TableRows, UnsortedScan};
+use crate::scan_request::chain_streams;
+use crate::sst::FilePart;
+
+/// Minimum number of batches that is worth a task or a stream of its own.
+const MIN_TASK_BATCHES: usize = 8;
+/// A source is divided into at most this many tasks per stream, so that the streams end together.
+const TASKS_PER_STREAM: usize = 4;
+
+/// Opens a part of a scan.
+type ScanTask = Box<dyn FnOnce() -> Result<BatchIter> + Send>;
+
+/// The options of [`ReadView::scan_parallel`].
+#[derive(Clone, Copy, Debug)]
+pub struct ParallelScan {
+    /// Maximum number of streams.
+    pub max_streams: usize,
+    /// Whether a memtable without duplicate rows is read in arrival order instead of being sorted.
+    pub skips_sorting: bool,
+}
+
+impl ReadView {
+    /// Returns one or more streams that together have the rows of [`scan`](ReadView::scan), in no
+    /// particular order. They share their work, so a stream that is not read delays no other.
+    ///
+    /// Only sources that may share a row are merged. Blocks while it examines new memtable rows.
+    pub fn scan_parallel(
+        &self,
+        request: &ScanRequest,
+        options: ParallelScan,
+    ) -> Result<Vec<BatchIter>> {
+        // Merging the rows of a few devices costs less than examining all new rows.
+        if request.selects_devices() {
+            return Ok(vec![self.scan_by_time(request)?]);
+        }
+        let (view, request) = (Arc::new(self.clone()), self.prepare_request(request)?);
+        let streams = tasks_for(self.estimate_rows(&request), &request, options.max_streams);
+        let options = ParallelScan {
+            max_streams: streams,
+            ..options
+        };
+        let (request, mut tasks) = (Arc::new(request), VecDeque::new());
+        for group in self.independent_groups(&request) {
+            tasks.extend(divide_group(&view, group, &request, options)?);
+        }
+        let streams = streams.min(tasks.len()).max(1);
+        let tasks = Arc::new(Mutex::new(tasks));
+        let stream = |_| {
+            let tasks = tasks.clone();
+            let next_task = std::iter::from_fn(move || tasks.lock().pop_front());
+            let rows = chain_streams(next_task.map(|task: ScanTask| task()));
+            coalesce_batches(rows, request.batch_rows)
+        };
+        Ok((0..streams).map(stream).collect())
+    }
+
+    /// Reads one of the [independent groups](ReadView::independent_groups) of `request` in no
+    /// particular order.
+    pub(super) fn read_group_unordered(
+        &self,
+        group: &SourceGroup,
+        request: &ScanRequest,
+    ) -> Result<BatchIter> {
+        match self.unsorted_rows(group, request) {
+            Some(rows) => Ok(UnsortedScan::new(rows, request)?.read_part(0, 1)),
+            None => self.read_source_group(group, request),
+        }
+    }
+
+    /// Returns the rows of `group`, if it is one memtable that can be read in arrival order. A
+    /// single batch is sorted anyway, which is cheap and keeps small results tidy.
+    fn unsorted_rows(&self, group: &SourceGroup, request: &ScanRequest) -> Option<Arc<TableRows>> {
+        let [SourceRef::Memtable(index)] = &group.sources[..] else {
+            return None;
+        };
+        let memtable = &self.memtables[*index];
+        let rows = memtable.tables.get(&request.table.id)?;
+        let is_eligible = group.is_unique
+            && rows.rows() > request.batch_rows
+            && !self.range.is_narrower_than(memtable.range_version)
+            && (self.memtable_tombstones(memtable.sealed_at, request)).is_empty();
+        is_eligible.then(|| rows.clone())
+    }
+}
+
+/// Returns the number of tasks that `rows` rows are worth, from one to `max_tasks`.
+fn tasks_for(rows: u64, request: &ScanRequest, max_tasks: usize) -> usize {
+    let batches = rows / request.batch_rows.max(1) as u64;
+    (batches / MIN_TASK_BATCHES as u64).clamp(1, max_tasks.max(1) as u64) as usize
+}
+
+/// Returns the tasks that read `group`.
+fn divide_group(
+    view: &Arc<ReadView>,
+    group: SourceGroup,
+    request: &Arc<ScanRequest>,
+    options: ParallelScan,
+) -> Result<Vec<ScanTask>> {
+    let max_tasks = match options.max_streams {
+        1 => 1,
+        streams => streams * TASKS_PER_STREAM,
+    };
+    let mut tasks: Vec<ScanTask> = Vec::new();
+    if let [SourceRef::File(file)] = &group.sources[..] {
+        let count = tasks_for(file.rows, request, max_tasks);
+        for index in 0..count {
+            let (view, request, file) = (view.clone(), request.clone(), file.clone());
+            let part = FilePart {
+                index,
+                count,
+                is_sorted: false,
+            };
+            tasks.push(Box::new(move || {
+                let source = view.file_source(&file, &request);
+                read_group(vec![source], &view.parquet, &request, part)
+            }));
+        }
+    } else if options.skips_sorting
+        && let Some(rows) = view.unsorted_rows(&group, request)
+    {
+        let count = tasks_for(rows.rows() as u64, request, max_tasks);
+        let scan = UnsortedScan::new(rows, request)?;
+        for index in 0..count {
+            let scan = scan.clone();
+            tasks.push(Box::new(move || Ok(scan.read_part(index, count))));
+        }
+    } else {
+        let (view, request) = (view.clone(), request.clone());
+        tasks.push(Box::new(move || view.read_source_group(&group, &request)));
+    }
+    Ok(tasks)
+}

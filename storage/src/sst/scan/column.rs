@@ -1,0 +1,309 @@
+//! The decoded pages of one column chunk during a scan. Rows are numbered within the row group.
+//!
+//! The caller [plans](ColumnReader::plan) which rows it will need. Their pages are then loaded in
+//! order, from the page cache or the file, and held until the caller releases them.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use arrow::array::{
+    Array, ArrayData, ArrayRef, AsArray, MutableArrayData, StringViewBuilder, UInt32Array,
+    make_array,
+};
+use arrow::buffer::BooleanBuffer;
+use arrow::compute::take;
+
+use super::ScanContext;
+use super::decoder::{PageDecoder, page_locations};
+use crate::Result;
+use crate::batch_size::compact_strings;
+use crate::merge::SeriesRuns;
+use crate::page_cache::{DecodedPage, PageSlot};
+use crate::sst::reader::corrupt;
+
+/// Rows of one page: its index, and the rows counted from its start.
+type PageRows = (usize, Range<usize>);
+
+/// Reads one column chunk.
+pub(super) struct ColumnReader {
+    context: Arc<ScanContext>,
+    group: usize,
+    leaf: usize,
+    /// The first row of each page, followed by the row count.
+    bounds: Vec<usize>,
+    /// The pages that are loaded and not released.
+    pages: Vec<Option<Arc<DecodedPage>>>,
+    /// Number of leading pages that have been released.
+    released: usize,
+    /// The planned pages that are not loaded yet, ascending.
+    pending: VecDeque<usize>,
+    decoder: Option<PageDecoder>,
+    /// The chunk's slots in the page cache, if the scan uses it.
+    slots: Option<Arc<[PageSlot]>>,
+}
+
+impl ColumnReader {
+    /// Creates a reader without reading anything.
+    pub(super) fn new(
+        context: Arc<ScanContext>,
+        group: usize,
+        leaf: usize,
+    ) -> Result<ColumnReader> {
+        let file = &context.file;
+        let locations = page_locations(file, group, leaf);
+        let bounds: Vec<usize> = (locations.iter().map(|page| page.first_row_index))
+            .chain([file.arrow.metadata().row_group(group).num_rows()])
+            .map(|row| row as usize)
+            .collect();
+        if bounds[0] != 0 || !bounds.is_sorted_by(|a, b| a < b) {
+            return Err(corrupt(&file.path, 0, "the offset index is invalid"));
+        }
+        let pages = vec![None; locations.len()];
+        let cache = context.request.page_cache.as_ref();
+        let slots = cache.map(|_| file.page_slots(group, leaf, locations.len()));
+        Ok(ColumnReader {
+            context,
+            group,
+            leaf,
+            bounds,
+            pages,
+            released: 0,
+            pending: VecDeque::new(),
+            decoder: None,
+            slots,
+        })
+    }
+
+    /// Returns whether the scan returns the column.
+    pub(super) fn is_output(&self) -> bool {
+        self.context.leaves.contains(&Some(self.leaf))
+    }
+
+    fn is_tag(&self) -> bool {
+        self.context.tag_leaves.contains(&self.leaf)
+    }
+
+    /// Cuts `rows` at page boundaries.
+    fn split(&self, rows: Range<usize>) -> impl Iterator<Item = PageRows> {
+        let Range { start, end } = rows;
+        let first = self.bounds.partition_point(|&bound| bound <= start) - 1;
+        (first..self.pages.len())
+            .take_while(move |&page| self.bounds[page] < end)
+            .map(move |page| {
+                let (offset, page_end) = (self.bounds[page], self.bounds[page + 1]);
+                (page, start.max(offset) - offset..end.min(page_end) - offset)
+            })
+    }
+
+    fn split_all(&self, ranges: &[Range<usize>]) -> Vec<PageRows> {
+        let parts = ranges.iter().flat_map(|rows| self.split(rows.clone()));
+        parts.collect()
+    }
+
+    /// Declares the rows that will be needed, and drops the pages of all others.
+    pub(super) fn plan(&mut self, ranges: &[Range<usize>]) {
+        let parts = self.split_all(ranges);
+        self.plan_pages(parts.into_iter().map(|(page, _)| page));
+    }
+
+    fn plan_pages(&mut self, pages: impl Iterator<Item = usize>) {
+        let mut is_needed = vec![false; self.pages.len()];
+        pages.for_each(|page| is_needed[page] = true);
+        self.pending.clear();
+        self.decoder = None;
+        for (index, (page, is_needed)) in self.pages.iter_mut().zip(is_needed).enumerate() {
+            if !is_needed {
+                *page = None;
+            } else if page.is_none() {
+                self.pending.push_back(index);
+            }
+        }
+    }
+
+    /// Loads the planned pages that start before `row`.
+    pub(super) fn load_before(&mut self, row: usize) -> Result<()> {
+        while let Some(&page) = self.pending.front()
+            && self.bounds[page] < row
+        {
+            self.pages[page] = Some(self.load(page)?);
+            self.pending.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Loads `page`, which is the first pending one.
+    fn load(&mut self, page: usize) -> Result<Arc<DecodedPage>> {
+        let context = &self.context;
+        let cache = context.request.page_cache.as_ref().zip(self.slots.as_ref());
+        let mut decoder = match self.decoder.take_if(|d| d.next_page() == Some(page)) {
+            Some(decoder) => decoder,
+            None => {
+                let cached = cache.and_then(|(cache, slots)| cache.get(&slots[page], context.tick));
+                if let Some(cached) = cached {
+                    return Ok(cached);
+                }
+                let is_missing = |later: &usize| cache.is_none_or(|(_, s)| !s[*later].is_filled());
+                let later = self.pending.iter().skip(1).copied().filter(is_missing);
+                PageDecoder::new(context, self.group, self.leaf, &self.bounds, page, later)?
+            }
+        };
+        let values = decoder.decode_next()?;
+        if decoder.next_page().is_some() {
+            self.decoder = Some(decoder);
+        }
+        let decoded = match values.as_string_view_opt().filter(|_| self.is_tag()) {
+            Some(strings) => {
+                let runs = SeriesRuns::from_columns(&[strings], strings.len());
+                let starts = (0..runs.len()).map(|run| runs.start(run) as u32);
+                let values = take(strings, &UInt32Array::from_iter_values(starts), None)
+                    .expect("every run starts within the page");
+                let ends = (0..runs.len()).map(|run| runs.end(run) as u32);
+                DecodedPage::Runs(ends.collect(), values.as_string_view().clone())
+            }
+            None => DecodedPage::Values(values.to_data()),
+        };
+        if let Some((cache, slots)) = cache {
+            cache.offer(slots, page, &decoded, context.tick);
+        }
+        Ok(Arc::new(decoded))
+    }
+
+    /// Drops the pages that end at or before `row`.
+    pub(super) fn release_before(&mut self, row: usize) {
+        while self.released < self.pages.len() && self.bounds[self.released + 1] <= row {
+            self.pages[self.released] = None;
+            self.released += 1;
+        }
+    }
+
+    fn page(&self, page: usize) -> &DecodedPage {
+        self.pages[page].as_deref().expect("the page is loaded")
+    }
+
+    /// Returns the parts of the ascending `ranges` whose rows pass a filter.
+    ///
+    /// `evaluate` returns one bit for each of the given rows of a page. A page for which
+    /// `passes_entirely` holds is not loaded. Up to `max_gap` failing rows between passing ones are
+    /// included.
+    pub(super) fn filter(
+        &mut self,
+        ranges: &[Range<usize>],
+        max_gap: usize,
+        passes_entirely: impl Fn(usize) -> bool,
+        evaluate: impl Fn(&DecodedPage, Range<usize>) -> BooleanBuffer,
+    ) -> Result<Vec<Range<usize>>> {
+        let parts = self.split_all(ranges);
+        let by_page = || parts.chunk_by(|a, b| a.0 == b.0);
+        let pages = by_page().map(|parts| parts[0].0);
+        self.plan_pages(pages.filter(|&page| !passes_entirely(page)));
+        self.load_before(usize::MAX)?;
+        let mut passing: Vec<Range<usize>> = Vec::new();
+        for parts in by_page() {
+            let (page, first) = (parts[0].0, parts[0].1.start);
+            let hull = first..parts[parts.len() - 1].1.end;
+            let bits = match passes_entirely(page) {
+                true => BooleanBuffer::new_set(hull.len()),
+                false => evaluate(self.page(page), hull),
+            };
+            for (_, rows) in parts {
+                let offset = self.bounds[page] + rows.start;
+                let bits = bits.slice(rows.start - first, rows.len());
+                for (i, (start, end)) in bits.set_slices().enumerate() {
+                    // The gap before a part may hold rows that another filter has excluded.
+                    let max_gap = if i == 0 { 0 } else { max_gap };
+                    match passing.last_mut() {
+                        Some(last) if offset + start <= last.end + max_gap => {
+                            last.end = offset + end
+                        }
+                        _ => passing.push(offset + start..offset + end),
+                    }
+                }
+            }
+        }
+        Ok(passing)
+    }
+
+    /// Returns the runs of a tag within `rows`, whose pages must be loaded.
+    pub(super) fn runs(
+        &self,
+        rows: Range<usize>,
+    ) -> impl Iterator<Item = (Range<usize>, Option<&str>)> {
+        self.split(rows).flat_map(move |(page, rows)| {
+            let offset = self.bounds[page];
+            runs_of(self.page(page), rows)
+                .map(move |(run, value)| (offset + run.start..offset + run.end, value))
+        })
+    }
+
+    /// Returns the values of `ranges`, which must be planned and have `rows` rows in total.
+    pub(super) fn gather(&mut self, ranges: &[Range<usize>], rows: usize) -> Result<ArrayRef> {
+        self.load_before(ranges.iter().map(|range| range.end).max().unwrap_or(0))?;
+        Ok(compact_strings(match self.is_tag() {
+            true => self.gather_tag(ranges, rows),
+            false => self.gather_values(ranges, rows),
+        }))
+    }
+
+    /// The rows of a run get identical views, which lets consumers find the runs cheaply.
+    fn gather_tag(&self, ranges: &[Range<usize>], rows: usize) -> ArrayRef {
+        let mut strings = StringViewBuilder::with_capacity(rows);
+        for (run, value) in ranges.iter().flat_map(|range| self.runs(range.clone())) {
+            match value {
+                Some(value) => strings
+                    .try_append_value_n(value, run.len())
+                    .expect("a tag is shorter than 4 GiB"),
+                None => run.for_each(|_| strings.append_null()),
+            }
+        }
+        Arc::new(strings.finish())
+    }
+
+    fn gather_values(&self, ranges: &[Range<usize>], rows: usize) -> ArrayRef {
+        let parts = self.split_all(ranges);
+        // A slice retains its page, so it must cover a good part of it.
+        if let [(page, part)] = &parts[..]
+            && let values = values_of(self.page(*page))
+            && 2 * rows >= values.len()
+        {
+            return make_array(values.slice(part.start, rows));
+        }
+        let mut pages: Vec<usize> = parts.iter().map(|(page, _)| *page).collect();
+        pages.sort_unstable();
+        pages.dedup();
+        let sources = pages.iter().map(|&page| values_of(self.page(page)));
+        let mut values = MutableArrayData::new(sources.collect(), false, rows);
+        for (page, part) in parts {
+            let source = pages.partition_point(|&other| other < page);
+            values
+                .try_extend(source, part.start, part.end)
+                .expect("the values have a fixed width");
+        }
+        make_array(values.freeze())
+    }
+}
+
+/// Returns the values of a page of the time or a field.
+pub(super) fn values_of(page: &DecodedPage) -> &ArrayData {
+    match page {
+        DecodedPage::Values(values) => values,
+        DecodedPage::Runs(..) => unreachable!("only a tag is decoded into runs"),
+    }
+}
+
+/// Returns the runs within `rows` of a page of a tag.
+pub(super) fn runs_of(
+    page: &DecodedPage,
+    rows: Range<usize>,
+) -> impl Iterator<Item = (Range<usize>, Option<&str>)> {
+    let DecodedPage::Runs(ends, values) = page else {
+        unreachable!("a tag is decoded into runs")
+    };
+    let Range { mut start, end } = rows;
+    let first = ends.partition_point(|&run_end| run_end as usize <= start);
+    (first..ends.len()).map_while(move |run| {
+        let rows = start..end.min(ends[run] as usize);
+        start = rows.end;
+        (!rows.is_empty()).then(|| (rows, values.is_valid(run).then(|| values.value(run))))
+    })
+}

@@ -1,0 +1,132 @@
+//! The scan of one file, one row group at a time.
+//!
+//! Statistics prune row groups and pages. The filters then turn the remaining rows into row ranges,
+//! and batches are assembled from those ranges of the decoded pages. Apart from decoding a page
+//! that is not cached, the work per row is a copy.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `row_group` | Selection and order of the rows of a row group, and their batches |
+//! | `column` | The decoded pages of a column chunk: filtering and gathering |
+//! | `decoder` | Reading, verifying and decoding pages |
+
+mod column;
+mod decoder;
+mod row_group;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use arrow::datatypes::{DataType, SchemaRef};
+
+use self::row_group::RowGroupScan;
+use super::deletion_vector::DeletionVector;
+use super::{ParquetFile, pruning};
+use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, chain_streams, projected_schema};
+use crate::{Error, Result};
+
+/// The share of a file that a scan reads, and the order of its rows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FilePart {
+    /// The scan reads part `index` of `count`, each with about equally many row groups.
+    pub(crate) index: usize,
+    pub(crate) count: usize,
+    /// Whether rows must be sorted by (series key, time). Otherwise they come in stored order, in
+    /// which only the rows of each series are in time order.
+    pub(crate) is_sorted: bool,
+}
+
+impl FilePart {
+    /// The whole file, sorted.
+    pub(crate) const SORTED: FilePart = FilePart {
+        index: 0,
+        count: 1,
+        is_sorted: true,
+    };
+    /// The whole file in stored order.
+    pub(crate) const STORED: FilePart = FilePart {
+        is_sorted: false,
+        ..FilePart::SORTED
+    };
+}
+
+/// The state that all columns and row groups of one file scan share.
+struct ScanContext {
+    file: Arc<ParquetFile>,
+    /// The request, with the values of each tag filter sorted.
+    request: ScanRequest,
+    schema: SchemaRef,
+    /// The leaf of each output column, or `None` if the file does not have it.
+    leaves: Vec<Option<usize>>,
+    /// The leaves of the file's tags, in key order.
+    tag_leaves: Vec<usize>,
+    /// The scan's tick of the page cache.
+    tick: u64,
+}
+
+impl ScanContext {
+    fn ensure_not_cancelled(&self) -> Result<()> {
+        match self.request.cancelled.load(Ordering::Relaxed) {
+            true => Err(Error::Closed {
+                resource: format!("a scan of {}", self.file.path.display()),
+            }),
+            false => Ok(()),
+        }
+    }
+}
+
+impl ParquetFile {
+    /// Returns the matching rows, sorted by (series key, time). Columns missing from the file are
+    /// null. The stream ends after the first error.
+    ///
+    /// For large rows, batches are smaller than requested, so that each takes at most about 4 MiB
+    /// plus one page per column.
+    pub fn scan(self: &Arc<Self>, request: &ScanRequest) -> Result<BatchIter> {
+        self.scan_part(request, FilePart::SORTED, Arc::default())
+    }
+
+    /// Like [`scan`](ParquetFile::scan), but reads only `part` and skips the rows in `deleted`.
+    pub(super) fn scan_part(
+        self: &Arc<Self>,
+        request: &ScanRequest,
+        part: FilePart,
+        deleted: Arc<DeletionVector>,
+    ) -> Result<BatchIter> {
+        let leaf_of = |id| self.leaf_index(ScanColumn::Column(id));
+        request.ensure_not_widened(|id| {
+            leaf_of(id).is_some_and(|leaf| {
+                *self.arrow.schema().field(leaf).data_type() == DataType::Float64
+            })
+        })?;
+        let metadata = self.arrow.metadata();
+        let mut groups = match self.pruning_predicate(request)? {
+            Some(predicate) => pruning::prune_row_groups(metadata, &predicate),
+            None => Vec::new(),
+        };
+        let total = groups.len();
+        groups.truncate(total * (part.index + 1) / part.count);
+        groups.drain(..total * part.index / part.count);
+        if groups.is_empty() {
+            return Ok(Box::new(std::iter::empty()));
+        }
+        let mut request = request.clone();
+        for filter in &mut request.tags {
+            filter.values.sort_unstable();
+        }
+        let tags = request.table.tags().into_iter();
+        let tag_leaves = tags.filter_map(|tag| leaf_of(tag.id)).collect();
+        let leaves = request.projection.iter();
+        let context = Arc::new(ScanContext {
+            file: self.clone(),
+            schema: projected_schema(&request.table, &request.projection),
+            leaves: leaves.map(|column| self.leaf_index(*column)).collect(),
+            tag_leaves,
+            tick: (request.page_cache.as_ref()).map_or(0, |cache| cache.next_tick()),
+            request,
+        });
+        Ok(chain_streams(groups.into_iter().map(move |group| {
+            let rows = RowGroupScan::new(context.clone(), group, &deleted, part.is_sorted)?;
+            Ok(Box::new(rows) as BatchIter)
+        })))
+    }
+}

@@ -1,0 +1,219 @@
+//! The scan of one row group: selects its rows, orders them and cuts them into batches.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+
+use arrow::array::{
+    BooleanBufferBuilder, RecordBatch, RecordBatchOptions, make_array, new_null_array,
+};
+use arrow::buffer::BooleanBuffer;
+
+use super::ScanContext;
+use super::column::{ColumnReader, runs_of, values_of};
+use crate::Result;
+use crate::batch_size::VALUE_BYTES;
+use crate::page_cache::DecodedPage;
+use crate::scan_request::widen_to;
+use crate::sst::batch_ranges::{self, BatchRange};
+use crate::sst::deletion_vector::DeletionVector;
+use crate::sst::pruning::{self, PruningPredicate};
+use crate::sst::reader::corrupt;
+
+/// Up to this many consecutive rows that fail a field filter are returned anyway. Copying them
+/// costs less than another row range, and the caller filters again.
+const MAX_FIELD_GAP_ROWS: usize = 16;
+
+/// The batches of one row group.
+pub(super) struct RowGroupScan {
+    context: Arc<ScanContext>,
+    group: usize,
+    /// The readers by leaf.
+    columns: BTreeMap<usize, ColumnReader>,
+    /// The rows that remain to be returned, in output order.
+    ranges: VecDeque<Range<usize>>,
+    /// The output never returns to a row before the last multiple of this number.
+    band_rows: usize,
+    batch_sizes: Vec<BatchRange>,
+}
+
+impl RowGroupScan {
+    /// Evaluates the filters. This decodes only the pages of filtered columns, and those of the
+    /// tags if a tiled file must be sorted.
+    pub(super) fn new(
+        context: Arc<ScanContext>,
+        group: usize,
+        deleted: &DeletionVector,
+        is_sorted: bool,
+    ) -> Result<RowGroupScan> {
+        context.ensure_not_cancelled()?;
+        let (file, request) = (&context.file, &context.request);
+        let metadata = file.arrow.metadata();
+        let predicate = file
+            .pruning_predicate(request)?
+            .expect("the predicate was resolved before");
+        let output_leaves: Vec<usize> = context.leaves.iter().copied().flatten().collect();
+        // Columns added after the file was written are all null, but still take memory.
+        let fixed_bytes = (request.projection.len() * VALUE_BYTES) as u64;
+        let mut scan = RowGroupScan {
+            context: context.clone(),
+            group,
+            columns: BTreeMap::new(),
+            ranges: VecDeque::new(),
+            band_rows: 1,
+            batch_sizes: batch_ranges::split_row_group(
+                metadata,
+                group,
+                &output_leaves,
+                fixed_bytes,
+                request.batch_rows,
+            ),
+        };
+        let candidates = pruning::prune_pages(metadata, group, &predicate);
+        let candidates = deleted.exclude_from(candidates, metadata, group);
+        let mut ranges = scan.apply_filters(candidates, &predicate)?;
+        if ranges.is_empty() {
+            return Ok(scan);
+        }
+        for &leaf in &output_leaves {
+            scan.column(leaf)?.plan(&ranges);
+        }
+        if let Some(band_rows) = file.band_rows.filter(|_| is_sorted) {
+            ranges = scan.sort_by_series(ranges)?;
+            scan.band_rows = band_rows;
+        }
+        scan.columns.retain(|_, column| column.is_output());
+        scan.ranges = ranges.into();
+        Ok(scan)
+    }
+
+    fn column(&mut self, leaf: usize) -> Result<&mut ColumnReader> {
+        Ok(match self.columns.entry(leaf) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                entry.insert(ColumnReader::new(self.context.clone(), self.group, leaf)?)
+            }
+        })
+    }
+
+    /// Returns the parts of `ranges` that pass the filters, the cheapest filter first.
+    fn apply_filters(
+        &mut self,
+        mut ranges: Vec<Range<usize>>,
+        predicate: &PruningPredicate<'_>,
+    ) -> Result<Vec<Range<usize>>> {
+        for &(leaf, filter) in &predicate.tags {
+            let evaluate = |page: &DecodedPage, rows: Range<usize>| {
+                let mut passes = BooleanBufferBuilder::new(rows.len());
+                for (run, value) in runs_of(page, rows) {
+                    let found = filter.values.binary_search_by(|v| v.as_deref().cmp(&value));
+                    passes.append_n(run.len(), found.is_ok());
+                }
+                passes.finish()
+            };
+            ranges = self.column(leaf)?.filter(&ranges, 0, |_| false, evaluate)?;
+        }
+        let (file, group) = (self.context.file.clone(), self.group);
+        let (first, last) = (*predicate.times.start(), *predicate.times.end());
+        if file.min_time < first || last < file.max_time {
+            let is_within =
+                |page| pruning::is_page_within_times(file.arrow.metadata(), group, page, predicate);
+            let evaluate = |page: &DecodedPage, rows: Range<usize>| {
+                let times = &values_of(page).buffer::<i64>(0)[rows];
+                BooleanBuffer::collect_bool(times.len(), |i| {
+                    (first <= times[i]) & (times[i] <= last)
+                })
+            };
+            let column = self.column(predicate.time_leaf)?;
+            ranges = column.filter(&ranges, 0, is_within, evaluate)?;
+        }
+        for &(leaf, filter) in &predicate.fields {
+            let evaluate = |page: &DecodedPage, rows: Range<usize>| {
+                let values = make_array(values_of(page).slice(rows.start, rows.len()));
+                filter.evaluate(values.as_ref())
+            };
+            let column = self.column(leaf)?;
+            ranges = column.filter(&ranges, MAX_FIELD_GAP_ROWS, |_| false, evaluate)?;
+        }
+        Ok(ranges)
+    }
+
+    /// Cuts ranges of a tiled file into runs of one series, and sorts those by series key. The sort
+    /// is stable, and the runs of a series are stored in time order.
+    fn sort_by_series(&mut self, ranges: Vec<Range<usize>>) -> Result<Vec<Range<usize>>> {
+        let context = self.context.clone();
+        for &leaf in &context.tag_leaves {
+            let column = self.column(leaf)?;
+            column.plan(&ranges);
+            column.load_before(usize::MAX)?;
+        }
+        let leaves = context.tag_leaves.iter();
+        let tags: Vec<&ColumnReader> = leaves.map(|leaf| &self.columns[leaf]).collect();
+        let mut runs = ranges;
+        for tag in &tags {
+            let parts = runs.into_iter().flat_map(|rows| tag.runs(rows));
+            runs = parts.map(|(rows, _)| rows).collect();
+        }
+        let mut keys: Vec<Option<&str>> = Vec::with_capacity(runs.len() * tags.len());
+        for rows in &runs {
+            for tag in &tags {
+                keys.push(tag.runs(rows.clone()).next().and_then(|(_, value)| value));
+            }
+        }
+        let mut order: Vec<usize> = (0..runs.len()).collect();
+        order.sort_by_key(|&run| &keys[run * tags.len()..(run + 1) * tags.len()]);
+        Ok(order.into_iter().map(|run| runs[run].clone()).collect())
+    }
+
+    /// Removes and returns the rows of the next batch.
+    fn take_ranges(&mut self) -> Vec<Range<usize>> {
+        let (mut taken, mut rows, mut max_rows) = (Vec::new(), 0, usize::MAX);
+        while let Some(range) = self.ranges.front_mut() {
+            let sizes = &self.batch_sizes;
+            let size = &sizes[sizes.partition_point(|size| size.rows.end <= range.start)];
+            max_rows = max_rows.min(size.batch_rows);
+            if rows >= max_rows {
+                break;
+            }
+            let end = (range.start + (max_rows - rows)).min(range.end.min(size.rows.end));
+            taken.push(range.start..end);
+            rows += end - range.start;
+            range.start = end;
+            if end == range.end {
+                self.ranges.pop_front();
+            }
+        }
+        taken
+    }
+
+    fn next_batch(&mut self) -> Result<RecordBatch> {
+        self.context.ensure_not_cancelled()?;
+        let ranges = self.take_ranges();
+        let rows: usize = ranges.iter().map(|range| range.len()).sum();
+        let context = &self.context;
+        let mut arrays = Vec::with_capacity(context.leaves.len());
+        for (leaf, field) in context.leaves.iter().zip(context.schema.fields()) {
+            arrays.push(match leaf.and_then(|leaf| self.columns.get_mut(&leaf)) {
+                Some(column) => widen_to(column.gather(&ranges, rows)?, field.data_type()),
+                None => new_null_array(field.data_type(), rows),
+            });
+        }
+        let next_row = self.ranges.front().map_or(usize::MAX, |range| range.start);
+        for column in self.columns.values_mut() {
+            column.release_before(next_row - next_row % self.band_rows);
+        }
+        let options = RecordBatchOptions::new().with_row_count(Some(rows));
+        RecordBatch::try_new_with_options(context.schema.clone(), arrays, &options)
+            .map_err(|error| corrupt(&context.file.path, 0, error.to_string()))
+    }
+}
+
+/// The caller must stop at the first error.
+impl Iterator for RowGroupScan {
+    type Item = Result<RecordBatch>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        (!self.ranges.is_empty()).then(|| self.next_batch())
+    }
+}

@@ -1,0 +1,60 @@
+//! Makes the model test use tiled files, the page cache and parallel scans.
+
+use std::sync::LazyLock;
+
+use storage::page_cache::{PageCache, PageCacheMetrics};
+use storage::scan::ParallelScan;
+use storage::sst::{TileShape, Tiling};
+
+use super::*;
+
+/// Returns a cache that is too small for all pages.
+pub(super) fn page_cache() -> Arc<PageCache> {
+    static CACHE: LazyLock<Arc<PageCache>> = LazyLock::new(|| {
+        let metrics = PageCacheMetrics::default();
+        Arc::new(PageCache::new(64 << 10, metrics, |work| work()))
+    });
+    CACHE.clone()
+}
+
+/// Returns the tiling for a compaction at log index `index`. The small shapes give files several
+/// bands and row groups.
+pub(super) fn tiling_at(index: usize) -> Tiling {
+    let fixed = |band_rows, page_rows| {
+        Tiling::Fixed(TileShape {
+            band_rows,
+            page_rows,
+        })
+    };
+    [Tiling::Off, fixed(16, 4), fixed(64, 8)][index % 3]
+}
+
+/// Checks that the streams of a parallel scan together return each row once. It takes small batches
+/// for a few rows to be worth several tasks, which is slow, so only some requests are checked.
+pub(super) fn check_parallel_scans(view: &ReadView, model: &Model, request: &ScanRequest) {
+    if request.batch_rows > 70 {
+        return;
+    }
+    let request = ScanRequest {
+        batch_rows: 2 + request.batch_rows % 5,
+        ..request.clone()
+    };
+    let options = ParallelScan {
+        max_streams: 3,
+        skips_sorting: true,
+    };
+    let mut streams = view.scan_parallel(&request, options).unwrap();
+    let mut batches: Vec<storage::Result<RecordBatch>> = Vec::new();
+    while !streams.is_empty() {
+        streams.retain_mut(|rows| {
+            let count = batches.len();
+            batches.extend(rows.next());
+            batches.len() > count
+        });
+    }
+    let [actual, expected] = [read(batches, &request), model.scan(&request)].map(|mut rows| {
+        rows.sort_by_cached_key(|row| format!("{row:?}"));
+        rows
+    });
+    assert_eq!(actual, expected, "parallel {request:?}");
+}
