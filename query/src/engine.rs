@@ -29,6 +29,7 @@ use crate::runtime::memory::spill;
 use crate::runtime::metrics::Metrics;
 use crate::runtime::panic_guard;
 use crate::runtime::registry::{QueryRegistry, query_id_range};
+use crate::scan::resources::ScanResources;
 use crate::session::SessionCache;
 use crate::system_sources::SystemSources;
 
@@ -102,7 +103,8 @@ impl Engine {
             registry: registry.clone(),
             sources: Arc::new(sources),
         };
-        let sessions = Arc::new(SessionCache::new(env.clone(), &options));
+        let scan_resources = ScanResources::new(&options, metrics.page_cache.clone());
+        let sessions = Arc::new(SessionCache::new(env.clone(), &options, scan_resources));
         let distributed = DistributedRuntime::new(cluster.clone(), sessions.clone(), env);
         let executor = Executor {
             cluster,

@@ -23,6 +23,8 @@ pub struct QueryOptions {
     /// Memory budget of all queries together, in bytes. Queries that exceed it spill, and then
     /// fail.
     pub memory_bytes: usize,
+    /// Size of the cache of decoded pages, in bytes. 0 switches it off.
+    pub page_cache_bytes: usize,
     /// Directory for spill files. It is emptied when the engine starts.
     pub spill_dir: PathBuf,
     /// Maximum total size of the spill files, in bytes.
@@ -58,6 +60,7 @@ impl QueryOptions {
     pub fn new(spill_dir: PathBuf, clock: Clock) -> QueryOptions {
         QueryOptions {
             memory_bytes: 512 << 20,
+            page_cache_bytes: 128 << 20,
             spill_dir,
             spill_bytes: 10 << 30,
             spill_files: 256,

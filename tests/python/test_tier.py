@@ -111,8 +111,8 @@ def store(tmp_path):
 
 
 @pytest.fixture
-def tiered(tmp_path, store):
-    with node(tmp_path, f"file://{store.root}") as server:
+def tiered(request, tmp_path, store):
+    with node(tmp_path, f"file://{store.root}", *getattr(request, "param", ())) as server:
         yield server
 
 
@@ -229,6 +229,7 @@ def test_days_move_once_the_setting_makes_them_due(tiered, store):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("tiered", [("--page-cache-bytes", 0)], indirect=True)
 def test_corrupt_object_is_an_error_but_a_corrupt_cache_is_not(tiered, store, tmp_path):
     def corrupt(path):
         path.write_bytes(bytes(byte ^ 1 for byte in path.read_bytes()))
@@ -253,8 +254,9 @@ def test_corrupt_object_is_an_error_but_a_corrupt_cache_is_not(tiered, store, tm
 
 @pytest.mark.slow
 def test_one_device_fetches_a_tenth_of_its_day_and_the_cache_is_bounded(tmp_path, store):
-    limit = 256 << 10
-    with node(tmp_path, f"file://{store.root}", "--object-cache-bytes", limit) as server:
+    limit = 512 << 10
+    caches = ["--object-cache-bytes", limit, "--page-cache-bytes", 0]
+    with node(tmp_path, f"file://{store.root}", *caches) as server:
         rows = readings(10, devices=400, per_device=1_000)
         write(server, "d", rows)
         server.sql("COMPACT")

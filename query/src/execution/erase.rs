@@ -53,6 +53,7 @@ impl ErasureListener for Executor {
         // A statement can name the tables of any database.
         self.registry.redact_devices(devices);
         self.plan_cache.clear();
+        self.sessions.clear_page_cache();
     }
 
     fn has_temporary_files(&self) -> bool {

@@ -6,6 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
+use storage::page_cache::PageCacheMetrics;
 
 /// Metrics over all queries of this node.
 #[derive(Clone, Debug)]
@@ -26,6 +27,8 @@ pub struct Metrics {
     pub(crate) retries: Counter,
     /// Plan cache hits.
     pub(crate) plan_cache_hits: Counter,
+    /// The metrics of the cache of decoded pages.
+    pub page_cache: PageCacheMetrics,
 }
 
 impl Default for Metrics {
@@ -39,6 +42,7 @@ impl Default for Metrics {
             rows_returned: Counter::default(),
             retries: Counter::default(),
             plan_cache_hits: Counter::default(),
+            page_cache: PageCacheMetrics::default(),
         }
     }
 }
@@ -86,6 +90,7 @@ impl Metrics {
             "Queries served from the plan cache",
             self.plan_cache_hits.clone(),
         );
+        self.page_cache.register(registry);
         registry.register_collector(Box::new(MemoryUsageCollector));
     }
 }

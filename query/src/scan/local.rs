@@ -8,6 +8,9 @@
 //! time and at most one pull ahead of the consumer. No thread is held while the consumer is slow,
 //! and dropping the stream stops the work after the current page. A time-ordered scan does not read
 //! ahead, because its consumer may already have all the rows that it needs.
+//!
+//! A scan that promises no order is read as several streams at once, each with its own pull, so
+//! that it keeps all cores busy even if there are few shards.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -19,9 +22,9 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::memory_pool::{MemoryPool, MemoryReservation};
 use datafusion::physical_plan::metrics::Gauge;
-use futures::stream;
+use futures::stream::{self, FuturesUnordered, StreamExt};
 use model::{Epoch, ShardId};
-use storage::scan::{BatchIter, ScanDirection};
+use storage::scan::{BatchIter, ParallelScan, ScanDirection};
 use storage::{ReadView, ScanRequest, Statistic};
 use tokio::task::JoinHandle;
 
@@ -44,6 +47,17 @@ const MAX_PULL_BYTES: usize = 4 << 20;
 /// A batch with fewer rows is probably the last one, so the same pull checks for the end.
 const SHORT_BATCH_ROWS: usize = BATCH_ROWS / 2;
 
+/// The order in which a scan reads all rows of a shard.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ReadOrder {
+    /// By tags and time, which merges all days.
+    BySeries,
+    /// One day after the other.
+    ByDay,
+    /// No order.
+    Any(ParallelScan),
+}
+
 /// The parameters of a local shard scan.
 pub(crate) struct LocalScan {
     pub(crate) query_ctx: Arc<QueryContext>,
@@ -51,8 +65,7 @@ pub(crate) struct LocalScan {
     /// Range version that the scan was planned with.
     pub(crate) version: Option<Epoch>,
     pub(crate) kind: ScanKind,
-    /// Whether days may be read one after the other instead of being merged by series.
-    pub(crate) by_day: bool,
+    pub(crate) order: ReadOrder,
     pub(crate) request: ScanRequest,
     /// The statistics to return in place of rows.
     pub(crate) summary: Option<Arc<[Statistic]>>,
@@ -79,11 +92,11 @@ impl LocalScan {
             .as_ref()
             .map_or(0, |shard_read| self.estimate_memory(&shard_read.view));
         self.reserve(iterator_bytes).await?;
-        let pending_pull = shard_read.as_ref().map(|shard_read| {
+        let first_pull = shard_read.as_ref().map(|shard_read| {
             let view = shard_read.view.clone();
-            let (kind, by_day, optimizations, stopped) = (
+            let (kind, order, optimizations, stopped) = (
                 self.kind,
-                self.by_day,
+                self.order,
                 self.query_ctx.optimizations,
                 stopped.clone(),
             );
@@ -95,19 +108,19 @@ impl LocalScan {
                 (self.time_order.clone(), self.short_batch_threshold());
             let summary = self.summary.clone();
             on_blocking_thread(move || {
-                let opened = match time_order {
-                    _ if let Some(statistics) = &summary => view.summarize(&request, statistics),
-                    None => open_scan(&view, kind, by_day, optimizations, &request),
-                    Some((direction, time, time_filter)) => {
-                        scan_time_ranges(view, request, direction, time, time_filter)
-                    }
+                let opened = match &summary {
+                    Some(statistics) => view.summarize(&request, statistics).map(|rows| vec![rows]),
+                    None => open_scan(view, kind, order, time_order, optimizations, request),
                 };
                 match opened {
-                    Ok(rows) => pull_batches(rows, 1, short_batch_rows, &stopped),
-                    Err(e) => PullResult {
-                        batches: VecDeque::new(),
-                        status: PullStatus::Failed(e),
-                    },
+                    Ok(mut streams) => {
+                        let first = streams.pop().expect("a scan has a stream");
+                        PullResult {
+                            other_streams: streams,
+                            ..pull_batches(first, 1, short_batch_rows, &stopped)
+                        }
+                    }
+                    Err(e) => PullResult::new(VecDeque::new(), PullStatus::Failed(e)),
                 }
             })
         });
@@ -116,7 +129,7 @@ impl LocalScan {
             unconfirmed: shard_read,
             iterator_bytes,
             ready: VecDeque::new(),
-            pending_pull,
+            pending_pulls: first_pull.into_iter().collect(),
             paused: None,
             stopped,
         };
@@ -152,16 +165,9 @@ impl LocalScan {
     /// Estimates the memory of the storage iterator. For a time-ordered scan, this is the maximum
     /// over its time ranges.
     fn estimate_memory(&self, view: &ReadView) -> usize {
-        match (self.kind, &self.time_order) {
-            (ScanKind::Buckets(scope), _) => view.estimate_bucket_scan_bytes(&self.request, scope),
-            (ScanKind::All, None) => view.estimate_scan_bytes(&self.request),
-            (ScanKind::LatestIfComplete, None) => view
-                .estimate_latest_bytes(&self.request)
-                .max(view.estimate_scan_bytes(&self.request)),
-            (ScanKind::Latest | ScanKind::LatestIfCached, None) => {
-                view.estimate_latest_bytes(&self.request)
-            }
-            (_, Some((direction, ..))) => {
+        let scan_bytes = || match &self.time_order {
+            None => view.estimate_scan_bytes(&self.request),
+            Some((direction, ..)) => {
                 let ranges = view
                     .time_ranges(&self.request, *direction)
                     .unwrap_or_default();
@@ -173,33 +179,41 @@ impl LocalScan {
                 };
                 ranges.into_iter().map(range_bytes).max().unwrap_or(0)
             }
+        };
+        match self.kind {
+            ScanKind::All => scan_bytes(),
+            ScanKind::Buckets(scope) => view.estimate_bucket_scan_bytes(&self.request, scope),
+            ScanKind::Latest => view.estimate_latest_bytes(&self.request),
+            ScanKind::LatestIfCached | ScanKind::LatestIfComplete => {
+                view.estimate_latest_bytes(&self.request).max(scan_bytes())
+            }
         }
     }
 }
 
+/// Opens the streams of a scan. There is at least one.
 fn open_scan(
-    view: &ReadView,
+    view: Arc<ReadView>,
     kind: ScanKind,
-    by_day: bool,
+    order: ReadOrder,
+    time_order: Option<(ScanDirection, usize, DynamicTimeFilter)>,
     optimizations: Optimizations,
-    request: &ScanRequest,
-) -> storage::Result<BatchIter> {
-    let scan_all = || {
-        if by_day {
-            view.scan_by_time(request)
-        } else {
-            view.scan(request)
-        }
-    };
-    match kind {
-        ScanKind::All => scan_all(),
-        ScanKind::Buckets(scope) => view.scan_buckets(request, scope),
-        ScanKind::Latest => latest::latest_rows(view, optimizations, request),
-        ScanKind::LatestIfCached => latest::cached_rows(view, request)?.map_or_else(scan_all, Ok),
-        ScanKind::LatestIfComplete => {
-            latest::complete_cached_rows(view, request)?.map_or_else(scan_all, Ok)
-        }
+    request: ScanRequest,
+) -> storage::Result<Vec<BatchIter>> {
+    if let Some(rows) = latest::cached_rows(&view, kind, &request)? {
+        return Ok(vec![rows]);
     }
+    let rows = match (kind, time_order, order) {
+        (ScanKind::Buckets(scope), ..) => view.scan_buckets(&request, scope),
+        (ScanKind::Latest, ..) => latest::latest_rows(&view, optimizations, &request),
+        (_, Some((direction, time, time_filter)), _) => {
+            scan_time_ranges(view, request, direction, time, time_filter)
+        }
+        (_, None, ReadOrder::BySeries) => view.scan(&request),
+        (_, None, ReadOrder::ByDay) => view.scan_by_time(&request),
+        (_, None, ReadOrder::Any(options)) => return view.scan_parallel(&request, options),
+    };
+    Ok(vec![rows?])
 }
 
 /// Reads one time range after the other, skipping those that the dynamic filter excludes by the
@@ -243,6 +257,18 @@ fn on_blocking_thread(
 struct PullResult {
     batches: VecDeque<RecordBatch>,
     status: PullStatus,
+    /// After the first pull, the streams of the scan that have not been read yet.
+    other_streams: Vec<BatchIter>,
+}
+
+impl PullResult {
+    fn new(batches: VecDeque<RecordBatch>, status: PullStatus) -> PullResult {
+        PullResult {
+            batches,
+            status,
+            other_streams: Vec::new(),
+        }
+    }
 }
 
 enum PullStatus {
@@ -275,27 +301,14 @@ fn pull_batches(
     while should_continue(&batches) && !stopped.load(Ordering::Relaxed) {
         match rows.next() {
             Some(Ok(batch)) => batches.push_back(batch),
-            Some(Err(e)) => {
-                return PullResult {
-                    batches,
-                    status: PullStatus::Failed(e),
-                };
-            }
-            None => {
-                return PullResult {
-                    batches,
-                    status: PullStatus::End,
-                };
-            }
+            Some(Err(e)) => return PullResult::new(batches, PullStatus::Failed(e)),
+            None => return PullResult::new(batches, PullStatus::End),
         }
     }
-    PullResult {
-        batches,
-        status: PullStatus::More(rows),
-    }
+    PullResult::new(batches, PullStatus::More(rows))
 }
 
-/// A local shard scan in progress. Dropping it signals the blocking thread to stop.
+/// A local shard scan in progress. Dropping it signals the blocking threads to stop.
 struct LocalScanState {
     scan: LocalScan,
     /// The read view, until it is confirmed. No rows may be returned before that.
@@ -303,7 +316,8 @@ struct LocalScanState {
     /// Bytes reserved for the storage iterator.
     iterator_bytes: usize,
     ready: VecDeque<RecordBatch>,
-    pending_pull: Option<JoinHandle<PullResult>>,
+    /// One pull for each stream that has not ended.
+    pending_pulls: FuturesUnordered<JoinHandle<PullResult>>,
     /// The iterator of a time-ordered scan, paused until the consumer requests more rows.
     paused: Option<BatchIter>,
     stopped: Arc<AtomicBool>,
@@ -325,28 +339,27 @@ impl LocalScanState {
             if let Some(rows) = self.paused.take() {
                 self.start_pull(rows, 1);
             }
-            let Some(handle) = self.pending_pull.take() else {
+            let Some(pulled) = self.pending_pulls.next().await else {
                 break;
             };
-            let pulled = handle
-                .await
-                .map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?;
+            let pulled = pulled.map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?;
             let ready_bytes: usize = pulled
                 .batches
                 .iter()
                 .map(RecordBatch::get_array_memory_size)
                 .sum();
+            // The other streams read about as far ahead.
+            let streams = 1 + self.pending_pulls.len() + pulled.other_streams.len();
+            let bytes = self.iterator_bytes + streams * ready_bytes;
             let reserved = match pulled.status {
                 PullStatus::Failed(_) => Ok(()),
                 // Only wait for small pulls: while waiting, the batches are in memory but not
                 // reserved.
-                _ if ready_bytes <= 2 * MAX_PULL_BYTES => {
-                    self.scan.reserve(self.iterator_bytes + ready_bytes).await
-                }
+                _ if ready_bytes <= 2 * MAX_PULL_BYTES => self.scan.reserve(bytes).await,
                 _ => self
                     .scan
                     .memory
-                    .try_resize(self.iterator_bytes + ready_bytes)
+                    .try_resize(bytes)
                     .map_err(|e| self.scan.query_ctx.wrap_error(e.into())),
             };
             let failure = match pulled.status {
@@ -365,6 +378,11 @@ impl LocalScanState {
                     None
                 }
             };
+            if failure.is_none() {
+                for rows in pulled.other_streams {
+                    self.start_pull(rows, BATCHES_PER_PULL);
+                }
+            }
             if let Some(shard_read) = self.unconfirmed.take()
                 && !self
                     .scan
@@ -387,7 +405,7 @@ impl LocalScanState {
 
     fn start_pull(&mut self, rows: BatchIter, n: usize) {
         let (stopped, short_batch_rows) = (self.stopped.clone(), self.scan.short_batch_threshold());
-        self.pending_pull = Some(on_blocking_thread(move || {
+        self.pending_pulls.push(on_blocking_thread(move || {
             pull_batches(rows, n, short_batch_rows, &stopped)
         }));
     }

@@ -7,5 +7,6 @@ mod local;
 pub(crate) mod plan_util;
 pub(crate) mod pruning;
 mod pushdown;
+pub(crate) mod resources;
 pub(crate) mod table_provider;
 pub(crate) mod time_filter;

@@ -9,6 +9,7 @@ mod overlap;
 mod plans;
 mod randomized;
 mod rejections;
+mod scans;
 mod sql;
 mod test_cluster;
 mod workloads;

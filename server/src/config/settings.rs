@@ -417,6 +417,14 @@ pub struct Settings {
     )]
     pub query_memory_bytes: ByteCount,
 
+    /// Memory for decoded pages of Parquet files, which makes repeated queries faster; 0 switches
+    /// the cache off [default: 10% of memory]
+    #[arg(
+        long, env = "ALLUVIUM_PAGE_CACHE_BYTES", value_name = "BYTES", default_value_t = default_page_cache_bytes(), hide_default_value = true,
+        help_heading = "Queries"
+    )]
+    pub page_cache_bytes: ByteCount,
+
     /// Default query timeout, used if the request does not set one; queries that exceed it return
     /// 408
     #[arg(
@@ -592,6 +600,10 @@ impl Settings {
 /// Returns a quarter of the available memory, rounded up to a multiple of 1 MiB for readability.
 fn default_memtable_bytes() -> ByteCount {
     ByteCount((host::memory_bytes() / 4).next_multiple_of(1 << 20))
+}
+
+fn default_page_cache_bytes() -> ByteCount {
+    ByteCount((host::memory_bytes() / 10).next_multiple_of(1 << 20))
 }
 
 fn parse_node_name(text: &str) -> Result<String, String> {

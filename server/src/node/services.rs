@@ -70,6 +70,7 @@ pub(super) fn start_services(
     );
     let options = QueryOptions {
         memory_bytes: settings.query_memory_bytes.0 as usize,
+        page_cache_bytes: settings.page_cache_bytes.0 as usize,
         spill_bytes: settings.query_spill_bytes.0,
         spill_files: crate::os::fd_limit::max_spill_files(),
         default_timeout: settings.query_timeout.0,

@@ -233,6 +233,9 @@ pub(crate) fn check() -> std::result::Result<(), String> {
 pub(crate) struct MemoryAccount(Option<Arc<AccountState>>);
 
 impl MemoryAccount {
+    /// The handle for allocations that belong to no query.
+    pub(crate) const NONE: MemoryAccount = MemoryAccount(None);
+
     /// Returns the current thread's account.
     pub(crate) fn current() -> MemoryAccount {
         MemoryAccount(CURRENT_ACCOUNT.with_borrow(Clone::clone))
