@@ -92,13 +92,11 @@ class S3Server:
         try:
             socket.create_connection(("127.0.0.1", self.ports["s3.port"])).close()
             self.filesystem.create_dir(self.bucket)
-            # The first plain PUT waits about 20 s for a lock. pyarrow's multipart uploads do not.
-            user = "{AWS_ACCESS_KEY_ID}:{AWS_SECRET_ACCESS_KEY}".format(**self.env)
-            subprocess.run(
-                ["curl", "--silent", "--max-time", "60", "--aws-sigv4", "aws:amz:us-east-1:s3"]
-                + ["--user", user, "--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]
-                + ["--request", "PUT", "--data", "ready", f"{self.env['AWS_ENDPOINT_URL']}/{path}"]
-            )
+            # The first object makes the server create its volumes. That takes about 15 s after a
+            # start, and blocks the second object.
+            for _ in range(2):
+                with self.filesystem.open_output_stream(path) as probe:
+                    probe.write(b"ready")
             with self.filesystem.open_input_stream(path) as probe:
                 probe.read()
             self.filesystem.delete_file(path)
