@@ -27,11 +27,12 @@ impl ClusterVersion {
     pub(crate) const V6: ClusterVersion = ClusterVersion(6);
     /// Adds the widening of integer columns, database options and a configurable column limit.
     pub(crate) const V7: ClusterVersion = ClusterVersion(7);
-    /// Adds deletes, erasure, `ALTER TABLE`, backups, materialized views, the object-store tier and
-    /// tiled files.
-    pub const V8: ClusterVersion = ClusterVersion(8);
+    /// Adds deletes, erasure, `ALTER TABLE`, backups, materialized views and the object-store tier.
+    pub(crate) const V8: ClusterVersion = ClusterVersion(8);
+    /// Adds overlap records, tiled files, summary scans and latest rows within a time range.
+    pub const V9: ClusterVersion = ClusterVersion(9);
     /// The latest version that this binary supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::V8;
+    pub const LATEST: ClusterVersion = ClusterVersion::V9;
 
     /// Returns the version's number.
     pub fn get(self) -> u32 {

@@ -169,7 +169,7 @@ impl MaintenanceContext {
             if self.is_stopping() {
                 return Err(Error::ShuttingDown);
             }
-            if self.metadata.version() >= ClusterVersion::V8 && !is_tiling_disabled() {
+            if self.metadata.version() >= ClusterVersion::V9 && !is_tiling_disabled() {
                 self.replica.store().set_tiling(Tiling::Auto);
             }
             let started = Instant::now();

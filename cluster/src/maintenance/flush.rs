@@ -458,7 +458,7 @@ impl MaintenanceContext {
         if seal {
             self.propose(Entry::Seal).await?;
         }
-        if self.metadata.version() >= ClusterVersion::V8 {
+        if self.metadata.version() >= ClusterVersion::V9 {
             self.replica.store().enable_overlap_records();
         }
         let mut flushed = false;

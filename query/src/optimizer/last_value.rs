@@ -220,7 +220,7 @@ fn classify_scan_columns(scan: &ShardScanExec) -> Option<Vec<ExprKind>> {
     let request = &scan.config().request;
     // An older node ignores the end of the time range in such a scan.
     let can_apply_times = *request.times.end() == i64::MAX
-        || (scan.cluster().metadata().version() >= ClusterVersion::V8
+        || (scan.cluster().metadata().version() >= ClusterVersion::V9
             && Optimizations::On.enables("bounded_latest"));
     let classify = |column: &ScanColumn| match column {
         ScanColumn::Time => ExprKind::Time,

@@ -63,7 +63,7 @@ pub(crate) struct ScanSpec {
     /// too.
     #[serde(default)]
     fields: Vec<(ColumnId, u64, u64)>,
-    /// The statistics to return in place of rows. Requires cluster version 8.
+    /// The statistics to return in place of rows. Requires cluster version 9.
     #[serde(default)]
     summary: Option<Vec<Statistic>>,
     batch_rows: usize,

@@ -294,7 +294,7 @@ impl ShardScanExec {
         let is_supported = self.config.kind == ScanKind::All
             && self.config.limit.is_none()
             && self.config.summary.is_none()
-            && self.cluster.metadata().version() >= ClusterVersion::V8;
+            && self.cluster.metadata().version() >= ClusterVersion::V9;
         is_supported.then(|| {
             let config = ScanConfig {
                 schema: summary_schema(&self.config.request.table, &statistics),

@@ -316,7 +316,7 @@ impl Shard {
     }
 
     /// Makes later flushes set [`FileMeta::overlap`]. All replicas must know that field, which was
-    /// added in cluster version 8.
+    /// added in cluster version 9.
     pub fn enable_overlap_records(&self) {
         self.records_overlap.store(true, Ordering::Relaxed);
     }

@@ -259,6 +259,6 @@ impl RunAggregateStream {
 fn can_count_values(context: &TaskContext) -> bool {
     QueryContext::from_config(context.session_config()).is_ok_and(|query_ctx| {
         query_ctx.optimizations.enables("counted_percentiles")
-            && query_ctx.cluster.metadata().version() >= ClusterVersion::V8
+            && query_ctx.cluster.metadata().version() >= ClusterVersion::V9
     })
 }

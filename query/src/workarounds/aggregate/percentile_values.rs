@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! value…                                         without counts
-//! NULL, n, n × (value, count), value…            since cluster version 8
+//! NULL, n, n × (value, count), value…            since cluster version 9
 //! ```
 
 use std::ops::Range;
