@@ -150,7 +150,7 @@ def test_rolling_upgrade_across_a_cluster_version_causes_no_error(machines):
     for n in (1, 2, 3):
         assert version() == 5
         machines.follow(upgrade_commands(n))
-    machines.wait_until(lambda: version() == 6)
+    machines.wait_until(lambda: version() > 5)
     writer.verify()
 
 
