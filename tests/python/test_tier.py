@@ -305,6 +305,8 @@ def test_replicas_and_the_halves_of_a_split_share_objects(tmp_path, store):
         path = "/write?db=d&precision=s"
         cluster.request_until(lambda response: response[0] == 204, "ingest-1", path, lines(rows))
         cluster.sql("COMPACT", db="d")
+        # If the leader changes during COMPACT, the next one uploads the file.
+        cluster.wait("no replica has a copy", lambda: not any(cluster.directory.rglob("*.parquet")))
         cluster.wait("garbage is deleted", lambda: store.objects("d") == tiered_paths(cluster.sql))
 
     try:
@@ -312,7 +314,6 @@ def test_replicas_and_the_halves_of_a_split_share_objects(tmp_path, store):
         rows = readings(10) | readings(11)
         write_and_compact(rows)
         assert store.rows("d") == rows
-        cluster.wait("no replica has a copy", lambda: not any(cluster.directory.rglob("*.parquet")))
 
         # One half rewrites its share of a day, which the other half must still be able to read.
         shared = store.objects("d")
