@@ -4,6 +4,7 @@ import http.client
 import json
 import os
 import pathlib
+import select
 import socket
 import subprocess
 import time
@@ -88,6 +89,9 @@ class Server:
     def request(self, method, path, **parameters):
         """Returns the seconds that a request took, and the body of its response."""
         target = f"{path}?{urllib.parse.urlencode(parameters)}" if parameters else path
+        # An idle connection is readable only if the server has closed it.
+        if self.connection.sock and select.select([self.connection.sock], [], [], 0)[0]:
+            self.connection.close()
         try:
             started = time.perf_counter()
             self.connection.request(method, target)
