@@ -6,6 +6,7 @@
 //! baselines: a plain write and sync on the same disk, and a null server that discards requests.
 //! There are no pass/fail thresholds.
 
+mod action;
 mod backup;
 mod compare;
 mod delete;
@@ -35,6 +36,7 @@ use crate::server::Server;
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "Examples:
   bench compare                              ingest, size and queries against other databases
+  bench scale                                cost as devices, days, shards and tables grow
   bench --case bulk                          10 million rows, 5,000 lines per request, 2 connections
   bench --case one --rows 500000             one line per request, 64 connections
   bench --case all --server target/release/alluvium
@@ -72,7 +74,7 @@ struct Arguments {
     #[arg(long)]
     serve_flag: Vec<String>,
     #[command(subcommand)]
-    action: Option<compare::Action>,
+    action: Option<action::Action>,
 }
 
 /// Number of requests sent to the null server.

@@ -30,7 +30,7 @@ def better_peers(suite):
 
 def ratio_row(label, value, at_most=None, at_least=None):
     row = {"ratio": label, "value": value}
-    if at_most:
+    if at_most is not None:
         row |= {"goal": f"at most {at_most}", "is_met": value is not None and value <= at_most}
     if at_least:
         row |= {"goal": f"at least {at_least}", "is_met": value is not None and value >= at_least}

@@ -5,19 +5,17 @@ against DuckDB, and writes report.json, report.html and queries.svg. The exit co
 or a query failed or a result was wrong. A missed goal does not change it.
 """
 
-import argparse
 import datetime
-import json
 import os
 import pathlib
-import signal
 import sys
 
 import goals
 import install
 import report
+from command_line import at_least, create_parser, existing, list_of, provide_alluvium, run_main
 from install import BenchmarkError
-from progress import log, step
+from progress import log
 from suites import SUITES
 
 EXAMPLES = """examples:
@@ -26,46 +24,8 @@ EXAMPLES = """examples:
   bench compare --against OLD_BINARY --peers ''  before and after a change, with DuckDB only"""
 
 
-def list_of(choices):
-    def parse(text):
-        names = list(dict.fromkeys(filter(None, text.split(","))))
-        if unknown := [name for name in names if name not in choices]:
-            raise argparse.ArgumentTypeError(f"unknown '{unknown[0]}': use {', '.join(choices)}")
-        return names
-
-    return parse
-
-
-def at_least(minimum):
-    def number(text):
-        if int(text) < minimum:
-            raise argparse.ArgumentTypeError(f"must be at least {minimum}")
-        return int(text)
-
-    return number
-
-
-def existing(text):
-    if not os.path.exists(text):
-        raise argparse.ArgumentTypeError(f"{text} does not exist")
-    return pathlib.Path(text).resolve()
-
-
 def parse_arguments():
-    parser = argparse.ArgumentParser(
-        prog="bench compare",
-        description=__doc__,
-        epilog=EXAMPLES,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-
-    def add(flag, metavar, help, **options):
-        default = " [default: %(default)s]" if options.get("default") else ""
-        parser.add_argument(flag, metavar=metavar, help=help + default, **options)
-
-    # `bench compare` passes its own path and its description of the machine.
-    parser.add_argument("--bench", type=existing, required=True, help=argparse.SUPPRESS)
-    parser.add_argument("--machine", type=json.loads, required=True, help=argparse.SUPPRESS)
+    parser, add = create_parser("compare", __doc__, EXAMPLES)
     suites, peers = ",".join(SUITES), ",".join(install.PEERS)
     add("--suites", "LIST", "suites to run", type=list_of(SUITES), default=suites)
     add("--peers", "LIST", "peers besides DuckDB", type=list_of(install.PEERS), default=peers)
@@ -83,19 +43,6 @@ def parse_arguments():
     if arguments.devices > arguments.rows:
         parser.error("--devices must not exceed --rows")
     return arguments
-
-
-def provide_alluvium(target):
-    """Returns the release binary. It is built under `cargo run`, or if it is missing."""
-    binary = target / "release/alluvium"
-    if "CARGO" in os.environ or not binary.exists():
-        # Build scripts watch the variables that `cargo run` sets, and would all run again.
-        inherited = ("CARGO_PKG_", "CARGO_MANIFEST_")
-        environment = {k: v for k, v in os.environ.items() if not k.startswith(inherited)}
-        build = [os.environ.get("CARGO", "cargo"), "build", "--release", "--package", "alluvium"]
-        with step("building alluvium in release mode; the first build takes long"):
-            install.run(*build, "--target-dir", target, cwd=install.ROOT, env=environment)
-    return binary
 
 
 def main():
@@ -131,11 +78,4 @@ def main():
 
 
 if __name__ == "__main__":
-    # SIGTERM unwinds like Ctrl-C, which stops the servers and removes their data.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        main()
-    except BenchmarkError as error:
-        sys.exit(f"error: {error}")
-    except KeyboardInterrupt:
-        sys.exit(130)
+    run_main(main)

@@ -1,0 +1,153 @@
+"""The cost of many shards on three nodes, under writes and while idle."""
+
+import contextlib
+import os
+import statistics
+import subprocess
+import sys
+import time
+
+from case import Case
+from fleet import FleetLines
+from install import BenchmarkError
+from node import expect, start_cluster
+
+# A cluster has settled once no term has changed for this long. Some never do.
+STABLE_S, MAX_SETTLE_S = 5, 45
+IDLE_S, BUSY_S = 15, 10
+BUSY_LOOPS_PER_CORE = 2
+THREAD_SAMPLES = 10
+
+
+def read_terms(node):
+    """Returns the Raft term of each shard, once all of them have a leader."""
+
+    def attempt():
+        node.connection.close()
+        shards = node.request_json("GET", "/cluster/v1/status")[1]["shards"]
+        if leaderless := sum(not (shard.get("leader") and shard.get("term")) for shard in shards):
+            raise BenchmarkError(f"{leaderless} shards have no leader")
+        return [shard["term"] for shard in shards]
+
+    return node.retry("electing leaders", attempt)
+
+
+def warm_up(run, nodes, path):
+    """Writes `path`, and returns the terms once the elections and leader transfers have ended."""
+    nodes[0].retry("the first write", lambda: nodes[0].load(path))
+    terms, deadline = read_terms(nodes[0]), time.monotonic() + MAX_SETTLE_S
+    while True:
+        time.sleep(run.scaled(STABLE_S, minimum=1))
+        previous, terms = terms, read_terms(nodes[0])
+        if terms == previous or time.monotonic() > deadline:
+            return terms
+
+
+def total_cpu_seconds(nodes):
+    return sum(node.cpu_seconds() for node in nodes)
+
+
+def measure_writes(run):
+    with run.step("generating lines"):
+        counts = [run.scaled(rows, minimum=100) for rows in [100_000, *[300_000] * 3]]
+        devices = run.scaled(10_000, minimum=10)
+        lines = FleetLines(run.builds[0].binary, run.directory, devices, counts)
+
+    def measure(point):
+        with start_cluster(run, point.build, point.size) as nodes:
+            warm_up(run, nodes, lines.paths[0])
+            os.sync()
+            cpu_before = total_cpu_seconds(nodes)
+            # With a third for each node, two thirds are forwarded, wherever the leaders are.
+            seconds = sum(node.load(path) for node, path in zip(nodes, lines.paths[1:]))
+            cpu_seconds = total_cpu_seconds(nodes) - cpu_before
+            memory_kib = statistics.mean(node.process_status("VmHWM") for node in nodes)
+            expect("the number of shards", len(read_terms(nodes[0])), point.size)
+            lines.check(nodes[0])
+        rows = sum(counts[1:])
+        point.add(
+            rows_per_s=rows / seconds,
+            cpu_s_per_million_rows=cpu_seconds / rows * 1e6,
+            peak_memory_mib=memory_kib / 1024,
+        )
+
+    run.measure_points(measure)
+
+
+def occupy_all_cores(seconds):
+    """Runs busy loops at normal priority. They end by themselves if this process is killed."""
+    loop = f"import time\nend = time.monotonic() + {seconds}\nwhile time.monotonic() < end: pass"
+    with contextlib.ExitStack() as processes:
+        for _ in range(BUSY_LOOPS_PER_CORE * len(os.sched_getaffinity(0))):
+            processes.enter_context(subprocess.Popen([sys.executable, "-c", loop]))
+
+
+def observe_idle(nodes, seconds):
+    """Returns the figures of the average node over `seconds` without requests."""
+    started, cpu_before, threads = time.monotonic(), total_cpu_seconds(nodes), []
+    for _ in range(THREAD_SAMPLES):
+        time.sleep(seconds / THREAD_SAMPLES)
+        threads.append([node.process_status("Threads") for node in nodes])
+    cores = (total_cpu_seconds(nodes) - cpu_before) / (time.monotonic() - started)
+    return {
+        "cpu_percent": 100 * cores / len(nodes),
+        # The minimum leaves out the threads that a pool is about to release.
+        "threads": statistics.mean(map(min, zip(*threads))),
+        "memory_mib": statistics.mean(node.process_status("VmRSS") for node in nodes) / 1024,
+    }
+
+
+def measure_idle(run):
+    # Every shard receives a few rows, as in a cluster that is in use.
+    devices = 20 * run.sizes[-1]
+    lines = FleetLines(run.builds[0].binary, run.directory, devices, [devices])
+
+    def measure(point):
+        with start_cluster(run, point.build, point.size) as nodes:
+            terms = warm_up(run, nodes, lines.paths[0])
+            expect("the number of shards", len(terms), point.size)
+            point.add(**observe_idle(nodes, run.scaled(IDLE_S, minimum=1)))
+            occupy_all_cores(run.scaled(BUSY_S, minimum=1))
+            point.add(elections=sum(read_terms(nodes[0])) - sum(terms))
+            lines.check(nodes[0])
+            for node in nodes:
+                node.close()
+            point.add(wal_mib=statistics.mean(node.wal_mib() for node in nodes))
+
+    run.measure_points(measure)
+
+
+def idle_ratios(run):
+    yield from run.growth_rows("cpu_percent", at_most=4)
+    yield from run.growth_rows("threads", at_most=1)
+    label = f"elections with {run.sizes[-1]} shards"
+    yield from run.goal_rows(label, lambda curve: curve[-1].median("elections"), at_most=0)
+
+
+SHARDS = Case(
+    "Bulk writes to three nodes by the number of shards",
+    "shards",
+    (2, 16, 64),
+    {
+        "rows_per_s": "rows/s",
+        "cpu_s_per_million_rows": "CPU-s per million rows, all nodes",
+        "peak_memory_mib": "peak memory per node in MiB",
+    },
+    measure_writes,
+    lambda run: run.growth_rows("rows_per_s", at_least=0.6),
+)
+IDLE = Case(
+    "An idle node of three by the number of shards",
+    "shards",
+    (2, 32, 256),
+    {
+        "cpu_percent": "CPU in % of a core",
+        "wal_mib": "WAL in MiB",
+        "memory_mib": "memory in MiB",
+        "threads": "threads",
+        "elections": "elections",
+    },
+    measure_idle,
+    idle_ratios,
+    rounds=1,
+)

@@ -1,0 +1,67 @@
+"""Runs `bench scale` on tiny data. Times are not judged."""
+
+import json
+import statistics
+import subprocess
+import xml.etree.ElementTree
+
+import pytest
+
+from conftest import BINARY
+from test_bench_compare import bench  # noqa: F401
+
+CASES = ["devices", "latest", "shards", "idle", "restart", "cpu"]
+
+pytestmark = pytest.mark.slow
+
+
+def scale(bench, directory, *flags):
+    """Returns the exit code, and the report of each case."""
+    paths = ["--server", BINARY, "--dir", directory, "--out", directory]
+    code = subprocess.run([bench, "scale", "--percent", "0.1", *paths, *flags]).returncode
+    assert all(path.suffix in (".json", ".svg") for path in directory.iterdir())
+    return code, {path.stem: json.loads(path.read_text()) for path in directory.glob("*.json")}
+
+
+def labels(path):
+    return "\n".join(xml.etree.ElementTree.parse(path).getroot().itertext())
+
+
+def test_every_case_has_a_curve_and_a_goal(bench, tmp_path):
+    code, reports = scale(bench, tmp_path, "--rounds", "1")
+
+    assert code == 0
+    assert reports.keys() == set(CASES)
+    for name, report in reports.items():
+        points = report["curves"]["alluvium"]
+        assert len(points) >= 3
+        assert all(point["medians"].keys() == report["figures"].keys() for point in points)
+        assert report["ratios"]
+        for row in report["ratios"]:
+            assert (row["value"] is None) == (name == "cpu")
+            assert row["goal"] in labels(tmp_path / f"{name}.svg")
+
+
+def test_second_binary_takes_part_in_every_round_of_the_cpu_case(bench, tmp_path):
+    code, reports = scale(bench, tmp_path, "--cases", "cpu", "--rounds", "2", "--against", BINARY)
+
+    assert code == 0
+    curves = reports["cpu"]["curves"]
+    new, old = (curves[build][-1]["samples"]["rows_per_s"] for build in ("alluvium", "baseline"))
+    assert len(new) == len(old) == 2
+    ratios = {row["ratio"]: row["value"] for row in reports["cpu"]["ratios"]}
+    expected = statistics.median(a / b for a, b in zip(new, old))
+    assert ratios["bulk rows/s to baseline"] == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(("flag", "exit_code"), [("--against-timeout", 0), ("--timeout", 1)])
+def test_timeout_is_plotted_and_fails_the_run_unless_it_is_the_baselines(
+    bench, tmp_path, flag, exit_code
+):
+    flags = ["--cases", "devices", "--rounds", "1", "--against", BINARY, flag, "0.001"]
+    code, reports = scale(bench, tmp_path, *flags)
+
+    assert code == exit_code
+    is_measured = [row["value"] is not None for row in reports["devices"]["ratios"]]
+    assert is_measured == [exit_code == 0, exit_code == 1]
+    assert "took more than 0.001 s" in labels(tmp_path / "devices.svg")
