@@ -41,6 +41,10 @@ pub struct ClusterOptions {
     pub max_cluster_version: ClusterVersion,
     /// The object store to which old days move; `None` keeps all files local.
     pub tier: Option<TierOptions>,
+    /// The limits above which shards are split. Those of the metadata leader apply.
+    pub splits: SplitOptions,
+    /// The limits on replica moves.
+    pub moves: MoveOptions,
     /// Peer discovery and RPC options; `None` for a standalone node.
     pub peers: Option<PeerOptions>,
 }
@@ -63,7 +67,53 @@ impl ClusterOptions {
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             max_cluster_version: ClusterVersion::LATEST,
             tier: None,
+            splits: SplitOptions::default(),
+            moves: MoveOptions::default(),
             peers: None,
+        }
+    }
+}
+
+/// Options for automatic splits.
+#[derive(Clone, Copy, Debug)]
+pub struct SplitOptions {
+    /// Size of a shard's local files above which it is split; 0 for no limit.
+    pub bytes: u64,
+    /// Write rate of a shard above which it is split; 0 for no limit.
+    pub rows_per_second: u64,
+    /// Time between checks, over which the rate is averaged. Must not be zero.
+    pub interval: Duration,
+    /// Number of replicas on a node at which its shards are no longer split automatically.
+    pub max_shards_per_node: usize,
+}
+
+impl Default for SplitOptions {
+    fn default() -> SplitOptions {
+        SplitOptions {
+            bytes: 64 << 30,
+            rows_per_second: 250_000,
+            interval: Duration::from_secs(300),
+            max_shards_per_node: 256,
+        }
+    }
+}
+
+/// Options for replica moves.
+#[derive(Clone, Copy, Debug)]
+pub struct MoveOptions {
+    /// Number of moves for which a node may send or receive files at a time; at least 1. The value
+    /// of the metadata leader applies.
+    pub max_per_node: usize,
+    /// Rate at which this node sends the files of all moves, and at which it receives them; 0 for
+    /// no limit.
+    pub bytes_per_second: u64,
+}
+
+impl Default for MoveOptions {
+    fn default() -> MoveOptions {
+        MoveOptions {
+            max_per_node: 4,
+            bytes_per_second: 128 << 20,
         }
     }
 }

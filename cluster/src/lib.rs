@@ -70,7 +70,8 @@ pub use auth::{Access, AuthorizationError, Permission, Token, TokenHash};
 pub use clock::Clock;
 pub use cluster::Cluster;
 pub use config::{
-    ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, PeerOptions, TierOptions,
+    ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, MoveOptions,
+    PeerOptions, SplitOptions, TierOptions,
 };
 pub use disk_history::accept_rollback;
 pub use erased_devices::{ErasedDevices, ErasureListener, REDACTED};

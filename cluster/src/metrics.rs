@@ -32,6 +32,9 @@ pub struct Metrics {
     pub(crate) scrubbed_bytes: Counter,
     pub(crate) disk_stall_seconds: Gauge,
     pub(crate) pending_erasures: Gauge,
+    pub(crate) automatic_splits: Counter,
+    pub(crate) postponed_splits: Gauge,
+    pub(crate) move_received_bytes: Counter,
     pub(crate) tier: storage::tier::TierMetrics,
     logs: storage::wal::WalMetrics,
 }
@@ -65,6 +68,9 @@ impl Metrics {
             scrubbed_bytes: Counter::default(),
             disk_stall_seconds: Gauge::default(),
             pending_erasures: Gauge::default(),
+            automatic_splits: Counter::default(),
+            postponed_splits: Gauge::default(),
+            move_received_bytes: Counter::default(),
             tier: storage::tier::TierMetrics::default(),
             logs,
         }
@@ -191,6 +197,17 @@ impl Metrics {
             "alluvium_pending_erasures",
             "Erasures in the cluster that are not complete",
             self.pending_erasures.clone(),
+        );
+        r.register(
+            "alluvium_automatic_splits",
+            "Splits that this node has started because of a shard's size or write rate",
+            self.automatic_splits.clone(),
+        );
+        r.register("alluvium_postponed_splits", "Shards that exceed a split limit but cannot be split (reported by the metadata leader)", self.postponed_splits.clone());
+        r.register(
+            "alluvium_move_received_bytes",
+            "Bytes of files that this node's new replicas have copied",
+            self.move_received_bytes.clone(),
         );
         r.register(
             "alluvium_scrubbed_bytes",

@@ -16,6 +16,14 @@ pub struct ShardRange {
     pub version: Epoch,
 }
 
+impl ShardRange {
+    /// Returns the first hash of the upper half, which is a valid split point unless the range has
+    /// only one hash.
+    pub(crate) fn midpoint(&self) -> u64 {
+        (self.start + (self.last - self.start) / 2).saturating_add(1)
+    }
+}
+
 /// The ranges of all shards: sorted, without gaps or overlaps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardMap {

@@ -346,6 +346,8 @@ mod tests {
             max_queued_bytes: 16 << 20,
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             max_cluster_version: crate::ClusterVersion::LATEST,
+            splits: Default::default(),
+            moves: Default::default(),
             peers: None,
         };
         let node = Cluster::start(options).await.unwrap();

@@ -71,7 +71,7 @@ pub use log_entry::{ApplyOutcome, Entry, ShardWrite};
 pub use manifest::SplitChild;
 pub use scan::{FieldFilter, ReadView, ScanColumn, ScanRequest, Statistic, TagFilter};
 pub use shard::{
-    CatchUpResult, FileReceiver, FileSender, Scrubber, Shard, ShardOptions, ShardStats,
+    CatchUpResult, FileReceiver, FileSender, LocalSize, Scrubber, Shard, ShardOptions, ShardStats,
 };
 pub use snapshot::Snapshot;
 pub use sst::is_catching_decode_panics;

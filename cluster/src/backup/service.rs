@@ -224,11 +224,12 @@ impl BackupService {
             return Err(snapshot_lost(shard));
         };
         let slot = self.replicas.require(shard)?;
-        file_transfer::handle_get_file(slot.replica()?, &path).map_err(|error| match error {
-            // The replica was moved away and back, or rebuilt.
-            Error::Storage(storage::Error::NoSuchFile { .. }) => snapshot_lost(shard),
-            other => other,
-        })
+        file_transfer::handle_get_file(slot.replica()?, &path, file_transfer::Pace::Unthrottled)
+            .map_err(|error| match error {
+                // The replica was moved away and back, or rebuilt.
+                Error::Storage(storage::Error::NoSuchFile { .. }) => snapshot_lost(shard),
+                other => other,
+            })
     }
 
     /// Takes a snapshot at another node's request. `id` is the request body.

@@ -1,5 +1,5 @@
 //! Balancer, run by the metadata leader. It marks nodes as dead, chooses the voters of the metadata
-//! group and starts replica moves, a few shards at a time. The policy is in
+//! group and starts replica moves, a few per node at a time. The policy is in
 //! `state/placement_policy.rs`. Each group's leader executes the moves
 //! (`controller/membership.rs`).
 
@@ -24,16 +24,16 @@ use crate::raft::status::ReplicaProgress;
 use crate::routing::ShardRouter;
 use crate::routing::probe::Liveness;
 use crate::routing::probe::{PROBE_TIMEOUT, PeerProbe};
-use crate::state::command::Command;
+use crate::state::command::{Command, CommandResult};
+use crate::state::move_slots::MoveSlots;
 use crate::state::operations::OperationKind;
 use crate::state::{ClusterState, placement_policy};
 use crate::{Error, Result};
 
 /// Interval between balancer passes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of concurrent moves. It is greater than one so that a stalled move does not block
-/// all others.
-const MAX_CONCURRENT_MOVES: usize = 2;
+/// Maximum number of moves that start in one pass, which limits the time that it spends planning.
+const MAX_STARTS_PER_PASS: usize = 16;
 /// Lower limit of the stall timeout, which otherwise equals the dead-node timeout. A move that
 /// makes no progress for that long is reverted.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -111,15 +111,11 @@ struct NodeLiveness {
 }
 
 /// Summary of the moves in progress. It limits concurrency: a new move starts only when earlier
-/// ones have reached their target membership.
-#[derive(Default)]
+/// ones on its nodes have reached their target membership.
 struct ActiveMoves {
     /// Shards whose placement can be changed now.
     movable: BTreeSet<ShardId>,
-    /// Number of moves in progress.
-    count: usize,
-    /// Number of those moves that replace a lost replica.
-    repairs: usize,
+    slots: MoveSlots,
 }
 
 /// Status of a shard as reported by its leader.
@@ -270,7 +266,7 @@ impl Balancer {
         let Some(active_moves) = self.check_moves(&state, balancer_state, &liveness).await? else {
             return Ok(());
         };
-        self.start_next_move(&state, balancer_state, &liveness, active_moves)
+        self.start_moves(&state, balancer_state, &liveness, active_moves)
             .await
     }
 
@@ -437,13 +433,17 @@ impl Balancer {
         balancer_state: &mut BalancerState,
         liveness: &NodeLiveness,
     ) -> Result<Option<ActiveMoves>> {
-        let mut active_moves = ActiveMoves::default();
+        let mut active_moves = ActiveMoves {
+            movable: BTreeSet::new(),
+            slots: MoveSlots::new(self.context.options.moves.max_per_node),
+        };
         let shards = balancer_state
             .schedule
             .next_shards(state, balancer_state.moves.keys().copied());
         for report in self.collect_leader_reports(&shards, liveness).await {
             let (shard, voters) = (report.shard, &report.voters);
             let placement = &state.placements[&shard];
+            active_moves.slots.set_leader(shard, report.leader);
             // A shard without a reachable quorum cannot move and must not block other shards.
             if !voters.is_empty()
                 && voters
@@ -473,31 +473,28 @@ impl Balancer {
                 }
                 continue;
             }
-            if placement
-                .replicas
-                .iter()
-                .any(|node| placement_policy::is_departing(&state.nodes, node))
-            {
-                // One of the target nodes has started to depart since the move began.
-                active_moves.movable.insert(shard);
-                continue;
-            }
             let new_nodes: Vec<NodeId> = placement
                 .replicas
                 .iter()
                 .copied()
                 .filter(|node| !voters.contains(node))
                 .collect();
+            let is_departing = |node: &NodeId| placement_policy::is_departing(&state.nodes, node);
+            let is_repair = placement_policy::is_repair(voters, &placement.replicas, &state.nodes);
+            if !new_nodes.iter().any(is_departing) {
+                active_moves
+                    .slots
+                    .occupy(shard, voters, &placement.replicas, is_repair);
+            }
+            if placement.replicas.iter().any(is_departing) {
+                // One of the target nodes has to be replaced as well.
+                active_moves.movable.insert(shard);
+                continue;
+            }
             let Some(stalled_nodes) = self
                 .find_stalled_nodes(balancer_state, liveness, &report, &new_nodes)
                 .await
             else {
-                active_moves.count += 1;
-                active_moves.repairs += usize::from(placement_policy::is_repair(
-                    voters,
-                    &placement.replicas,
-                    &state.nodes,
-                ));
                 continue;
             };
             // Probe the leader again, since the move may have just completed.
@@ -533,14 +530,53 @@ impl Balancer {
         Ok(Some(active_moves))
     }
 
-    /// Starts one move, if it improves the placement and the concurrency limit allows it.
-    async fn start_next_move(
+    /// Starts the moves that improve the placement, as far as their nodes have free slots.
+    async fn start_moves(
         &self,
         state: &ClusterState,
         balancer_state: &BalancerState,
         liveness: &NodeLiveness,
-        active_moves: ActiveMoves,
+        mut active_moves: ActiveMoves,
     ) -> Result<()> {
+        let mut state = state.clone();
+        for _ in 0..MAX_STARTS_PER_PASS {
+            let Some((shard, to)) =
+                Self::plan_move(&state, balancer_state, liveness, &active_moves)
+            else {
+                break;
+            };
+            let from = state.placements[&shard].replicas.clone();
+            let is_repair = placement_policy::is_repair(&from, &to, &state.nodes);
+            if !active_moves.slots.admits(shard, &from, &to, is_repair) {
+                break;
+            }
+            tracing::info!(%shard, replicas = ?to, "moving replicas");
+            active_moves.slots.occupy(shard, &from, &to, is_repair);
+            active_moves.movable.remove(&shard);
+            let adds_replica = to.iter().any(|node| !from.contains(node));
+            let command = Command::SetPlacement {
+                shard,
+                expected: from,
+                replicas: to,
+                requested_at: self.context.now(),
+            };
+            // No slot limits changes of leader, which interrupt queries, so start one per pass.
+            if self.metadata.propose(command.clone()).await? != CommandResult::Done || !adds_replica
+            {
+                break;
+            }
+            state.apply(&command);
+        }
+        Ok(())
+    }
+
+    /// Returns the next placement change, which may have to wait for a slot.
+    fn plan_move(
+        state: &ClusterState,
+        balancer_state: &BalancerState,
+        liveness: &NodeLiveness,
+        active_moves: &ActiveMoves,
+    ) -> Option<(ShardId, Vec<NodeId>)> {
         let is_repair = |(shard, to): &(ShardId, Vec<NodeId>)| {
             placement_policy::is_repair(&state.placements[shard].replicas, to, &state.nodes)
         };
@@ -552,6 +588,7 @@ impl Balancer {
                 candidates,
                 state.replication,
                 &state.operations,
+                &active_moves.slots,
             )
         };
         let plan = |candidates: &[NodeId]| {
@@ -587,35 +624,12 @@ impl Balancer {
             .iter()
             .any(is_recently_unreachable);
         let is_urgent = |change: &(ShardId, Vec<NodeId>)| is_repair(change) && !node_may_return;
-        let Some(change) = placement_policy::plan_avoiding(
+        placement_policy::plan_avoiding(
             &liveness.candidates,
             &balancer_state.avoided_nodes(&liveness.candidates),
             plan,
             is_urgent,
-        ) else {
-            return Ok(());
-        };
-        // Repairs do not wait for rebalancing moves.
-        if (if is_repair(&change) {
-            active_moves.repairs
-        } else {
-            active_moves.count
-        }) < MAX_CONCURRENT_MOVES
-        {
-            let (shard, replicas) = change;
-            tracing::info!(%shard, ?replicas, "moving replicas");
-            let previous = state.placements[&shard].replicas.clone();
-            let requested_at = self.context.now();
-            self.metadata
-                .propose(Command::SetPlacement {
-                    shard,
-                    expected: previous,
-                    replicas,
-                    requested_at,
-                })
-                .await?;
-        }
-        Ok(())
+        )
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Each `run` method is one task on the Raft runtime, which the node aborts when it stops.
 
+pub(crate) mod auto_split;
 pub(crate) mod balancer;
 pub(crate) mod erasure;
 pub(crate) mod failure_detector;
@@ -14,5 +15,6 @@ pub(crate) mod readiness;
 pub(crate) mod replicas;
 pub(crate) mod retention;
 pub(crate) mod split;
+mod split_policy;
 mod transfer_backoff;
 pub(crate) mod upgrade;

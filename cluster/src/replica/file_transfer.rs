@@ -6,9 +6,12 @@
 //! the edit is applied retains its memtable or the old files, and fetches the missing ones later. A
 //! snapshot's files are fetched before the snapshot is installed.
 //!
+//! The files that a replica copies before it becomes a voter are throttled on both nodes
+//! (`replica::throttle`). The files of an edit that is about to be proposed never are.
+//!
 //! ```text
 //! POST /peer/v1/shards/N/fetch      JSON array of FileMeta -> empty   fetch them from the sender
-//! POST /peer/v1/shards/N/file       path -> the file's bytes
+//! POST /peer/v1/shards/N/file       path -> the file's bytes; `?throttled` for a new replica
 //! POST /peer/v1/shards/N/snapshot   -> the snapshot's bytes
 //! ```
 
@@ -47,6 +50,35 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(120);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of bytes read and sent at a time.
 const CHUNK_BYTES: usize = 1 << 20;
+
+/// The query string of a request for a throttled file. Versions before 8 ignore it.
+const THROTTLED_QUERY: &str = "throttled";
+
+/// The speed of a file transfer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pace {
+    Unthrottled,
+    /// Within the move bandwidth of the sender and the receiver.
+    Throttled,
+}
+
+impl Pace {
+    /// Returns the pace at which `replica` fetches the files of edits that are already committed.
+    fn for_catch_up(replica: &Replica) -> Pace {
+        match replica.is_voter() {
+            true => Pace::Unthrottled,
+            false => Pace::Throttled,
+        }
+    }
+
+    /// Returns the pace that the query string of a file request selects.
+    pub(crate) fn from_query(query: Option<&str>) -> Pace {
+        match query {
+            Some(THROTTLED_QUERY) => Pace::Throttled,
+            _ => Pace::Unthrottled,
+        }
+    }
+}
 
 /// Replicates `files` and returns once a quorum of `voters`, including this node, has them.
 /// Learners that are about to be promoted also receive the files.
@@ -138,7 +170,8 @@ pub(crate) async fn fetch_missing_files(
         .await
         .map_err(timed_out)??,
     )?;
-    fetch(replica, peers, from, snapshot.files()).await?;
+    let pace = Pace::for_catch_up(replica);
+    fetch(replica, peers, from, snapshot.files(), pace).await?;
     if snapshot.flushed().map(|(_, index)| index) > replica.store().stats().applied {
         return Ok(MissingData::Entries);
     }
@@ -155,7 +188,7 @@ pub(crate) async fn fetch_missing_files(
             CatchUpResult::MissingFiles(files) => {
                 // The peer may have compacted them in an entry that this replica has not applied
                 // yet.
-                if let Err(error) = fetch(replica, peers, from, &files).await {
+                if let Err(error) = fetch(replica, peers, from, &files, pace).await {
                     tracing::debug!(
                         shard = %replica.shard(),
                         node = %from,
@@ -242,6 +275,7 @@ async fn fetch(
     peers: &Arc<PeerClient>,
     from: NodeId,
     files: &[FileMeta],
+    pace: Pace,
 ) -> Result<()> {
     let missing = |files: Vec<FileMeta>| {
         let store = replica.store().clone();
@@ -251,7 +285,7 @@ async fn fetch(
         let transfer = replica.incoming_transfers().acquire(&file.path).await;
         // Another task may have fetched the file while this one waited.
         if !missing(vec![file.clone()]).await?.is_empty() {
-            receive(replica, peers, from, file, transfer).await?;
+            receive(replica, peers, from, file, transfer, pace).await?;
         }
     }
     Ok(())
@@ -265,7 +299,7 @@ pub(crate) async fn refetch_file(
     file: FileMeta,
 ) -> Result<()> {
     let transfer = replica.incoming_transfers().acquire(&file.path).await;
-    receive(replica, peers, from, file, transfer).await
+    receive(replica, peers, from, file, transfer, Pace::Unthrottled).await
 }
 
 async fn receive(
@@ -274,18 +308,20 @@ async fn receive(
     from: NodeId,
     file: FileMeta,
     mut transfer: TransferGuard,
+    pace: Pace,
 ) -> Result<()> {
     let timed_out = move |_| Error::peer_failed(from, "file transfer stalled");
     let path = format!("/peer/v1/shards/{}/file", replica.shard());
+    let (path, class) = match pace {
+        Pace::Unthrottled => (path, ConnectionClass::Files),
+        Pace::Throttled => (format!("{path}?{THROTTLED_QUERY}"), ConnectionClass::Moves),
+    };
     let request = Request::post(path)
         .body(full_body(file.path.clone()))
         .expect("internal paths are valid URIs");
-    let response = tokio::time::timeout(
-        IDLE_TIMEOUT,
-        peers.send(from, ConnectionClass::Files, request),
-    )
-    .await
-    .map_err(timed_out)??;
+    let response = tokio::time::timeout(IDLE_TIMEOUT, peers.send(from, class, request))
+        .await
+        .map_err(timed_out)??;
     if !response.status().is_success() {
         crate::rpc::client::read_response(&from.to_string(), response).await?;
         return Err(Error::peer_failed(
@@ -294,6 +330,8 @@ async fn receive(
         ));
     }
     let (store, mut body) = (replica.store().clone(), response.into_body());
+    let bandwidth = replica.parts.move_bandwidth.clone();
+    let moved_bytes = replica.metrics().move_received_bytes.clone();
     // The transfer continues if the requester is cancelled, which shortens the wait for the next
     // request.
     let download = tokio::spawn(async move {
@@ -303,6 +341,10 @@ async fn receive(
             .map_err(timed_out)?
         {
             if let Ok(data) = frame.map_err(|e| Error::peer_failed(from, e))?.into_data() {
+                if pace == Pace::Throttled {
+                    bandwidth.receive.acquire(data.len()).await;
+                    moved_bytes.inc_by(data.len() as u64);
+                }
                 transfer.record_bytes(data.len());
                 receiver =
                     run_blocking(move || Ok(receiver.write(&data).map(|()| receiver)?)).await?;
@@ -325,7 +367,7 @@ pub(crate) async fn handle_fetch_files(
     let files: Vec<FileMeta> = serde_json::from_slice(body)
         .map_err(|e| Error::peer_failed(from, format!("invalid file list: {e}")))?;
 
-    fetch(replica, peers, from, &files).await?;
+    fetch(replica, peers, from, &files, Pace::Unthrottled).await?;
     // A replica that is configured with another object store must not count towards the quorum.
     let store = replica.store().clone();
     run_blocking(move || Ok(store.check_tiered_files(&files)?)).await?;
@@ -341,7 +383,8 @@ pub(crate) async fn fetch_snapshot_files(
 ) -> Result<()> {
     let bytes = snapshot.len() as u64;
     let snapshot = Snapshot::decode(&snapshot)?;
-    fetch(replica, peers, from, snapshot.files()).await?;
+    let pace = Pace::for_catch_up(replica);
+    fetch(replica, peers, from, snapshot.files(), pace).await?;
     // Running out of space for the manifest would stop this replica. Failing here makes the
     // leader retry instead.
     replica.disk_space().ensure_space_for(2 * bytes)
@@ -354,15 +397,28 @@ pub(crate) async fn handle_get_snapshot(replica: &Replica) -> Result<Bytes> {
 }
 
 /// Returns a body that streams the contents of a file.
-pub(crate) fn handle_get_file(replica: &Replica, path: &str) -> Result<PeerBody> {
+pub(crate) fn handle_get_file(replica: &Replica, path: &str, pace: Pace) -> Result<PeerBody> {
     let file = Arc::new(replica.store().open_for_sending(path)?);
-    let chunks = stream::try_unfold((file, 0_u64), |(file, offset)| async move {
-        let reader = file.clone();
-        let chunk = run_blocking(move || Ok(reader.read(offset, CHUNK_BYTES)?))
-            .await
-            .map_err(io::Error::other)?;
-        let next = offset + chunk.len() as u64;
-        Ok::<_, io::Error>((!chunk.is_empty()).then(|| (Frame::data(chunk), (file, next))))
-    });
+    let bandwidth = replica.parts.move_bandwidth.clone();
+    let chunk_bytes = match pace {
+        Pace::Unthrottled => CHUNK_BYTES,
+        Pace::Throttled => bandwidth.send.chunk_bytes(CHUNK_BYTES),
+    };
+    let chunks = stream::try_unfold(
+        (file, bandwidth, 0_u64),
+        move |(file, bandwidth, offset)| async move {
+            let reader = file.clone();
+            let chunk = run_blocking(move || Ok(reader.read(offset, chunk_bytes)?))
+                .await
+                .map_err(io::Error::other)?;
+            if pace == Pace::Throttled {
+                bandwidth.send.acquire(chunk.len()).await;
+            }
+            let next = offset + chunk.len() as u64;
+            Ok::<_, io::Error>(
+                (!chunk.is_empty()).then(|| (Frame::data(chunk), (file, bandwidth, next))),
+            )
+        },
+    );
     Ok(StreamBody::new(chunks).boxed_unsync())
 }

@@ -80,6 +80,11 @@ impl Replica {
             .collect()
     }
 
+    /// Returns whether this replica is a voter in the latest membership.
+    pub(crate) fn is_voter(&self) -> bool {
+        self.is_in_membership() && self.voters().contains(&NodeId(*self.parts.raft.node_id()))
+    }
+
     /// Returns whether the latest membership contains this replica's id.
     pub(crate) fn is_in_membership(&self) -> bool {
         self.parts

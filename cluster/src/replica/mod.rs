@@ -15,6 +15,7 @@ mod membership;
 pub(crate) mod read;
 pub(crate) mod staleness;
 pub(crate) mod state_machine;
+pub(crate) mod throttle;
 pub(crate) mod write;
 pub(crate) mod write_buffer_manager;
 mod write_queue;
@@ -32,6 +33,7 @@ use tokio::sync::{Notify, RwLock};
 
 use self::backpressure::AppendRejection;
 pub(crate) use self::membership::PARTITION_TIMEOUT;
+use self::throttle::MoveBandwidth;
 use self::write_queue::WriteQueue;
 use crate::clock::Clock;
 use crate::data_dir::disk_space::DiskSpaceMonitor;
@@ -68,6 +70,7 @@ pub(crate) struct ReplicaParts {
     pub(crate) metrics: Metrics,
     pub(crate) clock: Clock,
     pub(crate) max_queued_bytes: usize,
+    pub(crate) move_bandwidth: Arc<MoveBandwidth>,
 }
 
 /// A member of one shard's Raft group.
@@ -208,6 +211,11 @@ impl Replica {
     pub(crate) fn voter_lags(&self) -> Option<Vec<VoterLag>> {
         self.lag
             .observe(&self.parts.raft.metrics().borrow_watched())
+    }
+
+    /// Returns the number of rows applied since this replica was opened.
+    pub(crate) fn applied_rows(&self) -> u64 {
+        self.parts.progress.replica_rows.load(Ordering::Relaxed)
     }
 
     /// Returns this replica's catch-up progress.

@@ -51,6 +51,8 @@ pub(crate) struct ApplyProgress {
     pub(crate) last_manifest_index: AtomicU64,
     /// Rows stored by all shards.
     pub(crate) applied_rows: Counter,
+    /// Rows stored by this replica since it was opened.
+    pub(crate) replica_rows: AtomicU64,
     /// Wakes the flush task.
     pub(crate) flush_waker: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -62,6 +64,7 @@ impl ApplyProgress {
             memory_freed: Notify::new(),
             last_manifest_index: AtomicU64::new(0),
             applied_rows,
+            replica_rows: AtomicU64::new(0),
             flush_waker: OnceLock::new(),
         }
     }
@@ -143,7 +146,11 @@ impl ShardStateMachine {
                             0
                         }
                     });
-                    self.progress.applied_rows.inc_by(stored.sum());
+                    let rows: u64 = stored.sum();
+                    self.progress.applied_rows.inc_by(rows);
+                    self.progress
+                        .replica_rows
+                        .fetch_add(rows, Ordering::Relaxed);
                     self.notify_applied(entry, &outcomes);
                     ApplyResponse::Shard(outcomes)
                 }

@@ -3,10 +3,12 @@
 //! A corrupt shard does not prevent the others from being served. Its status reports the failure,
 //! and queries for its rows fail instead of silently omitting them.
 //!
-//! `open` opens a replica, `status` reports on the open ones, and `groups` makes them reachable for
-//! Raft RPCs. `controller::replicas` decides when a replica is closed and its data deleted.
+//! `open` opens a replica, `status` and `load` report on the open ones, and `groups` makes them
+//! reachable for Raft RPCs. `controller::replicas` decides when a replica is closed and its data
+//! deleted.
 
 pub(crate) mod groups;
+pub(crate) mod load;
 mod open;
 mod status;
 
@@ -25,6 +27,7 @@ use crate::maintenance::{JobLimiter, ShardMaintenance};
 use crate::metadata::MetadataClient;
 use crate::raft::group::GroupId;
 use crate::replica::Replica;
+use crate::replica::throttle::MoveBandwidth;
 use crate::replica::write_buffer_manager::WriteBufferManager;
 use crate::state::{ClusterState, Placement};
 use crate::{Error, Result};
@@ -98,6 +101,7 @@ pub(crate) struct ReplicaManager {
     compaction_budget: CompactionBudget,
     write_buffer_manager: Arc<WriteBufferManager>,
     job_limiter: Arc<JobLimiter>,
+    move_bandwidth: Arc<MoveBandwidth>,
     /// Held from the check whether a replica is open until it has been opened, so that no shard is
     /// opened twice.
     pub(crate) open_lock: tokio::sync::Mutex<()>,
@@ -122,6 +126,7 @@ impl ReplicaManager {
                 context.options.flush_bytes as u64,
                 context.metrics.memtable_bytes.clone(),
             ),
+            move_bandwidth: Arc::new(MoveBandwidth::new(context.options.moves.bytes_per_second)),
             context,
             metadata,
             groups,

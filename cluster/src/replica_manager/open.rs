@@ -165,6 +165,7 @@ impl ReplicaManager {
             metrics: self.context.metrics.clone(),
             clock: self.context.options.clock.clone(),
             max_queued_bytes: self.context.options.max_queued_bytes,
+            move_bandwidth: self.move_bandwidth.clone(),
         });
         let maintenance = ShardMaintenance::start(
             replica.clone(),

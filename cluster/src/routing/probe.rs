@@ -19,11 +19,14 @@ use crate::metadata::MetadataClient;
 use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::status::ReplicaStatus;
 use crate::replica_manager::ReplicaManager;
+use crate::replica_manager::load::NodeLoad;
 use crate::rpc::ConnectionClass;
 use crate::{Error, Result};
 
 /// Timeout of a probe request to another node.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of a request for a node's load, which visits every file in its manifests.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The response to a liveness probe.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -74,6 +77,17 @@ impl PeerProbe {
         .await
         .ok()?
         .ok()?;
+        serde_json::from_slice(&response).ok()
+    }
+
+    /// Returns the load of a storage node, or `None` if the probe fails.
+    pub(crate) async fn load(&self, node: NodeId) -> Option<NodeLoad> {
+        if node == self.context.node_id() {
+            return self.replicas.measure_load().await.ok();
+        }
+        let peers = self.context.peers.as_ref()?;
+        let call = peers.call(node, ConnectionClass::Requests, "/peer/v1/load", "");
+        let response = tokio::time::timeout(LOAD_TIMEOUT, call).await.ok()?.ok()?;
         serde_json::from_slice(&response).ok()
     }
 

@@ -71,6 +71,8 @@ pub enum ConnectionClass {
     Log,
     /// Files and snapshots.
     Files,
+    /// Throttled files for new replicas. Their unread bytes would fill the window of `Files`.
+    Moves,
     /// Requests made on behalf of a client.
     Requests,
     /// Entire statements, forwarded by the task that serves the client.
@@ -83,7 +85,7 @@ impl ConnectionClass {
     /// Returns the receive windows per stream and per connection.
     fn windows(self) -> (u32, u32) {
         match self {
-            ConnectionClass::Statements | ConnectionClass::Plans => {
+            ConnectionClass::Statements | ConnectionClass::Plans | ConnectionClass::Moves => {
                 (ROWS_STREAM_WINDOW_BYTES, ROWS_CONNECTION_WINDOW_BYTES)
             }
             ConnectionClass::Votes
@@ -115,7 +117,10 @@ impl ConnectionClass {
             // Clients are waiting, and a new leader has been elected by the time the connection
             // breaks.
             ConnectionClass::Requests | ConnectionClass::Statements => (250, 500),
-            ConnectionClass::Log | ConnectionClass::Files | ConnectionClass::Plans => {
+            ConnectionClass::Log
+            | ConnectionClass::Files
+            | ConnectionClass::Moves
+            | ConnectionClass::Plans => {
                 return (PING_INTERVAL, PING_TIMEOUT);
             }
         };
@@ -185,6 +190,7 @@ impl Runtimes {
             | ConnectionClass::Log
             | ConnectionClass::Files
             | ConnectionClass::Requests
+            | ConnectionClass::Moves
             | ConnectionClass::Plans => &self.raft,
         }
     }

@@ -22,6 +22,7 @@
 //! shards/N/barrier                                 controller::erasure
 //! shards/N/recover                                 recovery::shard
 //! objects, shards/N/objects                        tier::sweeper
+//! load                                             replica_manager::load
 //! clock                                            the node's time (controller::retention)
 //! status                                           statistics for the system tables
 //! ```
@@ -42,7 +43,7 @@ use crate::ClusterVersion;
 use crate::maintenance::MaintenanceJob;
 use crate::raft::group::GroupId;
 use crate::recovery::metadata::{local_member_status, recover_local_member};
-use crate::replica::file_transfer;
+use crate::replica::file_transfer::{self, Pace};
 use crate::rpc::client::is_gated;
 
 use crate::rpc::PeerBody;
@@ -114,6 +115,7 @@ async fn route(
         ));
     };
     let segments: Vec<&str> = path.splitn(4, '/').collect();
+    let pace = Pace::from_query(request.uri().query());
     let body = request.into_body();
     match segments.as_slice() {
         ["hello"] => json_response(&handlers.handle_hello(&read_json(peer, body).await?)?),
@@ -203,12 +205,13 @@ async fn route(
             let shard = shard
                 .parse()
                 .map_err(|_| malformed_request(peer, "invalid shard id"))?;
-            route_shard(handlers, peer, ShardId(shard), method, body).await
+            route_shard(handlers, peer, ShardId(shard), method, pace, body).await
         }
         ["objects"] => {
             let (sweeper, keys) = (handlers.services()?.sweeper.clone(), read_json(peer, body));
             json_response(&sweeper.unreferenced_locally(keys.await?).await?)
         }
+        ["load"] => json_response(&handlers.services()?.replicas.measure_load().await?),
         ["clock"] => ok_response(handlers.services()?.retention.local_time().0.to_string()),
         ["status"] => json_response(
             &handlers
@@ -230,6 +233,7 @@ async fn route_shard(
     peer: PeerIdentity,
     shard: ShardId,
     method: &str,
+    pace: Pace,
     body: Incoming,
 ) -> Result<Response<PeerBody>> {
     let services = handlers.services()?;
@@ -263,7 +267,7 @@ async fn route_shard(
         "snapshot" => ok_response(file_transfer::handle_get_snapshot(&*replica()?).await?),
         "file" => {
             let path = std::str::from_utf8(&body).map_err(|e| malformed_request(peer, e))?;
-            file_transfer::handle_get_file(&*replica()?, path).map(Response::new)
+            file_transfer::handle_get_file(&*replica()?, path, pace).map(Response::new)
         }
         "backup-snapshot" => ok_response(services.backups.handle_snapshot(shard, &body).await?),
         "backup-file" => {

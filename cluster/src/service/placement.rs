@@ -109,7 +109,7 @@ impl PlacementService {
         let range = map
             .range_of_shard(shard)
             .ok_or(Error::ShardNotFound { shard })?;
-        let at = at.unwrap_or(range.start + (range.last - range.start) / 2 + 1);
+        let at = at.unwrap_or(range.midpoint());
         if at <= range.start || at > range.last {
             return Err(Error::InvalidSplitPoint {
                 shard,

@@ -6,6 +6,7 @@ use tokio::task::JoinSet;
 
 use crate::backup::BackupService;
 use crate::context::NodeContext;
+use crate::controller::auto_split::AutoSplitController;
 use crate::controller::balancer::Balancer;
 use crate::controller::erasure::ErasureController;
 use crate::controller::failure_detector::FailureDetector;
@@ -170,6 +171,12 @@ pub(super) fn spawn_controllers(services: &Services) -> JoinSet<()> {
         probe: services.probe.clone(),
     };
     tasks.spawn(upgrade.run());
+    let auto_splits = AutoSplitController {
+        context: services.context.clone(),
+        metadata: services.metadata.clone(),
+        probe: services.probe.clone(),
+    };
+    tasks.spawn(auto_splits.run());
     if let Some(peers) = &services.context.peers {
         let balancer = Balancer {
             context: services.context.clone(),

@@ -7,6 +7,7 @@ mod alter_table;
 pub(crate) mod backups;
 pub(crate) mod command;
 pub(crate) mod erasures;
+pub(crate) mod move_slots;
 pub(crate) mod operations;
 pub(crate) mod placement_policy;
 mod schema;

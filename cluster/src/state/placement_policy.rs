@@ -26,6 +26,7 @@ use model::{NodeId, ShardId};
 use crate::node_info::{NodeInfo, NodeState};
 use crate::shard_map::ShardMap;
 use crate::state::Placement;
+use crate::state::move_slots::MoveSlots;
 use crate::state::operations::OperationHistory;
 
 /// All nodes by id.
@@ -117,7 +118,8 @@ struct Planner<'a> {
     nodes: &'a Nodes,
     candidates: &'a [NodeId],
     replication: usize,
-    replica_counts: BTreeMap<NodeId, usize>,
+    replica_counts: &'a BTreeMap<NodeId, usize>,
+    slots: &'a MoveSlots,
 }
 
 impl Planner<'_> {
@@ -135,6 +137,7 @@ impl Planner<'_> {
                 (
                     zone_neighbors(self.nodes, node, &staying),
                     !is_successor(node),
+                    !self.slots.has_free_slot(node, true),
                     self.replica_counts[&node],
                     node,
                 )
@@ -190,6 +193,39 @@ impl Planner<'_> {
             - zone_neighbors(self.nodes, from, &staying) as isize
     }
 
+    fn admits(&self, shard: ShardId, from: &[NodeId], to: &[NodeId]) -> bool {
+        self.slots
+            .admits(shard, from, to, is_repair(from, to, self.nodes))
+    }
+
+    /// Returns the change that `stage` would choose without slots. If that has to wait, returns one
+    /// that can start now instead, if there is any.
+    fn prefer_admitted(
+        &self,
+        placements: &BTreeMap<ShardId, Placement>,
+        stage: impl Fn(&Planner<'_>) -> Option<(ShardId, Vec<NodeId>)>,
+    ) -> Option<(ShardId, Vec<NodeId>)> {
+        let slots = &MoveSlots::unlimited();
+        let (shard, to) = stage(&Planner { slots, ..*self })?;
+        match self.admits(shard, &placements[&shard].replicas, &to) {
+            true => Some((shard, to)),
+            false => stage(self).or(Some((shard, to))),
+        }
+    }
+
+    /// Returns the first admissible change that `change` finds for one of `shards`.
+    fn first_change(
+        &self,
+        shards: &[(&ShardId, &Placement)],
+        change: impl Fn(&[NodeId]) -> Option<Vec<NodeId>>,
+    ) -> Option<(ShardId, Vec<NodeId>)> {
+        shards.iter().find_map(|&(&shard, placement)| {
+            let to = change(&placement.replicas)?;
+            self.admits(shard, &placement.replicas, &to)
+                .then_some((shard, to))
+        })
+    }
+
     /// Moves a replica to a less used zone.
     fn spread_over_zones(&self, replicas: &[NodeId]) -> Option<Vec<NodeId>> {
         let moves = replicas
@@ -205,17 +241,18 @@ impl Planner<'_> {
     fn balance(&self, shards: &[(&ShardId, &Placement)]) -> Option<(ShardId, Vec<NodeId>)> {
         let mut by_load = self.candidates.to_vec();
         by_load.sort_by_key(|node| self.replica_counts[node]);
+        let mut destinations = by_load.clone();
+        destinations.retain(|node| self.slots.has_free_slot(*node, false));
         by_load.iter().rev().find_map(|&from| {
             let is_lighter =
                 |to: &&NodeId| self.replica_counts[to] + 2 <= self.replica_counts[&from];
-            by_load.iter().take_while(is_lighter).find_map(|&to| {
-                let (shard, placement) = shards.iter().find(|(_, placement)| {
-                    let replicas = &placement.replicas;
-                    replicas.contains(&from)
+            destinations.iter().take_while(is_lighter).find_map(|&to| {
+                self.first_change(shards, |replicas| {
+                    let can_move = replicas.contains(&from)
                         && !replicas.contains(&to)
-                        && self.zone_cost(replicas, from, to) <= 0
-                })?;
-                Some((**shard, replaced(&placement.replicas, from, to)))
+                        && self.zone_cost(replicas, from, to) <= 0;
+                    can_move.then(|| replaced(replicas, from, to))
+                })
             })
         })
     }
@@ -227,6 +264,10 @@ impl Planner<'_> {
 /// accept replicas now. A node that is not a candidate keeps its replicas unless it is draining or
 /// dead. Rebalancing avoids the shards that were moved most recently according to `history`,
 /// because an operator may have placed them deliberately.
+///
+/// Repairs come first, then zones, the balance of replicas and that of leaders. Within the first
+/// kind that is needed, a change that `slots` admits is preferred. If there is none, the result is
+/// one that has to wait, and no other change should start before it.
 pub(crate) fn next_change(
     placements: &BTreeMap<ShardId, Placement>,
     movable: &BTreeSet<ShardId>,
@@ -234,6 +275,7 @@ pub(crate) fn next_change(
     candidates: &[NodeId],
     replication: u32,
     history: &OperationHistory,
+    slots: &MoveSlots,
 ) -> Option<(ShardId, Vec<NodeId>)> {
     let mut replica_counts: BTreeMap<NodeId, usize> =
         candidates.iter().map(|&node| (node, 0)).collect();
@@ -246,23 +288,24 @@ pub(crate) fn next_change(
         nodes,
         candidates,
         replication: replication.max(1) as usize,
-        replica_counts,
+        replica_counts: &replica_counts,
+        slots,
     };
     let mut shards: Vec<_> = placements
         .iter()
         .filter(|(shard, _)| movable.contains(shard))
         .collect();
-    let repair = shards
-        .iter()
-        .find_map(|(shard, placement)| Some((**shard, planner.repair(&placement.replicas)?)));
+    let repair = planner.prefer_admitted(placements, |planner| {
+        planner.first_change(&shards, |from| planner.repair(from))
+    });
     shards.sort_by_key(|(shard, _)| history.last_id(**shard));
     repair
         .or_else(|| {
-            shards.iter().find_map(|(shard, placement)| {
-                Some((**shard, planner.spread_over_zones(&placement.replicas)?))
+            planner.prefer_admitted(placements, |planner| {
+                planner.first_change(&shards, |from| planner.spread_over_zones(from))
             })
         })
-        .or_else(|| planner.balance(&shards))
+        .or_else(|| planner.prefer_admitted(placements, |planner| planner.balance(&shards)))
         .or_else(|| next_leader_change(placements, &shards, candidates))
 }
 
@@ -427,6 +470,7 @@ mod tests {
                 candidates,
                 replication,
                 &OperationHistory::default(),
+                &MoveSlots::unlimited(),
             ) else {
                 return changes;
             };
@@ -458,6 +502,74 @@ mod tests {
         )
     }
 
+    /// Starts as many moves as `limit` slots per node admit, and returns the nodes that send and
+    /// receive the files of each.
+    fn start_moves(
+        placements: &mut BTreeMap<ShardId, Placement>,
+        nodes: &Nodes,
+        limit: usize,
+    ) -> Vec<(NodeId, NodeId)> {
+        let is_active = |node: &NodeId| !is_departing(nodes, node);
+        let candidates: Vec<NodeId> = nodes.keys().copied().filter(is_active).collect();
+        let leader = |replicas: &[NodeId]| replicas.iter().copied().find(is_active).unwrap();
+        let mut slots = MoveSlots::new(limit);
+        for (shard, placement) in placements.iter() {
+            slots.set_leader(*shard, leader(&placement.replicas));
+        }
+        let mut movable: BTreeSet<ShardId> = placements.keys().copied().collect();
+        let (history, mut started) = (OperationHistory::default(), Vec::new());
+        while let Some((shard, to)) = next_change(
+            placements,
+            &movable,
+            nodes,
+            &candidates,
+            3,
+            &history,
+            &slots,
+        ) {
+            let from = placements[&shard].replicas.clone();
+            let repairs = is_repair(&from, &to, nodes);
+            if !slots.admits(shard, &from, &to, repairs) {
+                break;
+            }
+            slots.occupy(shard, &from, &to, repairs);
+            movable.remove(&shard);
+            let receivers = to.iter().filter(|node| !from.contains(node));
+            started.extend(receivers.map(|receiver| (leader(&from), *receiver)));
+            placements.get_mut(&shard).unwrap().replicas = to;
+        }
+        started
+    }
+
+    #[test]
+    fn lost_nodes_are_rebuilt_by_many_nodes_at_once_within_the_limit_of_each() {
+        let mut nodes: Nodes = (1..=40).map(|id| node(id, NodeState::Active)).collect();
+        let all: Vec<NodeId> = nodes.keys().copied().collect();
+        let mut placements = initial_placements(&ShardMap::even(160), &nodes, &all, 3);
+        for id in [10, 20, 30] {
+            nodes.get_mut(&NodeId(id)).unwrap().state = NodeState::Gone;
+        }
+        let started = start_moves(&mut placements, &nodes, 2);
+        assert!(started.len() > 6, "{started:?}");
+        for node in all {
+            let moves = started
+                .iter()
+                .filter(|(from, to)| *from == node || *to == node);
+            assert!(moves.count() <= 2, "node {node}: {started:?}");
+        }
+    }
+
+    #[test]
+    fn each_joining_node_receives_its_limit_of_shards_at_once() {
+        let nodes: Nodes = (1..=23).map(|id| node(id, NodeState::Active)).collect();
+        let old: Vec<NodeId> = (1..=20).map(NodeId).collect();
+        let mut placements = initial_placements(&ShardMap::even(80), &nodes, &old, 3);
+        let started = start_moves(&mut placements, &nodes, 2);
+        let mut receivers: Vec<NodeId> = started.iter().map(|(_, to)| *to).collect();
+        receivers.sort_unstable();
+        assert_eq!(receivers, ids(&[21, 21, 22, 22, 23, 23]));
+    }
+
     #[test]
     fn rebalancing_keeps_a_recently_changed_leader() {
         let nodes: BTreeMap<_, _> = (1..=3).map(|id| node(id, NodeState::Active)).collect();
@@ -484,9 +596,16 @@ mod tests {
             finished: at,
         });
         let all = placements.keys().copied().collect();
-        let (shard, replicas) =
-            next_change(&placements, &all, &nodes, &ids(&[1, 2, 3]), 3, &history)
-                .expect("one node leads both");
+        let (shard, replicas) = next_change(
+            &placements,
+            &all,
+            &nodes,
+            &ids(&[1, 2, 3]),
+            3,
+            &history,
+            &MoveSlots::unlimited(),
+        )
+        .expect("one node leads both");
         assert_eq!((shard, replicas[0]), (ShardId(1), NodeId(3)));
     }
 
@@ -511,6 +630,7 @@ mod tests {
                     candidates,
                     3,
                     &OperationHistory::default(),
+                    &MoveSlots::unlimited(),
                 )
             };
             plan_avoiding(&ids(candidates), &ids(avoided), plan, |(shard, to)| {
@@ -670,6 +790,7 @@ mod tests {
                 &ids(&[1, 3, 4]),
                 3,
                 &OperationHistory::default(),
+                &MoveSlots::unlimited(),
             )
             .map(|(shard, _)| shard)
         };

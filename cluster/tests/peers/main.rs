@@ -201,6 +201,8 @@ impl TestCluster {
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             max_cluster_version: cluster::ClusterVersion::LATEST,
             tier: None,
+            splits: Default::default(),
+            moves: Default::default(),
             peers: Some(PeerOptions {
                 roles: host.roles,
                 http: format!("{}:1", host.name),

@@ -201,6 +201,29 @@ pub struct Settings {
     )]
     pub dead_node_timeout: HumanDuration,
 
+    /// Number of shard moves for which a node sends or receives files at a time; use the same value
+    /// on all storage nodes
+    #[arg(
+        long,
+        env = "ALLUVIUM_MAX_MOVES_PER_NODE",
+        value_name = "N",
+        default_value_t = 4,
+        help_heading = "Cluster",
+        value_parser = values::parse_count
+    )]
+    pub max_moves_per_node: u32,
+
+    /// Bandwidth of this node for copying shards to new replicas, in each direction; 0 means no
+    /// limit
+    #[arg(
+        long,
+        env = "ALLUVIUM_MOVE_BYTES_PER_SECOND",
+        value_name = "BYTES",
+        default_value = "128MiB",
+        help_heading = "Cluster"
+    )]
+    pub move_bytes_per_second: ByteCount,
+
     /// Latest cluster version to accept; set the current one during an upgrade to be able to go back to
     /// the previous binary
     #[arg(long, env = "ALLUVIUM_MAX_CLUSTER_VERSION", value_name = "N", default_value_t = ClusterVersion::LATEST, help_heading = "Cluster")]
@@ -383,6 +406,50 @@ pub struct Settings {
     )]
     pub last_cache_bytes: ByteCount,
 
+    /// Size of a shard's local files above which it is split; 0 switches this off. Use the same
+    /// split settings on all storage nodes
+    #[arg(
+        long,
+        env = "ALLUVIUM_SPLIT_BYTES",
+        value_name = "BYTES",
+        default_value = "64GiB",
+        help_heading = "Storage"
+    )]
+    pub split_bytes: ByteCount,
+
+    /// Write rate of a shard above which it is split, averaged over --split-interval; 0 switches
+    /// this off
+    #[arg(
+        long,
+        env = "ALLUVIUM_SPLIT_ROWS_PER_SECOND",
+        value_name = "N",
+        default_value_t = 250_000,
+        help_heading = "Storage"
+    )]
+    pub split_rows_per_second: u64,
+
+    /// Time between checks for shards to split (at least 1s); a node takes part in one split per
+    /// check
+    #[arg(
+        long,
+        env = "ALLUVIUM_SPLIT_INTERVAL",
+        value_name = "DURATION",
+        default_value = "5m",
+        help_heading = "Storage"
+    )]
+    pub split_interval: HumanDuration,
+
+    /// Number of shards on a node at which they are no longer split automatically
+    #[arg(
+        long,
+        env = "ALLUVIUM_SPLIT_MAX_SHARDS_PER_NODE",
+        value_name = "N",
+        default_value_t = 256,
+        help_heading = "Storage",
+        value_parser = values::parse_count
+    )]
+    pub split_max_shards_per_node: u32,
+
     /// Object store for the days that are older than a database's tier_after: file:///path or
     /// s3://bucket/prefix, the same on every storage node. S3 settings come from the standard AWS
     /// environment variables [default: off]
@@ -535,7 +602,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Validates the constraints that involve more than one setting.
+    /// Validates the constraints that the parsers of the single settings do not check.
     pub(super) fn validate(&self) -> Result<(), String> {
         let pairs = [
             (
@@ -564,6 +631,13 @@ impl Settings {
                     "{present} is set but {missing} is not; set both or neither"
                 ));
             }
+        }
+        if self.split_interval.0.as_secs() == 0 {
+            return Err(
+                "split_interval must be at least 1s; to switch automatic splits off, set \
+                 split_bytes and split_rows_per_second to 0"
+                    .to_owned(),
+            );
         }
         if let Some(expected) = self.bootstrap_expect.0 {
             if !self.roles.storage {

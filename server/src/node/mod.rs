@@ -372,6 +372,16 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
             url,
             cache_bytes: settings.object_cache_bytes.0,
         }),
+        splits: cluster::SplitOptions {
+            bytes: settings.split_bytes.0,
+            rows_per_second: settings.split_rows_per_second,
+            interval: settings.split_interval.0,
+            max_shards_per_node: settings.split_max_shards_per_node as usize,
+        },
+        moves: cluster::MoveOptions {
+            max_per_node: settings.max_moves_per_node as usize,
+            bytes_per_second: settings.move_bytes_per_second.0,
+        },
         peers: None,
     }
 }
