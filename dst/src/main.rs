@@ -64,8 +64,14 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<()> {
     println!("seed {seed}: {}", Schedule::generate(seed));
     let outcome = run_seed(seed, bug)?;
     println!(
-        "passed: {} writes, {} deletes and {} erasures in {:.1?} of simulated time, trace {:016x}",
-        outcome.writes, outcome.deletes, outcome.erasures, outcome.elapsed, outcome.trace
+        "passed: {} writes, {} deletes, {} erasures and {} splits in {:.1?} of simulated time, \
+         trace {:016x}",
+        outcome.writes,
+        outcome.deletes,
+        outcome.erasures,
+        outcome.splits,
+        outcome.elapsed,
+        outcome.trace
     );
     Ok(())
 }

@@ -27,6 +27,8 @@ pub struct Outcome {
     pub deletes: usize,
     /// The number of acknowledged erasures.
     pub erasures: usize,
+    /// The number of completed splits, automatic or requested.
+    pub splits: usize,
     /// A digest of all acknowledgements and their times.
     pub trace: u64,
 }
@@ -62,6 +64,7 @@ pub fn run_seed(seed: u64, bug: Option<Bug>) -> Result<Outcome> {
             writes: world.writes(),
             deletes,
             erasures,
+            splits: world.splits(),
             trace: world.trace(),
         })
     };

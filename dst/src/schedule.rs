@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use cluster::{MoveOptions, SplitOptions};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -98,10 +99,16 @@ impl Schedule {
             delay: random_duration(&mut rng, 4),
             fault: random_fault(&mut rng, topology.storage_nodes),
         };
-        Schedule {
-            steps: (0..FAULTS).map(step).collect(),
-            topology,
-        }
+        let steps = (0..FAULTS).map(step).collect();
+        let topology = Topology {
+            splits: random_split_options(&mut rng),
+            moves: MoveOptions {
+                max_per_node: rng.random_range(1..=4),
+                bytes_per_second: if rng.random() { 32 << 10 } else { 0 },
+            },
+            ..topology
+        };
+        Schedule { topology, steps }
     }
 }
 
@@ -116,6 +123,22 @@ impl fmt::Display for Schedule {
 
 fn random_duration(rng: &mut SmallRng, max_seconds: u64) -> Duration {
     Duration::from_millis(rng.random_range(0..max_seconds * 1_000))
+}
+
+/// Returns limits that the clients exceed: by size, by rate, by both or by neither. The splits are
+/// few, because every shard slows the simulation, and far enough apart to meet the faults.
+fn random_split_options(rng: &mut SmallRng) -> SplitOptions {
+    let (bytes, rows_per_second) = (rng.random_range(512..4_096), rng.random_range(2..8));
+    SplitOptions {
+        bytes: if rng.random_bool(0.6) { bytes } else { 0 },
+        rows_per_second: if rng.random_bool(0.6) {
+            rows_per_second
+        } else {
+            0
+        },
+        interval: Duration::from_millis(rng.random_range(2_000..10_000)),
+        max_shards_per_node: rng.random_range(3..=4),
+    }
 }
 
 fn random_fault(rng: &mut SmallRng, nodes: usize) -> Fault {

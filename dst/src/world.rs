@@ -15,7 +15,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use cluster::rpc::{PeerSecurity, PeerServer};
-use cluster::{Cluster, ClusterHealth, ClusterOptions, ClusterVersion, PeerOptions, ShardStatus};
+use cluster::{
+    Cluster, ClusterHealth, ClusterOptions, ClusterVersion, MoveOptions, PeerOptions, ShardStatus,
+    SplitOptions,
+};
 use futures::future::LocalBoxFuture;
 use model::{ShardId, Term, Timestamp};
 use rand::rngs::SmallRng;
@@ -53,6 +56,10 @@ pub struct Topology {
     pub replicas: u32,
     /// The time after which an unreachable node is considered dead.
     pub dead_node_timeout: Duration,
+    /// The limits above which shards are split. No simulation reaches the defaults.
+    pub splits: SplitOptions,
+    /// The limits on replica moves.
+    pub moves: MoveOptions,
 }
 
 impl Default for Topology {
@@ -62,6 +69,8 @@ impl Default for Topology {
             shards: 2,
             replicas: 3,
             dead_node_timeout: Duration::from_secs(20),
+            splits: SplitOptions::default(),
+            moves: MoveOptions::default(),
         }
     }
 }
@@ -274,6 +283,13 @@ impl World {
         self.shared.borrow().ledger.writes
     }
 
+    /// Returns the number of completed splits that any running node knows of.
+    pub fn splits(&self) -> usize {
+        let nodes = (0..self.hosts.len()).filter_map(|host| self.node(host));
+        let shards = nodes.map(|node| node.shard_map().ranges.len()).max();
+        shards.map_or(0, |shards| shards - self.topology.shards as usize)
+    }
+
     /// Returns a digest of all acknowledgements and their times.
     pub fn trace(&self) -> u64 {
         self.shared.borrow().trace.finish()
@@ -394,6 +410,8 @@ impl World {
             shards: self.topology.shards,
             flush_bytes: 4 << 10,
             max_cluster_version: host.max_cluster_version,
+            splits: self.topology.splits,
+            moves: self.topology.moves,
             peers: Some(peers),
             ..ClusterOptions::standalone(
                 &host.name,
@@ -654,11 +672,19 @@ impl World {
         self.shared.borrow().ledger.check(&rows.0, &rows.1)
     }
 
-    /// Returns the rows of all shards. Fails if two voters of a shard differ.
+    /// Returns the rows of all shards. Fails if two voters of a shard differ, or if a shard is
+    /// split meanwhile.
     fn read_all_replicas(&mut self) -> Result<Rows> {
         self.wait_until_healthy()?;
         let mut all = Rows::new();
-        for (shard, status) in self.leader_reports() {
+        let ingest = self.node(self.ingest());
+        let map = ingest.context("the ingest node is stopped")?.shard_map();
+        let leader_reports = self.leader_reports();
+        for range in &map.ranges {
+            let (shard, version) = (range.shard, range.version);
+            let status = leader_reports
+                .get(&shard)
+                .context("a shard has no leader")?;
             let mut copies = Vec::new();
             for name in &status.replicas {
                 let host = self
@@ -667,10 +693,9 @@ impl World {
                     .position(|host| host.name == *name)
                     .context("unknown voter")?;
                 copies.push(self.call(host, async move |node| {
-                    host::scan(
-                        &node.router().read_stale(shard)?.0,
-                        &host::open_table(&node).await,
-                    )
+                    let view = node.router().read_stale(shard)?.0;
+                    ensure!(view.range_version() == version, "shard {shard} was split");
+                    host::scan(&view, &host::open_table(&node).await)
                 })??);
             }
             ensure!(

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use cluster::{ClusterVersion, NodeState};
+use cluster::{ClusterVersion, NodeState, SplitOptions};
 use dst::runner::inject;
 use dst::schedule::{Fault, Loss};
 use dst::world::{DATA_DIR, Topology, World, simulate};
@@ -302,6 +302,47 @@ fn returning_node_reuses_the_files_of_shards_that_move_back() -> Result<()> {
             Ok(())
         },
     )
+}
+
+/// Lets one shard split automatically, and cuts the power of a storage node during each split.
+fn split_automatically_with_power_losses(bytes: u64, rows_per_second: u64) -> Result<()> {
+    let topology = Topology {
+        shards: 1,
+        splits: SplitOptions {
+            bytes,
+            rows_per_second,
+            interval: 8 * SECOND,
+            max_shards_per_node: 3,
+        },
+        ..Topology::default()
+    };
+    with_topology(topology, |world| {
+        for host in 0..2 {
+            world.wait_until("a split starts", |world| {
+                let operations = world.node(host).map(|node| node.metadata().operations());
+                let is_split = |kind| kind == cluster::OperationKind::Split;
+                operations
+                    .is_some_and(|all| all.iter().filter(|op| is_split(op.kind)).count() > host)
+            })?;
+            world.cut_power(host);
+            world.run_for(SECOND)?;
+            world.start(host);
+            world.wait_until("the split completes", |world| world.splits() > host)?;
+        }
+        world.run_for(20 * SECOND)?;
+        ensure!(world.splits() == 2, "the limit on shards was exceeded");
+        Ok(())
+    })
+}
+
+#[test]
+fn automatic_splits_by_size_survive_power_losses() -> Result<()> {
+    split_automatically_with_power_losses(512, 0)
+}
+
+#[test]
+fn automatic_splits_by_rate_survive_power_losses() -> Result<()> {
+    split_automatically_with_power_losses(0, 2)
 }
 
 #[test]
