@@ -2,24 +2,28 @@
 """Kills random nodes of a real cluster while a simulated fleet writes, then verifies every point.
 
     tests/python/torture.py
-        5 minutes, 3 million points, kill -9 of a storage node every 10 s
+        5 minutes, 3 million points, automatic splits, kill -9 of a storage node every 10 s
     tests/python/torture.py --victims ingest,query
         the same with the stateless nodes
     tests/python/torture.py --victims storage,ingest,query --stop 0.3 \\
             --late 2 --duplicate 2 --offline 5
     tests/python/torture.py --storage 4 --move 4 --split 40 --replicas 1
-        with concurrent shard moves and splits
+        with an operator who also moves and splits shards
     tests/python/torture.py --short
         a quick run of half a minute
 
 The script starts `alluvium cluster dev` in a new directory and runs `alluvium simulate --verify`
 against all ingest nodes. It periodically kills and restarts a node. Meanwhile it queries the row
 count, which must never decrease and must finally include every acknowledged row. All random choices
-derive from `--seed`, which is printed. The exit code is 0 if:
+derive from `--seed`, which is printed.
+
+The split limits are so low that the shards split by rate at first and by size later. A kill is
+brought forward when a split starts, to hit it while it runs. The exit code is 0 if:
 
 - the simulation exited with 0: no lost, unexpected, mismatched or duplicated points, no rejections
   and no unknown outcomes;
 - the row count never decreased, and no query failed with a non-retryable error;
+- at least one shard was split automatically;
 - every node restarted each time, and no log contains an error or a panic;
 - the cluster stopped cleanly, and `alluvium doctor` finds no corruption on any storage node.
 
@@ -38,13 +42,15 @@ import tempfile
 import threading
 import time
 
-from dev_cluster import TIMEOUT_S, BINARY, DevCluster
+from dev_cluster import ANSI_COLORS, TIMEOUT_S, BINARY, DevCluster
 
 KINDS = ["phone", "watch"]
 QUERY_INTERVAL_S = 0.5
 # A query may have to wait for several elections. This is a client timeout, not a server guarantee.
 QUERY_TIMEOUT_S = 30
 VERIFY_TIMEOUT_S = 300
+SPLIT_BYTES = 2 << 20
+AUTOMATIC_SPLIT = re.compile(r"splitting shard automatically.* bytes=(\d+)")
 
 
 def parse_args():
@@ -119,6 +125,7 @@ def parse_args():
         help="move a shard to another storage node every S seconds",
     )
     add("--split", type=float, metavar="S", help="split a shard every S seconds")
+    add("--no-auto-split", action="store_true", help="do not lower the limits for automatic splits")
     add(
         "--flush-bytes",
         default="4MiB",
@@ -244,11 +251,46 @@ class Operator(threading.Thread):
         self.join(2 * TIMEOUT_S)
 
 
+class SplitLog:
+    """Follows the logs of the storage nodes, and records the size of each shard that they split."""
+
+    def __init__(self, cluster):
+        self.offsets = {cluster.nodes[n]["log"]: 0 for n in cluster.nodes_with_role("storage")}
+        self.sizes = []
+
+    def poll(self):
+        """Returns whether an automatic split has started since the last call."""
+        before = len(self.sizes)
+        for path, offset in self.offsets.items():
+            with open(path, "rb") as log:
+                log.seek(offset)
+                lines, newline, _ = log.read().rpartition(b"\n")
+            self.offsets[path] += len(lines) + len(newline)
+            text = ANSI_COLORS.sub("", lines.decode(errors="replace"))
+            self.sizes += map(int, AUTOMATIC_SPLIT.findall(text))
+        return len(self.sizes) > before
+
+
+def settings(args):
+    """Returns the contents of alluvium.toml."""
+    values = {"flush_bytes": args.flush_bytes}
+    if not args.no_auto_split:
+        values |= {
+            "split_bytes": SPLIT_BYTES,
+            # Each initial shard exceeds this rate, and its halves do not.
+            "split_rows_per_second": max(1, int(0.7 * args.rate / args.shards)),
+            # A rate is known only for an interval in which no replica restarts.
+            "split_interval": f"{max(1, int(args.every / 4))}s",
+            "split_max_shards_per_node": 4 * args.shards,
+        }
+    return "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
+
+
 def torture(args, directory):
     """Runs the test and returns a description of each failure."""
     rng = random.Random(args.seed)
     directory.mkdir(parents=True)
-    (directory / "alluvium.toml").write_text(f'flush_bytes = "{args.flush_bytes}"\n')
+    (directory / "alluvium.toml").write_text(settings(args))
     cluster = DevCluster(
         directory,
         "--shards",
@@ -301,7 +343,7 @@ def torture(args, directory):
         victims = [
             node for role in args.victims.split(",") for node in cluster.nodes_with_role(role)
         ]
-        kills = 0
+        kills, splits = 0, SplitLog(cluster)
         started = last_kill = time.monotonic()
         # Stop injecting faults when the writes end, so that verification runs undisturbed.
         writes_end = started + args.points / args.rate
@@ -311,9 +353,14 @@ def torture(args, directory):
                 fleet.kill()
             if time.monotonic() > writes_end:
                 operator.stopped.set()
-            if time.monotonic() < last_kill + args.every or time.monotonic() > writes_end:
+            has_split_started = splits.poll()
+            kill_at = last_kill + (args.every / 2 if has_split_started else args.every)
+            if time.monotonic() < kill_at or time.monotonic() > writes_end:
                 time.sleep(0.05)
                 continue
+            if has_split_started:
+                # A split takes about this long. Timing must not change the sequence of `rng`.
+                time.sleep(random.Random(args.seed + kills).uniform(0, 0.5))
             last_kill = time.monotonic()
             victim, downtime = rng.choice(victims), rng.uniform(0, args.down)
             clean = rng.random() < args.stop
@@ -339,8 +386,11 @@ def torture(args, directory):
             if report.exists() and report.stat().st_size
             else None
         )
+        splits.poll()
         print(
-            f"{kills} kills, {operator.completed['move']} moves, "
+            f"{kills} kills, {len(splits.sizes)} automatic splits "
+            f"({sum(size > SPLIT_BYTES for size in splits.sizes)} above the size limit); "
+            f"operator: {operator.completed['move']} moves, "
             f"{operator.completed['split']} splits, {operator.rejected} rejected; "
             f"{checker.query_count} row counts, last {checker.max_rows}, "
             f"slowest {checker.max_latency:.2f} s; "
@@ -349,6 +399,8 @@ def torture(args, directory):
         )
         if kills == 0:
             errors.append("no node was killed; increase --points or decrease --every")
+        if not splits.sizes and not args.no_auto_split:
+            errors.append("no shard was split automatically; increase --points or lower --rate")
         code = cluster.stop()
         if code != 0:
             errors.append(f"cluster dev exited with {code}")
