@@ -6,20 +6,16 @@
 //! eight bytes at a time. Any other line, valid or not, is left to the general parser. Nothing is
 //! appended until the whole line has been read.
 //!
-//! An uncached series is added to the cache here if it has only existing tags and no escapes. With
-//! millions of devices that applies to almost every line.
+//! A series text that is not cached qualifies too, if `series_text` can parse it.
 
 use model::batch::MAX_ROWS;
-use model::point::write_key_component;
 use model::schema::{ColumnType, MAX_EXACT_INTEGER};
-use model::{ColumnKind, routing_hash};
 
 use super::column_builder::RawCell;
 use super::numbers::{self, load_word, low_bytes_mask};
-use super::parser::is_blank;
 use super::series_cache::LookaheadLine;
 use super::table_cache::{CachedTable, FieldMatcher};
-use super::{MAX_SERIES_KEY_BYTES, ParseOptions, Parser, Timestamp};
+use super::{ParseOptions, Parser, Timestamp};
 
 /// Number of lines whose series are looked up together.
 const LOOKAHEAD_LINES: usize = 32;
@@ -58,8 +54,7 @@ impl Parser {
         let series_end = line.series_end;
         let (series, table_index, routing_hash) = match line.series {
             LookaheadLine::UNKNOWN => {
-                let (series, table) =
-                    self.resolve_uncached_series(&text[start..=series_end], line.hash)?;
+                let (series, table) = self.resolve_uncached_series(text, &line)?;
                 (series, table, self.series.routing_hash(series))
             }
             series => (series, line.table, line.routing_hash),
@@ -118,64 +113,6 @@ impl Parser {
         );
         self.last_shard_index = Some(shard_index);
         Some(end)
-    }
-
-    /// Resolves a series text, including its trailing space, that missed the cache during
-    /// lookahead. Returns the series and its table, or `None` if it needs the general parser.
-    #[inline(never)]
-    fn resolve_uncached_series(&mut self, text: &str, hash: u64) -> Option<(usize, usize)> {
-        let bytes = text.as_bytes();
-        if let Some(series) = self.series.find(bytes, hash) {
-            return Some((series, self.series.table(series)));
-        }
-        if is_blank(bytes[0]) || bytes[0] == b'#' || bytes.len() > MAX_SERIES_KEY_BYTES / 2 {
-            return None;
-        }
-        // The only space in the text is its last byte.
-        let mut delimiters =
-            memchr::memchr3_iter(b',', b'=', b'\\', bytes).chain([bytes.len() - 1]);
-        let mut end = delimiters.next()?;
-        let table_index = self.tables.find(&text[..end])?;
-        let table = self.tables.get(table_index);
-        self.raw_tags.clear();
-        while bytes[end] == b',' {
-            let (name, equals) = (end + 1, delimiters.next().filter(|&at| bytes[at] == b'=')?);
-            end = delimiters.next().filter(|&at| at > equals + 1)?;
-            let ColumnKind::Tag { position } =
-                table.columns[table.column(&text[name..equals])?].kind
-            else {
-                return None;
-            };
-            self.raw_tags.push((position, equals + 1..end));
-        }
-        if bytes[end] != b' ' {
-            return None;
-        }
-        self.raw_tags
-            .sort_unstable_by_key(|(position, _)| *position);
-        self.key.clear();
-        let mut next = 0;
-        for (position, value) in &self.raw_tags {
-            // The subtraction fails for a duplicate tag.
-            self.key
-                .resize(self.key.len() + usize::from(position.checked_sub(next)?), 0);
-            write_key_component(&mut self.key, &bytes[value.clone()]);
-            next = position + 1;
-        }
-        // Leave keys with many absent tags to the general parser, which caches them only for
-        // accepted lines and charges them to the cell budget.
-        (self.key.len() <= bytes.len()).then(|| {
-            (
-                self.series.add(
-                    bytes,
-                    hash,
-                    table_index,
-                    &self.key,
-                    routing_hash(table.schema.database, &self.key),
-                ),
-                table_index,
-            )
-        })
     }
 
     /// Returns the lookahead entry of the line at `start`, if that line has a series text.

@@ -136,6 +136,9 @@ proptest! {
         prop_assert_eq!(now, database.schema.clone());
         // Parse again, now that every series of the body is cached.
         prop_assert_eq!(&parsed, &database.parse(&mut parser, &body));
+        // Parse as for a fleet that exceeds the cache.
+        parser.series = SeriesCache::bypassing();
+        prop_assert_eq!(&parsed, &database.parse(&mut parser, &body));
         // Parse with an empty series cache but a complete schema.
         prop_assert_eq!(&parsed, &database.parse(&mut Parser::new(), &body));
         if parsed.rows > 0 {

@@ -38,6 +38,7 @@ pub(crate) mod record;
 mod row_builder;
 mod schema_changes;
 mod series_cache;
+mod series_text;
 mod table_cache;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -7,6 +7,9 @@
 //!
 //! Nothing is evicted while a body is parsed, because a key must not appear twice in a batch. The
 //! size limits are enforced between bodies.
+//!
+//! A fleet that exceeds the limits would evict every text before its next use. The cache then
+//! bypasses the texts for a while, and only deduplicates the keys of a body (decision 0040).
 
 use hashbrown::HashTable;
 use model::{keyed_hash, prefetch};
@@ -15,6 +18,10 @@ use model::{keyed_hash, prefetch};
 const MAX_TEXTS: usize = 64 * 1024;
 /// Maximum total size in bytes of the texts and keys retained between bodies.
 const MAX_BYTES: usize = 16 << 20;
+/// Number of lines for which texts are bypassed before caching is tried again.
+const BYPASS_LINES: usize = 32 * MAX_TEXTS;
+/// Maximum number of series retained between bodies meanwhile. They fit in the CPU's L2 cache.
+const MAX_BYPASS_SERIES: usize = 1024;
 
 /// A cached series.
 struct SeriesEntry {
@@ -50,7 +57,7 @@ pub(super) struct LookaheadLine {
     pub(super) series: usize,
     pub(super) table: usize,
     pub(super) routing_hash: u64,
-    /// Keyed hash of the series text.
+    /// Keyed hash of the series text, unless texts are bypassed.
     pub(super) hash: u64,
     text: u32,
 }
@@ -82,6 +89,10 @@ pub(super) struct SeriesCache {
     bytes: Vec<u8>,
     by_text: HashTable<TextEntry>,
     by_key: HashTable<u32>,
+    /// Number of lookups that found their series since the cache was emptied.
+    hits: usize,
+    /// The number of remaining lines while texts are bypassed. `by_text` is then empty.
+    bypass_lines: Option<usize>,
 }
 
 impl SeriesCache {
@@ -94,14 +105,27 @@ impl SeriesCache {
     pub(super) fn enforce_limits(&mut self) {
         // The series of formats other than line protocol have no text.
         let count = self.by_text.len().max(self.entries.len());
-        if count > 2 * MAX_TEXTS || self.bytes.len() > 2 * MAX_BYTES {
-            self.clear();
-        } else if count > MAX_TEXTS || self.bytes.len() > MAX_BYTES {
-            // Keep the allocations, because a fleet larger than the cache refills them immediately.
-            self.entries.clear();
-            self.bytes.clear();
-            self.by_text.clear();
-            self.by_key.clear();
+        let is_full = count > MAX_TEXTS || self.bytes.len() > MAX_BYTES;
+        match self.bypass_lines {
+            None if is_full && self.hits < count => {
+                self.clear();
+                self.bypass_lines = Some(BYPASS_LINES);
+            }
+            Some(0) => self.clear(),
+            _ if count > 2 * MAX_TEXTS || self.bytes.len() > 2 * MAX_BYTES => {
+                let bypass_lines = self.bypass_lines;
+                self.clear();
+                self.bypass_lines = bypass_lines;
+            }
+            bypass if is_full || (bypass.is_some() && count > MAX_BYPASS_SERIES) => {
+                // Keep the allocations, because the cache is refilled immediately.
+                self.entries.clear();
+                self.bytes.clear();
+                self.by_text.clear();
+                self.by_key.clear();
+                self.hits = 0;
+            }
+            _ => {}
         }
     }
 
@@ -123,13 +147,17 @@ impl SeriesCache {
     ///
     /// Thousands of series do not fit in the L1 or L2 cache. Each step runs for all lines before
     /// the next step starts, so that the CPU overlaps their cache misses.
-    pub(super) fn find_all(&self, body: &[u8], lines: &mut [LookaheadLine]) {
+    pub(super) fn find_all(&mut self, body: &[u8], lines: &mut [LookaheadLine]) {
+        if self.bypass_lines.is_some() {
+            return;
+        }
         for line in lines.iter_mut() {
             line.hash = keyed_hash(&body[line.start..=line.series_end]);
         }
         for line in lines.iter_mut() {
             if let Some(hit) = self.by_text.find(line.hash, |t| t.hash == line.hash) {
                 (line.text, line.series) = (hit.start, hit.series as usize);
+                self.hits += 1;
             }
         }
         for line in lines
@@ -159,8 +187,8 @@ impl SeriesCache {
         }
     }
 
-    /// Inserts a raw text that is not cached yet, including its trailing space. `hash` is its keyed
-    /// hash. Returns the index of its series.
+    /// Inserts a raw text that is not cached yet, including its trailing space, unless texts are
+    /// bypassed. `hash` is its keyed hash. Returns the index of its series.
     pub(super) fn add(
         &mut self,
         text: &[u8],
@@ -169,6 +197,9 @@ impl SeriesCache {
         key: &[u8],
         routing_hash: u64,
     ) -> usize {
+        if self.bypass_lines.is_some() {
+            return self.find_or_add_key(table, key, || routing_hash);
+        }
         let start = self.bytes.len() as u32;
         self.bytes.extend_from_slice(text);
         let series = self.find_or_add_key(table, key, || routing_hash) as u32;
@@ -192,12 +223,17 @@ impl SeriesCache {
         key: &[u8],
         routing_hash: impl FnOnce() -> u64,
     ) -> usize {
+        if let Some(lines) = &mut self.bypass_lines {
+            *lines = lines.saturating_sub(1);
+        }
         let key_hash = keyed_hash(key);
         let existing = self.by_key.find(key_hash, |&i| {
             let entry = &self.entries[i as usize];
             entry.key_hash == key_hash && entry.table == table as u32 && self.key(i as usize) == key
         });
-        let series = existing.copied().unwrap_or_else(|| {
+        let existing = existing.copied();
+        self.hits += usize::from(existing.is_some());
+        let series = existing.unwrap_or_else(|| {
             let series = self.entries.len() as u32;
             self.entries.push(SeriesEntry {
                 key_start: self.bytes.len() as u32,
@@ -264,6 +300,17 @@ impl SeriesCache {
 }
 
 #[cfg(test)]
+impl SeriesCache {
+    /// Returns an empty cache that bypasses texts.
+    pub(super) fn bypassing() -> SeriesCache {
+        SeriesCache {
+            bypass_lines: Some(BYPASS_LINES),
+            ..SeriesCache::default()
+        }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use std::collections::HashSet;
 
@@ -290,5 +337,29 @@ mod tests {
             .chain(series.entries.iter().map(|entry| (1, entry.key_hash)))
             .collect();
         assert_eq!(hashes.len(), 2_000);
+    }
+
+    #[test]
+    fn texts_are_bypassed_only_while_they_are_not_reused() {
+        let add = |cache: &mut SeriesCache, n: usize| {
+            let text = format!("{n} ").into_bytes();
+            cache.add(&text, keyed_hash(&text), 0, &text, 0)
+        };
+        let mut cache = SeriesCache::default();
+        (0..=MAX_TEXTS).for_each(|n| _ = add(&mut cache, n));
+        cache.enforce_limits();
+        let series = [7, 8, 7].map(|n| add(&mut cache, n));
+        assert_eq!((series, cache.by_text.len()), ([0, 1, 0], 0));
+        assert_eq!(cache.bypass_lines, Some(BYPASS_LINES - 3));
+
+        cache.bypass_lines = Some(0);
+        cache.enforce_limits();
+        for n in 0..=MAX_TEXTS {
+            add(&mut cache, n);
+            cache.find_or_add_key(0, b"0 ", || 0);
+        }
+        assert_eq!(cache.by_text.len(), MAX_TEXTS + 1);
+        cache.enforce_limits();
+        assert_eq!((cache.entries.len(), cache.bypass_lines), (0, None));
     }
 }

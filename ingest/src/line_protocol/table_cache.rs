@@ -8,6 +8,7 @@ use model::{ColumnId, ColumnKind, ColumnType, DatabaseSchema, TableSchema};
 
 use super::column_builder::{BatchBuilder, RawCell};
 use super::numbers::{load_word, low_bytes_mask};
+use super::series_text::TagPrediction;
 use super::{CELLS_PER_BYTE, ParsedBatch};
 
 /// Maximum number of cached tables. Above it, the cache is cleared at the next schema change.
@@ -158,6 +159,8 @@ pub(super) struct CachedTable {
     pub(super) matchers: Vec<FieldMatcher>,
     /// Column index of the first field of the previous line.
     pub(super) first_field: u32,
+    /// The tags of the last uncached series text, in its order.
+    pub(super) tag_predictions: Vec<TagPrediction>,
     by_name: HashMap<Arc<str>, u32>,
     /// The rows of the current body, by shard. The first `used` buffers are active. The rest are
     /// retained for reuse.
@@ -177,6 +180,7 @@ impl CachedTable {
             fields: 0,
             matchers,
             first_field: 0,
+            tag_predictions: Vec::new(),
             by_name,
             buffers: Vec::new(),
             used: 0,
