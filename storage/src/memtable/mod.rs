@@ -20,6 +20,7 @@ mod chunk;
 mod overlap;
 mod series_index;
 mod sorted;
+mod tag_columns;
 mod unsorted;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +33,7 @@ use model::{Bitmap, ColumnId, PointBatch, TableId, Timestamp, Values};
 
 use self::chunk::{CHUNK_ROWS, COPY_ON_WRITE_ROWS, Chunk, MAX_CHUNKS};
 use self::overlap::OverlapChecks;
-use self::series_index::{KeyBlock, SeriesIndex};
+use self::series_index::{KeyBlock, LookupResult, SeriesIndex};
 pub(crate) use self::sorted::SortedRows;
 pub(crate) use self::unsorted::UnsortedScan;
 
@@ -51,7 +52,7 @@ pub(crate) struct Memtable {
     /// Per-table index from series key to series id. Used only by the writer.
     series: HashMap<TableId, SeriesIndex>,
     /// Scratch buffer: the id of each series in the batches being inserted, if it already exists.
-    existing_ids: Vec<Option<u32>>,
+    existing_ids: Vec<LookupResult>,
     /// Scratch buffer: the ids of all series of one batch.
     series_ids: Vec<u32>,
     rows: usize,
@@ -99,13 +100,25 @@ impl Memtable {
             self.series_ids.clear();
             let series_ids = (0..batch.series())
                 .zip(&mut existing_ids)
-                .map(|(i, existing_ids)| {
-                    existing_ids.unwrap_or_else(|| table.get_or_add_series(index, batch.key(i)))
+                .map(|(i, &(hash, id))| {
+                    id.unwrap_or_else(|| table.get_or_add_series(index, batch.key(i), hash))
                 });
             self.series_ids.extend(series_ids);
             table.append(batch, &self.series_ids);
             self.rows += batch.rows();
             self.bytes += table.bytes - before;
+        }
+    }
+
+    /// Returns an empty memtable whose series indexes will not have to grow if the same series
+    /// are written again.
+    pub(crate) fn successor(&self) -> Memtable {
+        let indexes = self.series.iter();
+        Memtable {
+            series: indexes
+                .filter_map(|(&table, index)| Some((table, index.successor()?)))
+                .collect(),
+            ..Memtable::default()
         }
     }
 
@@ -156,8 +169,8 @@ impl TableRows {
     }
 
     /// Returns the id of the series with this key, adding the series if it is new.
-    fn get_or_add_series(&mut self, index: &mut SeriesIndex, key: &[u8]) -> u32 {
-        let (id, is_new) = index.find_or_add(&mut self.keys, key);
+    fn get_or_add_series(&mut self, index: &mut SeriesIndex, key: &[u8], hash: u32) -> u32 {
+        let (id, is_new) = index.find_or_add(&mut self.keys, key, hash);
         if is_new {
             self.series += 1;
             self.lacks_routing_tag |= key.first() != Some(&1);
@@ -225,6 +238,11 @@ impl TableRows {
     /// Returns the approximate memory usage in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Returns the number of series.
+    pub(crate) fn series(&self) -> usize {
+        self.series
     }
 
     /// Returns the highest schema version that any row was written with.

@@ -7,6 +7,8 @@ use model::{keyed_hash, prefetch};
 
 /// Number of series per key block.
 const KEYS_PER_BLOCK: usize = 256;
+/// Maximum number of bytes allocated in advance for the keys of a block.
+const MAX_RESERVED_KEY_BYTES: usize = 64 << 10;
 /// Number of series looked up in one batch.
 const LOOKUP_BATCH_SIZE: usize = 64;
 
@@ -29,31 +31,59 @@ pub(super) fn key(blocks: &[Arc<KeyBlock>], id: u32) -> &[u8] {
     blocks[id as usize / KEYS_PER_BLOCK].key(id as usize % KEYS_PER_BLOCK)
 }
 
+/// Returns the hash under which a key is indexed. With 32 bits, a slot takes eight bytes.
+pub(super) fn hash_key(key: &[u8]) -> u32 {
+    keyed_hash(key) as u32
+}
+
+/// Repeats a hash, because the table uses both the lowest and the highest bits of 64.
+fn table_hash(hash: u32) -> u64 {
+    (u64::from(hash) << 32) | u64::from(hash)
+}
+
 /// Hash index from series key to series id. Matches are verified against the key bytes.
 #[derive(Debug, Default)]
 pub(super) struct SeriesIndex {
-    slots: HashTable<(u64, u32)>,
+    /// The hash and id of each series.
+    slots: HashTable<(u32, u32)>,
+    /// The number of slots to allocate for the first series.
+    expected_series: usize,
 }
 
 impl SeriesIndex {
+    /// Returns an empty index that expects as many series as this one has, unless that is none.
+    pub(super) fn successor(&self) -> Option<SeriesIndex> {
+        (!self.slots.is_empty()).then(|| SeriesIndex {
+            slots: HashTable::new(),
+            expected_series: self.slots.len(),
+        })
+    }
+
     /// Returns the id of the series with this key, and whether it is new. A new key is appended to
-    /// `blocks`.
+    /// `blocks`. `hash` must be the result of [`hash_key`].
     pub(super) fn find_or_add(
         &mut self,
         blocks: &mut Vec<Arc<KeyBlock>>,
         bytes: &[u8],
+        hash: u32,
     ) -> (u32, bool) {
-        let hash = keyed_hash(bytes);
-        if let Some(&(_, id)) = self
-            .slots
-            .find(hash, |&(h, id)| h == hash && key(blocks, id) == bytes)
-        {
+        let is_match = |&(h, id): &(u32, u32)| h == hash && key(blocks, id) == bytes;
+        if let Some(&(_, id)) = self.slots.find(table_hash(hash), is_match) {
             return (id, false);
         }
         let id = self.slots.len() as u32;
-        self.slots.insert_unique(hash, (hash, id), |&(h, _)| h);
+        if id == 0 {
+            self.slots = HashTable::with_capacity(self.expected_series);
+        }
+        self.slots
+            .insert_unique(table_hash(hash), (hash, id), |&(h, _)| table_hash(h));
         if (id as usize).is_multiple_of(KEYS_PER_BLOCK) {
-            blocks.push(Arc::default());
+            // The keys of a table have similar lengths.
+            let next = blocks.last().map(|full| KeyBlock {
+                keys: Vec::with_capacity(MAX_RESERVED_KEY_BYTES.min(full.keys.len() * 9 / 8)),
+                ends: Vec::with_capacity(KEYS_PER_BLOCK),
+            });
+            blocks.push(Arc::new(next.unwrap_or_default()));
         }
         // Copies at most one block if a reader holds it.
         let last = Arc::make_mut(
@@ -70,42 +100,44 @@ impl SeriesIndex {
 /// A series key to look up, with the index and keys of its table if the table exists.
 pub(super) type SeriesLookup<'a> = (&'a [u8], Option<(&'a SeriesIndex, &'a [Arc<KeyBlock>])>);
 
-/// Looks up each series and appends its id to `ids`, or `None` if it does not exist.
+/// The [hash](hash_key) of a series key, and the id of the series if it was found.
+pub(super) type LookupResult = (u32, Option<u32>);
+
+/// Looks up each series and appends the result to `results`. A series may be missed if another has
+/// the same hash.
 ///
 /// Thousands of keys do not fit in the L1 or L2 cache. Each stage of the lookup runs for a batch of
 /// series before the next stage, so that their cache misses overlap.
 pub(super) fn lookup_many<'a>(
     mut lookups: impl Iterator<Item = SeriesLookup<'a>>,
-    ids: &mut Vec<Option<u32>>,
+    results: &mut Vec<LookupResult>,
 ) {
-    let mut batch: Vec<(SeriesLookup<'a>, u64)> = Vec::with_capacity(LOOKUP_BATCH_SIZE);
+    let mut batch: Vec<(SeriesLookup<'a>, u32)> = Vec::with_capacity(LOOKUP_BATCH_SIZE);
     loop {
         batch.clear();
         batch.extend(
             lookups
                 .by_ref()
                 .take(LOOKUP_BATCH_SIZE)
-                .map(|lookup| (lookup, keyed_hash(lookup.0))),
+                .map(|lookup| (lookup, hash_key(lookup.0))),
         );
-        let start = ids.len();
-        ids.extend(batch.iter().map(|&((_, table), hash)| {
-            table?
-                .0
-                .slots
-                .find(hash, |(h, _)| *h == hash)
-                .map(|&(_, id)| id)
+        let start = results.len();
+        results.extend(batch.iter().map(|&((_, table), hash)| {
+            let slot = table
+                .and_then(|(index, _)| index.slots.find(table_hash(hash), |(h, _)| *h == hash));
+            (hash, slot.map(|&(_, id)| id))
         }));
         let mut candidate_keys: [&[u8]; LOOKUP_BATCH_SIZE] = [&[]; LOOKUP_BATCH_SIZE];
-        for ((&((_, table), _), id), candidate_key) in
-            batch.iter().zip(&ids[start..]).zip(&mut candidate_keys)
+        for ((&((_, table), _), (_, id)), candidate_key) in
+            batch.iter().zip(&results[start..]).zip(&mut candidate_keys)
         {
             *candidate_key = table
                 .zip(*id)
                 .map_or(&[], |((_, blocks), id)| key(blocks, id));
         }
         prefetch(candidate_keys[..batch.len()].iter().copied());
-        for ((&((bytes, _), _), id), candidate_key) in
-            batch.iter().zip(&mut ids[start..]).zip(candidate_keys)
+        for ((&((bytes, _), _), (_, id)), candidate_key) in
+            batch.iter().zip(&mut results[start..]).zip(candidate_keys)
         {
             *id = id.filter(|_| candidate_key == bytes);
         }

@@ -14,6 +14,8 @@
 //! Pages are compressed like those of the other columns. The page index holds bounds, not exact
 //! values: long strings are truncated to [`BOUND_BYTES`].
 
+use std::cmp::Ordering;
+
 use arrow::array::{Array, StringViewArray};
 use bytes::Bytes;
 use hashbrown::HashTable;
@@ -41,6 +43,10 @@ type Result<T> = std::result::Result<T, ParquetError>;
 const BOUND_BYTES: usize = 64;
 /// The dictionary code for rows without the tag.
 const NULL_CODE: u32 = u32::MAX;
+/// Maximum length in bytes of a string that Arrow stores within its view.
+const INLINE_VIEW_BYTES: u32 = 12;
+/// Base-2 logarithm of the number of recent views that are cached.
+const RECENT_VIEW_BITS: u32 = 8;
 
 /// Encodes one tag column of the current row group.
 pub(super) struct TagEncoder {
@@ -49,7 +55,12 @@ pub(super) struct TagEncoder {
     /// The body of the dictionary page. `offsets` has the byte range of each string in it.
     dictionary: Vec<u8>,
     offsets: Vec<(u32, u32)>,
+    /// The codes by string. It stays empty while the strings arrive in ascending order, as those of
+    /// the routing tag do in a sorted file.
     lookup: HashTable<u32>,
+    /// A direct-mapped cache from views that contain their whole string to codes. It spares the
+    /// other tags a lookup for every series.
+    recent_views: Vec<(u128, u32)>,
     page: PageRuns,
     pages: Vec<DataPage>,
     /// Total size of the page bodies in bytes.
@@ -95,6 +106,7 @@ impl TagEncoder {
             dictionary: Vec::new(),
             offsets: Vec::new(),
             lookup: HashTable::new(),
+            recent_views: Vec::new(),
             page: PageRuns::default(),
             pages: Vec::new(),
             page_bytes: 0,
@@ -129,7 +141,7 @@ impl TagEncoder {
                 while end < rows.len() && views[end] == views[start] && !is_null(end) {
                     end += 1;
                 }
-                self.intern(rows.value(start))
+                self.intern_view(views[start], rows.value(start))
             };
             self.append_run(code, end - start)?;
             start = end;
@@ -137,33 +149,69 @@ impl TagEncoder {
         Ok(())
     }
 
+    /// Like [`intern`](TagEncoder::intern), for a string whose Arrow view is `view`.
+    fn intern_view(&mut self, view: u128, value: &str) -> u32 {
+        // The lowest 32 bits of a view are its length.
+        if self.lookup.is_empty() || view as u32 > INLINE_VIEW_BYTES {
+            return self.intern(value.as_bytes());
+        }
+        if self.recent_views.is_empty() {
+            // This is no inline view, so it matches nothing.
+            self.recent_views = vec![(u128::MAX, NULL_CODE); 1 << RECENT_VIEW_BITS];
+        }
+        let folded = (view as u64) ^ ((view >> 64) as u64);
+        let slot = (folded.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - RECENT_VIEW_BITS)) as usize;
+        if self.recent_views[slot].0 != view {
+            let code = self.intern(value.as_bytes());
+            self.recent_views[slot] = (view, code);
+        }
+        self.recent_views[slot].1
+    }
+
     /// Returns the dictionary code of a string, inserting it if needed.
-    fn intern(&mut self, value: &str) -> u32 {
-        let hash = keyed_hash(value.as_bytes());
-        let TagEncoder {
-            dictionary,
-            offsets,
-            lookup,
-            ..
-        } = self;
-        let range_of = |offsets: &[(u32, u32)], code: u32| {
-            let (start, end) = offsets[code as usize];
-            start as usize..end as usize
-        };
-        if let Some(&code) = lookup.find(hash, |&n| {
-            dictionary[range_of(offsets, n)] == *value.as_bytes()
-        }) {
+    fn intern(&mut self, value: &[u8]) -> u32 {
+        let next = self.offsets.len() as u32;
+        if self.lookup.is_empty() {
+            let last = next.checked_sub(1);
+            match last.map(|last| value.cmp(self.dictionary_value(last))) {
+                None | Some(Ordering::Greater) => return self.push_value(value),
+                Some(Ordering::Equal) => return next - 1,
+                Some(Ordering::Less) => {
+                    for code in 0..next {
+                        self.index_code(code, keyed_hash(self.dictionary_value(code)));
+                    }
+                }
+            }
+        }
+        let hash = keyed_hash(value);
+        if let Some(&code) = self
+            .lookup
+            .find(hash, |&n| self.dictionary_value(n) == value)
+        {
             return code;
         }
-        let code = offsets.len() as u32;
-        dictionary.extend_from_slice(&(value.len() as u32).to_le_bytes());
-        let start = dictionary.len() as u32;
-        dictionary.extend_from_slice(value.as_bytes());
-        offsets.push((start, dictionary.len() as u32));
-        lookup.insert_unique(hash, code, |&n| {
-            keyed_hash(&dictionary[range_of(offsets, n)])
+        self.push_value(value);
+        self.index_code(next, hash);
+        next
+    }
+
+    /// Appends a string to the dictionary and returns its code.
+    fn push_value(&mut self, value: &[u8]) -> u32 {
+        self.dictionary
+            .extend_from_slice(&(value.len() as u32).to_le_bytes());
+        let start = self.dictionary.len() as u32;
+        self.dictionary.extend_from_slice(value);
+        self.offsets.push((start, self.dictionary.len() as u32));
+        self.offsets.len() as u32 - 1
+    }
+
+    /// Adds `code`, whose string has the keyed hash `hash`, to the lookup table.
+    fn index_code(&mut self, code: u32, hash: u64) {
+        let (dictionary, offsets) = (&self.dictionary, &self.offsets);
+        self.lookup.insert_unique(hash, code, |&n| {
+            let (start, end) = offsets[n as usize];
+            keyed_hash(&dictionary[start as usize..end as usize])
         });
-        code
     }
 
     fn dictionary_value(&self, code: u32) -> &[u8] {
@@ -193,6 +241,7 @@ impl TagEncoder {
         let mut null_count = 0;
         let mut string_bytes = 0;
         let mut bounds: Option<(u32, u32)> = None;
+        let mut is_compared = vec![false; self.lookup.len()];
         for &(code, rows) in &runs {
             if code == NULL_CODE {
                 null_count += rows;
@@ -201,6 +250,14 @@ impl TagEncoder {
             let value = self.dictionary_value(code);
             string_bytes += i64::from(rows) * value.len() as i64;
             let (min, max) = bounds.unwrap_or((code, code));
+            if self.lookup.is_empty() {
+                // The dictionary is sorted.
+                bounds = Some((min.min(code), max.max(code)));
+                continue;
+            }
+            if std::mem::replace(&mut is_compared[code as usize], true) {
+                continue;
+            }
             bounds = Some((
                 if value < self.dictionary_value(min) {
                     code

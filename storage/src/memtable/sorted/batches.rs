@@ -10,7 +10,6 @@ use arrow::array::{
 use arrow::buffer::{BooleanBuffer, NullBuffer, ScalarBuffer};
 use arrow::compute::take;
 use arrow::datatypes::{ArrowPrimitiveType, Float64Type, Int64Type, SchemaRef, UInt64Type};
-use model::point::KeyTags;
 use model::{ColumnKind, ColumnType, FieldColumn, Values};
 
 use super::SortedRows;
@@ -18,7 +17,7 @@ use super::selection::RowSelection;
 use crate::Result;
 use crate::batch_size::rows_per_batch;
 use crate::memtable::chunk::RowAddress;
-use crate::memtable::series_index;
+use crate::memtable::tag_columns::tag_columns;
 use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, projected_schema};
 
 impl SortedRows {
@@ -157,25 +156,8 @@ impl SortedBatchIter {
     /// Returns one array per projected tag, with one value per run. Each key is decoded once for
     /// all its tags.
     fn tag_values(&self, runs: std::ops::Range<usize>) -> Vec<StringViewArray> {
-        let mut columns: Vec<StringViewBuilder> = self
-            .tags
-            .iter()
-            .map(|_| StringViewBuilder::with_capacity(runs.len()))
-            .collect();
-        for &(series, _) in &self.sorted.runs[runs] {
-            let (mut tags, mut next) = (
-                KeyTags::new(series_index::key(&self.sorted.table.keys, series)),
-                0,
-            );
-            for (column, &position) in columns.iter_mut().zip(&self.tags) {
-                column.append_option(
-                    tags.nth(usize::from(position - next))
-                        .and_then(|tag| tag.expect("series keys are well formed")),
-                );
-                next = position + 1;
-            }
-        }
-        columns.iter_mut().map(StringViewBuilder::finish).collect()
+        let series = self.sorted.runs[runs].iter().map(|&(series, _)| series);
+        tag_columns(&self.sorted.table.keys, series, &self.tags)
     }
 
     /// Returns the run index of each distinct row in `start..end`, relative to the run of the

@@ -196,7 +196,10 @@ impl TableRows {
         for &(_, s) in &entries {
             let key = series_index::key(&self.keys, s);
             let so_far = common_prefix.unwrap_or(key);
-            let same = so_far.iter().zip(key).take_while(|(a, b)| a == b).count();
+            let same = match key.starts_with(so_far) {
+                true => so_far.len(),
+                false => so_far.iter().zip(key).take_while(|(a, b)| a == b).count(),
+            };
             common_prefix = Some(&so_far[..same]);
         }
         let skip = common_prefix.map_or(0, <[u8]>::len);
@@ -207,11 +210,10 @@ impl TableRows {
             bytes[..n].copy_from_slice(&rest[..n]);
             *prefix = u64::from_be_bytes(bytes);
         }
-        entries.sort_unstable_by(|a, b| {
-            a.0.cmp(&b.0).then_with(|| {
-                series_index::key(&self.keys, a.1).cmp(series_index::key(&self.keys, b.1))
-            })
-        });
+        entries.sort_unstable_by_key(|&(prefix, _)| prefix);
+        for ties in entries.chunk_by_mut(|a, b| a.0 == b.0) {
+            ties.sort_unstable_by_key(|&(_, s)| series_index::key(&self.keys, s));
+        }
         entries.into_iter().map(|(_, s)| s).collect()
     }
 }
