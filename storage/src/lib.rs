@@ -16,6 +16,7 @@
 //! | [`page_cache`] | Decoded pages of files, for queries |
 //! | [`tier`] | Files in an object store, and their local cache |
 //! | [`manifest`] | The set of live files |
+//! | `manifest_log` | The manifest file: a checkpoint and the changes since |
 //! | [`overlap`] | The record of which sources may share rows |
 //! | [`compaction`] | Merging files into fewer files |
 //! | [`tombstone`] | Deletes, and the hiding of their rows until compaction removes them |
@@ -45,6 +46,7 @@ pub mod idempotency;
 mod last_cache;
 pub mod log_entry;
 pub mod manifest;
+mod manifest_log;
 pub mod materialized;
 mod memtable;
 pub mod merge;

@@ -1,15 +1,15 @@
 //! The manifest: the live files of a shard, their write order, and the log index they cover.
 //!
 //! Edits are deterministic, are applied by every replica, and return the files they remove. The
-//! manifest is saved atomically: it is written to `MANIFEST.new`, synced and renamed. The previous
-//! version is not kept, because the log before the flushed index has been purged and an older
-//! manifest would silently lose rows. A corrupt manifest is an error; the shard must be restored
-//! from a replica or a backup.
+//! manifest file starts with a checkpoint, to which `manifest_log` appends later changes. A
+//! checkpoint is written to `MANIFEST.new`, synced and renamed. The previous file is not kept,
+//! because the log before the flushed index has been purged and an older manifest would silently
+//! lose rows. A corrupt manifest is an error; the shard must be restored from a replica or a backup.
 //!
 //! ```text
-//! MANIFEST = | "ALLUMANI" | format u32 = 3 or 4 | 0 u32 | body length u64 |
-//!            | xxh3-64 of everything else u64 | body |              see codec::frame
-//! body     = the Manifest as JSON; to read it by hand: tail -c +33 MANIFEST
+//! checkpoint = | "ALLUMANI" | format u32 = 3 or 4 | 0 u32 | body length u64 |
+//!              | xxh3-64 of everything else u64 | body |              see codec::frame
+//! body       = the Manifest as JSON
 //! ```
 //!
 //! A field that is added to the JSON is omitted while it is empty. Older versions would silently
@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::frame::{self, HEADER_BYTES};
 use crate::fs::FileSystem;
 use crate::hash_range::{FIRST_VERSION, HashRange};
+use crate::manifest_log;
 use crate::materialized::{ViewRefresh, ViewSpec, Views};
 use crate::overlap::Overlap;
 use crate::schema_fence::SchemaFences;
@@ -42,6 +43,10 @@ pub(crate) const PARQUET_DIR: &str = "parquet";
 pub(crate) const TIER_DIR: &str = "tier";
 /// Temporary name used until the file is complete and durable. A leftover from a crash is ignored.
 const TEMP_FILE_NAME: &str = "MANIFEST.new";
+/// Minimum number of small days that are merged into one file.
+pub(crate) const MIN_MERGED_DAYS: usize = 8;
+/// Maximum number of calendar days that such a file spans.
+pub(crate) const MAX_MERGED_SPAN_DAYS: u32 = 32;
 const FRAME_KIND: frame::FrameKind = frame::FrameKind {
     magic: b"ALLUMANI",
     format: 4,
@@ -172,6 +177,15 @@ impl FileMeta {
                 (Timestamp(self.min_time).day()..=Timestamp(self.max_time).day()).collect()
             }
         }
+    }
+
+    /// Returns whether it is a compacted `late/` file with the shape of a run of small days, which
+    /// stays whole (decision 0042).
+    pub(crate) fn has_merged_days(&self) -> bool {
+        let days = self.days.as_deref().unwrap_or_default();
+        self.level > 0
+            && days.len() >= MIN_MERGED_DAYS
+            && days[days.len() - 1].abs_diff(days[0]) < MAX_MERGED_SPAN_DAYS
     }
 
     /// Returns one time range for each of its days. Together they contain all its rows.
@@ -486,6 +500,11 @@ impl Manifest {
     /// After an error, either the old or the new manifest may be on disk, so the caller must save
     /// again.
     pub fn save(&mut self, fs: &dyn FileSystem, dir: &Path) -> Result<()> {
+        self.save_checkpoint(fs, dir).map(drop)
+    }
+
+    /// Like [`save`](Manifest::save), and returns the size of the file in bytes.
+    pub(crate) fn save_checkpoint(&mut self, fs: &dyn FileSystem, dir: &Path) -> Result<u64> {
         self.version += 1;
         let (temp_path, path) = (dir.join(TEMP_FILE_NAME), dir.join(FILE_NAME));
         let bytes = self.encode();
@@ -498,10 +517,11 @@ impl Manifest {
         }
         fs.rename(&temp_path, &path)
             .map_err(|e| Error::io("rename", &temp_path, e))?;
-        fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
+        fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))?;
+        Ok(bytes.len() as u64)
     }
 
-    /// Returns the contents of the manifest file.
+    /// Returns the contents of a manifest file that consists of a checkpoint.
     pub fn encode(&self) -> Vec<u8> {
         self.encode_as(FRAME_KIND)
     }
@@ -509,10 +529,7 @@ impl Manifest {
     /// Encodes the manifest in a frame of `kind`, with the oldest format that can represent it.
     pub(crate) fn encode_as(&self, kind: frame::FrameKind) -> Vec<u8> {
         let format = if self.needs_format_4() { 4 } else { 3 };
-        frame::encode(
-            frame::FrameKind { format, ..kind },
-            &serde_json::to_vec(self).expect("serializing a manifest cannot fail"),
-        )
+        frame::encode_json(frame::FrameKind { format, ..kind }, self)
     }
 
     /// Returns whether the manifest uses a field that was added in format 4 (cluster version 8).
@@ -527,49 +544,66 @@ impl Manifest {
 
     /// Removes the tombstones that no file needs. An erasure stays while an earlier tombstone does,
     /// because that one may contain the erased ids.
-    pub(crate) fn prune_tombstones(&mut self) {
+    ///
+    /// `witnesses` has, by tombstone index, the path of the file that needed it in the previous
+    /// call. The search resumes there, so that an edit does not cost a pass over all files.
+    pub(crate) fn prune_tombstones(&mut self, witnesses: &mut BTreeMap<LogIndex, String>) {
+        let (files, mut previous) = (&self.files, std::mem::take(witnesses));
+        let mut has_file = |tombstone: &Tombstone| {
+            let start = previous.remove(&tombstone.index).unwrap_or_default();
+            let mut candidates = files.range(start.clone()..).chain(files.range(..start));
+            let witness = candidates.find(|(_, file)| tombstone.applies_to(file));
+            witnesses.extend(witness.map(|(path, _)| (tombstone.index, path.clone())));
+            witness.is_some()
+        };
         let mut has_earlier = false;
         self.tombstones.retain(|tombstone| {
-            let is_needed = (has_earlier && tombstone.is_erasure())
-                || self.files.values().any(|file| tombstone.applies_to(file));
+            let is_needed = (has_earlier && tombstone.is_erasure()) || has_file(tombstone.as_ref());
             has_earlier |= is_needed;
             is_needed
         });
         if let Some(split) = &mut self.split {
-            split.manifest.prune_tombstones();
+            split.manifest.prune_tombstones(&mut BTreeMap::new());
         }
     }
 
     /// Decodes the contents of a manifest file. `path` is used only in errors.
     pub fn decode(path: &Path, bytes: &[u8]) -> Result<Manifest> {
+        manifest_log::replay(path, bytes).map(|(manifest, _)| manifest)
+    }
+
+    /// Decodes the first frame of a manifest file. `path` is used only in errors.
+    pub(crate) fn decode_checkpoint(path: &Path, bytes: &[u8]) -> Result<Manifest> {
         Manifest::parse(path, frame::decode(FRAME_KIND, path, bytes)?)
     }
 
     /// Parses and validates the JSON body of a frame. `path` is used only in errors.
     pub(crate) fn parse(path: &Path, body: &[u8]) -> Result<Manifest> {
-        let corrupt = |reason: String| Error::Corrupt {
-            path: path.to_owned(),
-            offset: HEADER_BYTES as u64,
-            reason,
-        };
-        let manifest: Manifest =
-            serde_json::from_slice(body).map_err(|e| corrupt(format!("invalid JSON body: {e}")))?;
-        let child_files = manifest
-            .split
-            .iter()
-            .flat_map(|split| &split.manifest.files);
-        if let Some((path, file)) = manifest
-            .files
-            .iter()
-            .chain(child_files)
-            .find(|(path, file)| **path != file.path || !file.has_valid_path())
-        {
-            return Err(corrupt(format!(
-                "invalid entry for file {path}: its path is {}",
-                file.path
-            )));
-        }
+        let manifest: Manifest = serde_json::from_slice(body)
+            .map_err(|e| corrupt_body(path, format!("invalid JSON body: {e}")))?;
+        manifest.validate_paths(path)?;
         Ok(manifest)
+    }
+
+    /// Checks that every file is listed under its own, valid path. `source` is used only in errors.
+    pub(crate) fn validate_paths(&self, source: &Path) -> Result<()> {
+        let child_files = self.split.iter().flat_map(|split| &split.manifest.files);
+        let mut files = self.files.iter().chain(child_files);
+        match files.find(|(path, file)| **path != file.path || !file.has_valid_path()) {
+            Some((path, file)) => {
+                let reason = format!("invalid entry for file {path}: its path is {}", file.path);
+                Err(corrupt_body(source, reason))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+fn corrupt_body(path: &Path, reason: String) -> Error {
+    Error::Corrupt {
+        path: path.to_owned(),
+        offset: HEADER_BYTES as u64,
+        reason,
     }
 }
 

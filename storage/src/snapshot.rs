@@ -236,7 +236,7 @@ mod tests {
                 ..snapshot().manifest
             },
         ] {
-            let bytes = frame::encode(FRAME_KIND, &serde_json::to_vec(&manifest).unwrap());
+            let bytes = frame::encode_json(FRAME_KIND, &manifest);
             assert!(matches!(
                 Snapshot::decode(&bytes),
                 Err(Error::Corrupt { .. })

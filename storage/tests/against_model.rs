@@ -81,6 +81,8 @@ struct Harness {
     last_cache_bytes: usize,
     /// Number of different timestamps per hour. With many, most sources share no row.
     times_per_hour: i64,
+    /// Hours over which the rare timestamps are spread. With few, their days are merged.
+    scattered_hours: i64,
     /// Number of queries run, and how many of them the last-value cache could serve.
     queries: usize,
     cache_hits: usize,
@@ -102,6 +104,7 @@ fn open_as(dir: &tempfile::TempDir, last_cache_bytes: usize, replica: ReplicaId)
     };
     let shard = Shard::open(options).unwrap();
     shard.enable_overlap_records();
+    shard.enable_manifest_log();
     shard
 }
 
@@ -168,6 +171,7 @@ impl Harness {
             next_table: 3,
             last_cache_bytes,
             times_per_hour: [1, 300][seed as usize % 2],
+            scattered_hours: [4_000, 600, 900][seed as usize % 3],
             queries: 0,
             cache_hits: 0,
             rng,
@@ -237,7 +241,7 @@ impl Harness {
         match self.rng.random_range(0..200) {
             0 => i64::MIN + self.rng.random_range(0..3),
             1 => i64::MAX - self.rng.random_range(0..3),
-            2..20 => START + self.rng.random_range(0..4000) * HOUR,
+            2..20 => START + self.rng.random_range(0..self.scattered_hours) * HOUR,
             _ => {
                 let steps = self.rng.random_range(0..60 * self.times_per_hour);
                 START + steps * (HOUR / self.times_per_hour)

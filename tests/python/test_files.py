@@ -110,6 +110,39 @@ def test_one_wide_line_does_not_widen_the_files_of_other_days(server):
     ] == [[0, 1, 0, 0], [None, 2, 3, 3]]
 
 
+def test_small_days_are_merged_and_survive_a_kill_a_delete_and_a_view(server):
+    def write(rows):
+        lines = "\n".join(f"m,device_id={device} v={v}i {at}" for (device, at), v in rows.items())
+        assert server.request("/write", lines, db="default", precision="s")[0] == 204
+        expected.update(rows)
+
+    def check():
+        server.sql("COMPACT")
+        paths = [str(server.data_dir / f["path"]) for f in list_files(server) if f["table"] == "m"]
+        assert len(paths) == 1
+        query = "SELECT device_id, epoch(time)::BIGINT, v FROM read_parquet(?)"
+        stored = duckdb.connect().execute(query, [paths]).fetchall()
+        assert sorted(stored) == sorted((*key, v) for key, v in expected.items())
+        server.kill()
+        server.start()
+        newest_first = [v for _, v in sorted(expected.items(), reverse=True)]
+        found = server.sql("SELECT v FROM m ORDER BY time DESC")
+        assert [row["v"] for row in found] == newest_first
+        assert server.sql("SELECT sum(total) AS total FROM daily") == [{"total": sum(newest_first)}]
+
+    expected = {}
+    write({("a", BASE_TIME_S + hour * 3_600): hour for hour in range(30 * 24)})
+    server.sql(
+        "CREATE MATERIALIZED VIEW daily AS SELECT time_bucket('1d', time) AS time, device_id, "
+        "sum(v) AS total FROM m GROUP BY 1, 2"
+    )
+    check()
+    write({("a", BASE_TIME_S + 100 * 3_600): -1})
+    server.sql(f"DELETE FROM m WHERE time = to_timestamp({BASE_TIME_S + 3_600})")
+    del expected["a", BASE_TIME_S + 3_600]
+    check()
+
+
 def test_files_of_a_dropped_table_are_not_listed_as_live(server):
     write_mixed_rows(server)
     server.sql("FLUSH", db="home")

@@ -89,6 +89,9 @@ impl FlushWorker {
         {
             self.free_disk_space().await;
             self.repairer.poll();
+            if self.context.metadata.version() >= ClusterVersion::V8 {
+                self.context.replica.store().enable_manifest_log();
+            }
             self.log_leader_change();
             self.fetch_missing_files(!waiters.is_empty()).await;
             if !self.context.replica.raft().is_leader() {

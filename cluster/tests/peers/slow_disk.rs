@@ -153,6 +153,10 @@ impl FileSystem for SlowDisk {
         })
     }
 
+    fn append(&self, path: &Path, len: u64) -> io::Result<Box<dyn WriteFile>> {
+        self.disk.append(path, len)
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.disk.rename(from, to)
     }

@@ -10,6 +10,7 @@
 
 use std::path::Path;
 
+use serde::Serialize;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::{Error, Result};
@@ -26,17 +27,27 @@ pub(crate) struct FrameKind {
     pub(crate) name: &'static str,
 }
 
-/// Returns `body` with a frame header prepended.
-pub(crate) fn encode(kind: FrameKind, body: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
-    bytes.extend_from_slice(kind.magic);
-    bytes.extend_from_slice(&kind.format.to_le_bytes());
-    bytes.extend_from_slice(&0u32.to_le_bytes());
-    bytes.extend_from_slice(&(body.len() as u64).to_le_bytes());
-    let digest = checksum(&bytes, body);
-    bytes.extend_from_slice(&digest.to_le_bytes());
-    bytes.extend_from_slice(body);
+/// Returns a frame whose body is `value` as JSON.
+pub(crate) fn encode_json(kind: FrameKind, value: &impl Serialize) -> Vec<u8> {
+    let mut bytes = vec![0; HEADER_BYTES];
+    serde_json::to_writer(&mut bytes, value).expect("serializing to memory cannot fail");
+    let (header, body) = bytes.split_at_mut(HEADER_BYTES);
+    header[..8].copy_from_slice(kind.magic);
+    header[8..12].copy_from_slice(&kind.format.to_le_bytes());
+    header[16..24].copy_from_slice(&(body.len() as u64).to_le_bytes());
+    let digest = checksum(&header[..24], body);
+    header[24..].copy_from_slice(&digest.to_le_bytes());
     bytes
+}
+
+/// Returns the frame at the start of `bytes` without validating it, or all of `bytes` if the frame
+/// is incomplete.
+pub(crate) fn first(bytes: &[u8]) -> &[u8] {
+    let complete = || {
+        let length = u64::from_le_bytes(bytes.get(16..24)?.try_into().ok()?);
+        bytes.get(..usize::try_from(length).ok()?.checked_add(HEADER_BYTES)?)
+    };
+    complete().unwrap_or(bytes)
 }
 
 /// Validates the frame and returns the body. `path` is used only in errors.

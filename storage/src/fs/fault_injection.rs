@@ -562,6 +562,21 @@ impl FileSystem for FaultInjectionFileSystem {
         }))
     }
 
+    fn append(&self, path: &Path, len: u64) -> io::Result<Box<dyn WriteFile>> {
+        let mut state = self.state.lock();
+        state.count_io()?;
+        let id = state.lookup(path)?;
+        let written = state.files[&id].current.len();
+        if written as u64 != len {
+            return Err(ErrorKind::InvalidData.into());
+        }
+        Ok(Box::new(FaultInjectionFile {
+            state: self.state.clone(),
+            id,
+            written,
+        }))
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         state.count_io()?;

@@ -59,6 +59,17 @@ impl FileSystem for LocalFileSystem {
         )))
     }
 
+    fn append(&self, path: &Path, len: u64) -> io::Result<Box<dyn WriteFile>> {
+        let file = OpenOptions::new().append(true).open(path)?;
+        match file.metadata()?.len() {
+            actual_len if actual_len == len => Ok(Box::new(LocalFile(file))),
+            actual_len => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("file has {actual_len} bytes, expected {len}"),
+            )),
+        }
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         fs::rename(from, to)
     }

@@ -35,6 +35,9 @@ pub trait FileSystem: Debug + Send + Sync {
     fn drop_page_cache(&self, path: &Path) -> io::Result<()>;
     /// Creates a file for sequential writing. Fails if the file exists.
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>>;
+    /// Opens a file for writing at its end. Fails unless it has exactly `len` bytes.
+    fn append(&self, path: &Path, len: u64) -> io::Result<Box<dyn WriteFile>>;
+
     /// Renames a file within one file system. The rename is durable after
     /// [`sync_dir`](FileSystem::sync_dir).
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
@@ -83,7 +86,7 @@ pub trait Directory: Debug + Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
-/// A new file opened for sequential writing.
+/// A file opened for sequential writing.
 pub trait WriteFile: io::Write + Send + Debug {
     /// Makes all written data durable.
     fn sync(&mut self) -> io::Result<()>;
@@ -104,6 +107,11 @@ pub trait Segment: Debug + Send + Sync {
     /// May block on the disk if the pages are not cached, or if the kernel throttles the writer
     /// because much data is unsynced. An empty write only starts loading the pages at `offset`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
+    /// Starts writing the unsynced data to the disk without waiting for it, so that the writes of
+    /// several segments overlap. Makes nothing durable. An error is fatal, as in `sync`.
+    fn start_writeback(&self) -> io::Result<()> {
+        Ok(())
+    }
     /// Makes `offset..offset+len` durable. An error is fatal: the contents on disk are then
     /// unknown.
     fn sync(&self, offset: u64, len: u64) -> io::Result<()>;

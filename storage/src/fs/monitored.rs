@@ -110,6 +110,11 @@ impl FileSystem for MonitoredFileSystem {
         ))
     }
 
+    fn append(&self, path: &Path, len: u64) -> io::Result<Box<dyn WriteFile>> {
+        let file = self.0.calls.track(|| self.0.inner.append(path, len))?;
+        Ok(Box::new(self.wrap(file)))
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.0.calls.track(|| self.0.inner.rename(from, to))
     }
@@ -182,6 +187,10 @@ impl Segment for MonitoredHandle<Arc<dyn Segment>> {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.calls.track(|| self.inner.write_at(offset, bytes))
+    }
+
+    fn start_writeback(&self) -> io::Result<()> {
+        self.calls.track(|| self.inner.start_writeback())
     }
 
     fn sync(&self, offset: u64, len: u64) -> io::Result<()> {

@@ -15,6 +15,7 @@
 mod buckets;
 mod hash_range_filter;
 mod latest;
+pub(crate) mod live_files;
 mod overlap;
 mod parallel;
 pub(crate) mod read_view;

@@ -15,7 +15,7 @@ use hashbrown::HashMap;
 use model::point::KeyTags;
 use model::{Catalog, ColumnKind, LogIndex, TableId, TableSchema};
 
-use super::read_view::LiveFiles;
+use super::live_files::LiveFiles;
 use super::{BatchIter, ParallelScan, ReadView, ScanRequest, TagFilter, layout};
 use crate::Result;
 use crate::manifest::FileMeta;
@@ -122,7 +122,7 @@ impl ReadView {
             }
         }
         let view = ReadView {
-            files: LiveFiles::new([(request.table.id, files)].into()),
+            files: LiveFiles::new([(request.table.id, files.into())].into()),
             memtables,
             ..self.clone()
         };

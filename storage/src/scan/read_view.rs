@@ -1,7 +1,7 @@
 //! The read view: a consistent capture of a shard's memtables and files, and source selection for
 //! scans.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use arrow::record_batch::RecordBatch;
 use model::{ColumnId, ColumnKind, ColumnType, Cutoffs, Epoch, LogIndex, TableId, Timestamp};
 
+use super::live_files::LiveFiles;
 use super::sources::{
     MERGE_INPUT_BATCHES, ScanSource, SourceData, coalesce_batches, group_overlapping,
     merge_input_rows, merge_request, read_groups,
@@ -32,9 +33,6 @@ use crate::{Error, Result};
 /// The next constant limits their total columns, each of which needs a decoder.
 const MAX_FILES_PER_RANGE: usize = 32;
 const MAX_DECODERS_PER_RANGE: usize = 1_024;
-
-/// The live files of each table in write order. Holding a file's `Arc` keeps it on disk.
-pub(crate) type LiveFiles = Arc<HashMap<TableId, Vec<Arc<FileMeta>>>>;
 
 /// A memtable as captured by a read view.
 #[derive(Clone)]
@@ -73,7 +71,7 @@ pub struct ReadView {
 
 impl fmt::Debug for ReadView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let files: usize = self.files.values().map(Vec::len).sum();
+        let files: usize = self.files.values().map(|files| files.len()).sum();
         f.debug_struct("ReadView")
             .field("applied", &self.applied)
             .field("files", &files)
@@ -164,7 +162,8 @@ impl ReadView {
             .min(MAX_FILES_PER_RANGE);
         let mut days: Vec<i32> = self
             .matching_files(request)
-            .filter_map(|file| file.day)
+            .filter(|file| file.day.is_some() || file.has_merged_days())
+            .map(|file| file.first_day())
             .collect();
         days.sort_unstable();
         let (mut ranges, mut start, mut files) = (Vec::new(), *request.times.start(), 0);
@@ -200,7 +199,7 @@ impl ReadView {
     /// because it forces a merge of the many days it spans but has no rows for most devices.
     fn may_have_rows(&self, source: &ScanSource, request: &ScanRequest) -> bool {
         match &source.data {
-            SourceData::File(file) if file.day.is_none() => {
+            SourceData::File(file) if file.day.is_none() && !file.has_merged_days() => {
                 let times = ScanRequest {
                     projection: vec![ScanColumn::Time],
                     fields: Vec::new(),
@@ -307,7 +306,8 @@ impl ReadView {
     /// Returns whether the table is in the last-value cache or has no files, so that its latest
     /// rows can be found without reading files.
     pub(crate) fn has_cached_latest(&self, table: TableId) -> bool {
-        self.last_cache.get(table).is_some() || self.files.get(&table).is_none_or(Vec::is_empty)
+        self.last_cache.get(table).is_some()
+            || self.files.get(&table).is_none_or(|files| files.is_empty())
     }
 
     /// Returns an upper bound on the rows that [`scan`](ReadView::scan) returns, based on

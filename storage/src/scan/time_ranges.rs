@@ -45,9 +45,12 @@ impl ReadView {
         if request.times.is_empty() {
             return Ok(Vec::new());
         }
-        let files = self
-            .matching_files(&request)
-            .map(|f| (f.min_time, f.max_time));
+        let files = self.matching_files(&request).flat_map(|f| {
+            // Ranges end at single-day sources, so these keep files of merged days apart.
+            let ends = [(f.min_time, f.min_time), (f.max_time, f.max_time)];
+            let ends = f.has_merged_days().then_some(ends).into_iter().flatten();
+            ends.chain([(f.min_time, f.max_time)])
+        });
         let memtables = self
             .memtable_rows(request.table.id)
             .filter(|rows| rows.may_match(&request))

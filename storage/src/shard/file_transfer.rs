@@ -215,21 +215,24 @@ impl Shard {
             .into_iter()
             .cloned()
             .collect();
-        for file in orphans {
-            match self
-                .parquet
-                .check_tail(&file)
-                .and_then(|()| self.parquet.sync_dirs([&file]))
-            {
-                Ok(()) => self.state.lock().stage_orphan(&file),
-                Err(error) => {
-                    tracing::warn!(
-                        shard = %self.options.shard,
-                        path = file.path,
-                        %error,
-                        "existing file does not match its manifest entry"
-                    )
-                }
+        let is_intact = |file: &FileMeta| {
+            let checked = self.parquet.check_tail(file).inspect_err(|error| {
+                tracing::warn!(
+                    shard = %self.options.shard,
+                    path = file.path,
+                    %error,
+                    "existing file does not match its manifest entry"
+                )
+            });
+            checked.is_ok()
+        };
+        let intact: Vec<FileMeta> = orphans.into_iter().filter(is_intact).collect();
+        match self.parquet.sync_dirs(&intact) {
+            Ok(()) => intact
+                .iter()
+                .for_each(|file| self.state.lock().stage_orphan(file)),
+            Err(error) => {
+                tracing::warn!(shard = %self.options.shard, %error, "failed to reuse existing files")
             }
         }
     }

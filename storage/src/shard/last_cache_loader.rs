@@ -45,7 +45,7 @@ impl Shard {
             let files = view
                 .files
                 .get(&id)
-                .map_or(&[] as &[Arc<FileMeta>], Vec::as_slice);
+                .map_or(&[] as &[Arc<FileMeta>], |files| &files[..]);
             let rows: u64 = files.iter().map(|f| f.rows).sum();
             let Some((_, schema)) = catalog.table(id) else {
                 continue;

@@ -54,7 +54,9 @@ use crate::compaction::{self, CompactionBudget, CompactionConstraints, Compactio
 use crate::flush::{self, FlushTable};
 use crate::fs::FileSystem;
 use crate::log_entry::{ApplyOutcome, Entry};
-use crate::manifest::{FileMeta, Manifest, ManifestEdit};
+use crate::manifest::{FileMeta, ManifestEdit};
+use crate::manifest_log::{ManifestLog, ManifestUpdate};
+use crate::scan::live_files::TableFiles;
 use crate::scan::{ReadView, ScanRequest};
 use crate::schema_fence::SchemaFences;
 use crate::snapshot::Snapshot;
@@ -137,7 +139,10 @@ pub struct Shard {
     flush_lock: Mutex<()>,
     /// Holds the table that was compacted last, for round-robin selection.
     compaction_lock: Mutex<Option<TableId>>,
-    save_lock: Mutex<()>,
+    /// Holds the writer of the manifest file.
+    save_lock: Mutex<ManifestLog>,
+    /// Whether saves may append to the manifest file.
+    appends_to_manifest: AtomicBool,
     rename_lock: Arc<Mutex<()>>,
     row_counts: Mutex<RowCountCache>,
     /// Whether flushes set [`FileMeta::overlap`].
@@ -161,7 +166,8 @@ impl Shard {
         let (fs, dir) = (&options.fs, &options.dir);
         fs.create_dir_all(dir)
             .map_err(|e| Error::io("create", dir, e))?;
-        let manifest = Manifest::load(&**fs, dir)?.unwrap_or_default();
+        let (manifest, manifest_log) = ManifestLog::open(&**fs, dir)?;
+        let manifest = manifest.unwrap_or_default();
         // A killed process may have renamed the manifest without syncing the directory. It must be
         // durable before the log is purged based on it.
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))?;
@@ -195,7 +201,8 @@ impl Shard {
             parquet,
             flush_lock: Mutex::default(),
             compaction_lock: Mutex::default(),
-            save_lock: Mutex::default(),
+            save_lock: Mutex::new(manifest_log),
+            appends_to_manifest: AtomicBool::new(false),
             rename_lock: Arc::default(),
             row_counts: Mutex::default(),
             records_overlap: AtomicBool::new(false),
@@ -321,6 +328,12 @@ impl Shard {
     /// added in cluster version 9.
     pub fn enable_overlap_records(&self) {
         self.records_overlap.store(true, Ordering::Relaxed);
+    }
+
+    /// Lets later saves append their changes to the manifest file instead of rewriting it. Binaries
+    /// from before cluster version 8 cannot read the result.
+    pub fn enable_manifest_log(&self) {
+        self.appends_to_manifest.store(true, Ordering::Relaxed);
     }
 
     /// Writes the oldest sealed memtable to synced, verified files and returns the edit to propose,
@@ -449,7 +462,7 @@ impl Shard {
             self.capture_files(&state)
         };
         // Skip tables whose files have a newer schema than the catalog.
-        let is_schema_current = |files: &&Vec<Arc<FileMeta>>| {
+        let is_schema_current = |files: &&TableFiles| {
             let table_entry = files.first().and_then(|file| catalog.table(file.table));
             table_entry.is_some_and(|(_, schema)| {
                 files
@@ -468,6 +481,7 @@ impl Shard {
             first_local_days: self.first_local_days(catalog),
             rewrite: view.files_to_rewrite(mode),
             deleted: view.deleted_files(),
+            view_tables: view.view_tables(),
             ..CompactionConstraints::default()
         };
         let choose = |available_bytes| {
@@ -518,7 +532,7 @@ impl Shard {
         else {
             // Delete obsolete files now, so that external readers of the directory see each row
             // once after the last compaction.
-            return self.checkpoint_now().map(|()| None);
+            return self.checkpoint().map(|()| None);
         };
         *last_compacted = Some(plan.table);
         let (database, schema) = catalog
@@ -627,8 +641,8 @@ impl Shard {
     /// [`Error::ValidationFailed`] if the snapshot is before the applied index.
     pub fn install_snapshot(&self, snapshot: Snapshot) -> Result<()> {
         self.reuse_orphans(snapshot.files());
-        let _guard = self.save_lock.lock();
-        let (mut manifest, idempotency, _pins) = {
+        let mut manifest_log = self.save_lock.lock();
+        let (manifest, idempotency, _pins) = {
             let state = self.state.lock();
             let (applied, snapshot_index) = (
                 state.stats().applied,
@@ -656,11 +670,12 @@ impl Shard {
             let (manifest, idempotency) = snapshot.into_parts();
             (state.manifest_for_install(manifest), idempotency, pins)
         };
-        if let Err(error) = manifest.save(&*self.options.fs, &self.options.dir) {
-            self.state.lock().force_save();
+        let mut update = ManifestUpdate::checkpoint(manifest);
+        if let Err(error) = manifest_log.save(&*self.options.fs, &self.options.dir, &mut update) {
+            self.state.lock().force_checkpoint();
             return Err(error);
         }
-        self.state.lock().install(manifest, idempotency);
+        self.state.lock().install(update.manifest, idempotency);
         Ok(())
     }
 
@@ -706,18 +721,8 @@ impl Shard {
     /// Saves the manifest if it has changed, and deletes obsolete files.
     ///
     /// `flush` and `compact` call this first. A replica that runs neither must call it periodically
-    /// and after each edit. Saving a large manifest is deferred if its only changes are
-    /// compactions.
+    /// and after each edit.
     pub fn checkpoint(&self) -> Result<()> {
-        let can_defer = self.state.lock().can_defer_save(Instant::now());
-        if can_defer && self.free_bytes() >= LOW_SPACE_BYTES {
-            Ok(())
-        } else {
-            self.checkpoint_now()
-        }
-    }
-
-    fn checkpoint_now(&self) -> Result<()> {
         let saved = self.save_manifest();
         // Do this even if the save failed on a full disk: deleting files that the saved manifest
         // does not reference frees space.
@@ -765,12 +770,14 @@ impl Shard {
     }
 
     fn save_manifest(&self) -> Result<()> {
-        let _guard = self.save_lock.lock();
-        let Some(mut manifest) = self.state.lock().begin_save() else {
+        let mut manifest_log = self.save_lock.lock();
+        let can_append =
+            self.appends_to_manifest.load(Ordering::Relaxed) && manifest_log.can_append();
+        let Some(mut update) = self.state.lock().begin_save(can_append) else {
             return Ok(());
         };
-        let saved = manifest.save(&*self.options.fs, &self.options.dir);
-        self.state.lock().end_save(&manifest, saved.is_ok());
+        let saved = manifest_log.save(&*self.options.fs, &self.options.dir, &mut update);
+        self.state.lock().end_save(&update, saved.is_ok());
         saved
     }
 }

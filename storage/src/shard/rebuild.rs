@@ -19,7 +19,8 @@ use crate::compaction::record_deletes_applied;
 use crate::flush::{DayPartitionedWriter, filter_rows};
 use crate::manifest::{FileMeta, ManifestEdit};
 use crate::scan::ReadView;
-use crate::scan::read_view::{LiveFiles, MemtableView};
+use crate::scan::live_files::LiveFiles;
+use crate::scan::read_view::MemtableView;
 use crate::sst::{EncodingProfile, FileSpec};
 use crate::{Error, Result};
 
@@ -127,7 +128,7 @@ impl Shard {
                 range_version: sealed.range_version,
                 sealed_at: Some(sealed.end.1),
             });
-            let files = LiveFiles::new([(first.table, files)].into());
+            let files = LiveFiles::new([(first.table, files.into())].into());
             // Files reflect no delete after the flushed index, and those of the child none after
             // the split.
             let last_delete = splitting

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use model::LogIndex;
+use model::{LogIndex, TableId};
 
 use super::Shard;
 use crate::compaction::CompactionMode;
@@ -40,18 +40,31 @@ impl ReadView {
     /// them with.
     pub(super) fn files_to_rewrite(&self, mode: CompactionMode) -> BTreeSet<String> {
         let due = self.tombstones_up_to(last_due(&self.tombstones, mode).min(self.flushed));
-        self.paths_where(|file| due.iter().any(|tombstone| tombstone.applies_to(file)))
+        self.paths_where(due, Tombstone::applies_to)
     }
 
     /// Returns the paths of the files whose rows are all deleted.
     pub(super) fn deleted_files(&self) -> BTreeSet<String> {
         let flushed = self.tombstones_up_to(self.flushed);
-        self.paths_where(|file| flushed.iter().any(|tombstone| tombstone.covers(file)))
+        self.paths_where(flushed, Tombstone::covers)
     }
 
-    fn paths_where(&self, is_selected: impl Fn(&FileMeta) -> bool) -> BTreeSet<String> {
+    /// Returns the state tables of materialized views.
+    pub(super) fn view_tables(&self) -> BTreeSet<TableId> {
+        self.views.specs().map(|view| view.id).collect()
+    }
+
+    /// Returns the paths of the files that one of `tombstones` selects.
+    fn paths_where(
+        &self,
+        tombstones: &[Arc<Tombstone>],
+        selects: fn(&Tombstone, &FileMeta) -> bool,
+    ) -> BTreeSet<String> {
+        if tombstones.is_empty() {
+            return BTreeSet::new();
+        }
         let files = self.files.values().flatten();
-        let selected = files.filter(|file| is_selected(file));
+        let selected = files.filter(|file| tombstones.iter().any(|t| selects(t, file)));
         selected.map(|file| file.path.clone()).collect()
     }
 }

@@ -30,6 +30,8 @@ impl Shard {
         // A former leader may still be flushing old rows.
         drop(self.flush_lock.lock());
         self.mark_replayed();
+        // Earlier parts of the manifest file contain the key bounds of the replaced files.
+        self.state.lock().force_checkpoint();
         let mut remaining = self.unused_paths()?;
         remaining.retain(|path| {
             path.starts_with(INCOMING_DIR)
@@ -42,7 +44,7 @@ impl Shard {
     /// all of them have durably left the disk, or have turned out to be new files. Blocks.
     pub fn continue_sweep(&self, sweep: &mut FileSweep) -> Result<bool> {
         self.state.lock().end_grace_period(&sweep.remaining);
-        self.checkpoint_now()?;
+        self.checkpoint()?;
         let unused = self.unused_paths()?;
         sweep.remaining.retain(|path| unused.contains(path));
         if !sweep.remaining.is_empty() {

@@ -71,7 +71,12 @@ impl Shard {
         let view = self.capture_files(&self.state.lock());
         view.files.values().flatten().any(|file| {
             let first_local_day = first_local_days.get(&file.database);
-            !file.is_tiered() && first_local_day.is_some_and(|&day| file.first_day() < day)
+            // A file of merged days moves as a whole.
+            let due_day = match file.has_merged_days() {
+                true => file.last_day(),
+                false => file.first_day(),
+            };
+            !file.is_tiered() && first_local_day.is_some_and(|&day| due_day < day)
         })
     }
 

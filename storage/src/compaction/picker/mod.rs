@@ -14,7 +14,10 @@
 //! the files that contain rows of a given day have disjoint log ranges. Every plan preserves it
 //! (`tests::every_plan_preserves_write_order`). A corrupt file is left in place, and no compaction
 //! spans it.
+//!
+//! Runs of small days are merged into `late/` files too, which then stay whole (`small_days`).
 
+mod small_days;
 mod tier;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +64,7 @@ pub enum CompactionAction {
     Expire,
     /// Merges the inputs into one file for this day.
     Merge(i32),
-    /// Rewrites `late/` files: one file for each listed day and each day with enough rows, and one
+    /// Rewrites files of several days: one file for each listed day and each day with enough rows, and one
     /// `late/` file for the rest.
     RewriteLate(Vec<i32>),
 }
@@ -139,6 +142,9 @@ pub struct CompactionConstraints {
     pub deleted: BTreeSet<String>,
     /// For each tiered database, the day before which files are prepared for the object store.
     pub first_local_days: BTreeMap<DatabaseId, i32>,
+    /// The state tables of materialized views. A refresh replaces whole files, so their days are
+    /// never merged.
+    pub view_tables: BTreeSet<TableId>,
 }
 
 impl Default for CompactionConstraints {
@@ -150,6 +156,7 @@ impl Default for CompactionConstraints {
             rewrite: BTreeSet::new(),
             deleted: BTreeSet::new(),
             first_local_days: BTreeMap::new(),
+            view_tables: BTreeSet::new(),
         }
     }
 }
@@ -183,17 +190,25 @@ pub fn pick_compaction<'a>(
     let max_bytes = MAX_BYTES.min(constraints.max_input_bytes);
     tables.into_iter().find_map(|(table, mut files)| {
         files.sort_by_key(|f| (f.from, f.to));
+        let first_local_day = constraints
+            .first_local_days
+            .get(&files.first()?.database)
+            .copied();
         let candidate = pick_expired(&files, cutoffs, &constraints.deleted)
             .or_else(|| pick_unknown_days(&files, is_eligible));
+        let candidate = candidate.or_else(|| match constraints.view_tables.contains(&table) {
+            true => None,
+            false => {
+                small_days::pick_small_days(&files, mode, first_local_day, max_bytes, is_eligible)
+            }
+        });
         let candidate = candidate.or_else(|| pick_late(&files, mode, max_bytes, is_eligible));
         let candidate = candidate.or_else(|| pick_day_files(&files, mode, max_bytes, is_eligible));
         let candidate = candidate.or_else(|| pick_partly_expired(&files, cutoffs, is_eligible));
         let candidate =
             candidate.or_else(|| pick_rewrite(&files, range, &constraints.rewrite, is_eligible));
-        let candidate = candidate.or_else(|| {
-            let first_local_day = *constraints.first_local_days.get(&files.first()?.database)?;
-            tier::pick_for_tier(&files, first_local_day, max_bytes, is_eligible)
-        });
+        let candidate = candidate
+            .or_else(|| tier::pick_for_tier(&files, first_local_day?, max_bytes, is_eligible));
         let is_eligible_when_idle = |file: &FileMeta| !file.is_tiered() && is_eligible(file);
         candidate
             .or_else(|| pick_idle(&files, mode, max_bytes, is_eligible_when_idle))
@@ -299,7 +314,7 @@ fn pick_late(
     max_bytes: u64,
     is_eligible: impl Fn(&FileMeta) -> bool,
 ) -> Option<Candidate> {
-    let late: Vec<&FileMeta> = files.iter().copied().filter(|f| f.day.is_none()).collect();
+    let late = small_days::unsettled_late_files(files, mode);
     late.split(|f| !is_eligible(f)).find_map(|run| {
         let run = match mode {
             CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {

@@ -23,6 +23,8 @@ fn late_file(
         day: None,
         days: Some(days.to_vec()),
         path: format!("parquet/default/phone/late/{name}.parquet"),
+        min_time: i64::from(days.first().copied().unwrap_or(0)) * Timestamp::DAY,
+        max_time: i64::from(days.last().copied().unwrap_or(0) + 1) * Timestamp::DAY - 1,
         ..file(name, 0, log_range)
     }
 }
@@ -236,13 +238,11 @@ fn late_files_are_compacted_and_only_interleaved_days_are_split_off() {
         next_compaction(&[merged, file("own", 3, 70..=79)], FULL),
         Some((vec![0], CompactionAction::RewriteLate(vec![3])))
     );
-    let with_few_days = late_file("f", &many[..MAX_DAYS_TO_SPLIT], 0..=9, 100);
+    let far_apart: Vec<i32> = (0..).step_by(10).take(MAX_DAYS_TO_SPLIT).collect();
+    let with_few_days = late_file("f", &far_apart, 0..=9, 100);
     assert_eq!(
         next_compaction(&[with_few_days], FULL),
-        Some((
-            vec![0],
-            CompactionAction::RewriteLate(many[..MAX_DAYS_TO_SPLIT].to_vec())
-        ))
+        Some((vec![0], CompactionAction::RewriteLate(far_apart)))
     );
 }
 
@@ -567,9 +567,100 @@ fn rows_spread_over_many_days_do_not_create_a_file_per_day() {
             live.extend(new);
         }
         if mode == FULL {
-            assert_eq!(live.len(), FLUSHES as usize + 1);
+            assert_eq!(live.len(), 2, "the newest days, and all others");
         }
     }
+}
+
+/// Applies plans until there is none, and returns the first and last day of each file in order.
+/// Checks after each plan that the files of a day have disjoint log ranges.
+fn compact_all(
+    live: &mut Vec<FileMeta>,
+    mode: CompactionMode,
+    constraints: &CompactionConstraints,
+) -> Vec<(i32, i32)> {
+    let (cutoffs, range) = (Cutoffs::default(), HashRange::default());
+    for step in 0.. {
+        let Some(plan) = pick_compaction(live.iter(), &cutoffs, &range, None, mode, constraints)
+        else {
+            break;
+        };
+        assert!(step < 1_000, "compaction terminates");
+        let outputs = simulate_outputs(&plan, step);
+        live.retain(|file| !plan.inputs.contains(file));
+        for output in outputs {
+            let shares_day =
+                |file: &&FileMeta| file.days().iter().any(|day| output.days().contains(day));
+            let mut others = live.iter().filter(shares_day);
+            assert!(
+                others.all(|f| f.to < output.from || output.to < f.from),
+                "{plan:?}"
+            );
+            let path = format!("{:?}-{}-{}", output.days(), output.from, output.to);
+            live.push(FileMeta { path, ..output });
+        }
+    }
+    let span = |file: &FileMeta| (file.days()[0], file.days()[file.days().len() - 1]);
+    let mut spans: Vec<(i32, i32)> = live.iter().map(span).collect();
+    spans.sort_unstable();
+    spans
+}
+
+/// Returns one flushed file of 24 rows for each day, with the day as its log index.
+fn daily_files(days: Range<i32>) -> Vec<FileMeta> {
+    days.map(|day| sized("f", day, day as u64..=day as u64, 24))
+        .collect()
+}
+
+#[test]
+fn small_days_are_merged_except_across_a_large_day_or_the_tier_boundary() {
+    let none = CompactionConstraints::default();
+    let compact = |mut files: Vec<FileMeta>, constraints: &CompactionConstraints| {
+        compact_all(&mut files, FULL, constraints)
+    };
+    assert_eq!(compact(daily_files(0..7), &none).len(), 7);
+    assert_eq!(compact(daily_files(0..30), &none), [(0, 29)]);
+    assert_eq!(
+        compact(daily_files(0..65), &none),
+        [(0, 31), (32, 63), (64, 64)]
+    );
+    let mut with_large_day = daily_files(0..30);
+    with_large_day[10].rows = MIN_OWN_FILE_ROWS;
+    assert_eq!(compact(with_large_day, &none), [(0, 9), (10, 10), (11, 29)]);
+    let tiered = CompactionConstraints {
+        first_local_days: [(DatabaseId(1), 20)].into(),
+        ..CompactionConstraints::default()
+    };
+    assert_eq!(compact(daily_files(0..30), &tiered), [(0, 19), (20, 29)]);
+    let view = CompactionConstraints {
+        view_tables: [TableId(1)].into(),
+        ..CompactionConstraints::default()
+    };
+    assert_eq!(compact(daily_files(0..30), &view).len(), 30);
+}
+
+#[test]
+fn background_compaction_of_a_year_of_small_days_leaves_few_files() {
+    let mut live = Vec::new();
+    for file in daily_files(0..365) {
+        let since = LogIndex(file.to.0.saturating_sub(1));
+        live.push(file);
+        let mode = CompactionMode::IncludeIdleDays { since };
+        compact_all(&mut live, mode, &CompactionConstraints::default());
+    }
+    assert!(live.len() <= 365 / 29 + 9, "{} files", live.len());
+    assert!(live.iter().all(|file| file.level <= 5));
+}
+
+#[test]
+fn file_flushed_after_the_request_does_not_split_merged_days() {
+    let (mut live, none) = (daily_files(0..30), CompactionConstraints::default());
+    compact_all(&mut live, FULL, &none);
+    live.extend([sized("a", 29, 40..=40, 1), sized("b", 29, 50..=50, 1)]);
+    let mode = CompactionMode::Full {
+        up_to: LogIndex(40),
+    };
+    assert_eq!(compact_all(&mut live, mode, &none), [(0, 29), (29, 29)]);
 }
 
 /// Generates the outputs of one flush: a file for each of some days, and a `late/` file for others.
@@ -616,6 +707,34 @@ proptest! {
                 }
                 prop_assert!(live.iter().all(|f| f.day.is_some()));
             }
+        }
+    }
+
+    #[test]
+    fn merging_small_days_preserves_write_order_and_terminates(
+        flushes in prop::collection::vec((prop::collection::btree_set(0..40i32, 1..6), 0..12u32), 1..50),
+        first_local_day in prop::option::of(0..40i32),
+    ) {
+        let first_local_days = first_local_day.map(|day| (DatabaseId(1), day)).into_iter().collect();
+        let constraints = CompactionConstraints { first_local_days, ..CompactionConstraints::default() };
+        let mut live: Vec<FileMeta> = Vec::new();
+        for (i, (days, kind)) in (0u64..).zip(flushes) {
+            let (days, name) = (Vec::from_iter(days), format!("f{i}"));
+            let rows = if kind == 0 { M } else { 24 };
+            live.push(match days[..] {
+                [day] => sized(&name, day, i..=i, rows),
+                _ => late_file(&name, &days, i..=i, rows),
+            });
+            let earlier = LogIndex(i.saturating_sub(2));
+            let mode = match kind {
+                ..4 => CompactionMode::Full { up_to: earlier },
+                _ => CompactionMode::IncludeIdleDays { since: earlier },
+            };
+            compact_all(&mut live, mode, &constraints);
+        }
+        compact_all(&mut live, FULL, &constraints);
+        for day in 0..40 {
+            prop_assert!(live.iter().filter(|f| f.days().contains(&day)).count() <= 1);
         }
     }
 

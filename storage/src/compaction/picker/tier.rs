@@ -2,7 +2,7 @@
 //!
 //! A day that is due is treated as idle: its local files are merged and highly compressed. Its
 //! tiered files take no part, so late rows become another small object. A `late/` file is split
-//! until its days are either all due or all recent.
+//! until its days are either all due or all recent. A file of merged days waits until all are due.
 
 use model::LogIndex;
 
@@ -22,7 +22,8 @@ pub(super) fn pick_for_tier(
     let is_due = |file: &FileMeta| {
         !file.is_tiered() && file.first_day() < first_local_day && is_eligible(file)
     };
-    let late = files.iter().find_map(|&file| {
+    let mut unmerged = files.iter().filter(|file| !file.has_merged_days());
+    let late = unmerged.find_map(|&file| {
         let days = (file.days.as_deref()).filter(|_| file.day.is_none() && is_due(file))?;
         let (old, recent) = days.split_at(days.partition_point(|&day| day < first_local_day));
         let separate = match old.len() <= MAX_DAYS_TO_SPLIT.max(recent.len()) {

@@ -75,7 +75,8 @@ impl ShardState {
     /// Discards the tombstones that no file needs, and lists those that reads need. Must be called
     /// whenever files leave the manifest or sealed memtables come or go.
     pub(super) fn refresh_tombstones(&mut self) {
-        self.manifest.prune_tombstones();
+        self.manifest
+            .prune_tombstones(&mut self.tombstone_witnesses);
         // A replica that is behind reads the files of its local manifest and retains the memtables
         // that were flushed since, along with their tombstones.
         let flushed = self.local_manifest().tombstones.iter();

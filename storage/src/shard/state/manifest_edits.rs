@@ -3,6 +3,10 @@
 
 use super::*;
 
+/// Time by which the oldest rows of a file of merged days must have expired for the file to be
+/// retained like a dropped one. Compaction normally removes such rows after one day.
+const SHORTENED_RETENTION_NS: i64 = 2 * model::Timestamp::DAY;
+
 impl ShardState {
     /// Returns those of `files` whose path matches an unverified orphan.
     pub(in crate::shard) fn matching_orphans<'a>(
@@ -63,7 +67,9 @@ impl ShardState {
             .filter(|existing| **existing == file);
         self.orphans.remove(&file.path);
         self.purger.cancel(&file.path);
-        self.manifest.dropped_hours.remove(&file.path);
+        if self.manifest.dropped_hours.remove(&file.path).is_some() {
+            self.record_path_change(&file.path);
+        }
         if self.live_file(&file).is_none() {
             self.staged.insert(
                 file.path.clone(),
@@ -76,10 +82,7 @@ impl ShardState {
     }
 
     pub(in crate::shard) fn live_file(&self, file: &FileMeta) -> Option<&Arc<FileMeta>> {
-        self.live
-            .get(&file.table)?
-            .iter()
-            .find(|live| live.path == file.path)
+        self.live_by_path.get(&file.path)
     }
 
     /// Returns whether the file is present but not live.
@@ -95,32 +98,21 @@ impl ShardState {
         &self,
         files: impl IntoIterator<Item = &'a FileMeta>,
     ) -> Vec<FileMeta> {
-        let live: HashSet<&str> = self
-            .live
-            .values()
-            .flatten()
-            .map(|file| file.path.as_str())
-            .collect();
         files
             .into_iter()
             .filter(|file| !file.is_tiered())
-            .filter(|file| !live.contains(file.path.as_str()) && !self.is_staged(file))
+            .filter(|file| self.live_file(file).is_none() && !self.is_staged(file))
             .cloned()
             .collect()
     }
 
     /// Returns a live, staged or obsolete file. It stays on disk while the `Arc` is held.
     pub(in crate::shard) fn pin(&self, path: &str) -> Option<Arc<FileMeta>> {
-        let live = self
-            .live
-            .values()
-            .flatten()
-            .find(|file| file.path == path)
-            .cloned();
+        let live = self.live_by_path.get(path).cloned();
         live.or_else(|| self.pin_non_live(path))
     }
 
-    pub(super) fn pin_non_live(&self, path: &str) -> Option<Arc<FileMeta>> {
+    fn pin_non_live(&self, path: &str) -> Option<Arc<FileMeta>> {
         self.staged
             .get(path)
             .map(|staged| staged.file.clone())
@@ -155,10 +147,11 @@ impl ShardState {
             ManifestEdit::Rebuild { .. } | ManifestEdit::AddView(_) => true,
         };
         let is_present = |file: &FileMeta| file.is_tiered() || self.is_staged(file);
-        let has_missing_files = self.behind.is_some() || !edit.files().iter().all(is_present);
-        let local_manifest =
-            (has_missing_files && self.behind.is_none()).then(|| self.manifest_as_of(before));
         let should_apply = is_applicable && !self.is_in_manifest(index);
+        // A replayed edit has no staged files either, and must not cost a copy of the manifest.
+        let falls_behind =
+            should_apply && self.behind.is_none() && !edit.files().iter().all(is_present);
+        let local_manifest = falls_behind.then(|| self.manifest_as_of(before));
         let Some(removed) = should_apply
             .then(|| self.manifest.apply_edit(edit))
             .flatten()
@@ -166,8 +159,11 @@ impl ShardState {
             self.discard_staged(edit);
             return ApplyOutcome::Ignored;
         };
-        let dropped = match (sealed, edit) {
-            (Some(position), _) => self.advance_manifest(position),
+        for file in edit.files() {
+            self.record_path_change(&file.path);
+        }
+        let mut dropped = match (sealed, edit) {
+            (Some(position), _) => self.advance_manifest(position, edit.files()),
             // The view may have been holding back retention.
             (None, ManifestEdit::Refresh(_)) => self.manifest.drop_expired(|_| true),
             (None, _) => Vec::new(),
@@ -177,17 +173,13 @@ impl ShardState {
                 local_manifest,
                 edits: 0,
             }));
+            self.changed_paths = None;
         }
         if let Some(behind) = &mut self.behind {
             behind.edits += 1;
             self.retire_files(&removed, FilePurger::add_compacted);
         } else {
-            let is_compaction = matches!(edit, ManifestEdit::Compact { .. });
-            self.unsaved = self.unsaved.max(if is_compaction {
-                UnsavedChanges::CompactionsOnly
-            } else {
-                UnsavedChanges::Other
-            });
+            self.mark_dirty();
             let files = edit
                 .files()
                 .iter()
@@ -197,7 +189,12 @@ impl ShardState {
                 });
             let files = files.collect();
             self.add_live(files);
-            self.retire_files(&removed, FilePurger::add_compacted);
+            let (expired, compacted): (Vec<FileMeta>, Vec<FileMeta>) =
+                (removed.into_iter()).partition(|file| self.is_cut_by_shorter_retention(file));
+            self.retire_files(&compacted, FilePurger::add_compacted);
+            let expired_paths = expired.iter().map(|file| file.path.clone());
+            self.manifest.dropped_files.extend(expired_paths);
+            dropped.extend(expired);
             if let (ManifestEdit::Flush { end, .. }, Some(last)) = (edit, sealed) {
                 self.complete_flush(*end, last);
             }
@@ -207,9 +204,16 @@ impl ShardState {
         ApplyOutcome::Applied
     }
 
-    /// Copies the state captured by a flushed memtable into the manifest. Removes and returns the
-    /// files of tables that were dropped during the flush.
-    fn advance_manifest(&mut self, position: usize) -> Vec<FileMeta> {
+    /// Returns whether `file` has merged days that expired at once. Had they stayed in their own
+    /// files, those would be retained for a day (docs/design/guarantees.md#12).
+    fn is_cut_by_shorter_retention(&self, file: &FileMeta) -> bool {
+        let cutoff = self.cutoffs.of(file.database, file.table).0;
+        file.has_merged_days() && file.min_time < cutoff.saturating_sub(SHORTENED_RETENTION_NS)
+    }
+
+    /// Copies the state captured by a flushed memtable into the manifest. Removes and returns those
+    /// of the `flushed` files whose tables were dropped during the flush.
+    fn advance_manifest(&mut self, position: usize, flushed: &[FileMeta]) -> Vec<FileMeta> {
         let sealed = self.sealed[position].clone();
         let manifest = &mut self.manifest;
         manifest.range = sealed.range;
@@ -227,12 +231,7 @@ impl ShardState {
                 .get(&file.table.0)
                 .is_some_and(|&at| file.to.0 <= at)
         };
-        let dropped: Vec<FileMeta> = manifest
-            .files
-            .values()
-            .filter(is_dropped)
-            .cloned()
-            .collect();
+        let dropped: Vec<FileMeta> = flushed.iter().filter(is_dropped).cloned().collect();
         for file in &dropped {
             manifest.files.remove(&file.path);
             manifest.dropped_files.insert(file.path.clone());
@@ -254,6 +253,7 @@ impl ShardState {
         let (behind, dropped): (bool, Vec<bool>) =
             (self.behind.is_some(), removed.iter().map(dropped).collect());
         for (file, dropped) in removed.iter().zip(dropped) {
+            self.record_path_change(&file.path);
             let retired = match self.staged.remove(&file.path) {
                 Some(staged) => Some(staged.file),
                 None if behind && !dropped => None,
@@ -319,7 +319,7 @@ impl ShardState {
             let flushed_count = self.flushed_memtables().count();
             self.sealed.drain(..flushed_count);
             self.replace_live();
-            self.unsaved = UnsavedChanges::Other;
+            self.force_checkpoint();
         }
     }
 
@@ -352,17 +352,14 @@ impl ShardState {
         self.saved_dropped.clone_from(&manifest.dropped_files);
         self.manifest = manifest;
         self.replace_live();
-        self.unsaved = UnsavedChanges::Nothing;
+        (self.unsaved, self.changed_paths) = (false, Some(BTreeSet::new()));
         self.saved_index = flushed;
     }
 
     /// Makes the manifest's files the live files.
     pub(super) fn replace_live(&mut self) {
-        let mut previous: HashMap<String, Arc<FileMeta>> = std::mem::take(&mut self.live)
-            .values()
-            .flatten()
-            .map(|file| (file.path.clone(), file.clone()))
-            .collect();
+        let mut previous = std::mem::take(&mut self.live_by_path);
+        self.live = LiveFiles::default();
         let mut files = Vec::with_capacity(self.manifest.files.len());
         for (path, file) in &self.manifest.files {
             let staged_file = self.staged.remove(path).map(|staged| staged.file);
@@ -411,24 +408,19 @@ impl ShardState {
         for file in files {
             self.file_bytes += file.bytes;
             self.file_rows += file.rows;
-            let table = live.entry(file.table).or_default();
-            let position = table.partition_point(|f| (f.to, f.from) <= (file.to, file.from));
-            table.insert(position, file);
+            self.live_by_path.insert(file.path.clone(), file.clone());
+            live.entry(file.table).or_default().insert(file);
         }
     }
 
     /// Removes a file from the live set and returns the `Arc` that views share, or `None` if it is
     /// not live.
     pub(super) fn take_live(&mut self, file: &FileMeta) -> Option<Arc<FileMeta>> {
-        let position = self
-            .live
-            .get(&file.table)?
-            .iter()
-            .position(|f| f.path == file.path)?;
-        let removed = Arc::make_mut(&mut self.live)
-            .get_mut(&file.table)
-            .expect("the table was found above")
-            .remove(position);
+        let removed = self.live_by_path.remove(&file.path)?;
+        Arc::make_mut(&mut self.live)
+            .get_mut(&removed.table)
+            .expect("the table of a live file is listed")
+            .remove(&removed);
         self.file_bytes -= removed.bytes;
         self.file_rows -= removed.rows;
         Some(removed)
@@ -441,7 +433,7 @@ impl ShardState {
         now: Instant,
         grace_period: Duration,
     ) -> Vec<String> {
-        let is_local_manifest_saved = self.unsaved == UnsavedChanges::Nothing && !self.saving;
+        let is_local_manifest_saved = !self.unsaved && !self.saving;
         let is_saved = is_local_manifest_saved && self.behind.is_none();
         // A child shard that has not been created yet needs all its initial files, even dropped
         // ones.
@@ -468,6 +460,7 @@ impl ShardState {
         for path in &obsolete {
             self.manifest.dropped_hours.remove(path);
             if self.manifest.dropped_files.remove(path) {
+                self.record_path_change(path);
                 self.mark_dirty();
             }
         }
@@ -507,7 +500,7 @@ impl ShardState {
         }
         if let Some(hours) = self.purger.hours_to_persist(now) {
             self.manifest.dropped_hours = hours;
-            self.hours_unsaved = true;
+            (self.hours_unsaved, self.changed_paths) = (true, None);
         }
     }
 
@@ -524,13 +517,12 @@ impl ShardState {
     /// it has rows after the flushed index, or if it is a compaction output and live inputs start
     /// and end at the same indexes. The outputs of a competing compaction do not count as inputs.
     fn may_be_referenced(&self, file: &FileMeta) -> bool {
-        let live = self
+        // Levels saturate at the maximum.
+        let inputs = self
             .live
             .get(&file.table)
-            .map_or(&[] as &[Arc<FileMeta>], Vec::as_slice);
-        // Levels saturate at the maximum.
-        let inputs = live
-            .iter()
+            .into_iter()
+            .flatten()
             .filter(|input| input.level < file.level || input.level == u8::MAX)
             // A file that was rewritten for a later delete is not an input either.
             .filter(|input| input.deletes_applied <= file.deletes_applied.max(Some(file.to)));

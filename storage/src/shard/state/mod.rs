@@ -9,6 +9,7 @@ mod chunked_write;
 mod delete;
 mod last_cache;
 mod manifest_edits;
+mod save;
 mod split;
 #[cfg(test)]
 mod tests;
@@ -29,30 +30,14 @@ use crate::log_entry::{ApplyOutcome, RetryWindow, ShardWrite, WriteChunk};
 use crate::manifest::{FileMeta, Manifest, ManifestEdit, SplitChild};
 use crate::memtable::{Memtable, MemtableSnapshot};
 use crate::scan::ReadView;
-use crate::scan::read_view::{LiveFiles, MemtableView};
+use crate::scan::live_files::LiveFiles;
+use crate::scan::read_view::MemtableView;
 use crate::sst::{FilePurger, ParquetFiles};
 use crate::tombstone::Tombstone;
 
 /// Time for which orphan files are retained after the log is replayed. A leader that was notified
 /// that this replica has a file references it within minutes, or checks again.
 const ORPHAN_GRACE_PERIOD: Duration = Duration::from_secs(3600);
-
-/// Manifests up to this size in bytes are saved after every compaction. If the only changes to a
-/// larger one are compactions, saves are throttled to `MANIFEST_BYTES_PER_S` and deferred by at
-/// most `MAX_SAVE_DELAY`. Meanwhile the edits are in the log and their inputs stay on disk.
-const SMALL_MANIFEST_BYTES: usize = 256 << 10;
-const MANIFEST_BYTES_PER_S: usize = 1 << 20;
-const MAX_SAVE_DELAY: Duration = Duration::from_secs(60);
-/// Approximate size of one file's manifest entry in bytes.
-const MANIFEST_BYTES_PER_FILE: usize = 512;
-
-/// The kind of changes that the saved manifest is missing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum UnsavedChanges {
-    Nothing,
-    CompactionsOnly,
-    Other,
-}
 
 /// A sealed memtable, and the rest of the shard state as of the seal.
 #[derive(Clone, Debug)]
@@ -119,6 +104,8 @@ pub(super) struct ShardState {
     behind: Option<Box<BehindState>>,
     /// The files that reads use. Equal to the manifest's files unless the replica is behind.
     live: LiveFiles,
+    /// The same files by path.
+    live_by_path: HashMap<String, Arc<FileMeta>>,
     /// Files that were written or received but are not live, by path.
     staged: HashMap<String, StagedFile>,
     cutoffs: Arc<Cutoffs>,
@@ -128,6 +115,8 @@ pub(super) struct ShardState {
     idempotency: IdempotencyTable,
     /// The tombstones of the local manifest and of the sealed memtables, shared with read views.
     tombstones: Arc<[Arc<Tombstone>]>,
+    /// See [`Manifest::prune_tombstones`].
+    tombstone_witnesses: BTreeMap<LogIndex, String>,
     /// The index of the last delete that this process has applied.
     last_delete: Option<LogIndex>,
     last_cache: LastCache,
@@ -149,9 +138,11 @@ pub(super) struct ShardState {
     recovered_log_end: Option<LogIndex>,
     /// When `recovered_log_end` was first observed to be applied.
     replayed_since: Option<Instant>,
-    unsaved: UnsavedChanges,
-    /// When the last successful save finished.
-    saved_at: Option<Instant>,
+    /// Whether the saved manifest is outdated.
+    unsaved: bool,
+    /// The paths whose manifest entries have changed since the last save began. `None` if the next
+    /// save must be a checkpoint.
+    changed_paths: Option<BTreeSet<String>>,
     /// Whether a save is in progress that makes the saved manifest outdated.
     saving: bool,
     /// Whether the retention hours of dropped files have changed since the last save.
@@ -180,12 +171,14 @@ impl ShardState {
             sealed: VecDeque::new(),
             behind: None,
             live: LiveFiles::default(),
+            live_by_path: HashMap::new(),
             staged: HashMap::new(),
             cutoffs: Arc::new(manifest.cutoffs.clone()),
             dropped_tables: Arc::new(manifest.dropped_tables.clone()),
             membership: manifest.membership.clone(),
             idempotency: IdempotencyTable::decode(&manifest.idempotency_table)?,
             tombstones: manifest.tombstones.iter().cloned().collect(),
+            tombstone_witnesses: BTreeMap::new(),
             last_delete: None,
             last_cache: LastCache::default(),
             pending_cache_loads: BTreeMap::new(),
@@ -196,8 +189,8 @@ impl ShardState {
             replayed: false,
             recovered_log_end: None,
             replayed_since: None,
-            unsaved: UnsavedChanges::Nothing,
-            saved_at: None,
+            unsaved: false,
+            changed_paths: Some(BTreeSet::new()),
             saving: false,
             hours_unsaved: false,
             saved_index: flushed,
@@ -270,7 +263,7 @@ impl ShardState {
             if manifest.as_of.max(manifest.split_done) > Some(last) {
                 manifest.as_of = manifest.as_of.min(Some(last));
                 manifest.split_done = manifest.split_done.min(Some(last));
-                self.unsaved = UnsavedChanges::Other;
+                self.unsaved = true;
             }
         }
     }
@@ -280,14 +273,6 @@ impl ShardState {
         self.behind
             .as_ref()
             .map_or(&self.manifest, |behind| &behind.local_manifest)
-    }
-
-    /// Marks the saved manifest as outdated, unless the replica is behind, in which case it must
-    /// stay as it is.
-    fn mark_dirty(&mut self) {
-        if self.behind.is_none() {
-            self.unsaved = UnsavedChanges::Other;
-        }
     }
 
     pub(super) fn apply_write(
@@ -367,7 +352,8 @@ impl ShardState {
     ) {
         // A replica restored from the state at this seal would not have the buffered chunks.
         self.chunks.clear();
-        let memtable = std::mem::take(&mut self.active);
+        let successor = self.active.successor();
+        let memtable = std::mem::replace(&mut self.active, successor);
         self.sealed.push_back(Arc::new(SealedMemtable {
             start: self.active_start,
             end: (term, index),
@@ -579,66 +565,12 @@ impl ShardState {
             Some(behind) => behind.local_manifest.clone(),
             None => self.manifest_as_of(self.applied),
         };
-        let live: HashMap<&str, &Arc<FileMeta>> = self
-            .live
-            .values()
-            .flatten()
-            .map(|file| (file.path.as_str(), file))
+        let pins = manifest
+            .files
+            .keys()
+            .filter_map(|path| self.pin(path))
             .collect();
-        let pin = |path: &String| {
-            live.get(path.as_str())
-                .map(|&file| file.clone())
-                .or_else(|| self.pin_non_live(path))
-        };
-        let pins = manifest.files.keys().filter_map(pin).collect();
         (manifest, pins)
-    }
-
-    pub(super) fn saved_index(&self) -> Option<LogIndex> {
-        self.saved_index
-    }
-
-    /// Returns the manifest to save if the saved one is outdated.
-    /// [`end_save`](ShardState::end_save) must be called before the next save.
-    pub(super) fn begin_save(&mut self) -> Option<Manifest> {
-        self.saving = std::mem::replace(&mut self.unsaved, UnsavedChanges::Nothing)
-            != UnsavedChanges::Nothing;
-        (std::mem::take(&mut self.hours_unsaved) || self.saving).then(|| match &self.behind {
-            Some(behind) => behind.local_manifest.clone(),
-            None => self.manifest_as_of(self.applied),
-        })
-    }
-
-    pub(super) fn end_save(&mut self, manifest: &Manifest, saved: bool) {
-        let was_outdated = std::mem::take(&mut self.saving);
-        if saved {
-            self.manifest.version = manifest.version;
-            if let Some(behind) = &mut self.behind {
-                behind.local_manifest.version = manifest.version;
-            }
-            self.saved_index = manifest.flushed.map(|(_, index)| index);
-            self.saved_dropped.clone_from(&manifest.dropped_files);
-            self.saved_at = Some(Instant::now());
-        } else if was_outdated {
-            self.unsaved = UnsavedChanges::Other;
-        }
-    }
-
-    /// Returns whether the next save may be deferred. Thousands of small compactions must not each
-    /// rewrite a manifest with thousands of files.
-    pub(super) fn can_defer_save(&self, now: Instant) -> bool {
-        let bytes = self.manifest.files.len() * MANIFEST_BYTES_PER_FILE
-            + 2 * self.manifest.idempotency_table.len();
-        let delay =
-            Duration::from_secs_f64(bytes as f64 / MANIFEST_BYTES_PER_S as f64).min(MAX_SAVE_DELAY);
-        self.unsaved == UnsavedChanges::CompactionsOnly
-            && bytes > SMALL_MANIFEST_BYTES
-            && self.saved_at.is_some_and(|at| now < at + delay)
-    }
-
-    /// Forces another save, after a failure that leaves it unknown which manifest is on disk.
-    pub(super) fn force_save(&mut self) {
-        self.unsaved = UnsavedChanges::Other;
     }
 
     pub(super) fn idempotency_window(&self) -> Duration {
@@ -653,7 +585,7 @@ impl ShardState {
                 + self.sealed.iter().map(|sealed| sealed.rows).sum::<usize>())
                 as u64,
             memtable_bytes: self.memtable_bytes(),
-            files: self.live.values().map(Vec::len).sum::<usize>() as u64,
+            files: self.live_by_path.len() as u64,
             file_bytes: self.file_bytes,
             file_rows: self.file_rows,
             edits_behind: self.edits_behind(),

@@ -22,43 +22,68 @@ fn state_with_one_file() -> (ShardState, FileMeta) {
 }
 
 fn save(state: &mut ShardState) {
-    let manifest = state
-        .begin_save()
+    let update = state
+        .begin_save(true)
         .expect("the manifest has unsaved changes");
-    state.end_save(&manifest, true);
+    state.end_save(&update, true);
 }
 
 #[test]
-fn large_manifest_defers_save_after_compaction_and_keeps_inputs() {
-    for (others, is_deferred) in [(10, false), (4_000, true)] {
-        let (mut state, input) = state_with_one_file();
-        state.manifest.files.extend(
-            (0..others)
-                .map(|day| file("other", 2 + day, 0..=4))
-                .map(|file| (format!("{:?}", file.day), file)),
-        );
-        let before = Instant::now();
-        state.mark_dirty();
-        save(&mut state);
-        let merged = FileMeta {
-            level: 1,
-            ..file("merged", 1, 0..=4)
-        };
-        state.stage_written(std::slice::from_ref(&merged));
+fn save_after_an_edit_contains_only_its_files_until_one_fails() {
+    let (mut state, input) = state_with_one_file();
+    let other = file("other", 2, 0..=4);
+    state.manifest.files.insert(other.path.clone(), other);
+    state.replace_live();
+    let output = FileMeta {
+        level: 1,
+        ..file("merged", 1, 0..=4)
+    };
+    state.stage_written(std::slice::from_ref(&output));
+    let edit = ManifestEdit::Compact {
+        inputs: vec![input.path.clone()],
+        outputs: vec![output.clone()],
+        replica: ReplicaId(1),
+    };
+    assert_eq!(state.apply_edit(LogIndex(5), &edit), ApplyOutcome::Applied);
+    let update = state.begin_save(true).unwrap();
+    assert_eq!(update.paths, Some([input.path, output.path.clone()].into()));
+    assert_eq!(Vec::from_iter(update.manifest.files.values()), [&output]);
+    assert_eq!(update.manifest.as_of, Some(LogIndex(5)));
+    state.end_save(&update, false);
+    let update = state.begin_save(true).unwrap();
+    assert_eq!((update.paths, update.manifest.files.len()), (None, 2));
+}
+
+#[test]
+fn merged_days_that_a_shorter_retention_removes_stay_on_disk_for_a_day() {
+    const DAY: i64 = model::Timestamp::DAY;
+    let merged_from = |name: &str, first: i32| FileMeta {
+        day: None,
+        days: Some((first..30).collect()),
+        level: 1,
+        min_time: i64::from(first) * DAY,
+        ..file(name, 29, 0..=4)
+    };
+    for (cutoff_day, is_retained) in [(1, false), (20, true)] {
+        let (input, output) = (merged_from("a", 0), merged_from("b", cutoff_day));
+        let mut state = state_with_one_file().0;
+        state.manifest.files = [(input.path.clone(), input.clone())].into();
+        let mut state = ShardState::restore(state.manifest, HashSet::new()).unwrap();
+        let cutoff = model::Timestamp(i64::from(cutoff_day) * DAY + 1);
+        state.apply_retention(LogIndex(5), &Cutoffs::for_database(input.database, cutoff));
+        state.stage_written(std::slice::from_ref(&output));
         let edit = ManifestEdit::Compact {
-            inputs: vec![input.path],
-            outputs: vec![merged],
+            inputs: vec![input.path.clone()],
+            outputs: vec![output],
             replica: ReplicaId(1),
         };
-        assert_eq!(state.apply_edit(LogIndex(5), &edit), ApplyOutcome::Applied);
-        assert_eq!(state.can_defer_save(before), is_deferred);
-        assert!(state.collect_obsolete(before, DROP_GRACE_PERIOD).is_empty());
-        assert!(!state.can_defer_save(Instant::now() + MAX_SAVE_DELAY));
-        state.apply_drop_tables(LogIndex(6), &[TABLE]);
-        assert!(
-            !state.can_defer_save(before),
-            "other changes are not deferred"
-        );
+        assert_eq!(state.apply_edit(LogIndex(6), &edit), ApplyOutcome::Applied);
+        save(&mut state);
+        let mut deleted = state.collect_obsolete(Instant::now(), DROP_GRACE_PERIOD);
+        assert_eq!(deleted.is_empty(), is_retained);
+        let later = Instant::now() + DROP_GRACE_PERIOD;
+        deleted.extend(state.collect_obsolete(later, DROP_GRACE_PERIOD));
+        assert_eq!(deleted, [input.path]);
     }
 }
 
@@ -114,15 +139,16 @@ fn restart_does_not_reset_the_drop_grace_period() {
     save(&mut state);
     let start = Instant::now();
     assert!(state.collect_obsolete(start, DROP_GRACE_PERIOD).is_empty());
-    assert!(state.begin_save().is_none(), "nothing has changed");
+    assert!(state.begin_save(true).is_none(), "nothing has changed");
     assert!(
         state
             .collect_obsolete(start + DROP_GRACE_PERIOD / 2, DROP_GRACE_PERIOD)
             .is_empty()
     );
     let manifest = state
-        .begin_save()
-        .expect("the retention hours have changed");
+        .begin_save(true)
+        .expect("the retention hours have changed")
+        .manifest;
     let mut state = ShardState::restore(manifest, HashSet::new()).unwrap();
     assert_eq!(
         state.collect_obsolete(Instant::now() + DROP_GRACE_PERIOD / 2, DROP_GRACE_PERIOD),
@@ -147,9 +173,9 @@ fn inputs_of_a_compaction_stay_until_the_manifest_without_them_is_on_disk() {
     let collect =
         |state: &mut ShardState| state.collect_obsolete(Instant::now(), DROP_GRACE_PERIOD);
     assert!(collect(&mut state).is_empty());
-    let manifest = state.begin_save().unwrap();
+    let update = state.begin_save(true).unwrap();
     assert!(collect(&mut state).is_empty(), "the save is in progress");
-    state.end_save(&manifest, false);
+    state.end_save(&update, false);
     assert!(collect(&mut state).is_empty(), "the save failed");
     save(&mut state);
     assert_eq!(collect(&mut state), [input.path]);
@@ -216,7 +242,7 @@ fn cutoff_that_drops_no_file_does_not_trigger_a_save() {
         )
     };
     retain(&mut state, 5, file.max_time);
-    assert!(state.begin_save().is_none());
+    assert!(state.begin_save(true).is_none());
     assert_eq!(state.cutoffs.of(file.database, file.table).0, file.max_time);
     retain(&mut state, 6, file.max_time + 1);
     save(&mut state);
@@ -238,8 +264,8 @@ fn dropped_file_is_deleted_even_if_later_saves_fail() {
     save(&mut state);
     state.apply_drop_tables(LogIndex(6), &[second.table]);
     let fail_save = |state: &mut ShardState| {
-        let manifest = state.begin_save().expect("the second drop is unsaved");
-        state.end_save(&manifest, false);
+        let update = state.begin_save(true).expect("the second drop is unsaved");
+        state.end_save(&update, false);
     };
     fail_save(&mut state);
     let later = Instant::now() + DROP_GRACE_PERIOD;
@@ -264,9 +290,11 @@ fn entries_that_replace_lost_ones_take_effect() {
     state.manifest.as_of = Some(LogIndex(50));
     let mut state = ShardState::restore(state.manifest, HashSet::new()).unwrap();
     state.reset_after_log_loss(LogIndex(10));
-    let manifest = state.begin_save().expect("the reset must be persisted");
-    state.end_save(&manifest, true);
-    let mut state = ShardState::restore(manifest, HashSet::new()).unwrap();
+    let update = state
+        .begin_save(false)
+        .expect("the reset must be persisted");
+    state.end_save(&update, true);
+    let mut state = ShardState::restore(update.manifest, HashSet::new()).unwrap();
     state.apply_seal(Term(2), LogIndex(11));
     let flushed = FileMeta {
         to: LogIndex(11),
