@@ -28,7 +28,7 @@ use crate::replica::{Replica, file_transfer};
 use crate::replica_manager::ReplicaManager;
 use crate::routing::{LeaderLocation, ShardRouter};
 use crate::rpc::client::read_response;
-use crate::rpc::{ConnectionClass, PeerBody, PeerClient, full_body};
+use crate::rpc::{ConnectionClass, PeerBody, PeerClient, full_body, streamed};
 use crate::state::ClusterState;
 use crate::state::backups::{BackupProgress, BackupRecord, BackupState};
 use crate::state::command::Command;
@@ -141,11 +141,10 @@ impl BackupService {
                     ),
                     LeaderLocation::Remote(node) => {
                         let path = format!("/peer/v1/shards/{shard}/backup-snapshot");
-                        let bytes = self
-                            .peers()?
-                            .call(node, ConnectionClass::Files, &path, id.to_owned())
-                            .await?;
-                        (node, Manifest::decode(Path::new("a snapshot"), &bytes)?)
+                        let request = vec![Bytes::from(id.to_owned())];
+                        let bytes = streamed::call(self.peers()?, node, &path, request).await?;
+                        let decode = move || Ok(Manifest::decode(Path::new("a snapshot"), &bytes)?);
+                        (node, run_blocking(decode).await?)
                     }
                 };
                 Ok(ShardBackup {

@@ -290,22 +290,19 @@ pub(crate) fn decode_vote_response(mut bytes: Bytes) -> io::Result<VoteResponse<
     })
 }
 
-/// Encodes a snapshot with the sender's vote.
-pub(crate) fn encode_snapshot(vote: &Vote, snapshot: &Snapshot) -> Bytes {
+/// Encodes a snapshot with the sender's vote. The encoding is the concatenation of the results.
+pub(crate) fn encode_snapshot(vote: &Vote, snapshot: &Snapshot) -> Vec<Bytes> {
     let meta = &snapshot.meta;
     let membership = encode_membership(
         meta.last_membership.log_id().as_ref(),
         meta.last_membership.membership(),
     );
-    let mut out = BytesMut::with_capacity(
-        VOTE_BYTES + LOG_ID_BYTES + 4 + membership.len() + snapshot.snapshot.len(),
-    );
+    let mut out = BytesMut::with_capacity(VOTE_BYTES + LOG_ID_BYTES + 4 + membership.len());
     put_vote(&mut out, vote);
     put_log_id(&mut out, meta.last_log_id.as_ref());
     out.put_u32_le(membership.len() as u32);
     out.extend_from_slice(&membership);
-    out.extend_from_slice(&snapshot.snapshot);
-    out.freeze()
+    vec![out.freeze(), snapshot.snapshot.clone()]
 }
 
 pub(crate) fn decode_snapshot(mut bytes: Bytes) -> io::Result<(Vote, Snapshot)> {
@@ -533,7 +530,7 @@ mod tests {
             meta,
             snapshot: Bytes::from_static(b"state"),
         };
-        let bytes = encode_snapshot(&vote, &sent);
+        let bytes = Bytes::from(encode_snapshot(&vote, &sent).concat());
         for cut in 0..bytes.len() - sent.snapshot.len() {
             assert!(decode_snapshot(bytes.slice(..cut)).is_err(), "cut at {cut}");
         }

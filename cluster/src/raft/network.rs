@@ -366,9 +366,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         // arbitrarily long. Keep-alive pings detect a dead connection.
         let path = self.path("snapshot");
         let call = async {
-            let response = peers
-                .call(self.target, ConnectionClass::Files, &path, body)
-                .await;
+            let response = crate::rpc::streamed::call(&peers, self.target, &path, body).await;
             if response.is_err() {
                 tokio::time::sleep(SNAPSHOT_RETRY_DELAY).await;
             }

@@ -38,7 +38,7 @@ use tokio::time::Instant;
 use crate::data_dir::blocking::run_blocking;
 use crate::raft::status::is_caught_up;
 use crate::replica::Replica;
-use crate::rpc::{ConnectionClass, PeerBody, PeerClient, full_body};
+use crate::rpc::{ConnectionClass, PeerBody, PeerClient, full_body, streamed};
 use crate::{Error, Result};
 
 /// Time to wait for the remaining replicas once a quorum has the files. A replica that misses them
@@ -162,14 +162,11 @@ pub(crate) async fn fetch_missing_files(
 ) -> Result<MissingData> {
     let path = format!("/peer/v1/shards/{}/snapshot", replica.shard());
     let timed_out = |_| Error::peer_failed(from, "timed out fetching its file list");
-    let snapshot = Snapshot::decode(
-        &tokio::time::timeout(
-            IDLE_TIMEOUT,
-            peers.call(from, ConnectionClass::Files, &path, Bytes::new()),
-        )
+    let request = streamed::send(peers, from, &path, Vec::new());
+    let response = tokio::time::timeout(IDLE_TIMEOUT, request)
         .await
-        .map_err(timed_out)??,
-    )?;
+        .map_err(timed_out)??;
+    let snapshot = decode_snapshot(streamed::receive(from, response).await?).await?;
     let pace = Pace::for_catch_up(replica);
     fetch(replica, peers, from, snapshot.files(), pace).await?;
     if snapshot.flushed().map(|(_, index)| index) > replica.store().stats().applied {
@@ -382,12 +379,17 @@ pub(crate) async fn fetch_snapshot_files(
     snapshot: Bytes,
 ) -> Result<()> {
     let bytes = snapshot.len() as u64;
-    let snapshot = Snapshot::decode(&snapshot)?;
+    let snapshot = decode_snapshot(snapshot).await?;
     let pace = Pace::for_catch_up(replica);
     fetch(replica, peers, from, snapshot.files(), pace).await?;
     // Running out of space for the manifest would stop this replica. Failing here makes the
     // leader retry instead.
     replica.disk_space().ensure_space_for(2 * bytes)
+}
+
+/// Decodes a snapshot off the Raft runtime, since a large one takes seconds.
+async fn decode_snapshot(bytes: Bytes) -> Result<Snapshot> {
+    run_blocking(move || Ok(Snapshot::decode(&bytes)?)).await
 }
 
 /// Returns the encoded state of the shard at its flushed index.

@@ -245,9 +245,9 @@ impl RaftStateMachine<TypeConfig> for ShardStateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
-        let installed = storage::Snapshot::decode(&snapshot).and_then(|snapshot| {
-            let shard = self.shard.clone();
-            run_blocking_in_place(move || shard.install_snapshot(snapshot))
+        let installed = run_blocking_in_place(|| {
+            storage::Snapshot::decode(&snapshot)
+                .and_then(|decoded| self.shard.install_snapshot(decoded))
         });
         // A failed install changes nothing, but must still be reported to Raft, which treats it as
         // fatal for the group.

@@ -5,6 +5,7 @@
 //! | `rpc::client` | one connection per node and connection class |
 //! | `rpc::network` | name resolution and TCP, replaceable in simulations |
 //! | `rpc::body` | bodies that are sent and read in one piece |
+//! | `rpc::streamed` | bodies of any size, for snapshots |
 //! | `rpc::error_codec` | encoding of errors between nodes |
 //! | `rpc::transport_error` | classification of failed requests |
 //! | `rpc::listener`, `rpc::server` | the peer port; authentication |
@@ -25,6 +26,7 @@ pub(crate) mod error_codec;
 pub mod listener;
 mod network;
 pub(crate) mod server;
+pub(crate) mod streamed;
 pub(crate) mod transport_error;
 
 use std::fmt;

@@ -150,8 +150,8 @@ pub(crate) async fn route(
             ok_response("")
         }
         "snapshot" => {
-            let (vote, snapshot) =
-                codec::decode_snapshot(read_body(peer, body).await?).map_err(malformed)?;
+            let bytes = crate::rpc::streamed::read(body).await;
+            let (vote, snapshot) = bytes.and_then(codec::decode_snapshot).map_err(malformed)?;
             match group {
                 GroupId::Shard(shard) => {
                     let slot = handlers.services()?.replicas.require(shard)?;

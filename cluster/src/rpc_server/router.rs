@@ -27,15 +27,12 @@
 //! status                                           statistics for the system tables
 //! ```
 
-use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream;
 use http::{Request, Response, StatusCode};
-use http_body_util::{BodyExt, StreamBody};
-use hyper::body::{Frame, Incoming};
+use hyper::body::Incoming;
 use model::{NodeId, ReplicaId, ShardId};
 
 use super::handlers::PeerHandlers;
@@ -87,12 +84,7 @@ pub(crate) fn ok_response(body: impl Into<Bytes>) -> Result<Response<PeerBody>> 
 
 /// Returns a response that streams a potentially large body in chunks.
 fn chunked_response(chunks: Vec<Bytes>) -> Result<Response<PeerBody>> {
-    let frames = chunks
-        .into_iter()
-        .map(|chunk| Ok::<_, io::Error>(Frame::data(chunk)));
-    Ok(Response::new(
-        StreamBody::new(stream::iter(frames)).boxed_unsync(),
-    ))
+    Ok(Response::new(crate::rpc::streamed::body(chunks)))
 }
 
 fn json_response(value: &impl serde::Serialize) -> Result<Response<PeerBody>> {
@@ -264,12 +256,16 @@ async fn route_shard(
             let (replica, peers) = (replica()?, handlers.peers());
             ok_response(file_transfer::handle_fetch_files(&replica, peers, peer.node, &body).await?)
         }
-        "snapshot" => ok_response(file_transfer::handle_get_snapshot(&*replica()?).await?),
+        "snapshot" => chunked_response(vec![
+            file_transfer::handle_get_snapshot(&*replica()?).await?,
+        ]),
         "file" => {
             let path = std::str::from_utf8(&body).map_err(|e| malformed_request(peer, e))?;
             file_transfer::handle_get_file(&*replica()?, path, pace).map(Response::new)
         }
-        "backup-snapshot" => ok_response(services.backups.handle_snapshot(shard, &body).await?),
+        "backup-snapshot" => {
+            chunked_response(vec![services.backups.handle_snapshot(shard, &body).await?])
+        }
         "backup-file" => {
             let (id, checksum): (String, u64) =
                 serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;

@@ -1,0 +1,121 @@
+//! Bodies of any size, for snapshots (decision 0042). They are sent in chunks without a copy, and
+//! their reader times out only if the sender stalls.
+//!
+//! A snapshot describes state that its receiver has to hold in memory, so a fixed limit would only
+//! make a large shard impossible to replicate or back up.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Body, Frame, Incoming};
+use model::NodeId;
+
+use super::client::read_response;
+use super::transport_error::classify;
+use super::{ConnectionClass, PeerBody, PeerClient};
+use crate::{Error, Result};
+
+/// Maximum size of a chunk in bytes. HTTP/2 accepts none of 2 GiB or more.
+const CHUNK_BYTES: usize = 1 << 20;
+/// Maximum time to wait for the next chunk.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Creates a body that contains `parts`, one after the other.
+pub(crate) fn body(parts: Vec<Bytes>) -> PeerBody {
+    let mut frames: Vec<io::Result<Frame<Bytes>>> = Vec::new();
+    for mut part in parts {
+        while !part.is_empty() {
+            let length = part.len().min(CHUNK_BYTES);
+            frames.push(Ok(Frame::data(part.split_to(length))));
+        }
+    }
+    StreamBody::new(futures::stream::iter(frames)).boxed_unsync()
+}
+
+/// Reads a body to its end. Fails if the sender stalls or memory runs out. The body may have been
+/// truncated with its connection unless [`Body::is_end_stream`] holds afterwards.
+async fn collect<B>(body: &mut B) -> io::Result<Bytes>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: std::error::Error + Send + Sync + 'static,
+{
+    let mut bytes = Vec::new();
+    while let Some(frame) = tokio::time::timeout(IDLE_TIMEOUT, body.frame()).await? {
+        if let Ok(chunk) = frame.map_err(io::Error::other)?.into_data() {
+            bytes.try_reserve(chunk.len()).map_err(io::Error::other)?;
+            bytes.extend_from_slice(&chunk);
+        }
+    }
+    Ok(bytes.into())
+}
+
+/// Reads an HTTP/2 body to its end. Fails if it is truncated or stalls, or if memory runs out.
+pub(crate) async fn read(mut body: Incoming) -> io::Result<Bytes> {
+    let bytes = collect(&mut body).await?;
+    match body.is_end_stream() {
+        true => Ok(bytes),
+        false => Err(io::Error::new(
+            io::ErrorKind::ConnectionReset,
+            "body was truncated",
+        )),
+    }
+}
+
+/// Posts `parts` to `path` on a node, and returns once the response has started.
+pub(crate) async fn send(
+    peers: &PeerClient,
+    node: NodeId,
+    path: &str,
+    parts: Vec<Bytes>,
+) -> Result<Response<Incoming>> {
+    let request = Request::post(path)
+        .body(body(parts))
+        .expect("internal paths are valid URIs");
+    peers.send(node, ConnectionClass::Files, request).await
+}
+
+/// Reads the response of a node. An error response is converted into the error that it carries.
+pub(crate) async fn receive(node: NodeId, response: Response<Incoming>) -> Result<Bytes> {
+    let node = node.to_string();
+    if response.status() != StatusCode::OK {
+        return read_response(&node, response).await;
+    }
+    let bytes = read(response.into_body()).await;
+    bytes.map_err(|error| Error::PeerFailed {
+        node,
+        cause: classify(&error),
+        reason: error.to_string(),
+    })
+}
+
+/// Like [`PeerClient::call`], for a request and a response of any size.
+pub(crate) async fn call(
+    peers: &PeerClient,
+    node: NodeId,
+    path: &str,
+    parts: Vec<Bytes>,
+) -> Result<Bytes> {
+    let response = send(peers, node, path, parts).await?;
+    receive(node, response).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn parts_are_sent_in_bounded_chunks_and_arrive_in_order() {
+        let large: Vec<u8> = (0..2 * CHUNK_BYTES + 5).map(|i| (i % 251) as u8).collect();
+        let parts = vec![Bytes::from_static(b"header"), Bytes::new(), large.into()];
+        let (mut sent, mut lengths) = (body(parts.clone()), Vec::new());
+        while let Some(frame) = sent.frame().await {
+            lengths.push(frame.unwrap().into_data().unwrap().len());
+        }
+        assert_eq!(lengths, [6, CHUNK_BYTES, CHUNK_BYTES, 5]);
+        let received = collect(&mut body(parts.clone())).await.unwrap();
+        assert!(received == parts.concat());
+    }
+}
