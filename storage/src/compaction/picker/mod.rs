@@ -64,8 +64,8 @@ pub enum CompactionAction {
     Expire,
     /// Merges the inputs into one file for this day.
     Merge(i32),
-    /// Rewrites files of several days: one file for each listed day and each day with enough rows, and one
-    /// `late/` file for the rest.
+    /// Rewrites files of several days: one file for each listed day and each day with enough rows,
+    /// and one `late/` file for the rest.
     RewriteLate(Vec<i32>),
 }
 
