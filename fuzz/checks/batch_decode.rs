@@ -20,6 +20,12 @@ pub(crate) fn check(data: &[u8]) {
     let mut reencoded = Vec::new();
     decoded.encode(&mut reencoded);
     assert_eq!(bytes, reencoded);
+    let (mut packed, mut unpacked) = (Vec::new(), Vec::new());
+    batch.encode_packed(&mut packed);
+    assert!(packed.len() <= bytes.len());
+    let (decoded, _) = PointBatch::decode(&packed).expect("a packed batch decodes");
+    decoded.encode(&mut unpacked);
+    assert_eq!(bytes, unpacked);
     let owners: Vec<u32> = (0..batch.series() as u32).map(|s| s % 3).collect();
     let parts = batch.split(&owners);
     assert_eq!(

@@ -192,22 +192,32 @@ const MAX_DECOMPRESSED_BYTES: usize = 256 << 20;
 
 /// Encodes an [`Entry::Write`] from borrowed writes.
 pub fn encode_write(writes: &[ShardWrite], out: &mut Vec<u8>) {
+    encode_writes(writes, PointBatch::encode, out);
+}
+
+/// A function that appends one encoding of a batch.
+type BatchEncoder = fn(&PointBatch, &mut Vec<u8>);
+
+fn encode_writes(writes: &[ShardWrite], encode_batch: BatchEncoder, out: &mut Vec<u8>) {
     out.push(FORMAT);
     out.push(WRITE);
     out.extend_from_slice(&(writes.len() as u32).to_le_bytes());
     writes
         .iter()
-        .for_each(|write| encode_shard_write(write, out));
+        .for_each(|write| encode_shard_write(write, encode_batch, out));
 }
 
-fn encode_shard_write(write: &ShardWrite, out: &mut Vec<u8>) {
+fn encode_shard_write(write: &ShardWrite, encode_batch: BatchEncoder, out: &mut Vec<u8>) {
     out.extend_from_slice(&write.producer_id.to_le_bytes());
     out.extend_from_slice(&write.sequence.to_le_bytes());
     out.extend_from_slice(&write.arrived_at.0.to_le_bytes());
     out.extend_from_slice(&write.range_version.0.to_le_bytes());
     out.push(write.retry_window as u8);
     out.extend_from_slice(&(write.batches.len() as u32).to_le_bytes());
-    write.batches.iter().for_each(|batch| batch.encode(out));
+    write
+        .batches
+        .iter()
+        .for_each(|batch| encode_batch(batch, out));
 }
 
 impl Entry {
@@ -222,8 +232,18 @@ impl Entry {
 
     /// Appends the encoded entry to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        self.encode_with(PointBatch::encode, out);
+    }
+
+    /// Like [`encode`](Entry::encode), but with [packed](PointBatch::encode_packed) rows, which
+    /// require cluster version 8.
+    pub fn encode_packed(&self, out: &mut Vec<u8>) {
+        self.encode_with(PointBatch::encode_packed, out);
+    }
+
+    fn encode_with(&self, encode_batch: BatchEncoder, out: &mut Vec<u8>) {
         if let Entry::Write(writes) = self {
-            return encode_write(writes, out);
+            return encode_writes(writes, encode_batch, out);
         }
         out.push(FORMAT);
         match self {
@@ -232,7 +252,7 @@ impl Entry {
                 out.push(CHUNK);
                 out.extend_from_slice(&chunk.index.to_le_bytes());
                 out.extend_from_slice(&chunk.count.to_le_bytes());
-                encode_shard_write(&chunk.write, out);
+                encode_shard_write(&chunk.write, encode_batch, out);
             }
             Entry::Seal => out.push(SEAL),
             Entry::Delete(delete) => {
@@ -671,6 +691,9 @@ mod tests {
     #[test]
     fn entries_round_trip() {
         for entry in sample_entries() {
+            let mut packed = Vec::new();
+            entry.encode_packed(&mut packed);
+            assert_eq!(Entry::decode(&packed.into()), Ok(entry.clone()));
             assert_eq!(Entry::decode(&encoded(&entry).into()), Ok(entry));
         }
     }

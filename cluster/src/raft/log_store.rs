@@ -39,8 +39,8 @@ use crate::{Error, Result, trace};
 /// Maximum bytes of entries per read. Limits the memory used by one replication request or by
 /// replay.
 const MAX_READ_BYTES: usize = 4 << 20;
-/// Maximum encoded bytes in the entry cache. Larger than the in-flight limit, so that apply hits
-/// the cache.
+/// Maximum [`decoded_bytes`] in the entry cache. Larger than the in-flight limit, so that apply
+/// hits the cache.
 const CACHE_BYTES: usize = 8 << 20;
 /// Maximum memory overhead of cached entries beyond their rows. For single-line writes, the
 /// overhead is many times the size of the rows.
@@ -119,7 +119,7 @@ impl EntryCache {
             );
         }
         self.last = Some(entry.log_id);
-        self.bytes += payload_bytes(&entry);
+        self.bytes += decoded_bytes(&entry);
         self.overhead += overhead_bytes(&entry);
         self.entries.push_back(entry);
         while (self.bytes > CACHE_BYTES
@@ -131,7 +131,7 @@ impl EntryCache {
     }
 
     fn subtract_size(&mut self, entry: &RaftEntry) {
-        self.bytes -= payload_bytes(entry);
+        self.bytes -= decoded_bytes(entry);
         self.overhead -= overhead_bytes(entry);
     }
 
@@ -182,6 +182,20 @@ pub(crate) fn payload_bytes(entry: &RaftEntry) -> usize {
         EntryPayload::Normal(proposal) => proposal.bytes().len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     }
+}
+
+/// Returns the approximate size of an entry's content. Packed rows grow severalfold when decoded.
+fn decoded_bytes(entry: &RaftEntry) -> usize {
+    let EntryPayload::Normal(proposal) = &entry.payload else {
+        return 0;
+    };
+    let writes = match proposal.content() {
+        ProposalContent::Shard(Entry::Write(writes)) => writes.as_slice(),
+        ProposalContent::Shard(Entry::Chunk(chunk)) => std::slice::from_ref(&*chunk.write),
+        _ => return proposal.bytes().len(),
+    };
+    let batches = writes.iter().flat_map(|write| &write.batches);
+    batches.map(PointBatch::encoded_len_bound).sum()
 }
 
 /// Returns the memory used by the containers of an entry's rows, which is independent of the row

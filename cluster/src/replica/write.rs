@@ -67,7 +67,7 @@ impl Replica {
             let (pending, result_rx) =
                 PendingWrite::new(WritePayload::Write(write), bytes, completion_guard);
             let guard = self.enqueue([pending], bytes)?;
-            form_group_when_ready(guard).await;
+            form_group_when_ready(guard, bytes).await;
             return Ok(result_rx);
         }
         // Box this cold path to keep the write future small.
@@ -89,7 +89,7 @@ impl Replica {
         let bytes = pending.iter().map(|chunk| chunk.bytes).sum();
         // Enqueue all chunks or none.
         let guard = self.enqueue(pending, bytes)?;
-        form_group_when_ready(guard).await;
+        form_group_when_ready(guard, bytes).await;
         for receiver in receivers {
             let applied = self.resolve_result(receiver.await)?;
             match applied.outcome {

@@ -28,7 +28,7 @@ async fn write_when_space_is_available(node: &Arc<Cluster>, request: ShardWrite)
 /// Writes until the WAL has at least `bytes` bytes. The same rows take far less space in data
 /// files.
 async fn fill_wal(node: &Arc<Cluster>, table: &TableSchema, bytes: u64) {
-    let points: Vec<(i64, f64)> = (0..20_000).map(|i| (i, 1.0)).collect();
+    let points: Vec<(i64, f64)> = (0..20_000).map(|i| (i, 1.0 / 3.0)).collect();
     for sequence in 0.. {
         node.router()
             .write(SHARD, shard_write(table, sequence, "d", &points))
@@ -56,7 +56,7 @@ async fn full_disk_rejects_writes_serves_reads_and_recovers() {
     let disk = FaultInjectionFileSystem::new(2);
     let (node, table) = start_with_table(&disk).await;
     disk.set_capacity(used_bytes(&disk) + (36 << 20));
-    let points: Vec<(i64, f64)> = (0..10_000).map(|i| (i, i as f64)).collect();
+    let points: Vec<(i64, f64)> = (0..10_000).map(|i| (i, (i as f64).sin())).collect();
     let mut written = 0;
     let rejection = loop {
         match node

@@ -93,7 +93,7 @@ async fn files_and_wal_together_yield_each_row_once() {
 async fn flush_purges_the_wal() {
     let disk = FaultInjectionFileSystem::new(3);
     let (node, table) = start_with_table(&disk).await;
-    let points: Vec<(i64, f64)> = (0..20_000).map(|i| (i, i as f64)).collect();
+    let points: Vec<(i64, f64)> = (0..20_000).map(|i| (i, (i as f64).sin())).collect();
     for sequence in 0..20 {
         node.router()
             .write(

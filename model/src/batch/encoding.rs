@@ -1,13 +1,21 @@
 //! Binary encoding of [`PointBatch`]. The layout is documented in the parent module. Decoding never
 //! panics on untrusted input.
 
+use super::packing::{Decimals, SplitKeys};
 use super::{Bitmap, FieldColumn, MAX_ROWS, Numbers, PointBatch, Strings, Values};
 use crate::error::DecodeError;
 use crate::ids::{ColumnId, TableId};
 use crate::schema::ColumnType;
 
+/// The bit of `row_series_width` that marks packed keys.
+const PACKED_KEYS: u8 = 0x80;
+/// The flags of a column.
+const HAS_NULLS: u8 = 1;
+const PACKED_FLOATS: u8 = 2;
+
 impl PointBatch {
-    /// Returns an upper bound on the number of bytes that [`encode`](PointBatch::encode) writes.
+    /// Returns an upper bound on the size of either encoding in bytes. It is also about the memory
+    /// that the rows take.
     pub fn encoded_len_bound(&self) -> usize {
         let columns: usize = self
             .columns
@@ -26,6 +34,16 @@ impl PointBatch {
 
     /// Appends the encoded batch to `out`. See the module documentation for the layout.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        self.encode_as(false, out);
+    }
+
+    /// Like [`encode`](PointBatch::encode), but shortens decimal floats and repeated tags. Only
+    /// nodes that support cluster version 8 can decode the result.
+    pub fn encode_packed(&self, out: &mut Vec<u8>) {
+        self.encode_as(true, out);
+    }
+
+    fn encode_as(&self, may_pack: bool, out: &mut Vec<u8>) {
         let rows = self.rows();
         debug_assert!(rows > 0 && rows <= MAX_ROWS && self.row_series.len() == rows);
         out.reserve(self.encoded_len_bound());
@@ -50,16 +68,22 @@ impl PointBatch {
         } else {
             8
         };
+        let split_keys = may_pack.then(|| SplitKeys::from_batch(self)).flatten();
         put_u32(out, self.table.0);
         put_u32(out, self.schema_version);
         put_u32(out, rows as u32);
         put_u32(out, self.series() as u32);
         out.extend_from_slice(&(self.columns.len() as u16).to_le_bytes());
-        out.push(series_width);
+        out.push(series_width | flag_if(split_keys.is_some(), PACKED_KEYS));
         out.push(time_width);
         put_u32(out, self.keys.len() as u32);
-        put_fixed(out, &self.key_ends, |e| e.to_le_bytes());
-        out.extend_from_slice(&self.keys);
+        match split_keys {
+            Some(split_keys) => split_keys.encode(out),
+            None => {
+                put_fixed(out, &self.key_ends, |e| e.to_le_bytes());
+                out.extend_from_slice(&self.keys);
+            }
+        }
         match series_width {
             0 => {}
             1 => put_fixed(out, &self.row_series, |s| [s as u8]),
@@ -80,13 +104,23 @@ impl PointBatch {
             debug_assert_eq!(column.values.len(), rows);
             out.extend_from_slice(&column.id.0.to_le_bytes());
             out.push(column.values.kind() as u8);
-            out.push(u8::from(column.valid.is_some()));
+            let decimals = match &column.values {
+                Values::F64(floats) if may_pack => Decimals::from_floats(floats),
+                _ => None,
+            };
+            out.push(
+                flag_if(column.valid.is_some(), HAS_NULLS)
+                    | flag_if(decimals.is_some(), PACKED_FLOATS),
+            );
             if let Some(valid) = &column.valid {
                 debug_assert_eq!(valid.len(), rows);
                 put_fixed(out, valid.words(), u64::to_le_bytes);
             }
             match &column.values {
-                Values::F64(v) => put_fixed(out, v, f64::to_le_bytes),
+                Values::F64(v) => match decimals {
+                    Some(decimals) => decimals.encode(out),
+                    None => put_fixed(out, v, f64::to_le_bytes),
+                },
                 Values::I64(v) => {
                     let min = v.iter().copied().min().unwrap_or(0);
                     let max = v.iter().copied().max().unwrap_or(0);
@@ -128,13 +162,17 @@ impl PointBatch {
             return Err(r.error("row count"));
         }
         let key_bytes = r.u32("key bytes")? as usize;
-        let key_ends: Numbers<u32> = r.u32s(series, "key ends")?;
-        let keys = r.take(key_bytes, "keys")?.to_vec();
+        let (keys, key_ends) = if series_width & PACKED_KEYS != 0 {
+            SplitKeys::decode(&mut r, series, key_bytes)?
+        } else {
+            let key_ends: Numbers<u32> = r.u32s(series, "key ends")?;
+            (r.take(key_bytes, "keys")?.to_vec(), key_ends)
+        };
         if key_ends.windows(2).any(|w| w[0] > w[1]) || key_ends.last() != Some(&(key_bytes as u32))
         {
             return Err(r.error("key ends"));
         }
-        let row_series: Numbers<u32> = match series_width {
+        let row_series: Numbers<u32> = match series_width & !PACKED_KEYS {
             0 if series == rows => (0..rows as u32).collect(),
             1 => r
                 .take(rows, "row series")?
@@ -183,20 +221,24 @@ impl PointBatch {
     }
 }
 
-struct Reader<'a> {
+pub(super) struct Reader<'a> {
     bytes: &'a [u8],
     offset: usize,
 }
 
 impl<'a> Reader<'a> {
-    fn error(&self, element: &'static str) -> DecodeError {
+    pub(super) fn error(&self, element: &'static str) -> DecodeError {
         DecodeError {
             element,
             offset: self.offset,
         }
     }
 
-    fn take(&mut self, n: usize, element: &'static str) -> Result<&'a [u8], DecodeError> {
+    pub(super) fn take(
+        &mut self,
+        n: usize,
+        element: &'static str,
+    ) -> Result<&'a [u8], DecodeError> {
         let bytes = self
             .offset
             .checked_add(n)
@@ -206,7 +248,7 @@ impl<'a> Reader<'a> {
         Ok(bytes)
     }
 
-    fn u8(&mut self, element: &'static str) -> Result<u8, DecodeError> {
+    pub(super) fn u8(&mut self, element: &'static str) -> Result<u8, DecodeError> {
         Ok(self.take(1, element)?[0])
     }
 
@@ -215,7 +257,7 @@ impl<'a> Reader<'a> {
         Ok(u16::from_le_bytes([b[0], b[1]]))
     }
 
-    fn u32(&mut self, element: &'static str) -> Result<u32, DecodeError> {
+    pub(super) fn u32(&mut self, element: &'static str) -> Result<u32, DecodeError> {
         Ok(le_u32(self.take(4, element)?))
     }
 
@@ -241,7 +283,7 @@ impl<'a> Reader<'a> {
         Ok(Bitmap::from_words(words, rows))
     }
 
-    fn narrow_integers(&mut self, rows: usize) -> Result<Numbers<u64>, DecodeError> {
+    pub(super) fn narrow_integers(&mut self, rows: usize) -> Result<Numbers<u64>, DecodeError> {
         let width = self.u8("integer width")? as usize;
         let min = self.u64("integer minimum")?;
         let bytes = self.take(rows * width.min(8), "integers")?;
@@ -270,12 +312,18 @@ impl<'a> Reader<'a> {
         let id = ColumnId(self.u16("column id")?);
         let kind = self.u8("column type")?;
         let kind = ColumnType::from_u8(kind).ok_or(self.error("column type"))?;
-        let valid = match self.u8("column flags")? {
+        let flags = self.u8("column flags")?;
+        if flags & !(HAS_NULLS | flag_if(kind == ColumnType::F64, PACKED_FLOATS)) != 0 {
+            return Err(self.error("column flags"));
+        }
+        let valid = match flags & HAS_NULLS {
             0 => None,
-            1 => Some(self.bitmap(rows, "validity")?),
-            _ => return Err(self.error("column flags")),
+            _ => Some(self.bitmap(rows, "validity")?),
         };
         let values = match kind {
+            ColumnType::F64 if flags & PACKED_FLOATS != 0 => {
+                Values::F64(Decimals::decode(self, rows)?)
+            }
             ColumnType::F64 => {
                 let bytes = self.take(rows * 8, "floats")?;
                 Values::F64(
@@ -321,7 +369,11 @@ fn le_u64(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(bytes.try_into().expect("eight bytes"))
 }
 
-fn put_u32(out: &mut Vec<u8>, value: u32) {
+fn flag_if(is_set: bool, flag: u8) -> u8 {
+    if is_set { flag } else { 0 }
+}
+
+pub(super) fn put_u32(out: &mut Vec<u8>, value: u32) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
@@ -336,7 +388,8 @@ fn put_fixed<T: Copy, const N: usize>(
     out.extend(values.iter().flat_map(|&value| bytes(value)));
 }
 
-fn put_narrow_integers<T: Copy>(
+/// Appends `values` as their `delta` from `min`, which is at most `span`.
+pub(super) fn put_narrow_integers<T: Copy>(
     out: &mut Vec<u8>,
     min: u64,
     span: u64,

@@ -3,25 +3,32 @@
 //! A [`PointBatch`] is produced by the parser, stored in a log record and inserted into the
 //! memtable. Rows are in arrival order. If a row (series and timestamp) occurs twice, the later one
 //! wins field by field. The encoding is plain little-endian columns, with narrow integers where
-//! they fit. A batch is encoded once and decoded once per replica, so the format favors copy speed
-//! over size; compression is left to the Parquet files.
+//! they fit. A batch is encoded once and decoded once per replica, so the format favors speed over
+//! size. Only [`PointBatch::encode_packed`] writes the forms that are marked as packed.
 //!
 //! ```text
 //! batch    = | table u32 | schema_version u32 | rows u32 | series u32 | columns u16 | row_series_width u8 | time_width u8 |
-//!            | key_bytes u32 | key_end u32 × series | keys …                  series keys, see SeriesKey
+//!            | key_bytes u32 | keys                                           series keys, see SeriesKey
 //!            | row_series u8/u16/u32 × rows                                   omitted (width 0) if row i belongs to series i
 //!            | time_min i64 | time - time_min u32/u64 × rows
 //!            | column × columns
+//! keys     = | key_end u32 × series | bytes … |
+//!            packed (128 is added to row_series_width), where a key is its prefix and one of the suffixes:
+//!            | suffixes u32 | slices(suffixes) | slices(series) | integers(series) |   suffixes, prefixes, suffix indexes
 //! column   = | id u16 | type u8 | flags u8 | validity u64 × ceil(rows/64) |   validity only with flag 1 (some rows are null)
 //!            | values …
 //! values   = F64: f64 × rows
-//!            I64, U64: | width u8 | min u64 | value - min u8/u16/u32/u64 × rows |
+//!            F64, packed (flag 2): | digits u8 | integers(rows) |             value = integer / 10^digits
+//!            I64, U64: integers(rows)
 //!            Bool: u64 × ceil(rows/64)
 //!            Str: | bytes u32 | end u32 × rows | text … |
+//! integers(n) = | width u8 | min u64 | value - min u8/u16/u32/u64 × n |
+//! slices(n)   = | integers(n) | bytes … |                                     lengths, then contents
 //! ```
 
 mod columns;
 mod encoding;
+mod packing;
 #[cfg(test)]
 mod tests;
 

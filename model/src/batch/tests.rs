@@ -10,6 +10,15 @@ use crate::schema::{ColumnType, NewColumn};
 fn any_values(rows: usize) -> impl Strategy<Value = Values> {
     prop_oneof![
         prop::collection::vec(-1e300f64..1e300, rows).prop_map(|v| Values::F64(v.into())),
+        (
+            0..10i32,
+            0..32u32,
+            prop::collection::vec(any::<i32>(), rows)
+        )
+            .prop_map(|(digits, shift, v)| {
+                let float = |integer: &i32| f64::from(integer >> shift) / 10f64.powi(digits);
+                Values::F64(v.iter().map(float).collect())
+            }),
         prop::collection::vec(any::<i64>(), rows).prop_map(|v| Values::I64(v.into())),
         prop::collection::vec(-100i64..100, rows).prop_map(|v| Values::I64(v.into())),
         prop::collection::vec(any::<u64>(), rows).prop_map(|v| Values::U64(v.into())),
@@ -52,9 +61,14 @@ fn any_batch() -> impl Strategy<Value = PointBatch> {
                     row_series = (0..rows as u32).collect();
                 }
                 for s in 0..series {
-                    batch.push_series(
-                        SeriesKey::new([Some(format!("device-{s}").as_str())]).as_bytes(),
-                    );
+                    let (device, model) = (format!("device-{s}"), "model".repeat(1 + s % 3));
+                    let tags = [
+                        (s % 7 > 0).then_some(&*device),
+                        None,
+                        (s % 5 > 0).then_some(&*model),
+                        Some("eu-west-1"),
+                    ];
+                    batch.push_series(SeriesKey::new(tags).as_bytes());
                 }
                 batch.times = times.into();
                 batch.row_series = row_series.into();
@@ -75,11 +89,79 @@ fn any_batch() -> impl Strategy<Value = PointBatch> {
     })
 }
 
+fn encoded(batch: &PointBatch, is_packed: bool) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    match is_packed {
+        true => batch.encode_packed(&mut bytes),
+        false => batch.encode(&mut bytes),
+    }
+    bytes
+}
+
+/// Returns a batch with one row per float, each of another device with the same other tags.
+fn fleet_batch(floats: Vec<f64>) -> PointBatch {
+    let mut batch = PointBatch::new(TableId(3), 9);
+    for device in 0..floats.len() {
+        let id = format!("phone-{device:06}");
+        let key = SeriesKey::new([Some(&*id), Some("galaxy-s27"), Some("af-south")]);
+        let series = batch.push_series(key.as_bytes());
+        batch.row_series.push(series);
+        batch.times.push(device as i64);
+    }
+    batch.columns.push(FieldColumn {
+        id: ColumnId(1),
+        values: Values::F64(floats.into()),
+        valid: None,
+    });
+    batch
+}
+
+/// Returns 100 floats with two decimal digits, as a parser produces them.
+fn readings() -> Vec<f64> {
+    let parse = |i: i32| format!("{}.{:02}", i - 50, 99 - i).parse::<f64>().unwrap();
+    (0..100).map(parse).collect()
+}
+
+#[test]
+fn packing_shortens_decimals_and_repeated_tags() {
+    let batch = fleet_batch(readings());
+    // A row has the prefix of its key, its length, the suffix index, the time and the value.
+    let rows_bytes = 100 * (13 + 1 + 1 + 4 + 2);
+    assert!((rows_bytes..rows_bytes + 150).contains(&encoded(&batch, true).len()));
+    assert!(encoded(&batch, false).len() > 2 * rows_bytes);
+}
+
+#[test]
+fn packing_preserves_every_bit_of_a_float() {
+    for unusual in [
+        -0.0,
+        0.1 + 0.2,
+        0.001,
+        1e-300,
+        21_474_836.48,
+        -21_474_836.48,
+        1e300,
+        f64::INFINITY,
+        f64::NAN,
+    ] {
+        for row in [0, 99] {
+            let mut floats = readings();
+            floats[row] = unusual;
+            let batch = fleet_batch(floats);
+            let (decoded, _) = PointBatch::decode(&encoded(&batch, true)).unwrap();
+            assert_eq!(
+                encoded(&decoded, false),
+                encoded(&batch, false),
+                "{unusual}"
+            );
+        }
+    }
+}
+
 proptest! {
     #[test]
-    fn encoding_round_trips(batch in any_batch(), tail in prop::collection::vec(any::<u8>(), 0..9)) {
-        let mut bytes = Vec::new();
-        batch.encode(&mut bytes);
+    fn encoding_round_trips(batch in any_batch(), is_packed in any::<bool>(), tail in prop::collection::vec(any::<u8>(), 0..9)) {
+        let mut bytes = encoded(&batch, is_packed);
         prop_assert!(bytes.len() <= batch.encoded_len_bound());
         let len = bytes.len();
         bytes.extend(tail);
@@ -103,17 +185,15 @@ proptest! {
     }
 
     #[test]
-    fn truncated_batch_is_an_error(batch in any_batch(), cut in any::<prop::sample::Index>()) {
-        let mut bytes = Vec::new();
-        batch.encode(&mut bytes);
+    fn truncated_batch_is_an_error(batch in any_batch(), is_packed in any::<bool>(), cut in any::<prop::sample::Index>()) {
+        let mut bytes = encoded(&batch, is_packed);
         bytes.truncate(cut.index(bytes.len()));
         prop_assert!(PointBatch::decode(&bytes).is_err());
     }
 
     #[test]
-    fn corrupt_bytes_never_panic(batch in any_batch(), at in any::<prop::sample::Index>(), byte in any::<u8>()) {
-        let mut bytes = Vec::new();
-        batch.encode(&mut bytes);
+    fn corrupt_bytes_never_panic(batch in any_batch(), is_packed in any::<bool>(), at in any::<prop::sample::Index>(), byte in any::<u8>()) {
+        let mut bytes = encoded(&batch, is_packed);
         let at = at.index(bytes.len());
         bytes[at] = byte;
         let _ = PointBatch::decode(&bytes);
