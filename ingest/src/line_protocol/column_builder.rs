@@ -12,6 +12,10 @@ use model::{Bitmap, ColumnId, FieldColumn, PointBatch, Strings, TableId, Values}
 /// Number of cells, including nulls, above which each column buffer is freed as soon as it is
 /// copied into the batch. This avoids holding a large batch in memory twice.
 const MAX_RETAINED_CELLS: usize = 256 << 10;
+/// Number of rows whose memory is brought into the CPU cache at a time.
+const PREFETCH_ROWS: usize = 256;
+/// The row at which prefetching starts. Most batches of coalesced requests end before it.
+const FIRST_PREFETCH_ROW: usize = 32;
 
 /// Accumulates the rows of one table from the current body.
 #[derive(Default)]
@@ -129,6 +133,23 @@ impl BatchBuilder {
         self.values += values;
         self.row_series.push(series);
         self.times.push(time);
+        if self.rows() % PREFETCH_ROWS == FIRST_PREFETCH_ROW {
+            self.prefetch_next_rows();
+        }
+    }
+
+    /// Brings the memory of the next rows into the CPU cache. The rows of a body go to more buffers
+    /// than the hardware prefetcher follows, so each cache line would otherwise stall a store.
+    #[inline(never)]
+    fn prefetch_next_rows(&mut self) {
+        let key_bytes = self.keys.len() / self.rows() * PREFETCH_ROWS;
+        touch_spare_capacity(&mut self.keys, key_bytes);
+        touch_spare_capacity(&mut self.key_ends, PREFETCH_ROWS);
+        touch_spare_capacity(&mut self.row_series, PREFETCH_ROWS);
+        touch_spare_capacity(&mut self.times, PREFETCH_ROWS);
+        for column in &mut self.columns[..self.used] {
+            touch_spare_capacity(&mut column.bits, PREFETCH_ROWS);
+        }
     }
 
     /// Returns the batch and resets the builder, or `None` if it has no rows.
@@ -250,6 +271,13 @@ fn map_numbers<A: Copy, T: Copy + Default>(from: &[A], convert: impl Fn(A) -> T)
         .zip(from)
         .for_each(|(to, &from)| *to = convert(from));
     Numbers::from_buf_and_len(inline, from.len())
+}
+
+/// Zeroes up to `count` unused elements after the end of `values`, without allocating.
+fn touch_spare_capacity<T: Copy + Default>(values: &mut Vec<T>, count: usize) {
+    let len = values.len();
+    values.resize(values.capacity().min(len + count), T::default());
+    values.truncate(len);
 }
 
 fn capacity_bytes<T>(values: &Vec<T>) -> usize {

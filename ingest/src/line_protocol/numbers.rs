@@ -124,11 +124,11 @@ fn non_digit_mask(x: u64) -> u64 {
     (x.wrapping_add(0x7676_7676_7676_7676) | x) & HIGH_BITS
 }
 
-/// Returns the number of bytes in `w` before the first one below `-` (a comma, space or line end),
-/// or 8 if there is none.
+/// Sets the high bit of each byte of `w` that is below `-` (a comma, space or line end). The result
+/// is exact up to the first such byte.
 #[inline]
-fn token_len(w: u64) -> usize {
-    (w.wrapping_sub(LOW_BITS * b'-' as u64) & !w & HIGH_BITS).trailing_zeros() as usize / 8
+fn delimiter_mask(w: u64) -> u64 {
+    w.wrapping_sub(LOW_BITS * b'-' as u64) & !w & HIGH_BITS
 }
 
 /// Scans the digits at `at`. Returns their count, and `value` with the digits appended. The value
@@ -167,32 +167,47 @@ fn eight_digits(x: u64) -> u64 {
 
 /// Parses the float at `at` in place. Returns the value and its end offset, or `None` if it is
 /// malformed or not finite.
-///
-/// Most floats have at most eight digits. Those are parsed from one word, without branching on the
-/// sign, the length or the position of the decimal point.
 #[inline]
 pub(super) fn scan_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
-    let Some(window) = bytes.get(at..).and_then(<[u8]>::first_chunk::<16>) else {
-        return scan_wide_float(bytes, at);
-    };
+    let window = bytes.get(at..).and_then(<[u8]>::first_chunk::<16>);
+    if let Some((value, len)) = window.and_then(scan_short_float) {
+        return Some((value, at + len));
+    }
+    // Unpack the result, so that the short case does not share its slot in memory.
+    let (value, end) = scan_wide_float(bytes, at)?;
+    Some((value, end))
+}
+
+/// Parses a float of at most eight digits, which most are, and returns it with its length. There is
+/// no branch on the sign, the length or the position of the decimal point.
+///
+/// The length comes from the delimiter alone and not from the digits. The CPU can therefore start
+/// on the next field after one load, and converts the digits of several fields in parallel.
+#[inline]
+fn scan_short_float(window: &[u8; 16]) -> Option<(f64, usize)> {
+    let delimiters = u128::from(delimiter_mask(load_word(window, 0)))
+        | u128::from(delimiter_mask(load_word(window, 8))) << 64;
+    let len = delimiters.trailing_zeros() as usize / 8;
     let sign = usize::from(window[0] == b'-');
     let first = load_word(window, sign) ^ ZEROS;
     let non_digits = non_digit_mask(first);
     let integer_digits = non_digits.trailing_zeros() as usize / 8;
-    let dot = usize::from(window[sign + integer_digits] == b'.');
-    // Remove the decimal point by shifting the bytes after it down by one.
-    let before = ((non_digits & non_digits.wrapping_neg()) >> 7).wrapping_sub(1);
-    let x = (first & before) | ((load_word(window, sign + dot) ^ ZEROS) & !before);
-    let count = non_digit_mask(x).trailing_zeros() as usize / 8;
-    let len = sign + dot + count;
-    if integer_digits == 0 || count < integer_digits + dot || window[len] > b',' {
-        return scan_wide_float(bytes, at);
+    let has_point = window[sign + integer_digits] == b'.';
+    let count = len - sign - usize::from(has_point);
+    if integer_digits == 0 || count > 8 {
+        return None;
     }
-    let value = eight_digits(x << (64 - 8 * count)) as f64 / POWERS[count - integer_digits];
-    Some((
-        f64::from_bits(value.to_bits() | (sign as u64) << 63),
-        at + len,
-    ))
+    // Remove the byte after the integer digits by shifting the following ones down. If it is not a
+    // decimal point, it must be the delimiter.
+    let before = ((non_digits & non_digits.wrapping_neg()) >> 7).wrapping_sub(1);
+    let after = load_word(window, sign + 1) ^ ZEROS;
+    let digits = ((first & before) | (after & !before)) << (64 - 8 * count);
+    let fraction_digits = count - integer_digits;
+    if (non_digit_mask(digits) != 0) | (has_point != (fraction_digits > 0)) {
+        return None;
+    }
+    let value = eight_digits(digits) as f64 / POWERS[fraction_digits];
+    Some((f64::from_bits(value.to_bits() | (sign as u64) << 63), len))
 }
 
 /// Fallback of [`scan_float`] for floats of any length.
@@ -225,7 +240,7 @@ fn scan_wide_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
 #[inline]
 pub(super) fn scan_integer(bytes: &[u8], at: usize) -> Option<(i64, usize)> {
     let w = load_word(bytes, at);
-    let len = token_len(w);
+    let len = delimiter_mask(w).trailing_zeros() as usize / 8;
     let negative = w as u8 == b'-';
     let (value, end) = if len < 8 {
         let count = len
