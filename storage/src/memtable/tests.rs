@@ -330,6 +330,27 @@ fn few_series_fast_path_matches_the_general_path() {
 
 proptest! {
     #[test]
+    fn window_size_does_not_change_the_rows(
+        writes in prop::collection::vec((0..6u8, 0..300i64, prop_oneof![1..9i64, 500..700i64], 1..=2u16), 1..12),
+        batch_rows in 1..200usize,
+        window_rows in 0..2_000usize,
+    ) {
+        let mut memtable = Memtable::default();
+        // Holding snapshots makes the writer start a new chunk whenever the last one is large.
+        let mut snapshots = vec![memtable.snapshot()];
+        for (i, (device, start, rows, field)) in (0i64..).zip(writes) {
+            let mut batch = batch(&format!("d{device}"), start..start + rows);
+            let values = Values::I64((0..rows).map(|row| 1_000 * i + row).collect());
+            batch.columns = vec![FieldColumn { id: ColumnId(field), values, valid: None }];
+            memtable.insert(&[&batch]);
+            snapshots.push(memtable.snapshot());
+        }
+        let (snapshot, request) = (memtable.snapshot(), request(batch_rows));
+        let sorted = || snapshot[&TableId(1)].sorted(&request);
+        prop_assert_eq!(read(sorted().read_in_windows(&request, window_rows)), read(sorted().read(&request)));
+    }
+
+    #[test]
     fn last_rows_match_the_last_rows_of_a_sorted_scan(
         writes in prop::collection::vec((0..6u8, 0..8i64, prop_oneof![1..9i64, 500..700i64], 1..=2u16), 1..12),
         device_count in prop::option::of(0..=6usize),

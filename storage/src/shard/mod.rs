@@ -393,7 +393,7 @@ impl Shard {
                     database: database.name.clone(),
                     schema,
                     days: rows.rows_per_day(),
-                    rows: deleted.apply(&request.table, sorted.read(&request)),
+                    rows: deleted.apply(&request.table, sorted.read_for_flush(&request)),
                 })
             })
         });

@@ -15,14 +15,38 @@ use model::{ColumnKind, ColumnType, FieldColumn, Values};
 use super::SortedRows;
 use super::selection::RowSelection;
 use crate::Result;
-use crate::batch_size::rows_per_batch;
+use crate::batch_size::{VALUE_BYTES, rows_per_batch};
 use crate::memtable::chunk::RowAddress;
 use crate::memtable::tag_columns::tag_columns;
 use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, projected_schema};
 
+/// Approximate memory in bytes for the values that a flush gathers at once.
+const FLUSH_WINDOW_BYTES: usize = 16 << 20;
+/// Bytes per row of a [`RowSelection`].
+const SELECTION_ROW_BYTES: usize = 12;
+
 impl SortedRows {
     /// Returns the rows as record batches with the request's projection.
     pub(crate) fn read(self, request: &ScanRequest) -> BatchIter {
+        self.read_in_windows(request, 0)
+    }
+
+    /// Like [`read`](SortedRows::read), for a caller that consumes all rows and retains no batch.
+    ///
+    /// The rows of one batch lie so far apart in the memtable that each value costs a cache miss.
+    /// Those of many batches lie close enough for a sequential read.
+    pub(crate) fn read_for_flush(self, request: &ScanRequest) -> BatchIter {
+        let fields = request.table.fields().count();
+        let row_bytes = SELECTION_ROW_BYTES + fields * VALUE_BYTES;
+        self.read_in_windows(request, FLUSH_WINDOW_BYTES / row_bytes)
+    }
+
+    /// Reads the rows, and gathers their fixed-width fields for up to `window_rows` rows at a time.
+    pub(in crate::memtable) fn read_in_windows(
+        self,
+        request: &ScanRequest,
+        window_rows: usize,
+    ) -> BatchIter {
         if let Err(error) = request.ensure_not_widened(|id| self.table.has_floats(id)) {
             return Box::new(std::iter::once(Err(error)));
         }
@@ -53,6 +77,8 @@ impl SortedRows {
             columns,
             tags,
             batch_rows,
+            window_rows: window_rows / batch_rows * batch_rows,
+            window: Vec::new(),
             position: 0,
             run: 0,
         })
@@ -99,6 +125,11 @@ struct SortedBatchIter {
     /// Key positions of the projected tags, sorted.
     tags: Vec<u16>,
     batch_rows: usize,
+    /// A multiple of `batch_rows`, or 0 if every batch gathers its own values.
+    window_rows: usize,
+    /// The current window of each of `columns` that has one. Windows start at the multiples of
+    /// `window_rows`.
+    window: Vec<Option<ArrayRef>>,
     /// Index of the next distinct row.
     position: usize,
     /// Index of the series run that contains the next row.
@@ -116,6 +147,10 @@ impl SortedBatchIter {
 
     fn build_batch(&mut self, end: usize) -> RecordBatch {
         let (start, rows) = (self.position, end - self.position);
+        let window_offset = start.checked_rem(self.window_rows);
+        if window_offset == Some(0) {
+            self.gather_window(start);
+        }
         let first_run = self.run;
         let runs = self.run_indices(start, end);
         let tags = self.tag_values(
@@ -125,7 +160,8 @@ impl SortedBatchIter {
         let columns: Vec<ArrayRef> = self
             .columns
             .iter()
-            .map(|column| match column {
+            .enumerate()
+            .map(|(index, column)| match column {
                 ColumnSource::Time => {
                     let times: Vec<i64> = match &self.sorted.version_ends {
                         None => self.sorted.times[start..end].to_vec(),
@@ -143,7 +179,10 @@ impl SortedBatchIter {
                     take(values, &runs, None).expect("every run has a value")
                 }
                 ColumnSource::Field(column_indices, kind) => {
-                    self.build_field(column_indices, *kind, start..end, &latest)
+                    match (self.window.get(index), window_offset) {
+                        (Some(Some(values)), Some(offset)) => values.slice(offset, rows),
+                        _ => self.build_field(column_indices, *kind, start..end, &latest),
+                    }
                 }
             })
             .collect();
@@ -183,6 +222,25 @@ impl SortedBatchIter {
             }
         }
         UInt32Array::new(runs.into(), None)
+    }
+
+    /// Replaces the window with the one that starts at distinct row `start`. Strings are left out,
+    /// because their size is not known in advance.
+    fn gather_window(&mut self, start: usize) {
+        // Free the previous window first, so that the new one reuses its memory.
+        self.window.clear();
+        let (end, latest) = (
+            self.sorted.len().min(start + self.window_rows),
+            OnceCell::new(),
+        );
+        let gather = |column: &ColumnSource| match column {
+            ColumnSource::Field(column_indices, kind) if *kind != ColumnType::Str => {
+                Some(self.build_field(column_indices, *kind, start..end, &latest))
+            }
+            _ => None,
+        };
+        let window = self.columns.iter().map(gather).collect();
+        self.window = window;
     }
 
     /// Builds one field column for the distinct rows in `range`. `latest` caches the selection of
