@@ -7,7 +7,7 @@
 //! Beyond the connection limit, a few short-lived overflow connections serve probes only, so that a
 //! busy node is not mistaken for a dead one.
 //!
-//! Small writes are served by `http::write::fast_path`. The first request of any other kind moves
+//! Plain writes are served by `http::write::fast_path`. The first request of any other kind moves
 //! the connection to hyper permanently.
 //!
 //! Every request whose headers have arrived gets a response, even if it is still running at the

@@ -23,6 +23,9 @@ const MAX_CORES_FOR_PINNING: usize = 4;
 const HIGH_LOAD_REQUESTS: u32 = 4;
 /// Number of parks for which a worker is pinned after high load.
 const PINNED_PARKS: u32 = 16;
+/// Number of consecutive pinned parks after which the process affinity is read again, because an
+/// operator may change it.
+const PARKS_PER_AFFINITY_CHECK: u32 = 64;
 
 static HOME_CORES: Mutex<HomeCores> = Mutex::new(HomeCores(Vec::new()));
 
@@ -30,7 +33,16 @@ thread_local! {
     /// Number of requests since this thread last parked.
     static REQUESTS: Cell<u32> = const { Cell::new(0) };
     static PINNED_PARKS_LEFT: Cell<u32> = const { Cell::new(0) };
-    static IS_PINNED: Cell<bool> = const { Cell::new(false) };
+    /// Set while this thread is pinned, and retained until its next park.
+    static PINNING: Cell<Option<Pinning>> = const { Cell::new(None) };
+}
+
+/// The affinities between which a worker alternates under high load.
+#[derive(Clone, Copy)]
+struct Pinning {
+    home: CpuSet,
+    allowed: CpuSet,
+    parks: u32,
 }
 
 /// Builds the runtime that serves clients. Fails if threads or file descriptors are exhausted.
@@ -58,24 +70,42 @@ fn on_park() {
         PINNED_PARKS_LEFT.get()
     };
     PINNED_PARKS_LEFT.set(parks_left.saturating_sub(1));
-    // If pinning fails, the thread wakes on any core, which affects only performance.
-    IS_PINNED.set(parks_left > 0 && pin_to_home_core().unwrap_or(false));
+    let previous = PINNING.take();
+    if parks_left > 0 {
+        // If pinning fails, the thread wakes on any core, which affects only performance.
+        PINNING.set(pin_to_home_core(previous).unwrap_or(None));
+    }
 }
 
 fn on_unpark() {
-    if IS_PINNED.take()
-        && let Err(error) = CpuSet::for_process().and_then(|cores| cores.apply_to_current_thread())
+    if let Some(pinning) = PINNING.get()
+        && let Err(error) = pinning.allowed.apply_to_current_thread()
     {
         tracing::debug!(%error, "failed to restore thread CPU affinity");
     }
 }
 
-/// Pins the calling thread to its home core and returns whether it has one. The process affinity is
-/// read each time because an operator may change it.
-fn pin_to_home_core() -> io::Result<bool> {
+/// Pins the calling thread to its home core, if it has one. `previous` is the result of the
+/// preceding park.
+fn pin_to_home_core(previous: Option<Pinning>) -> io::Result<Option<Pinning>> {
+    let pinning = match previous.filter(|previous| previous.parks < PARKS_PER_AFFINITY_CHECK) {
+        Some(previous) => Some(Pinning {
+            parks: previous.parks + 1,
+            ..previous
+        }),
+        None => find_home_core()?,
+    };
+    if let Some(pinning) = &pinning {
+        pinning.home.apply_to_current_thread()?;
+    }
+    Ok(pinning)
+}
+
+/// Reads the process affinity and returns the calling thread's home core in it, if it has one.
+fn find_home_core() -> io::Result<Option<Pinning>> {
     let threads = Handle::current().metrics().num_workers();
     if !(2..=MAX_CORES_FOR_PINNING).contains(&threads) {
-        return Ok(false);
+        return Ok(None);
     }
     let (allowed, home) = (
         CpuSet::for_process()?,
@@ -83,13 +113,17 @@ fn pin_to_home_core() -> io::Result<bool> {
     );
     // A container with a CPU quota spread over many cores has no dedicated cores.
     if let Some(home) = allowed.nth(home).filter(|_| allowed.count() == threads) {
-        return home.apply_to_current_thread().map(|()| true);
+        return Ok(Some(Pinning {
+            home,
+            allowed,
+            parks: 1,
+        }));
     }
     // A thread that has set its affinity does not inherit cores added to its container later.
     if CpuSet::for_current_thread()? != allowed {
         allowed.apply_to_current_thread()?;
     }
-    Ok(false)
+    Ok(None)
 }
 
 /// Assignment of threads to home cores, least recently used first.

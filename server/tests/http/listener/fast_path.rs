@@ -214,10 +214,10 @@ async fn randomly_mutated_requests_are_framed_as_by_hyper() {
 #[tokio::test]
 async fn unsupported_request_switches_connection_to_hyper() {
     let server = TestServer::start(ConnectionLimits::default()).await;
-    let large = write_request("/write?db=d", "", "cpu v=1 1\n".repeat(7_000).as_bytes());
+    let oversized = write_request("/write?db=d", "", &vec![b'#'; (1 << 20) + 1]);
     for (other, status) in [
         (PING.as_bytes(), "204"),
-        (&large, "204"),
+        (&oversized, "413"),
         (
             &write_request("/write?db=d&precision=x", "", b"cpu v=1 1"),
             "400",
@@ -242,6 +242,35 @@ async fn unsupported_request_switches_connection_to_hyper() {
             .collect();
         assert_eq!(actual, [("204", true), (status, false), ("204", false)]);
     }
+}
+
+#[tokio::test]
+async fn large_body_is_charged_while_it_arrives_and_survives_the_switch_to_hyper() {
+    let server = TestServer::start(ConnectionLimits::default()).await;
+    let body = "# padding\n".repeat(50_000) + "cpu v=1 1";
+    let large = write_request("/write?db=d", "", body.as_bytes());
+    let responses = assert_matches_hyper(&server, &[&large[..], WRITE.as_bytes()].concat()).await;
+    let is_fast = |r: &String| r.starts_with("HTTP/1.1 204 ") && r.contains(FAST_PATH_DATE);
+    assert_eq!(
+        responses.iter().map(is_fast).collect::<Vec<_>>(),
+        [true, true]
+    );
+
+    let (mut stream, (first, end)) = (server.connect().await, large.split_at(large.len() - 1));
+    stream.write_all(first).await.expect("failed to send");
+    with_timeout(async {
+        while server.ingest.admission().in_flight() < body.len() as u64 - 1 {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+    let early = tokio::time::timeout(Duration::from_millis(300), stream.read_u8()).await;
+    assert!(
+        early.is_err(),
+        "the server must wait for the rest of the body"
+    );
+    stream.write_all(end).await.expect("failed to send");
+    assert!(read_headers(&mut stream).await.starts_with("HTTP/1.1 204 "));
 }
 
 #[tokio::test]

@@ -13,9 +13,9 @@ use http::{HeaderName, HeaderValue, Method, Request, header};
 /// Maximum size of the headers on the fast path. `MAX_HEADERS` limits their number.
 const MAX_HEADER_BYTES: usize = 4 << 10;
 const MAX_HEADERS: usize = 32;
-/// Maximum body size on the fast path. The body is read before admission control, but hyper buffers
-/// more than this for headers alone.
-pub(super) const MAX_BODY_BYTES: usize = 64 << 10;
+/// Maximum body size on the fast path. The buffer for the whole body is allocated at once, but
+/// untouched capacity is only virtual memory.
+pub(super) const MAX_BODY_BYTES: usize = 4 << 20;
 const MAX_LENGTH_DIGITS: usize = MAX_BODY_BYTES.ilog10() as usize + 1;
 
 /// Raw request headers, split around the digits of `Content-Length`.
@@ -137,9 +137,9 @@ mod tests {
         for (digits, body) in [
             ("0", Some(0)),
             ("007", Some(7)),
-            ("65536", Some(MAX_BODY_BYTES)),
-            ("65537", None),
-            ("000009", None),
+            ("4194304", Some(MAX_BODY_BYTES)),
+            ("4194305", None),
+            ("00000009", None),
             ("", None),
         ] {
             let headers = REQUEST_HEADERS.replace('9', digits);

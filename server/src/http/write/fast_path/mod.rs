@@ -1,12 +1,12 @@
-//! HTTP fast path for small writes, which bypasses hyper. Devices typically repeat the same headers
-//! with a few lines of body.
+//! HTTP fast path for writes, which bypasses hyper. Devices typically repeat the same headers with
+//! a few lines of body. A larger body is read into one buffer, where hyper's chunks need a copy.
 //!
 //! Headers are parsed once per connection, and a request that repeats them costs one byte
 //! comparison (see `header_cache`). The credential is still revalidated for every request. The
 //! response is produced by the same handler as on the hyper path and is identical.
 //!
 //! The fast path never rejects headers and does not enforce a minimum body rate. On anything
-//! unusual (another kind of request, fragmented headers, a large or late body, failed
+//! unusual (another kind of request, fragmented headers, a huge or late body, failed
 //! authentication, shutdown) it passes all unprocessed bytes to hyper, which keeps the connection.
 //! See decision 0019.
 
@@ -22,6 +22,7 @@ use axum::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
 use cluster::{Access, trace};
 use http::{Request, Response, StatusCode};
+use ingest::Ingest;
 use model::Timestamp;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
@@ -43,6 +44,11 @@ const READ_BUFFER_BYTES: usize = 8 << 10;
 /// Maximum time to wait for the body after the headers. Many clients send them separately, and
 /// Nagle's algorithm delays the body by 40 ms.
 const BODY_TIMEOUT: Duration = Duration::from_millis(50);
+/// Maximum size of a body that is read before admission control. hyper buffers more than this for
+/// headers alone.
+const UNMETERED_BODY_BYTES: usize = 64 << 10;
+/// A larger body may take one more millisecond for each of this many bytes.
+const BODY_BYTES_PER_MILLISECOND: usize = 8 << 10;
 
 /// The connection's most recent request headers and everything derived from them.
 struct CachedRequest {
@@ -90,8 +96,7 @@ where
             return fall_back(received, None);
         };
         let (guard, started) = (state.begin_request(false), Instant::now());
-        let is_complete =
-            read_with_timeout(socket, &mut received, lengths.headers + lengths.body).await;
+        let is_complete = read_body(socket, &mut received, lengths, &services.ingest).await;
         let Some(access) = services
             .authenticator
             .revalidate(&cached.credential)
@@ -146,20 +151,42 @@ async fn wait_for_request(
     }
 }
 
-/// Reads until `bytes` bytes are buffered and returns whether they arrived in time. Socket errors
-/// are left to hyper, which responds and records metrics.
-async fn read_with_timeout(
+/// Reads until the request is buffered, and returns whether it is. Socket errors, a late body and
+/// one that exceeds a limit are left to hyper, which responds and records metrics.
+async fn read_body(
     socket: &mut (impl AsyncRead + Unpin),
     received: &mut BytesMut,
-    bytes: usize,
+    lengths: RequestLengths,
+    ingest: &Ingest,
 ) -> bool {
-    if received.len() < bytes {
-        received.reserve(bytes - received.len());
-        let read_remaining = async {
-            while received.len() < bytes && matches!(socket.read_buf(received).await, Ok(1..)) {}
-        };
-        let _ = tokio::time::timeout(BODY_TIMEOUT, read_remaining).await; // The length check below detects a timeout.
+    let bytes = lengths.headers + lengths.body;
+    if received.len() >= bytes {
+        return true;
     }
+    // The permit covers only the reading. The handler admits the complete body again.
+    let (mut permit, mut timeout) = (None, BODY_TIMEOUT);
+    if lengths.body > UNMETERED_BODY_BYTES {
+        permit = ingest.admission().admit(lengths.body as u64).ok();
+        if permit.is_none() || lengths.body as u64 > ingest.max_body_bytes() {
+            return false;
+        }
+        timeout += Duration::from_millis((lengths.body / BODY_BYTES_PER_MILLISECOND) as u64);
+    }
+    received.reserve(bytes - received.len());
+    let buffer = &mut *received;
+    let read_remaining = async move {
+        while buffer.len() < bytes && matches!(socket.read_buf(buffer).await, Ok(1..)) {
+            let body_bytes = (buffer.len().min(bytes) - lengths.headers) as u64;
+            if permit
+                .as_ref()
+                .is_some_and(|permit| permit.reserve(body_bytes).is_err())
+            {
+                break;
+            }
+        }
+    };
+    // The length check below detects a timeout.
+    let _ = tokio::time::timeout(timeout, read_remaining).await;
     received.len() >= bytes
 }
 
