@@ -42,9 +42,11 @@ impl ClusterVersion {
     /// Returns the first version in which every node can apply `entry`.
     pub(crate) fn required_by_entry(entry: &Entry) -> ClusterVersion {
         match entry {
-            Entry::Manifest(ManifestEdit::AddView(_) | ManifestEdit::Refresh(_)) => {
-                ClusterVersion::V8
-            }
+            Entry::Manifest(
+                ManifestEdit::AddView(_)
+                | ManifestEdit::Refresh(_)
+                | ManifestEdit::LastValues { .. },
+            ) => ClusterVersion::V8,
             Entry::Manifest(edit) if edit.files().iter().any(|file| file.is_tiered()) => {
                 ClusterVersion::V8
             }

@@ -409,6 +409,8 @@ impl World {
             fs: Arc::new(host.disk.clone()),
             shards: self.topology.shards,
             flush_bytes: 4 << 10,
+            // Some nodes cache no last values, and all write last-value files for a few rows.
+            last_cache_bytes: [0, 16 << 10][index % 2],
             max_cluster_version: host.max_cluster_version,
             splits: self.topology.splits,
             moves: self.topology.moves,

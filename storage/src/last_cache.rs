@@ -2,9 +2,9 @@
 //!
 //! The latest row of a series is either here or in a memtable, so it is found without reading a
 //! file. A table is cached only while the cache has the complete latest row of all its series: from
-//! its first flush on, or after it was loaded from its files. Tables that exceed the memory limit
-//! are not cached, and queries read their files. The cache reflects the flushed index, so a read
-//! view captures it together with the files.
+//! its first flush on, or after it was loaded from its files. Tables that exceed the limits are not
+//! cached, and queries read their last-value file (`scan::last_values`). The cache reflects the
+//! flushed index, so a read view captures it together with the files.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -26,6 +26,9 @@ use crate::tombstone::Condition;
 
 /// Number of series that are ruled out together by their key range.
 const BLOCK_SERIES: usize = 1024;
+/// Maximum number of series in a cached table. Every flush rebuilds the cache, which with more
+/// series would cost as much as writing the memtable.
+pub(crate) const MAX_CACHED_SERIES: usize = 128 << 10;
 
 /// The last-value cache of one shard, by table. Clones are copy-on-write.
 #[derive(Clone, Debug, Default)]
@@ -71,7 +74,7 @@ pub(crate) struct TableLastCache {
 
 impl TableLastCache {
     /// Builds the cache from sorted rows that have all of the table's columns. Returns `None` if it
-    /// would exceed `max_bytes`.
+    /// would exceed `max_bytes` or [`MAX_CACHED_SERIES`].
     pub(crate) fn from_sorted_rows(
         table: &TableSchema,
         rows: BatchIter,
@@ -79,11 +82,12 @@ impl TableLastCache {
     ) -> Result<Option<TableLastCache>> {
         let columns = full_layout(table);
         let mut batches = Vec::new();
-        let mut bytes = 0;
+        let (mut bytes, mut series) = (0, 0);
         for batch in last_row_per_series(table, rows) {
             let batch = copy_strings(&batch?);
             bytes += batch.get_array_memory_size();
-            if bytes > max_bytes {
+            series += batch.num_rows();
+            if bytes > max_bytes || series > MAX_CACHED_SERIES {
                 return Ok(None);
             }
             batches.push(batch);

@@ -41,6 +41,8 @@ pub const FILE_NAME: &str = "MANIFEST";
 pub(crate) const PARQUET_DIR: &str = "parquet";
 /// Takes the place of [`PARQUET_DIR`] in the path of a file that is in the object store.
 pub(crate) const TIER_DIR: &str = "tier";
+/// The extension of a last-value file. It is Parquet too, but must not match `*.parquet`.
+pub(crate) const LAST_VALUES_EXTENSION: &str = ".last";
 /// Temporary name used until the file is complete and durable. A leftover from a crash is ignored.
 const TEMP_FILE_NAME: &str = "MANIFEST.new";
 /// Minimum number of small days that are merged into one file.
@@ -151,6 +153,12 @@ impl FileMeta {
         object_key(&self.path).is_some()
     }
 
+    /// Returns whether it is a table's last-value file instead of a data file (decision 0040). It
+    /// repeats the latest row of each series in the data files whose `to` is not above its own.
+    pub fn is_last_values(&self) -> bool {
+        self.path.ends_with(LAST_VALUES_EXTENSION)
+    }
+
     /// Returns the path that the file has, or would have, on the local disk.
     pub fn local_path(&self) -> String {
         object_key(&self.path)
@@ -215,7 +223,7 @@ impl FileMeta {
     pub(crate) fn has_valid_path(&self) -> bool {
         let mut components = self.path.split('/');
         matches!(components.next(), Some(PARQUET_DIR | TIER_DIR))
-            && self.path.ends_with(".parquet")
+            && (self.path.ends_with(".parquet") || (self.is_last_values() && !self.is_tiered()))
             && components.all(|component| {
                 !component.is_empty()
                     && component != "."
@@ -273,6 +281,14 @@ pub enum ManifestEdit {
     /// Replaces state files of a materialized view. Applies only if all inputs are live and no
     /// other refresh or delete has intervened.
     Refresh(ViewRefresh),
+    /// Replaces the [last-value files](FileMeta::is_last_values) of a table. Applies only if all
+    /// `inputs` are live and the output [is current](Manifest::min_last_values_index).
+    LastValues {
+        /// Paths of the files to remove; empty for the table's first one.
+        inputs: Vec<String>,
+        /// The new file, if there is one.
+        outputs: Vec<FileMeta>,
+    },
 }
 
 impl ManifestEdit {
@@ -282,9 +298,9 @@ impl ManifestEdit {
             ManifestEdit::Flush { files, .. } => files,
             ManifestEdit::AddView(_) => &[],
             ManifestEdit::Refresh(refresh) => &refresh.outputs,
-            ManifestEdit::Compact { outputs, .. } | ManifestEdit::Rebuild { outputs, .. } => {
-                outputs
-            }
+            ManifestEdit::Compact { outputs, .. }
+            | ManifestEdit::Rebuild { outputs, .. }
+            | ManifestEdit::LastValues { outputs, .. } => outputs,
         }
     }
 }
@@ -341,6 +357,10 @@ pub struct Manifest {
     /// The status of each materialized view.
     #[serde(default, skip_serializing_if = "Views::is_empty")]
     pub views: Views,
+    /// The lowest [`deletes_applied`](FileMeta::deletes_applied) of a last-value file that may still
+    /// be added. An older one could restore the rows of a discarded tombstone, or is superseded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_last_values_index: Option<LogIndex>,
     /// Incremented on every save.
     pub version: u64,
 }
@@ -405,6 +425,22 @@ impl Manifest {
                 let lost = replace_files(&mut self.files, inputs, outputs);
                 self.views.record_rebuild(&lost);
                 Some(lost)
+            }
+            ManifestEdit::LastValues { inputs, outputs } => {
+                let is_valid = |file: &FileMeta| {
+                    file.is_last_values()
+                        && file.deletes_applied >= self.min_last_values_index
+                        && !self.dropped_tables.contains_key(&file.table.0)
+                };
+                if self.split.is_some()
+                    || !outputs.iter().all(is_valid)
+                    || !inputs.iter().all(|path| self.files.contains_key(path))
+                {
+                    return None;
+                }
+                let index = outputs.iter().filter_map(|f| f.deletes_applied).max();
+                self.min_last_values_index = self.min_last_values_index.max(index);
+                Some(replace_files(&mut self.files, inputs, outputs))
             }
             ManifestEdit::AddView(spec) => {
                 let is_dropped = self.dropped_tables.contains_key(&spec.id.0);
@@ -537,6 +573,7 @@ impl Manifest {
         !self.tombstones.is_empty()
             || self.cutoffs.has_tables()
             || !self.views.is_empty()
+            || self.min_last_values_index.is_some()
             || !self.schema_fences.is_empty()
             || self.files.values().any(FileMeta::needs_format_4)
             || (self.split.iter()).any(|split| split.manifest.needs_format_4())
@@ -556,10 +593,13 @@ impl Manifest {
             witnesses.extend(witness.map(|(path, _)| (tombstone.index, path.clone())));
             witness.is_some()
         };
-        let mut has_earlier = false;
+        let (mut has_earlier, min_index) = (false, &mut self.min_last_values_index);
         self.tombstones.retain(|tombstone| {
             let is_needed = (has_earlier && tombstone.is_erasure()) || has_file(tombstone.as_ref());
             has_earlier |= is_needed;
+            if !is_needed {
+                *min_index = (*min_index).max(Some(tombstone.index));
+            }
             is_needed
         });
         if let Some(split) = &mut self.split {

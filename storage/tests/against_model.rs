@@ -104,6 +104,7 @@ fn open_as(dir: &tempfile::TempDir, last_cache_bytes: usize, replica: ReplicaId)
     };
     let shard = Shard::open(options).unwrap();
     shard.enable_overlap_records();
+    shard.enable_last_values();
     shard.enable_manifest_log();
     shard
 }
@@ -399,6 +400,10 @@ impl Harness {
         };
         self.shard.load_last_cache(&self.catalog, &Arc::default());
         while let Some(edit) = self.shard.compact(&self.catalog, None, mode).unwrap() {
+            if matches!(edit, ManifestEdit::LastValues { .. }) {
+                self.propose_last_values(edit);
+                continue;
+            }
             let ManifestEdit::Compact { inputs, .. } = &edit else {
                 panic!("expected a compaction edit")
             };

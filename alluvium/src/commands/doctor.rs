@@ -147,6 +147,8 @@ impl DataDirChecker {
         for file in manifest.files.values().filter(|f| !f.is_tiered()) {
             self.counts.files += 1;
             match files.verify(file) {
+                // Its rows are copies of those in data files.
+                Ok(()) if file.is_last_values() => {}
                 Ok(()) => self.counts.rows += file.rows,
                 Err(error) => self.report_corruption(&shard.dir.join(&file.path), &error)?,
             }

@@ -169,6 +169,9 @@ impl MaintenanceContext {
             if self.is_stopping() {
                 return Err(Error::ShuttingDown);
             }
+            if self.metadata.version() >= ClusterVersion::V8 {
+                self.replica.store().enable_last_values();
+            }
             if self.metadata.version() >= ClusterVersion::V9 && !is_tiling_disabled() {
                 self.replica.store().set_tiling(Tiling::Auto);
             }

@@ -1,6 +1,6 @@
 //! The `latest(TABLE)` table function, which returns the latest row of each series.
 //!
-//! It is served from the shard's last-value cache where that is known to be correct
+//! It is served from the shard's last-value cache or file where that is known to be correct
 //! (docs/design/guarantees.md#11). Otherwise it is computed from a scan, which is ordered by series
 //! and time, by taking the last row of each run. Both paths must return the same rows.
 
@@ -53,9 +53,9 @@ pub(crate) fn latest_rows(
     request: &ScanRequest,
 ) -> storage::Result<BatchIter> {
     if optimizations == Optimizations::On
-        && let Some(latest) = view.latest(request)?
+        && let Some(latest) = view.latest_rows(request)?
     {
-        return Ok(Box::new(latest.into_iter().map(Ok)));
+        return Ok(latest);
     }
     let output_columns = request.projection.clone();
     let mut request = request.clone();
@@ -86,7 +86,7 @@ pub(crate) fn latest_rows(
 }
 
 /// Returns the rows of a scan that may omit older ones, or `None` if the scan is of another kind or
-/// the last-value cache cannot serve it.
+/// neither the last-value cache nor the last-value file can serve it.
 pub(crate) fn cached_rows(
     view: &ReadView,
     kind: ScanKind,

@@ -1,20 +1,18 @@
 //! Finds the latest row of each series within a time range, mostly without reading files.
 //!
-//! The last-value cache settles each series whose latest row is in the range. The others have newer
-//! rows, as happens whenever a dashboard's "now" is a moment old. They are searched backwards from
-//! the end of the range, in windows that grow geometrically. At worst that reads the range once.
+//! The last-value cache or file settles each series whose latest row is in the range. The others have
+//! newer rows, as happens whenever a dashboard's "now" is a moment old. They are searched backwards
+//! from the end of the range, in windows that grow geometrically. At worst that reads the range once.
 
-use std::borrow::Cow;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 
 use arrow::array::{Array, AsArray, BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::TimestampNanosecondType;
-use model::ColumnKind;
-use model::point::KeyTags;
 
+use super::last_values::restrict_to_devices;
 use super::sources::merge_request;
-use super::{BatchIter, ReadView, ScanRequest, TagFilter};
+use super::{BatchIter, ReadView, ScanRequest};
 use crate::Result;
 use crate::merge::{SeriesRuns, projection_indices};
 use crate::series_keys::KeyColumns;
@@ -22,8 +20,6 @@ use crate::series_keys::KeyColumns;
 /// Length of the first window in nanoseconds, and the factor by which each further one grows.
 const FIRST_WINDOW: i64 = 60_000_000_000;
 const WINDOW_GROWTH: i64 = 16;
-/// Maximum number of series whose devices are listed in a filter. With more, all devices are read.
-const MAX_FILTERED_SERIES: usize = 1_024;
 
 /// The row of each series that [`ReadView::scan_latest`] looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +43,7 @@ impl ReadView {
     /// each series, they include the `wanted` row and all later ones, or all rows if it has no such
     /// row.
     ///
-    /// Returns `None` if the table is not in the last-value cache, in which case the caller must
+    /// Returns `None` if [`latest_rows`](ReadView::latest_rows) does, in which case the caller must
     /// scan.
     ///
     /// # Errors
@@ -59,27 +55,22 @@ impl ReadView {
         wanted: LatestRow,
     ) -> Result<Option<BatchIter>> {
         let keyed_request = merge_request(request);
-        let Some(cached) = self.latest(&keyed_request)? else {
+        let Some(latest) = self.latest_rows(&keyed_request)? else {
             return Ok(None);
         };
         let columns = projection_indices(&keyed_request.projection, &request.projection);
-        let mut search = BackwardSearch {
+        let search = BackwardSearch {
             view: self.clone(),
             tags: KeyColumns::for_table(&request.table),
             request: keyed_request,
             wanted,
+            latest: Some(latest),
             unsettled: HashSet::new(),
             window_end: None,
             window_length: FIRST_WINDOW,
             rows: None,
         };
-        let settled: Vec<RecordBatch> = cached
-            .iter()
-            .map(|batch| search.keep_settled(batch))
-            .filter(|batch| batch.num_rows() > 0)
-            .collect();
-        let rows = settled.into_iter().map(Ok).chain(search);
-        Ok(Some(Box::new(rows.map(move |batch| {
+        Ok(Some(Box::new(search.map(move |batch| {
             batch.map(|batch| {
                 batch
                     .project(&columns)
@@ -89,13 +80,15 @@ impl ReadView {
     }
 }
 
-/// Reads one window after the other until every series is settled.
+/// Reads the latest rows, and then one window after the other until every series is settled.
 struct BackwardSearch {
     view: ReadView,
     /// The request, in the merge layout.
     request: ScanRequest,
     tags: KeyColumns,
     wanted: LatestRow,
+    /// The rest of the latest rows of all series, which precede the first window.
+    latest: Option<BatchIter>,
     /// The keys of the series whose wanted row has not been returned.
     unsettled: HashSet<Vec<u8>>,
     /// The end of the next window, or `None` if there is none.
@@ -146,40 +139,18 @@ impl BackwardSearch {
         self.window_length = self.window_length.saturating_mul(WINDOW_GROWTH);
         let mut request = self.request.clone();
         request.times = start..=end;
-        if let Some(devices) = self.device_filter() {
-            // The unsettled series pass any filter that this one replaces.
-            request.tags.retain(|tag| tag.column != devices.column);
-            request.tags.push(devices);
-        }
+        restrict_to_devices(&mut request, self.unsettled.iter());
         Some(request)
     }
 
-    /// Returns a filter for the devices of the unsettled series, if they are few.
-    fn device_filter(&self) -> Option<TagFilter> {
-        let tags = self.request.table.tags();
-        let routing_tag = tags
-            .first()
-            .filter(|tag| tag.kind == ColumnKind::Tag { position: 0 })?;
-        if self.unsettled.len() > MAX_FILTERED_SERIES {
-            return None;
-        }
-        let devices: BTreeSet<Option<String>> = self
-            .unsettled
-            .iter()
-            .map(|key| {
-                KeyTags::new(key)
-                    .next()
-                    .and_then(|tag| tag.expect("series keys are well-formed"))
-                    .map(Cow::into_owned)
-            })
-            .collect();
-        Some(TagFilter {
-            column: routing_tag.id,
-            values: devices.into_iter().collect(),
-        })
-    }
-
     fn next_batch(&mut self) -> Result<Option<RecordBatch>> {
+        while let Some(batch) = self.latest.as_mut().and_then(Iterator::next).transpose()? {
+            let settled = self.keep_settled(&batch);
+            if settled.num_rows() > 0 {
+                return Ok(Some(settled));
+            }
+        }
+        self.latest = None;
         loop {
             if let Some(batch) = self.rows.as_mut().and_then(Iterator::next).transpose()? {
                 self.settle(&batch);
@@ -200,7 +171,7 @@ impl Iterator for BackwardSearch {
     fn next(&mut self) -> Option<Self::Item> {
         let batch = self.next_batch();
         if batch.is_err() {
-            (self.rows, self.window_end) = (None, None);
+            (self.latest, self.rows, self.window_end) = (None, None, None);
         }
         batch.transpose()
     }

@@ -14,6 +14,7 @@
 
 mod buckets;
 mod hash_range_filter;
+mod last_values;
 mod latest;
 pub(crate) mod live_files;
 mod overlap;

@@ -1,7 +1,7 @@
 //! The read view: a consistent capture of a shard's memtables and files, and source selection for
 //! scans.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use arrow::record_batch::RecordBatch;
 use model::{ColumnId, ColumnKind, ColumnType, Cutoffs, Epoch, LogIndex, TableId, Timestamp};
+use parking_lot::Mutex;
 
 use super::live_files::LiveFiles;
 use super::sources::{
@@ -66,6 +67,11 @@ pub struct ReadView {
     /// The pending deletes, oldest first. Those up to `flushed` are the manifest's.
     pub(crate) tombstones: Arc<[Arc<Tombstone>]>,
     pub(crate) last_cache: LastCache,
+    /// The last-value files, which are not among `files`.
+    pub(crate) last_values: LiveFiles,
+    /// The tables whose latest rows were read from files since their last-value file was written.
+    /// All views of a shard share the set.
+    pub(crate) latest_readers: Arc<Mutex<BTreeSet<TableId>>>,
     pub(crate) parquet: Arc<ParquetFiles>,
 }
 
@@ -215,26 +221,31 @@ impl ReadView {
         }
     }
 
-    /// Returns the latest fully merged row of each series that matches the tag filters, unless it
-    /// is before the start of `request.times`. The end time is ignored.
-    ///
-    /// Returns `None` if the table is not in the last-value cache, in which case the caller must
-    /// scan (docs/design/guarantees.md#11).
+    /// Collects the result of [`latest_rows`](ReadView::latest_rows).
     pub fn latest(&self, request: &ScanRequest) -> Result<Option<Vec<RecordBatch>>> {
+        match self.latest_rows(request)? {
+            Some(rows) => rows.collect::<Result<_>>().map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Reads the latest fully merged row of each series that matches the tag filters, unless it is
+    /// before the start of `request.times`. The end time is ignored.
+    ///
+    /// Returns `None` if the table is neither in the last-value cache nor has a usable last-value
+    /// file, in which case the caller must scan (docs/design/guarantees.md#11).
+    pub fn latest_rows(&self, request: &ScanRequest) -> Result<Option<BatchIter>> {
         let request = self.prepare_request(&ScanRequest {
             times: *request.times.start()..=i64::MAX,
             ..request.clone()
         })?;
-        if !self.has_cached_latest(request.table.id) {
-            return Ok(None);
+        if !self.has_cached_latest(request.table.id) && !request.selects_devices() {
+            self.latest_readers.lock().insert(request.table.id);
         }
         let input_request = merge_request(&request);
-        let mut sources: Vec<BatchIter> = self
-            .last_cache
-            .get(request.table.id)
-            .map(|cached| cached.read(&input_request))
-            .into_iter()
-            .collect();
+        let Some(mut sources) = self.flushed_latest_sources(&input_request)? else {
+            return Ok(None);
+        };
         for memtable in &self.memtables {
             if let Some(rows) = memtable
                 .tables
@@ -264,17 +275,19 @@ impl ReadView {
         );
         let column_indices = projection_indices(&input_request.projection, &request.projection);
         let newest = last_cache::last_row_per_series(&input_request.table, merged);
-        let batches = newest.map(|batch| match request.cancelled.load(Ordering::Relaxed) {
-            true => Err(Error::Closed {
-                resource: format!("the latest-row lookup in {}", request.table.name),
-            }),
-            false => Ok(compact_batch(
-                batch?
-                    .project(&column_indices)
-                    .expect("column indices are in range"),
-            )),
-        });
-        batches.collect::<Result<_>>().map(Some)
+        let batches = newest.map(
+            move |batch| match request.cancelled.load(Ordering::Relaxed) {
+                true => Err(Error::Closed {
+                    resource: format!("the latest-row lookup in {}", request.table.name),
+                }),
+                false => Ok(compact_batch(
+                    batch?
+                        .project(&column_indices)
+                        .expect("column indices are in range"),
+                )),
+            },
+        );
+        Ok(Some(Box::new(batches)))
     }
 
     /// Returns whether the table may have rows without the routing tag. Unlike the rows of a device,

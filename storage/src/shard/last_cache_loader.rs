@@ -1,4 +1,6 @@
 //! Populates the last-value cache: incrementally on flush, and from files after a restart.
+//!
+//! A load reads the table's last-value file and the files after it. Without one, it searches all files.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -10,15 +12,15 @@ use model::{Catalog, TableId};
 use super::state::SealedMemtable;
 use super::{MAINTENANCE_BATCH_ROWS, Shard, full_scan_request, unexpired_scan_request};
 use crate::Result;
-use crate::last_cache::TableLastCache;
+use crate::last_cache::{MAX_CACHED_SERIES, TableLastCache};
 use crate::manifest::FileMeta;
 use crate::merge::{SeriesRuns, merge};
 use crate::scan::{BatchIter, ReadView, ScanRequest, TagFilter};
 use crate::scan_request::layout;
 use crate::series_keys::KeyColumns;
 
-/// Maximum number of rows in a table's files for its cache to be loaded. For most rows only the
-/// tags are read, but compactions wait for the load. Larger tables are not cached.
+/// Maximum number of rows in the files that a load reads. For most rows only the tags are read, but
+/// compactions wait for the load. A larger table is loaded once it has a last-value file.
 const MAX_TABLE_ROWS: u64 = 1_000_000_000;
 /// Maximum number of rows read with all columns during a load. More are needed when many series
 /// have been inactive for a long time.
@@ -36,16 +38,14 @@ impl Shard {
     /// Loads the last-value cache of uncached tables from their files. Returns soon after
     /// `cancelled` is set, such as when the shard is closing.
     ///
-    /// A table that is unreadable or too large stays uncached. Queries then scan its files, which
+    /// A table that is unreadable or too large stays uncached. Queries then read its files, which
     /// is slower but correct.
     pub fn load_last_cache(&self, catalog: &Catalog, cancelled: &Arc<AtomicBool>) {
         let tables = self.state.lock().take_pending_cache_loads();
         for (id, stale_loads) in tables {
             let view = self.capture_files(&self.state.lock());
-            let files = view
-                .files
-                .get(&id)
-                .map_or(&[] as &[Arc<FileMeta>], |files| &files[..]);
+            let stored = view.last_value_file(id);
+            let files = view.files_after(id, stored.map(|file| file.to));
             let rows: u64 = files.iter().map(|f| f.rows).sum();
             let Some((_, schema)) = catalog.table(id) else {
                 continue;
@@ -67,7 +67,11 @@ impl Shard {
                 cancelled: cancelled.clone(),
                 ..full_scan_request(schema)
             };
-            let newest = self.read_latest_rows(&view, files, &full_request, MAX_FULL_ROWS);
+            let newest = match stored {
+                Some(file) if file.rows > MAX_CACHED_SERIES as u64 => Ok(None),
+                Some(_) => self.read_stored_latest_rows(&view, full_request),
+                None => self.read_latest_rows(&view, files, &full_request, MAX_FULL_ROWS),
+            };
             if cancelled.load(Ordering::Relaxed) {
                 return;
             }
@@ -89,6 +93,25 @@ impl Shard {
                 }
             }
         }
+    }
+
+    /// Builds the cache of a table that has a last-value file. Returns `None` if the result exceeds
+    /// the cache limit, or if the file is unusable.
+    fn read_stored_latest_rows(
+        &self,
+        view: &ReadView,
+        full_request: ScanRequest,
+    ) -> Result<Option<TableLastCache>> {
+        let request = ScanRequest {
+            times: unexpired_scan_request(view, &full_request.table).times,
+            ..full_request
+        };
+        let Some(sources) = view.flushed_latest_sources(&request)? else {
+            return Ok(None);
+        };
+        let (table, columns) = (&request.table, &request.projection);
+        let merged = merge(table, columns, columns, sources, MAINTENANCE_BATCH_ROWS);
+        TableLastCache::from_sorted_rows(table, merged, self.options.last_cache_bytes)
     }
 
     /// Finds the latest row of each series in a table's files. Returns `None` if the result exceeds
@@ -238,6 +261,12 @@ impl Shard {
             let Some((_, schema)) = catalog.table(id) else {
                 continue;
             };
+            if rows.series() > MAX_CACHED_SERIES {
+                // Otherwise the flush would be followed by a load that cannot succeed.
+                self.state.lock().exclude_from_cache(id);
+                caches.insert(id, None);
+                continue;
+            }
             let has_foreign_series = view.range.is_narrower_than(sealed.range_version);
             // Drop expired series. With high device churn they would soon fill the cache.
             let request = unexpired_scan_request(view, schema);

@@ -23,6 +23,7 @@
 mod backup;
 mod file_transfer;
 mod last_cache_loader;
+mod last_values;
 mod rebuild;
 mod rewrite;
 mod row_count;
@@ -44,6 +45,7 @@ use model::{Catalog, Cutoffs, LogIndex, ReplicaId, ShardId, TableId, TableSchema
 use parking_lot::Mutex;
 
 pub use self::file_transfer::{FileReceiver, FileSender};
+use self::last_values::RefreshHistory;
 use self::row_count::RowCountCache;
 pub use self::scrub::Scrubber;
 pub use self::size::LocalSize;
@@ -147,6 +149,10 @@ pub struct Shard {
     row_counts: Mutex<RowCountCache>,
     /// Whether flushes set [`FileMeta::overlap`].
     records_overlap: AtomicBool,
+    /// Whether compaction writes last-value files.
+    writes_last_values: AtomicBool,
+    /// Locked only while `compaction_lock` is held.
+    last_value_history: Mutex<RefreshHistory>,
     state: Arc<Mutex<ShardState>>,
 }
 
@@ -206,6 +212,8 @@ impl Shard {
             rename_lock: Arc::default(),
             row_counts: Mutex::default(),
             records_overlap: AtomicBool::new(false),
+            writes_last_values: AtomicBool::new(false),
+            last_value_history: Mutex::default(),
             state: Arc::new(Mutex::new(state)),
             options,
         })
@@ -430,7 +438,7 @@ impl Shard {
 
     /// Runs the next compaction of `table`, or of any table if it is `None`. Returns the edit to
     /// propose, or `None` if there is nothing to compact. Automatic compaction is skipped during a
-    /// split.
+    /// split. The refresh of a [last-value file](Shard::enable_last_values) counts as a compaction.
     ///
     /// # Errors
     ///
@@ -525,11 +533,13 @@ impl Shard {
                 _ => next(mode),
             }
         };
-        let Some((plan, _reservation)) = self
-            .options
-            .compaction_budget
-            .reserve(self.free_bytes(), choose)
-        else {
+        let budget = &self.options.compaction_budget;
+        let reserved = budget.reserve(self.free_bytes(), choose);
+        let next = reserved.as_ref().map(|(plan, _)| plan);
+        if let Some(edit) = self.refresh_last_values(&view, catalog, table, mode, next) {
+            return Ok(Some(edit));
+        }
+        let Some((plan, _reservation)) = reserved else {
             // Delete obsolete files now, so that external readers of the directory see each row
             // once after the last compaction.
             return self.checkpoint().map(|()| None);
@@ -689,7 +699,7 @@ impl Shard {
         Arc::strong_count(&self.parquet) > 1
     }
 
-    /// Returns all live files.
+    /// Returns all live data files.
     pub fn files(&self) -> Vec<FileMeta> {
         self.state.lock().files()
     }

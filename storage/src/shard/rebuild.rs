@@ -93,6 +93,14 @@ impl Shard {
         let (lost, extent, view, splitting) = {
             let state = self.state.lock();
             let missing = state.missing_manifest_files();
+            // A later compaction writes a lost last-value file again.
+            if let Some(file) = missing.iter().find(|file| file.is_last_values()) {
+                return Ok(Some(ManifestEdit::Rebuild {
+                    inputs: vec![file.path.clone()],
+                    outputs: Vec::new(),
+                    replica: self.options.replica,
+                }));
+            }
             let Some(first) = missing.first() else {
                 return Ok(None);
             };

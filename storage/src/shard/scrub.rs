@@ -31,6 +31,8 @@ impl Scrubber {
     pub fn step(&mut self, shard: &Shard, elapsed: Duration) -> u64 {
         let mut files = shard.files();
         files.retain(|file| !file.is_tiered());
+        files.extend(shard.last_value_files());
+        files.sort_by(|a, b| a.path.cmp(&b.path));
         let total_bytes: u64 = files.iter().map(|file| file.bytes).sum();
         let due = u128::from(total_bytes) * elapsed.as_millis() / SCRUB_CYCLE.as_millis();
         let due = u64::try_from(due)

@@ -74,6 +74,11 @@ impl CorruptionTracker {
         self.files.lock().clone()
     }
 
+    /// Returns whether the file is confirmed to be corrupt, and no intact copy is expected.
+    pub(crate) fn is_beyond_repair(&self, path: &str) -> bool {
+        self.files.lock().get(path) == Some(&true) && !self.repairs_expected.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn contains(&self, path: &str) -> bool {
         self.files.lock().contains_key(path)
     }

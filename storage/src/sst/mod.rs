@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 use crate::fs::FileSystem;
-use crate::manifest::{FileMeta, PARQUET_DIR, object_key};
+use crate::manifest::{FileMeta, LAST_VALUES_EXTENSION, PARQUET_DIR, object_key};
 use crate::scan_request::{BatchIter, ScanRequest};
 use crate::tier::Tier;
 use crate::tombstone::TombstoneFilter;
@@ -140,7 +140,13 @@ impl ParquetFiles {
     /// Starts writing a new file.
     pub fn create(self: &Arc<Self>, spec: FileSpec) -> Result<FileWriter> {
         let _guard = self.dir_lock.lock();
-        FileWriter::create(self, spec)
+        FileWriter::create(self, spec, false)
+    }
+
+    /// Starts writing a [last-value file](FileMeta::is_last_values).
+    pub(crate) fn create_last_values(self: &Arc<Self>, spec: FileSpec) -> Result<FileWriter> {
+        let _guard = self.dir_lock.lock();
+        FileWriter::create(self, spec, true)
     }
 
     /// Opens a file listed in the manifest, or returns it from the cache.
@@ -372,11 +378,9 @@ impl ParquetFiles {
         let databases = self.list_children(PARQUET_DIR)?;
         for table in self.list_children_of_all(&databases)? {
             for dir in self.list_children(&table)? {
-                paths.extend(
-                    self.list_children(&dir)?
-                        .into_iter()
-                        .filter(|path| path.ends_with(".parquet")),
-                );
+                paths.extend(self.list_children(&dir)?.into_iter().filter(|path| {
+                    path.ends_with(".parquet") || path.ends_with(LAST_VALUES_EXTENSION)
+                }));
             }
         }
         Ok(paths)

@@ -3,6 +3,7 @@
 //! ```text
 //! parquet/<database>/<table>/day=2026-11-23/<level>-<from>-<to>-<replica uuid>-<n>.parquet
 //! parquet/<database>/<table>/late/<level>-<from>-<to>-<replica uuid>-<n>.parquet
+//! parquet/<database>/<table>/_latest/<level>-<from>-<to>-<replica uuid>-<n>.last
 //! ```
 //!
 //! The name includes the writing replica and the covered log indexes, so no two files with
@@ -59,6 +60,13 @@ pub fn partition_dir(database: &str, table: &str, day: Option<i32>) -> String {
         Some(day) => format!("{base}/day={}", format_day(day)),
         None => format!("{base}/late"),
     }
+}
+
+/// Returns the directory of a table's last-value file. Spark, Hive and pyarrow skip directories whose
+/// names start with an underscore.
+pub(super) fn last_values_dir(database: &str, table: &str) -> String {
+    let (database, table) = (encode_name(database), encode_name(table));
+    format!("{PARQUET_DIR}/{database}/{table}/_latest")
 }
 
 /// Returns whether `path`, relative to the shard directory, is that of a file of `database`.

@@ -34,7 +34,7 @@ use super::tiling::{self, TileShape, Tiling};
 use super::{ParquetFiles, path};
 use crate::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes, rows_within};
 use crate::fs::WriteFile;
-use crate::manifest::FileMeta;
+use crate::manifest::{FileMeta, LAST_VALUES_EXTENSION};
 use crate::overlap::Overlap;
 use crate::scan_request::{ScanColumn, arrow_field, full_layout};
 use crate::series_keys::KeyColumns;
@@ -177,8 +177,15 @@ impl std::fmt::Debug for FileWriter {
 }
 
 impl FileWriter {
-    pub(super) fn create(files: &Arc<ParquetFiles>, spec: FileSpec) -> Result<FileWriter> {
-        let partition = path::partition_dir(&spec.database, &spec.table.name, spec.day);
+    pub(super) fn create(
+        files: &Arc<ParquetFiles>,
+        spec: FileSpec,
+        is_last_values: bool,
+    ) -> Result<FileWriter> {
+        let partition = match is_last_values {
+            true => path::last_values_dir(&spec.database, &spec.table.name),
+            false => path::partition_dir(&spec.database, &spec.table.name, spec.day),
+        };
         let dir = files.dir.join(&partition);
         files
             .fs
@@ -187,13 +194,16 @@ impl FileWriter {
         // An existing file belongs to an earlier attempt whose edit may still be applied, so try
         // the next name.
         let (relative_path, path, file) = loop {
-            let name = path::file_name(
+            let mut name = path::file_name(
                 spec.level,
                 spec.from,
                 spec.to,
                 files.replica,
                 files.allocate_file_number(),
             );
+            if is_last_values {
+                name = name.replace(".parquet", LAST_VALUES_EXTENSION);
+            }
             let path = dir.join(&name);
             match files.fs.create(&path) {
                 Ok(file) => break (format!("{partition}/{name}"), path, file),

@@ -71,6 +71,15 @@ impl TombstoneFilter {
         tombstones.map(|tombstone| tombstone.index).collect()
     }
 
+    /// Returns the times at which rows of the series with this key are hidden.
+    pub(crate) fn deleted_times(&self, key: &[u8]) -> TimeSet {
+        let series = SeriesTags::new(key);
+        let predicates = self.predicates.iter();
+        TimeSet::union(
+            predicates.map(|(tombstone, i)| tombstone.predicates[*i].condition.evaluate(&series)),
+        )
+    }
+
     /// Returns the sorted, disjoint ranges of deleted rows in `batch`, which must be laid out by
     /// [`crate::scan::layout`]. Consecutive rows of one series must be in time order.
     pub(crate) fn deleted_rows(&self, batch: &RecordBatch, tags: KeyColumns) -> Vec<Range<usize>> {

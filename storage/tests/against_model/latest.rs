@@ -48,3 +48,17 @@ pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &Sc
         }
     }
 }
+
+impl Harness {
+    /// Proposes a last-value edit, sometimes after its rows were deleted or overwritten.
+    pub(super) fn propose_last_values(&mut self, edit: ManifestEdit) {
+        match self.rng.random_range(0..10) {
+            0 => self.drop_table(),
+            1 => self.delete(),
+            2 => self.write(),
+            _ => {}
+        }
+        self.propose(Entry::Manifest(edit));
+        self.query();
+    }
+}

@@ -101,7 +101,7 @@ impl Harness {
         let dir = self.dir.path().join("shard");
         let files = ParquetFiles::new(Arc::new(LocalFileSystem), dir, ReplicaId(0));
         let erased = Some(FieldValue::Str(device));
-        for file in self.shard.files() {
+        for file in [self.shard.files(), self.shard.last_value_files()].concat() {
             let (_, table) = self.catalog.table(file.table).unwrap();
             let request = ScanRequest::full_table(table, 100);
             let rows = read(files.open(&file).unwrap().scan(&request).unwrap(), &request);

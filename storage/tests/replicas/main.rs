@@ -8,6 +8,7 @@ mod corruption;
 mod deletes;
 mod edits;
 mod last_cache;
+mod last_values;
 mod long_history;
 mod overlap;
 mod random;

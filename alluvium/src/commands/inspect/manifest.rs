@@ -84,7 +84,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
         let live = manifest
             .files
             .values()
-            .filter(|file| !catalog.is_dropped(file.table));
+            .filter(|file| !catalog.is_dropped(file.table) && !file.is_last_values());
         rows.extend(live.map(|file| file_row(&shard.dir, shard_id, file, &catalog)));
     }
     let unlisted = if is_data_dir && !args.path.is_file() {

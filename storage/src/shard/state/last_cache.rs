@@ -128,10 +128,10 @@ impl ShardState {
         }
     }
 
-    fn exclude_from_cache(&mut self, table: TableId) {
+    pub(in crate::shard) fn exclude_from_cache(&mut self, table: TableId) {
         self.uncached_tables.entry(table).or_insert_with(|| {
-            tracing::info!(%table, "table excluded from last-value cache: loading is too slow or exceeds \
-                 last_cache_bytes; latest() will scan its files");
+            tracing::info!(%table, "table excluded from last-value cache: it is too large or loading is too \
+                 slow; latest() will read its last-value file");
             0
         });
     }

@@ -2,6 +2,7 @@
 //! on it.
 
 use super::*;
+use crate::scan::live_files::TableFiles;
 
 /// Time by which the oldest rows of a file of merged days must have expired for the file to be
 /// retained like a dropped one. Compaction normally removes such rows after one day.
@@ -143,7 +144,9 @@ impl ShardState {
             ManifestEdit::Flush { .. } => sealed.is_some(),
             // Reject compactions from the split entry on, even before it is flushed, because the
             // child starts with all files live at that point.
-            ManifestEdit::Compact { .. } | ManifestEdit::Refresh(_) => !self.is_splitting(),
+            ManifestEdit::Compact { .. }
+            | ManifestEdit::Refresh(_)
+            | ManifestEdit::LastValues { .. } => !self.is_splitting(),
             ManifestEdit::Rebuild { .. } | ManifestEdit::AddView(_) => true,
         };
         let is_present = |file: &FileMeta| file.is_tiered() || self.is_staged(file);
@@ -217,8 +220,13 @@ impl ShardState {
         let sealed = self.sealed[position].clone();
         let manifest = &mut self.manifest;
         manifest.range = sealed.range;
-        manifest.tombstones.extend(sealed.tombstone.clone());
         if let Some(tombstone) = &sealed.tombstone {
+            // Discarding a tombstone rejects the last-value file that is being written. Avoid that
+            // for one that hides no flushed row.
+            let mut files = manifest.files.values();
+            if tombstone.is_erasure() || files.any(|file| tombstone.applies_to(file)) {
+                manifest.tombstones.push(tombstone.clone());
+            }
             manifest.views.record_delete(tombstone);
         }
         manifest.membership.clone_from(&sealed.membership);
@@ -273,9 +281,10 @@ impl ShardState {
         }
     }
 
-    /// Returns all files in the manifest, whether or not they are present.
+    /// Returns all data files in the manifest, whether or not they are present.
     pub(in crate::shard) fn manifest_files(&self) -> impl Iterator<Item = &FileMeta> {
-        self.manifest.files.values()
+        let files = self.manifest.files.values();
+        files.filter(|file| !file.is_last_values())
     }
 
     /// Returns the path of every file that a read, the saved manifest or the child of a split may
@@ -360,6 +369,7 @@ impl ShardState {
     pub(super) fn replace_live(&mut self) {
         let mut previous = std::mem::take(&mut self.live_by_path);
         self.live = LiveFiles::default();
+        self.last_values = LiveFiles::default();
         let mut files = Vec::with_capacity(self.manifest.files.len());
         for (path, file) in &self.manifest.files {
             let staged_file = self.staged.remove(path).map(|staged| staged.file);
@@ -404,25 +414,34 @@ impl ShardState {
     }
 
     pub(super) fn add_live(&mut self, files: Vec<Arc<FileMeta>>) {
-        let live = Arc::make_mut(&mut self.live);
         for file in files {
-            self.file_bytes += file.bytes;
-            self.file_rows += file.rows;
+            if !file.is_last_values() {
+                self.file_bytes += file.bytes;
+                self.file_rows += file.rows;
+            }
             self.live_by_path.insert(file.path.clone(), file.clone());
-            live.entry(file.table).or_default().insert(file);
+            self.live_list_of(&file).insert(file);
         }
+    }
+
+    /// Returns the list of live files to which `file` belongs.
+    fn live_list_of(&mut self, file: &FileMeta) -> &mut TableFiles {
+        let lists = match file.is_last_values() {
+            true => &mut self.last_values,
+            false => &mut self.live,
+        };
+        Arc::make_mut(lists).entry(file.table).or_default()
     }
 
     /// Removes a file from the live set and returns the `Arc` that views share, or `None` if it is
     /// not live.
     pub(super) fn take_live(&mut self, file: &FileMeta) -> Option<Arc<FileMeta>> {
         let removed = self.live_by_path.remove(&file.path)?;
-        Arc::make_mut(&mut self.live)
-            .get_mut(&removed.table)
-            .expect("the table of a live file is listed")
-            .remove(&removed);
-        self.file_bytes -= removed.bytes;
-        self.file_rows -= removed.rows;
+        self.live_list_of(&removed).remove(&removed);
+        if !removed.is_last_values() {
+            self.file_bytes -= removed.bytes;
+            self.file_rows -= removed.rows;
+        }
         Some(removed)
     }
 
@@ -477,7 +496,7 @@ impl ShardState {
     pub(in crate::shard) fn unused_paths(&self, mut on_disk: BTreeSet<String>) -> BTreeSet<String> {
         let staged = self.staged.values().map(|staged| &staged.file);
         let needed = staged.filter(|file| self.may_be_referenced(file));
-        for file in self.live.values().flatten().chain(needed) {
+        for file in self.live_by_path.values().chain(needed) {
             on_disk.remove(&file.path);
         }
         on_disk.extend(self.purger.paths().cloned());
@@ -517,6 +536,9 @@ impl ShardState {
     /// it has rows after the flushed index, or if it is a compaction output and live inputs start
     /// and end at the same indexes. The outputs of a competing compaction do not count as inputs.
     fn may_be_referenced(&self, file: &FileMeta) -> bool {
+        if file.is_last_values() {
+            return file.deletes_applied >= self.manifest.min_last_values_index;
+        }
         // Levels saturate at the maximum.
         let inputs = self
             .live

@@ -104,7 +104,11 @@ pub(super) struct ShardState {
     behind: Option<Box<BehindState>>,
     /// The files that reads use. Equal to the manifest's files unless the replica is behind.
     live: LiveFiles,
-    /// The same files by path.
+    /// The live last-value files, which `live` omits.
+    last_values: LiveFiles,
+    /// See [`ReadView::latest_readers`].
+    latest_readers: Arc<parking_lot::Mutex<BTreeSet<TableId>>>,
+    /// The files of `live` and `last_values` by path.
     live_by_path: HashMap<String, Arc<FileMeta>>,
     /// Files that were written or received but are not live, by path.
     staged: HashMap<String, StagedFile>,
@@ -171,6 +175,8 @@ impl ShardState {
             sealed: VecDeque::new(),
             behind: None,
             live: LiveFiles::default(),
+            last_values: LiveFiles::default(),
+            latest_readers: Arc::default(),
             live_by_path: HashMap::new(),
             staged: HashMap::new(),
             cutoffs: Arc::new(manifest.cutoffs.clone()),
@@ -430,7 +436,8 @@ impl ShardState {
             // All live files of these tables predate the drop.
             let live_files: Vec<Arc<FileMeta>> = tables
                 .iter()
-                .filter_map(|table| self.live.get(table))
+                .flat_map(|table| [self.live.get(table), self.last_values.get(table)])
+                .flatten()
                 .flatten()
                 .cloned()
                 .collect();
@@ -501,6 +508,8 @@ impl ShardState {
             schema_fences: self.manifest.schema_fences.clone(),
             tombstones: self.tombstones.clone(),
             last_cache: self.last_cache.clone(),
+            last_values: self.last_values.clone(),
+            latest_readers: self.latest_readers.clone(),
             parquet,
         }
     }
@@ -585,7 +594,7 @@ impl ShardState {
                 + self.sealed.iter().map(|sealed| sealed.rows).sum::<usize>())
                 as u64,
             memtable_bytes: self.memtable_bytes(),
-            files: self.live_by_path.len() as u64,
+            files: (self.live_by_path.len() - self.last_values.values().flatten().count()) as u64,
             file_bytes: self.file_bytes,
             file_rows: self.file_rows,
             edits_behind: self.edits_behind(),
