@@ -20,13 +20,14 @@
 
 #![allow(
     unsafe_code,
-    reason = "mapping a file and unmapping its pages are unsafe operations"
+    reason = "mapping a file, unmapping its pages and calling libc are unsafe operations"
 )]
 
 use std::fs::File;
 use std::io;
 use std::num::NonZeroU64;
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 
 use memmap2::{Advice, MmapMut, MmapOptions, UncheckedAdvice};
@@ -140,6 +141,23 @@ impl Segment for MappedSegment {
         mapping.populate(&range)?;
         mapping.map[range].copy_from_slice(bytes);
         Ok(())
+    }
+
+    fn start_writeback(&self) -> io::Result<()> {
+        self.mapping.lock().prepare_sync()?;
+        // SAFETY: The call takes no pointers, and `file` keeps the descriptor open.
+        let status = unsafe {
+            libc::sync_file_range(self.file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE)
+        };
+        if status == 0 {
+            return Ok(());
+        }
+        let error = io::Error::last_os_error();
+        match Errno::from_io_error(&error) {
+            // Some sandboxes lack the call. The sync then writes the pages.
+            Some(Errno::NOSYS | Errno::OPNOTSUPP | Errno::INVAL | Errno::PERM) => Ok(()),
+            _ => Err(error),
+        }
     }
 
     /// Syncs every store so far, including those outside the range.
@@ -260,7 +278,7 @@ mod tests {
         fn stores_are_readable_at_once_and_survive_syncs(
             len in prop::sample::select(vec![32 * BLOCK_BYTES, 100_001]),
             steps in prop::collection::vec(
-                (0..6, prop_oneof![0..20_000usize, Just(BLOCK_BYTES)]),
+                (0..7, prop_oneof![0..20_000usize, Just(BLOCK_BYTES)]),
                 1..40,
             ),
         ) {
@@ -269,6 +287,7 @@ mod tests {
                 match step {
                     0 => end = end.saturating_sub(bytes),
                     1 => segment.sync(0, end as u64).unwrap(),
+                    2 => segment.start_writeback().unwrap(),
                     _ => {
                         let range = end..(end + bytes).min(len);
                         range.clone().for_each(|i| expected[i] = (i % 251 + number) as u8);

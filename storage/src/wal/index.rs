@@ -18,6 +18,10 @@ pub(super) struct WalIndex {
     /// Number of truncations so far. Offsets that a reader obtained before a truncation may be
     /// overwritten after it.
     pub(super) truncations: u64,
+    /// The index before which the records are purged, although their segment may still be here.
+    purged_before: LogIndex,
+    /// The size of the unpurged records just before recent purges. It halves with each purge.
+    pub(super) peak_bytes: u64,
 }
 
 /// A segment and the offsets of its records.
@@ -116,6 +120,27 @@ impl WalIndex {
                 .collect(),
             bytes: begin..indexed.end_of(from + count - 1),
         })
+    }
+
+    /// Records that the records before `upto` are being purged.
+    pub(super) fn record_purge(&mut self, upto: LogIndex) {
+        self.peak_bytes = self.unpurged_bytes().max(self.peak_bytes / 2);
+        self.purged_before = self.purged_before.max(upto);
+    }
+
+    /// Returns the size to which the log grows between purges: its write rate times the interval
+    /// between flushes. Segments and their pool are sized by it.
+    pub(super) fn working_set_bytes(&self) -> u64 {
+        self.unpurged_bytes().max(self.peak_bytes)
+    }
+
+    fn unpurged_bytes(&self) -> u64 {
+        let unpurged = |indexed: &IndexedSegment| {
+            let purged_count = self.purged_before.0.saturating_sub(indexed.first.0) as usize;
+            let first_offset = indexed.offsets.get(purged_count);
+            first_offset.map_or(0, |offset| indexed.end - u64::from(*offset))
+        };
+        self.segments.iter().map(unpurged).sum()
     }
 
     /// Returns the total size of all records in bytes.

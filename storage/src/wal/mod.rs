@@ -116,7 +116,8 @@ pub struct WalOptions {
     pub syncer: Syncer,
     /// The WAL directory.
     pub dir: PathBuf,
-    /// Size of the first segment in bytes. Later segments double in size up to `max_segment_bytes`.
+    /// Size of the first and smallest segment in bytes. Later segments are about as large as the log
+    /// grows between purges, up to `max_segment_bytes`.
     pub first_segment_bytes: u64,
     /// Maximum segment size in bytes.
     pub max_segment_bytes: u64,
@@ -230,8 +231,8 @@ impl Wal {
 
     /// Appends a mark to a fully synced log and saves the durable end in the hard state. Recovery
     /// then treats a corrupt last record or a missing last segment as corruption, not as a torn
-    /// tail. Call this on clean shutdown; the sync threads also append a mark after 100 ms of
-    /// inactivity.
+    /// tail. Call this on clean shutdown; the sync threads also append a mark to a log that
+    /// has become idle.
     pub fn write_mark(&mut self) -> Result<()> {
         self.log
             .write_mark()
@@ -300,6 +301,14 @@ impl WalSpace {
     /// state cannot be checked immediately.
     pub fn is_available(&self, bytes: u64) -> bool {
         self.log.has_space_nonblocking(bytes)
+    }
+
+    /// Deletes the pooled segments that only a busy log needs. Call this when nothing has been
+    /// appended for a long time. Blocks.
+    pub fn trim_idle(&self) {
+        self.log.index.write().peak_bytes = 0;
+        self.log.requested_bytes.store(0, Ordering::Relaxed);
+        self.log.trim_pool();
     }
 
     /// Deletes pooled segments to free disk space, keeping any reserved space. Blocks.

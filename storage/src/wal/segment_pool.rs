@@ -4,6 +4,10 @@
 //! `spare-<n>` and reused with a new random epoch once their last reader is done. If none is
 //! available, the background thread preallocates one. The pool keeps up to [`MAX_POOLED_SEGMENTS`]
 //! purged segments, preferring large ones, or only one when disk space is low.
+//!
+//! Sizes follow the log's working set, which is what it grows to between two purges. A new segment
+//! is about that large, and the pool holds at most twice as much. A quiet log therefore stays small,
+//! and a busy one rarely changes segments.
 
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
@@ -135,6 +139,36 @@ impl SegmentPool {
             .collect()
     }
 
+    /// Takes for deletion the files without readers that are longer than `max_len`, and then the
+    /// shortest ones until the rest fit in `max_total` bytes. Keeps the shortest ready file that
+    /// can back a reservation of `reserved` bytes.
+    fn take_excess(&mut self, max_len: u64, max_total: u64, reserved: Option<u64>) -> Vec<PathBuf> {
+        self.refresh();
+        let ready = self
+            .ready
+            .iter()
+            .map(|free| (free.file.len(), free.path.clone()));
+        let mut files: Vec<(u64, PathBuf)> = ready.collect();
+        let backing = (files.iter())
+            .filter(|(len, _)| reserved.is_some_and(|reserved| *len >= reserved))
+            .min()
+            .cloned();
+        files.extend(self.unopened.iter().map(|(path, len)| (*len, path.clone())));
+        files.sort_unstable_by(|a, b| b.cmp(a));
+        let (mut total, mut excess) = (0, Vec::new());
+        for file in files {
+            if backing.as_ref() == Some(&file) || (file.0 <= max_len && total + file.0 <= max_total)
+            {
+                total += file.0;
+            } else {
+                excess.push(file.1);
+            }
+        }
+        self.ready.retain(|free| !excess.contains(&free.path));
+        self.unopened.retain(|(path, _)| !excess.contains(path));
+        excess
+    }
+
     /// Moves all pooled files to `discarded`, and pools `replacement` instead.
     pub(super) fn discard_all(&mut self, replacement: FreeSegment) {
         let ready = std::mem::replace(&mut self.ready, vec![replacement]);
@@ -162,6 +196,35 @@ pub(super) fn parse_pool_file_number(path: &Path) -> Option<u64> {
 }
 
 impl WalInner {
+    /// Returns the size for a new segment: enough for the working set and for two space requests
+    /// like the last, within the configured limits.
+    pub(super) fn next_segment_bytes(&self) -> u64 {
+        let requested = self.requested_bytes.load(Ordering::Relaxed);
+        let wanted = self.index.read().working_set_bytes().max(2 * requested);
+        wanted
+            .next_power_of_two()
+            .clamp(self.first_segment_bytes, self.max_segment_bytes)
+    }
+
+    /// Deletes the pooled segments that are too large or too many for the working set.
+    pub(super) fn trim_pool(&self) {
+        let requested = self.requested_bytes.load(Ordering::Relaxed);
+        let reserved = (self.tail.lock().free_bytes() < requested).then_some(requested);
+        let max_len = 2 * self.next_segment_bytes().max(requested);
+        let max_total = max_len.max(2 * self.index.read().working_set_bytes());
+        let recycle_guard = self.recycle_lock.lock();
+        if self.ensure_running().is_err() {
+            return;
+        }
+        let excess = self.pool.lock().take_excess(max_len, max_total, reserved);
+        excess.iter().for_each(|path| self.remove_pool_file(path));
+        drop(recycle_guard);
+        if !excess.is_empty() {
+            // One of them may have been meant as the next segment.
+            self.tail.lock().preallocation_requested = false;
+        }
+    }
+
     /// Returns a file for the next segment, from the pool or newly created.
     pub(super) fn take_free_segment(&self, min_bytes: u64) -> Result<FreeSegment> {
         if let Some(free_segment) = self.pool.lock().take(min_bytes) {
@@ -230,10 +293,16 @@ impl WalInner {
         if self.has_space(bytes) {
             return Ok(());
         }
-        // Rare, because `request_preallocation` has normally triggered creation of a larger
-        // segment.
-        let free_segment = self
-            .open_or_create_free_segment(min_segment_bytes(bytes).max(self.first_segment_bytes))?;
+        // Rare, except while the log outgrows its first segments. The caller waits while the segment
+        // is zero-filled, so leave room for only one more request.
+        let min_bytes = min_segment_bytes(bytes);
+        let len = (2 * min_bytes).clamp(self.first_segment_bytes, self.max_segment_bytes);
+        let free_segment = match self.open_or_create_free_segment(len.max(min_bytes)) {
+            Err(Error::DiskFull { .. }) if len > min_bytes => {
+                self.open_or_create_free_segment(min_bytes.max(self.first_segment_bytes))?
+            }
+            result => result?,
+        };
         self.pool.lock().ready.push(free_segment);
         Ok(())
     }
@@ -490,6 +559,47 @@ mod tests {
             .map(|path| fs.open(&path).unwrap().len().unwrap())
             .collect();
         assert_eq!(lengths, [16 * SEGMENT_BYTES; MAX_POOLED_SEGMENTS]);
+    }
+
+    fn disk_bytes(fs: &FaultInjectionFileSystem) -> u64 {
+        fs.files().iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Appends `per_purge` records of 1 kB and purges them, `rounds` times. Returns the next index.
+    fn append_and_purge(wal: &mut Wal, first: u64, rounds: u64, per_purge: u64) -> u64 {
+        (0..rounds).fold(first, |start, _| {
+            append(wal, start..start + per_purge, 1);
+            wal.purge(LogIndex(start + per_purge)).unwrap();
+            start + per_purge
+        })
+    }
+
+    #[test]
+    fn disk_use_follows_the_bytes_between_purges() {
+        let fs = FaultInjectionFileSystem::new(1);
+        let mut wal = open_with(&fs, 64 << 20);
+        let next = append_and_purge(&mut wal, 0, 100, 25);
+        assert!(disk_bytes(&fs) < 128 << 10, "{:?}", fs.files());
+
+        let next = append_and_purge(&mut wal, next, 4, 400);
+        assert_eq!(
+            wal.log.tail.lock().active.as_ref().unwrap().len(),
+            512 << 10
+        );
+
+        append_and_purge(&mut wal, next, 60, 25);
+        assert!(disk_bytes(&fs) < 256 << 10, "{:?}", fs.files());
+    }
+
+    #[test]
+    fn idle_wal_gives_up_its_large_pooled_segments() {
+        let fs = FaultInjectionFileSystem::new(1);
+        let mut wal = open_with(&fs, 16 * SEGMENT_BYTES);
+        let next = append_and_purge(&mut wal, 0, 1, 700);
+        assert!(disk_bytes(&fs) > 5 * 16 * SEGMENT_BYTES);
+        wal.space().trim_idle();
+        assert!(disk_bytes(&fs) < 2 * 16 * SEGMENT_BYTES, "{:?}", fs.files());
+        append(&mut wal, next..next + 200, 2);
     }
 
     #[test]

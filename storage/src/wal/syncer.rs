@@ -1,11 +1,12 @@
 //! Per-disk WAL threads: a few that sync all WALs on the disk, and one that preallocates and
 //! recycles segments.
 //!
-//! Each WAL is assigned to one sync thread. The thread takes all queued requests, syncs each WAL
-//! once up to its newest record, and runs that WAL's callbacks. New requests accumulate during the
-//! sync, which provides group commit without a timer. Two threads let two shards sync concurrently;
-//! more would only wait for the disk. A WAL that is idle for [`IDLE_MARK_DELAY`] after a sync gets
-//! a mark (see [`record`](super::record)).
+//! Each WAL is assigned to one sync thread. The thread takes all queued requests and completes them
+//! in one round: it starts the writeback of every WAL, syncs each, and then runs the callbacks. The
+//! disk therefore writes all WALs at once, and each sync after the first finds little left to do.
+//! New requests accumulate during a round, which provides group commit without a timer. A second
+//! thread lets one round fill while another waits for the disk. A WAL that has become idle gets a
+//! mark (see [`record`](super::record)).
 //!
 //! Both queues are bounded. A full request queue blocks `sync_async`. If the job queue is full,
 //! preallocation is skipped and the appender creates the segment itself, while recycling runs on
@@ -36,9 +37,12 @@ const SYNC_THREADS: usize = 2;
 /// Maximum number of queued requests per sync thread.
 const MAX_QUEUED_REQUESTS: usize = 1024;
 /// Maximum number of queued background jobs.
-const MAX_QUEUED_JOBS: usize = 64;
-/// Idle time after a sync before a mark is appended.
+const MAX_QUEUED_JOBS: usize = 4096;
+/// Idle time of a sync thread before it appends marks to its WALs.
 const IDLE_MARK_DELAY: Duration = Duration::from_millis(100);
+/// Idle time of a WAL before it gets a mark even though its thread is busy. A mark costs a sync, and
+/// with many shards, each may be written only a few times per second under full load.
+const BUSY_MARK_DELAY: Duration = Duration::from_secs(1);
 
 /// The sync threads for all WALs on one disk. Clones share the threads, which exit when the last
 /// clone is dropped.
@@ -134,7 +138,7 @@ pub(super) struct SyncRequest {
 pub(super) enum SegmentJob {
     /// Preallocates a segment of this length.
     Preallocate(Arc<WalInner>, u64),
-    /// Recycles purged segments.
+    /// Recycles purged segments, and deletes the pooled ones that are no longer needed.
     Recycle(Arc<WalInner>),
 }
 
@@ -198,7 +202,7 @@ impl Syncer {
 
     pub(super) fn request_sync(&self, request: SyncRequest) {
         let result = match &self.threads {
-            None => return sync_and_notify(request.log.clone(), vec![request]),
+            None => return complete_round(&mut vec![request]),
             Some(threads) => threads.queues.0[request.log.sync_queue].push(request),
         };
         if let Err(request) = result {
@@ -229,7 +233,10 @@ impl SegmentJob {
     fn run(self) {
         match self {
             SegmentJob::Preallocate(log, len) => log.preallocate(len),
-            SegmentJob::Recycle(log) => log.recycle_purged(),
+            SegmentJob::Recycle(log) => {
+                log.recycle_purged();
+                log.trim_pool();
+            }
         }
     }
 }
@@ -254,11 +261,53 @@ impl Drop for CloseOnDrop<'_> {
     }
 }
 
-/// Completes all `requests` of one WAL with a single sync.
-fn sync_and_notify(log: Arc<WalInner>, requests: Vec<SyncRequest>) {
-    let result = log.sync();
-    for request in requests {
-        (request.done)(result.clone().map(|()| SyncReceipt { last: request.upto }));
+/// Completes all `requests` with one sync per WAL, and leaves the vector empty.
+fn complete_round(requests: &mut Vec<SyncRequest>) {
+    // The sort is stable, so the callbacks of a WAL run in the order of its requests.
+    requests.sort_by_key(|request| Arc::as_ptr(&request.log));
+    let by_log = || requests.chunk_by(|a, b| Arc::ptr_eq(&a.log, &b.log));
+    if by_log().count() > 1 {
+        by_log().for_each(|of_log| of_log[0].log.start_writeback());
+    }
+    let results: Vec<_> = by_log()
+        .flat_map(|of_log| std::iter::repeat_n(of_log[0].log.sync(), of_log.len()))
+        .collect();
+    // Run the callbacks together, so that the tasks that they wake can share their messages.
+    for (request, result) in requests.drain(..).zip(results) {
+        (request.done)(result.map(|()| SyncReceipt { last: request.upto }));
+    }
+}
+
+/// The WALs of one thread that were synced but have no mark yet.
+#[derive(Default)]
+struct UnmarkedLogs {
+    /// The time of each WAL's last sync, oldest first.
+    logs: Vec<(Instant, Weak<WalInner>)>,
+}
+
+impl UnmarkedLogs {
+    fn record_round(&mut self, requests: &[SyncRequest], now: Instant) {
+        let mut synced: Vec<&Arc<WalInner>> = requests.iter().map(|request| &request.log).collect();
+        synced.sort_unstable_by_key(|log| Arc::as_ptr(*log));
+        synced.dedup_by_key(|log| Arc::as_ptr(*log));
+        self.logs.retain(|(_, other)| {
+            synced
+                .binary_search_by_key(&other.as_ptr(), |log| Arc::as_ptr(*log))
+                .is_err()
+        });
+        self.logs
+            .extend(synced.into_iter().map(|log| (now, Arc::downgrade(log))));
+    }
+
+    /// Returns the time at which the next mark is due.
+    fn deadline(&self) -> Option<Instant> {
+        let (oldest, newest) = (self.logs.first()?.0, self.logs.last()?.0);
+        Some((newest + IDLE_MARK_DELAY).min(oldest + BUSY_MARK_DELAY))
+    }
+
+    /// Removes and returns the WAL that has been idle longest, if its mark is due.
+    fn pop_due(&mut self, now: Instant) -> Option<Weak<WalInner>> {
+        (self.deadline()? <= now).then(|| self.logs.remove(0).1)
     }
 }
 
@@ -266,33 +315,22 @@ fn sync_until_closed(queue: &SyncQueue) {
     // Close the queue on any exit, including a panic, so that no caller waits forever.
     let _close_guard = CloseOnDrop(queue);
     let mut pending: Vec<SyncRequest> = Vec::new();
-    // WALs that were synced but have no mark yet, longest idle first.
-    let mut idle: Vec<(Instant, Weak<WalInner>)> = Vec::new();
-    while queue.drain_into(
-        idle.first().map(|(since, _)| *since + IDLE_MARK_DELAY),
-        &mut pending,
-    ) {
-        while let Some(first) = pending.first() {
-            let log = first.log.clone();
-            let requests = pending
-                .extract_if(.., |request| Arc::ptr_eq(&request.log, &log))
-                .collect();
-            idle.retain(|(_, other)| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(&log)));
-            idle.push((Instant::now(), Arc::downgrade(&log)));
-            sync_and_notify(log, requests);
-        }
-        let due = idle.partition_point(|(since, _)| since.elapsed() >= IDLE_MARK_DELAY);
-        for (_, log) in idle.drain(..due) {
-            if let Some(log) = log.upgrade()
-                && let Err(error) = log.write_mark()
-            {
-                // The owner gets the error on its next append, unless the replica has been removed.
-                match &*error {
-                    Error::Closed { .. } | Error::Stopped { .. } => {
-                        tracing::debug!(log = %log.name(), %error, "skipped WAL mark")
-                    }
-                    _ => tracing::error!(log = %log.name(), %error, "failed to write WAL mark"),
+    let mut unmarked = UnmarkedLogs::default();
+    while queue.drain_into(unmarked.deadline(), &mut pending) {
+        unmarked.record_round(&pending, Instant::now());
+        complete_round(&mut pending);
+        // Write one mark at a time, so that a request never waits for the marks of all WALs.
+        if let Some(log) = unmarked
+            .pop_due(Instant::now())
+            .and_then(|log| log.upgrade())
+            && let Err(error) = log.write_mark()
+        {
+            // The owner gets the error on its next append, unless the replica has been removed.
+            match &*error {
+                Error::Closed { .. } | Error::Stopped { .. } => {
+                    tracing::debug!(log = %log.name(), %error, "skipped WAL mark")
                 }
+                _ => tracing::error!(log = %log.name(), %error, "failed to write WAL mark"),
             }
         }
     }

@@ -278,9 +278,26 @@ impl WalInner {
         let threshold = self.requested_bytes.load(Ordering::Relaxed) + active.len() / 8;
         if !tail.preallocation_requested && tail.free_bytes() <= threshold.max(active.len() / 2) {
             tail.preallocation_requested = true;
-            let len = (active.len() * 2).clamp(self.first_segment_bytes, self.max_segment_bytes);
+            let len = self.next_segment_bytes();
             self.syncer
                 .submit_job(SegmentJob::Preallocate(self.clone(), len));
+        }
+    }
+
+    /// Starts writing the unsynced records of the active segment to the disk. A failure stops the
+    /// WAL, which the next sync reports.
+    pub(super) fn start_writeback(&self) {
+        let _sync_guard = self.sync_lock.lock();
+        let unsynced = {
+            let tail = self.tail.lock();
+            tail.active.clone().filter(|_| tail.unsynced_bytes() > 0)
+        };
+        if let Some(active) = unsynced
+            && self.stopped.get().is_none()
+            && let Err(source) = active.writable().start_writeback()
+        {
+            let path = active.current_path().to_owned();
+            self.stop(Error::SyncFailed { path, source });
         }
     }
 
@@ -538,6 +555,7 @@ impl WalInner {
         let purged: Vec<Arc<LogSegment>> = {
             let tail = self.tail.lock();
             let mut index = self.index.write();
+            index.record_purge(upto);
             // Keep the active segment and any segment that is not yet synced.
             let oldest_unsynced = tail
                 .unsynced_full
@@ -552,10 +570,8 @@ impl WalInner {
                 .count();
             index.segments.drain(..count).map(|s| s.segment).collect()
         };
-        if !purged.is_empty() {
-            self.pool.lock().purged.extend(purged);
-            self.syncer.submit_job(SegmentJob::Recycle(self.clone()));
-        }
+        self.pool.lock().purged.extend(purged);
+        self.syncer.submit_job(SegmentJob::Recycle(self.clone()));
         Ok(())
     }
 

@@ -47,6 +47,48 @@ fn shared_syncer_serves_several_wals_with_readers_on_the_local_file_system() {
 }
 
 #[test]
+fn records_of_wals_that_are_synced_in_one_round_survive_a_power_loss() {
+    const WALS: usize = 12;
+    let (disk, syncer) = (FaultInjectionFileSystem::new(1), Syncer::start());
+    let options_of = |disk: &FaultInjectionFileSystem, shard: usize| WalOptions {
+        syncer: syncer.clone(),
+        dir: PathBuf::from(format!("shard-{shard}/log")),
+        ..options(disk)
+    };
+    let mut wals: Vec<Wal> = (0..WALS)
+        .map(|shard| Wal::open(options_of(&disk, shard)).unwrap().0)
+        .collect();
+    let written = records(0..20, 700);
+    for batch in written.chunks(2) {
+        // The callbacks wait for the test, so the requests behind the first ones share a round.
+        let (tx, rx) = mpsc::sync_channel(0);
+        for (shard, wal) in wals.iter_mut().enumerate() {
+            for record in batch {
+                let (appended, tx) = (
+                    append(wal, std::slice::from_ref(record)).unwrap(),
+                    tx.clone(),
+                );
+                let disk = disk.clone();
+                wal.sync_async(
+                    appended,
+                    Box::new(move |synced| {
+                        let last = synced.unwrap().last();
+                        tx.send((shard, last, disk.power_loss(last.0))).unwrap();
+                    }),
+                );
+            }
+        }
+        drop(tx);
+        let completions: Vec<_> = rx.into_iter().collect();
+        assert_eq!(completions.len(), WALS * batch.len());
+        for (shard, last, crashed) in completions {
+            let (wal, opened) = Wal::open(options_of(&crashed, shard)).unwrap();
+            assert!(read_all(&wal, &opened).starts_with(&written[..=last.0 as usize]));
+        }
+    }
+}
+
+#[test]
 fn reader_concurrent_with_truncation_sees_old_or_new_records_and_no_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let (mut wal, _) = Wal::open(WalOptions {
