@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::membership::{MembershipController, STEP_TIMEOUT};
 use super::move_progress::{MoveAttempt, MoveProgress};
-use super::poll_schedule::{PROBE_BATCH_SIZE, PollSchedule};
+use super::poll_schedule::{PROBE_BATCH_SIZE, PollSchedule, SETTLED_BATCH_SIZE};
 use crate::config::DEFAULT_DEAD_NODE_TIMEOUT;
 use crate::context::NodeContext;
 use crate::controller::node_health::NodeHealth;
@@ -434,12 +434,19 @@ impl Balancer {
         liveness: &NodeLiveness,
     ) -> Result<Option<ActiveMoves>> {
         let mut active_moves = ActiveMoves {
-            movable: BTreeSet::new(),
+            movable: state.placements.keys().copied().collect(),
             slots: MoveSlots::new(self.context.options.moves.max_per_node),
         };
+        // A shard moves only after a probe. Those are wasted if no shard would move anyway.
+        let batch_size = match Self::plan_move(state, balancer_state, liveness, &active_moves) {
+            Some(_) => PROBE_BATCH_SIZE,
+            None => SETTLED_BATCH_SIZE,
+        };
+        active_moves.movable.clear();
+        let moving = balancer_state.moves.keys().copied();
         let shards = balancer_state
             .schedule
-            .next_shards(state, balancer_state.moves.keys().copied());
+            .next_shards(state, moving, batch_size);
         for report in self.collect_leader_reports(&shards, liveness).await {
             let (shard, voters) = (report.shard, &report.voters);
             let placement = &state.placements[&shard];

@@ -26,6 +26,9 @@ use crate::rpc::{ConnectionClass, PeerClient};
 
 /// Interval between probes. Each probe of a suspected leader triggers a pre-vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The followed leaders are determined once in this many polls, because that visits every replica.
+/// A new leader is probed well before its lease can expire.
+const POLLS_PER_LEADER_SCAN: u64 = 4;
 /// Timeout for opening a connection during a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// A leader that is reachable again and has not been replaced after this long is no longer
@@ -104,12 +107,16 @@ impl FailureDetector {
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut history: BTreeMap<NodeId, ProbeHistory> = BTreeMap::new();
-        loop {
+        let mut leaders = Vec::new();
+        for poll in 0u64.. {
             ticks.tick().await;
             let peers = &*self.peers;
-            let leaders = self.followed_leaders();
-            history.retain(|node, _| leaders.contains(node));
+            if poll.is_multiple_of(POLLS_PER_LEADER_SCAN) {
+                leaders = self.followed_leaders();
+                history.retain(|node, _| leaders.contains(node));
+            }
             let probes = leaders
+                .clone()
                 .into_iter()
                 .map(|node| async move { (node, probe(peers, node).await) });
             for (node, result) in futures::future::join_all(probes).await {
@@ -175,7 +182,7 @@ async fn start_pre_vote<SM: RaftStateMachine<TypeConfig>>(
     dead: NodeId,
     suspected_for: Duration,
 ) {
-    if followed_leader(raft, log) != Some(dead) {
+    if followed_leader(raft, log) != Some(dead) || log.lease().is_granted(log.vote()) {
         return;
     }
     let me = *raft.node_id();

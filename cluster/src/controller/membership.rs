@@ -32,6 +32,7 @@ use crate::metadata::{self, MetadataClient};
 use crate::node_info::NodeInfo;
 use crate::node_info::NodeState;
 use crate::raft::group::{self, GroupId, GroupMember, Membership, TypeConfig};
+use crate::raft::lease;
 use crate::raft::status::{is_caught_up, is_superseded};
 use crate::replica::{PARTITION_TIMEOUT, Replica};
 use crate::replica_manager::ReplicaManager;
@@ -282,6 +283,11 @@ impl MembershipController {
             let Some(member) = membership.get_node(&node.0) else {
                 continue;
             };
+            // Only the expected replica confirms node heartbeats.
+            let confirmed_at = (replica.log().lease()).confirmed_at(metrics.current_term, node.0);
+            if confirmed_at.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
+                continue;
+            }
             // An unreachable member may still have the expected replica.
             let Some(replica_id) = self.probe_replica_id(group, node).await else {
                 continue;
@@ -320,6 +326,7 @@ impl MembershipController {
                 component: Component::Other(format!("membership change of group {group}")),
                 reason,
             };
+            lease::renew(raft).await;
             raft.change_membership(change, false)
                 .await
                 .map_err(|e| to_error(e.to_string()))?;
@@ -356,6 +363,7 @@ impl MembershipController {
         // reported, so a stalled move would never be reverted.
         if is_joint && !target_ids.is_subset(&voters) {
             let finish_joint_change = ChangeMembers::AddVoterIds(BTreeSet::from([local_id.0]));
+            lease::renew(raft).await;
             return raft
                 .change_membership(finish_joint_change, false)
                 .await
@@ -379,6 +387,7 @@ impl MembershipController {
                 rpc: info.rpc.clone(),
             };
             tracing::info!(%group, node = info.name, "adding learner");
+            lease::renew(raft).await;
             raft.add_learner(new_node.0, member, false)
                 .await
                 .map_err(|e| to_error("learner addition", e.to_string()))?;
@@ -409,6 +418,7 @@ impl MembershipController {
                 && (!grows_from_two || self.voters_have_expected_replicas(group, &membership).await)
             {
                 let change = ChangeMembers::ReplaceAllVoters(next_voters.clone());
+                lease::renew(raft).await;
                 raft.change_membership(change, false)
                     .await
                     .map_err(|e| to_error("membership change", e.to_string()))?;
@@ -421,6 +431,7 @@ impl MembershipController {
             .iter()
             .find(|id| !is_joint && !next_voters.contains(id) && !voters.contains(id))
         {
+            lease::renew(raft).await;
             raft.change_membership(
                 ChangeMembers::RemoveNodes(BTreeSet::from([*obsolete_member])),
                 false,
@@ -455,14 +466,8 @@ impl MembershipController {
         SM: RaftStateMachine<TypeConfig>,
     {
         let metrics = raft.metrics().borrow_watched().clone();
-        // This node may have transferred leadership already without having learned of its
-        // successor.
-        if metrics
-            .last_quorum_acked
-            .is_none_or(|at| openraft::Instant::elapsed(&at.into_inner()) > PARTITION_TIMEOUT)
-        {
-            return Ok(None);
-        }
+        let is_confirmed =
+            lease::raft_ack_age(&metrics).is_some_and(|age| age <= PARTITION_TIMEOUT);
         let is_voter = |node: NodeId| {
             metrics
                 .membership_config
@@ -478,6 +483,11 @@ impl MembershipController {
                     .await
                     .contains(&to.0)
             {
+                // This node may have transferred leadership already without having learned of its
+                // successor.
+                if !(is_confirmed || (raft.is_leader() && lease::renew(raft).await)) {
+                    break;
+                }
                 // After a transfer this node is no longer the leader, even if no successor is
                 // elected.
                 if self.node_health.cannot_vote()

@@ -7,6 +7,7 @@ pub(crate) mod balancer;
 pub(crate) mod erasure;
 pub(crate) mod failure_detector;
 pub(crate) mod gossip;
+pub(crate) mod heartbeats;
 pub(crate) mod membership;
 mod move_progress;
 pub(crate) mod node_health;

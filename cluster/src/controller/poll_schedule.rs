@@ -2,7 +2,7 @@
 //!
 //! A small cluster is probed in full every time. A large one is probed in round-robin batches,
 //! which limits the cost of a pass. Shards that are being moved are probed in every pass, because
-//! the next move waits for them.
+//! the next move waits for them. While the placement needs no change, only a few other shards are.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +13,8 @@ use crate::state::operations::{OperationKind, OperationState};
 
 /// Maximum number of nodes, and of shard leaders, in one round-robin batch.
 pub(crate) const PROBE_BATCH_SIZE: usize = 256;
+/// Number of shard leaders in a batch while the placement needs no change.
+pub(crate) const SETTLED_BATCH_SIZE: usize = 8;
 /// Nodes that store no data are probed once in this many passes.
 const POLLS_PER_STATELESS_PROBE: u64 = 10;
 
@@ -36,19 +38,28 @@ impl PollSchedule {
             .keys()
             .copied()
             .partition(|node| storage_nodes.contains(node));
-        let mut selected = next_batch(&storage_nodes, &mut self.last_storage_node);
+        let mut selected = next_batch(
+            &storage_nodes,
+            &mut self.last_storage_node,
+            PROBE_BATCH_SIZE,
+        );
         if self.polls.is_multiple_of(POLLS_PER_STATELESS_PROBE) {
-            selected.extend(next_batch(&stateless_nodes, &mut self.last_stateless_node));
+            selected.extend(next_batch(
+                &stateless_nodes,
+                &mut self.last_stateless_node,
+                PROBE_BATCH_SIZE,
+            ));
         }
         selected
     }
 
     /// Returns the shards whose leaders are probed for their voters: those in `moving`, those with
-    /// a running move in the metadata, and the next round-robin batch.
+    /// a running move in the metadata, and the next `batch_size` shards in turn.
     pub(crate) fn next_shards(
         &mut self,
         state: &ClusterState,
         moving: impl Iterator<Item = ShardId>,
+        batch_size: usize,
     ) -> Vec<ShardId> {
         let all: Vec<ShardId> = state.placements.keys().copied().collect();
         let running_moves = state.operations.operations().iter().filter(|operation| {
@@ -56,7 +67,7 @@ impl PollSchedule {
         });
         let selected: BTreeSet<ShardId> = moving
             .chain(running_moves.map(|operation| operation.shard))
-            .chain(next_batch(&all, &mut self.last_shard))
+            .chain(next_batch(&all, &mut self.last_shard, batch_size))
             .collect();
         selected.into_iter().collect()
     }
@@ -64,14 +75,9 @@ impl PollSchedule {
 
 /// Returns the next batch after the cursor `last`, wrapping around, and advances the cursor. `all`
 /// must be sorted.
-fn next_batch<T: Copy + Ord>(all: &[T], last: &mut Option<T>) -> Vec<T> {
+fn next_batch<T: Copy + Ord>(all: &[T], last: &mut Option<T>, size: usize) -> Vec<T> {
     let (before, after) = all.split_at(all.partition_point(|item| Some(*item) <= *last));
-    let batch: Vec<T> = after
-        .iter()
-        .chain(before)
-        .take(PROBE_BATCH_SIZE)
-        .copied()
-        .collect();
+    let batch: Vec<T> = after.iter().chain(before).take(size).copied().collect();
     *last = batch.last().copied();
     batch
 }
@@ -129,7 +135,7 @@ mod tests {
                 (1..=nodes).map(NodeId).collect::<Vec<_>>()
             );
             assert_eq!(
-                schedule.next_shards(&state, iter::empty()),
+                schedule.next_shards(&state, iter::empty(), PROBE_BATCH_SIZE),
                 (0..200).map(ShardId).collect::<Vec<_>>()
             );
         }
@@ -142,7 +148,7 @@ mod tests {
         for _ in 0..40 {
             let (selected, leaders) = (
                 schedule.next_nodes(&state),
-                schedule.next_shards(&state, iter::empty()),
+                schedule.next_shards(&state, iter::empty(), PROBE_BATCH_SIZE),
             );
             assert!(selected.len() <= 2 * PROBE_BATCH_SIZE && leaders.len() == PROBE_BATCH_SIZE);
             nodes.extend(selected);
@@ -167,11 +173,11 @@ mod tests {
             CommandResult::Done
         );
         for _ in 0..40 {
-            let selected = schedule.next_shards(&state, iter::once(tracked));
+            let selected = schedule.next_shards(&state, iter::once(tracked), SETTLED_BATCH_SIZE);
             assert!(
                 selected.contains(&placed)
                     && selected.contains(&tracked)
-                    && selected.len() <= PROBE_BATCH_SIZE + 2
+                    && selected.len() <= SETTLED_BATCH_SIZE + 2
             );
         }
     }

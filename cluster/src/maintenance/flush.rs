@@ -14,6 +14,7 @@ use storage::log_entry::{ApplyOutcome, Entry};
 use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::time::Instant;
 
+use super::idle::IdleDetector;
 use super::repair::FileRepairer;
 use super::{
     Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
@@ -37,6 +38,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct FlushWorker {
     context: MaintenanceContext,
     repairer: FileRepairer,
+    idle_detector: IdleDetector,
     /// The leader that was last logged.
     logged_leader: Option<NodeId>,
     fetch_backoff: Option<FetchBackoff>,
@@ -65,6 +67,7 @@ impl FlushWorker {
         FlushWorker {
             repairer: FileRepairer::new(context.replica.clone(), context.peers.clone()),
             context,
+            idle_detector: IdleDetector::new(Instant::now()),
             logged_leader: None,
             fetch_backoff: None,
             pending_rebuild: None,
@@ -87,7 +90,10 @@ impl FlushWorker {
             .wait_for_requests(&mut requests, self.next_delay())
             .await
         {
-            self.free_disk_space().await;
+            let is_idle = self.start_round() && waiters.is_empty();
+            if !is_idle {
+                self.free_disk_space().await;
+            }
             self.repairer.poll();
             if self.context.metadata.version() >= ClusterVersion::V8 {
                 self.context.replica.store().enable_manifest_log();
@@ -95,7 +101,7 @@ impl FlushWorker {
             self.log_leader_change();
             self.fetch_missing_files(!waiters.is_empty()).await;
             if !self.context.replica.raft().is_leader() {
-                self.run_follower_round().await;
+                self.run_follower_round(is_idle).await;
             }
             if !self.context.replica.raft().is_leader() {
                 notify_waiters(waiters, &Err(self.context.replica.not_leader_error()));
@@ -114,6 +120,11 @@ impl FlushWorker {
             }
             self.propagate_metadata().await;
             let seal = self.should_seal(&waiters);
+            if is_idle && !seal {
+                // A follower that held back the purge may have caught up.
+                self.context.purge_log().await;
+                continue;
+            }
             let result = self.context.flush(seal, &mut self.pending_edit).await;
             self.backoff = match &result {
                 Ok(flushed) => {
@@ -133,6 +144,19 @@ impl FlushWorker {
         }
     }
 
+    /// Returns whether the round that starts now has no disk work, unless it is requested.
+    fn start_round(&mut self) -> bool {
+        let replica = &self.context.replica;
+        let (stats, is_leader) = (replica.store().stats(), replica.raft().is_leader());
+        let is_behind = stats.edits_behind > 0;
+        self.idle_detector
+            .start_round(stats, is_leader, Instant::now())
+            && !is_behind
+            && self.backoff.is_none()
+            && replica.disk_space().has_ample_space()
+            && replica.stop_reason().is_none()
+    }
+
     /// Returns the maximum time to wait for a request before the next round.
     fn next_delay(&self) -> Duration {
         let fetch_backoff = self.fetch_backoff.as_ref().map(|fetch_backoff| {
@@ -149,18 +173,23 @@ impl FlushWorker {
             .unwrap_or(POLL_INTERVAL)
     }
 
-    /// Releases the log's segment pool if the disk is full or nearly so, or if a flush has run out
-    /// of space.
+    /// Releases the log's segment pool if the disk is full or nearly so, if a flush has run out of
+    /// space, or if the shard is no longer written.
     async fn free_disk_space(&self) {
         let replica = self.context.replica.clone();
+        let is_full =
+            !replica.disk_space().has_ample_space() || replica.ensure_flushes_have_space().is_err();
+        if !is_full && self.idle_detector.unchanged_for() < MAX_UNFLUSHED_AGE {
+            return;
+        }
         let release = move || {
-            if !replica.disk_space().has_ample_space()
-                || replica.ensure_flushes_have_space().is_err()
-            {
-                replica.log().release_segment_pool();
+            match is_full {
+                true => replica.log().release_segment_pool(),
+                false => replica.log().space().trim_idle(),
             }
             Ok(())
         };
+        let _permit = self.context.limiter.acquire_short_job().await;
         // This fails only during shutdown.
         let _ = run_blocking(release).await;
     }
@@ -242,11 +271,14 @@ impl FlushWorker {
     }
 
     /// Clears leader-only state and releases the files and log that a follower no longer needs.
-    async fn run_follower_round(&mut self) {
+    async fn run_follower_round(&mut self, is_idle: bool) {
         self.backoff = None;
         self.unflushed_since = None;
         self.propagated_versions = None;
         self.pending_edit = None;
+        if is_idle {
+            return self.context.purge_log().await;
+        }
         if let Err(error) = self
             .context
             .maintain_follower(self.fetch_backoff.is_some())

@@ -4,12 +4,20 @@
 //! them. Shards receive similar load, so they tend to need a job at the same time. Permits are
 //! granted in FIFO order, and a flush never waits for a compaction.
 
+use std::time::Duration;
+
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
 
 use super::MaintenanceJob;
 
 /// Minimum concurrency, so that one job can run while another waits for the disk.
 const MIN_CONCURRENCY: usize = 2;
+/// Short jobs mostly wait for the disk, so this many times as many may run.
+const SHORT_JOB_FACTOR: usize = 4;
+/// Minimum time between the periodic rounds of different shards.
+const POLL_SPACING: Duration = Duration::from_millis(2);
 
 /// The concurrency limits shared by all shards of a node.
 #[derive(Debug)]
@@ -17,6 +25,9 @@ pub(crate) struct JobLimiter {
     flushes: Semaphore,
     compactions: Semaphore,
     uploads: Semaphore,
+    short_jobs: Semaphore,
+    /// The earliest time for the next periodic round.
+    next_poll: Mutex<Instant>,
 }
 
 impl JobLimiter {
@@ -27,6 +38,8 @@ impl JobLimiter {
             flushes: Semaphore::new(concurrency),
             compactions: Semaphore::new(concurrency),
             uploads: Semaphore::new(concurrency),
+            short_jobs: Semaphore::new(SHORT_JOB_FACTOR * concurrency),
+            next_poll: Mutex::new(Instant::now()),
         }
     }
 
@@ -40,6 +53,26 @@ impl JobLimiter {
             .acquire()
             .await
             .expect("the semaphores are never closed")
+    }
+
+    /// Waits for a permit for brief disk work, such as saving a manifest.
+    pub(crate) async fn acquire_short_job(&self) -> SemaphorePermit<'_> {
+        let permit = self.short_jobs.acquire().await;
+        permit.expect("the semaphores are never closed")
+    }
+
+    /// Delays a periodic round until it is its turn. Shards are opened together, so their timers
+    /// would otherwise fire together, and each round would need a thread of its own.
+    pub(crate) async fn pace_poll(&self) {
+        let turn = {
+            let mut next_poll = self.next_poll.lock();
+            let turn = Instant::now().max(*next_poll);
+            *next_poll = turn + POLL_SPACING;
+            turn
+        };
+        if turn > Instant::now() {
+            tokio::time::sleep_until(turn).await;
+        }
     }
 
     /// Waits for a permit to upload a file. Uploads have their own limit, so that a slow object

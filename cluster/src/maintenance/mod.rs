@@ -7,7 +7,8 @@
 //! Each shard has a flush task (`flush`) and a compaction task (`compaction`), so that a long
 //! compaction never delays the flush that frees memory. The tasks run on the Raft runtime and hand
 //! their disk work to other threads, so an idle shard occupies no thread. `limiter` caps how many
-//! jobs run at once on a node. Both tasks only propose edits, which every replica applies.
+//! jobs run at once on a node, and `idle` skips disk work that has nothing to do. Both tasks only
+//! propose edits, which every replica applies.
 //!
 //! A flush that runs out of space or hits an I/O error is retried with exponential backoff. A
 //! corrupt file is skipped until it is repaired (`repair`). Any other corruption stops this shard,
@@ -18,6 +19,7 @@
 mod backoff;
 mod compaction;
 mod flush;
+mod idle;
 mod limiter;
 mod repair;
 mod tiering;
@@ -258,6 +260,7 @@ impl MaintenanceContext {
         &self,
         work: impl FnOnce(&Shard) -> storage::Result<T> + Send + 'static,
     ) -> Result<T> {
+        let _permit = self.limiter.acquire_short_job().await;
         let store = self.replica.store().clone();
         run_blocking(move || Ok(work(&store)?)).await
     }
@@ -377,11 +380,15 @@ impl MaintenanceContext {
         timeout: Duration,
     ) -> Option<Vec<(Option<TableId>, ResultSender)>> {
         let (mut stopping, mut received) = (self.stopping.clone(), Vec::new());
+        let next_poll = async {
+            tokio::time::sleep(timeout).await;
+            self.limiter.pace_poll().await;
+        };
         tokio::select! {
             biased;
             _ = stopping.wait_for(Option::is_some) => return None,
             _ = requests.recv_many(&mut received, MAX_QUEUED_REQUESTS) => {}
-            () = tokio::time::sleep(timeout) => {}
+            () = next_poll => {}
         }
         let waiters = received.into_iter().filter_map(|request| match request {
             MaintenanceRequest::Poll => None,

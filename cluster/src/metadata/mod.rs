@@ -552,7 +552,9 @@ impl MetadataClient {
     /// Returns the replication state of the voters, if this node leads the metadata group.
     pub(crate) fn voter_lags(&self) -> Option<Vec<VoterLag>> {
         let member = self.member.as_ref()?;
-        member.lag.observe(&member.raft.metrics().borrow_watched())
+        member
+            .lag
+            .observe(&member.raft.metrics().borrow_watched(), member.log.lease())
     }
 
     /// Returns whether this node leads the metadata group.

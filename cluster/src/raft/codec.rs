@@ -12,6 +12,8 @@
 //! vote response    | vote | last log id | granted u8 |
 //! snapshot         | vote | last log id | length u32 | membership … | state … |
 //! transfer         | vote | to node u64 | last log id |
+//! node heartbeat   | shard u32 | replica u128 | term u64 | matched log id | commit log id |
+//!                  | commit is current u8 | …      the response has one byte per shard: confirmed
 //! ```
 //!
 //! Integers are little-endian. An entry's kind and payload, and a snapshot's membership, are
@@ -22,7 +24,7 @@ use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::HeaderValue;
-use model::{LogIndex, Term};
+use model::{LogIndex, ReplicaId, ShardId, Term};
 use openraft::EntryPayload;
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
@@ -34,6 +36,7 @@ use storage::wal::Record;
 use crate::raft::group::{
     GroupKind, LogId, RaftEntry, Snapshot, SnapshotMeta, TypeConfig, Vote, log_id,
 };
+use crate::raft::lease::ShardHeartbeat;
 use crate::raft::log_codec::{decode_entry, decode_membership, encode_membership, encode_payload};
 use crate::raft::log_store::entry_trace;
 
@@ -45,6 +48,8 @@ const VOTE_BYTES: usize = 17;
 const LOG_ID_BYTES: usize = 17;
 /// Size of an entry's header, which precedes its trace and payload.
 const ENTRY_HEADER_BYTES: usize = 22;
+/// Size of one shard's part of a node heartbeat.
+const HEARTBEAT_BYTES: usize = 29 + 2 * LOG_ID_BYTES;
 /// Size of one response written by [`put_append_response`].
 pub(crate) const APPEND_RESPONSE_BYTES: usize = 1 + VOTE_BYTES;
 
@@ -342,6 +347,35 @@ pub(crate) fn decode_transfer(mut bytes: Bytes) -> io::Result<TransferLeaderRequ
     ))
 }
 
+pub(crate) fn encode_heartbeats(heartbeats: &[ShardHeartbeat]) -> Bytes {
+    let mut out = BytesMut::with_capacity(heartbeats.len() * HEARTBEAT_BYTES);
+    for heartbeat in heartbeats {
+        out.put_u32_le(heartbeat.shard.0);
+        out.put_u128_le(heartbeat.replica.0);
+        out.put_u64_le(heartbeat.term);
+        put_log_id(&mut out, heartbeat.matched.as_ref());
+        put_log_id(&mut out, heartbeat.commit.as_ref());
+        out.put_u8(u8::from(heartbeat.is_commit_current));
+    }
+    out.freeze()
+}
+
+pub(crate) fn decode_heartbeats(mut bytes: &[u8]) -> io::Result<Vec<ShardHeartbeat>> {
+    let mut heartbeats = Vec::with_capacity(bytes.len() / HEARTBEAT_BYTES);
+    while bytes.has_remaining() {
+        ensure_remaining(&bytes, HEARTBEAT_BYTES, "heartbeat")?;
+        heartbeats.push(ShardHeartbeat {
+            shard: ShardId(bytes.get_u32_le()),
+            replica: ReplicaId(bytes.get_u128_le()),
+            term: bytes.get_u64_le(),
+            matched: take_log_id(&mut bytes)?,
+            commit: take_log_id(&mut bytes)?,
+            is_commit_current: bytes.get_u8() != 0,
+        });
+    }
+    Ok(heartbeats)
+}
+
 /// Encodes a vote by itself, as the response to a vote query or a snapshot.
 pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
     let mut out = BytesMut::with_capacity(VOTE_BYTES);
@@ -544,5 +578,24 @@ mod tests {
             decode_transfer(encode_transfer(&transfer)).unwrap(),
             transfer
         );
+    }
+
+    #[test]
+    fn node_heartbeat_round_trips_and_rejects_truncation() {
+        let heartbeat = |shard, matched| ShardHeartbeat {
+            shard: ShardId(shard),
+            replica: ReplicaId(u128::MAX - 1),
+            term: 9,
+            matched,
+            commit: Some(log_id(Term(9), LogIndex(40))),
+            is_commit_current: shard == 1,
+        };
+        let sent = [
+            heartbeat(1, Some(log_id(Term(8), LogIndex(30)))),
+            heartbeat(2, None),
+        ];
+        let bytes = encode_heartbeats(&sent);
+        assert_eq!(decode_heartbeats(&bytes).unwrap(), sent);
+        assert!(decode_heartbeats(&bytes[..bytes.len() - 1]).is_err());
     }
 }

@@ -5,8 +5,8 @@
 //! three; it simply has no peers to call. The disk and wire formats are our own, because openraft's
 //! change between its alpha releases, so its `serde` feature is disabled.
 //!
-//! See `raft::network` for the transport, `raft::read_index` for leadership confirmation, and
-//! `controller::failure_detector` for dead-leader detection.
+//! See `raft::network` for the transport, `raft::lease` for heartbeats, `raft::read_index` for
+//! leadership confirmation, and `controller::failure_detector` for dead-leader detection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -230,7 +230,7 @@ impl<C: RaftTypeConfig, T: OptionalSend + 'static> Responder<C, T> for ResponseC
 pub(crate) const METADATA_GROUP_NAME: &str = "the metadata group";
 
 /// Identifies a Raft group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum GroupId {
     /// The metadata group.
     Metadata,
@@ -286,8 +286,10 @@ pub(crate) enum BootstrapMode {
 
 /// Heartbeat interval. Followers wait several times as long before they start an election.
 const HEARTBEAT_MS: u64 = 100;
-const ELECTION_MIN_MS: u64 = 350;
-const ELECTION_MAX_MS: u64 = 700;
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
+/// The range of the election timeout, which starts when the leader lease ends.
+pub(crate) const ELECTION_MIN_MS: u64 = 350;
+pub(crate) const ELECTION_MAX_MS: u64 = 700;
 /// The leader lease: a member rejects candidates for this long after a message from its leader.
 /// openraft uses the maximum election timeout.
 pub(crate) const LEADER_LEASE: Duration = Duration::from_millis(ELECTION_MAX_MS);
@@ -342,6 +344,7 @@ where
         ..Config::default()
     };
     let (raft_log, local_member) = (log.log(), network.local.clone());
+    let is_standalone = network.peers.is_none();
     let config = Arc::new(config.validate().expect("the Raft configuration is valid"));
     let (applied, _) = state_machine
         .applied_state()
@@ -366,7 +369,8 @@ where
         local_member
             .set(LocalMemberState {
                 metrics: raft.metrics(),
-                purge_target: raft_log.purge_target().subscribe()
+                purge_target: raft_log.purge_target().subscribe(),
+                lease: raft_log.lease().clone(),
             })
             .is_ok(),
         "a network belongs to a single member"
@@ -408,6 +412,8 @@ where
         raft.wait_for_recovery(None)
             .await
             .map_err(|e| stopped_error(e.to_string()))?;
+        // Without peers, the leader never changes and sends no heartbeats.
+        raft.runtime_config().tick(!is_standalone);
     }
     match is_in_membership {
         true => raft.runtime_config().elect(true),
@@ -609,10 +615,7 @@ pub(crate) fn quorum_ack_age<SM: RaftStateMachine<TypeConfig>>(
     match (leader_term(raft), log.is_sole_voter()) {
         (None, _) => None,
         (Some(_), true) => Some(Duration::ZERO),
-        (Some(_), false) => {
-            let acknowledged = raft.metrics().borrow_watched().last_quorum_acked;
-            acknowledged.map(|at| openraft::Instant::elapsed(&at.into_inner()))
-        }
+        (Some(_), false) => log.lease().quorum_ack_age(&raft.metrics().borrow_watched()),
     }
 }
 

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::raft::group::TypeConfig;
+use crate::raft::lease::NodeLease;
 
 /// A voter is unhealthy if it has not responded for this long, or has not reached the index at
 /// which the leader's log ended this long ago.
@@ -40,7 +41,11 @@ struct VoterRecord {
 impl LagTracker {
     /// Returns the state of every voter, or `None` if this node is not the leader. Lag is noticed
     /// only between calls, so the leader calls this periodically.
-    pub(crate) fn observe(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<Vec<VoterLag>> {
+    pub(crate) fn observe(
+        &self,
+        metrics: &RaftMetrics<TypeConfig>,
+        lease: &NodeLease,
+    ) -> Option<Vec<VoterLag>> {
         let (replication, heartbeats) =
             (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
         let (now, last) = (Instant::now(), metrics.last_log_index.unwrap_or(0));
@@ -68,6 +73,7 @@ impl LagTracker {
                     at.and_then(|at| now.checked_sub(openraft::Instant::elapsed(&at.into_inner())))
                 }
             };
+            let responded_at = responded_at.max(lease.confirmed_at(metrics.current_term, voter));
             record.last_contact = record
                 .last_contact
                 .max(responded_at.unwrap_or(record.last_contact));

@@ -28,6 +28,7 @@ use storage::wal::{NewRecord, Wal, WalOptions, WalReader, WalSpace};
 use tokio::sync::watch;
 use tracing::Span;
 
+use super::lease::NodeLease;
 use super::log_codec::{HardState, decode_entry, encode_payload};
 use crate::data_dir::blocking::run_blocking_in_place;
 use crate::health::{GroupHealth, Health};
@@ -51,6 +52,11 @@ const MIN_CACHED_ENTRIES: usize = 4;
 /// this between two writes.
 const LAST_WRITE_SEARCH_ENTRIES: u64 = 64;
 
+/// Limits of the log space that a shard's writes leave for maintenance and for openraft's own
+/// entries.
+const MIN_SLACK_BYTES: u64 = 64 << 10;
+const MAX_SLACK_BYTES: u64 = 1 << 20;
+
 /// The openraft log storage of a group. Clones share the same log.
 #[derive(Clone)]
 pub(crate) struct LogStore {
@@ -68,6 +74,7 @@ pub(crate) struct RaftLog {
     is_sole_voter: AtomicBool,
     /// The index of the most recently requested purge.
     purge_target: watch::Sender<u64>,
+    lease: Arc<NodeLease>,
     node: u64,
     replica: ReplicaId,
     failure_reporter: Arc<FailureReporter>,
@@ -296,6 +303,7 @@ impl LogStore {
             hard_state: Mutex::new(hard_state),
             is_sole_voter: AtomicBool::new(false),
             purge_target: watch::Sender::new(0),
+            lease: Arc::default(),
             node: me.0,
             replica: me.1,
             failure_reporter: Arc::new(FailureReporter {
@@ -322,6 +330,26 @@ impl RaftLog {
     /// [`crate::raft::group::purge`].
     pub(crate) fn purge_target(&self) -> &watch::Sender<u64> {
         &self.purge_target
+    }
+
+    /// Returns the record of the member's node heartbeats.
+    pub(crate) fn lease(&self) -> &Arc<NodeLease> {
+        &self.lease
+    }
+
+    /// Returns whether the group has stopped because of an error.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.failure_reporter.health.group.stop_reason().is_some()
+    }
+
+    /// Returns whether the Raft task is writing to the WAL, where a hung disk would block it.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.wal.is_locked()
+    }
+
+    /// Evicts the cached entries up to and including `index`.
+    pub(crate) fn evict_through(&self, index: u64) {
+        self.cache.lock().evict_before(index + 1);
     }
 
     /// Returns the group's name for use in messages.
@@ -388,6 +416,13 @@ impl RaftLog {
         }
         // The caller may share its thread with other groups' heartbeats.
         Ok(run_blocking_in_place(|| self.space.reserve(bytes))?)
+    }
+
+    /// Like [`reserve`](Self::reserve), but leaves room for the entries that flush and purge a
+    /// shard's log when the disk is full. Those are small if the log is.
+    pub(crate) fn reserve_with_slack(&self, bytes: usize) -> Result<()> {
+        let slack = (self.bytes() / 4).clamp(MIN_SLACK_BYTES, MAX_SLACK_BYTES);
+        self.reserve(bytes + slack as usize)
     }
 
     /// Returns the handle to the log's disk space.

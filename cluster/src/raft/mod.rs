@@ -3,8 +3,10 @@
 pub(crate) mod codec;
 pub(crate) mod group;
 pub(crate) mod lag;
+pub(crate) mod lease;
 pub(crate) mod log_codec;
 pub(crate) mod log_store;
 pub(crate) mod network;
 pub(crate) mod read_index;
+mod replication;
 pub(crate) mod status;

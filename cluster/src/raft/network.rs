@@ -1,8 +1,11 @@
 //! The openraft network implementation.
 //!
-//! Votes and heartbeats are individual requests on their own connection. The log is one pipelined
-//! stream per follower on a second connection, and snapshots and their files use a third, so that
-//! small messages never wait behind large ones.
+//! Votes and heartbeats have their own connection, the log a second one, and snapshots and their
+//! files a third, so that small messages never wait behind large ones. On the first two, the
+//! messages of all shards share a link (`rpc::link`, `raft::replication`).
+//!
+//! The metadata group, which determines the cluster version, uses no links, and neither do shards
+//! before version 8. A vote or heartbeat is then a request, and the log is one stream per follower.
 //!
 //! Every failure is reported as `Unreachable`, which makes openraft back off before retrying. That
 //! includes a node whose replica is not the one in the group's membership; see
@@ -37,7 +40,11 @@ use tokio::sync::{oneshot, watch};
 use super::group::{
     GroupId, GroupMember, LEADER_LEASE, Membership, Snapshot, TypeConfig, Vote, voter_sets,
 };
+use super::lease::NodeLease;
+use super::replication::AppendPipeline;
+use crate::Error;
 use crate::raft::codec;
+use crate::rpc::link::LinkCall;
 use crate::rpc::{ConnectionClass, PeerClient};
 
 /// Delay before retrying a replication stream that could not be opened.
@@ -62,6 +69,8 @@ pub(crate) struct LocalMemberState {
     pub(crate) metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
     /// See [`RaftLog::purge_target`](crate::raft::log_store::RaftLog::purge_target).
     pub(crate) purge_target: watch::Receiver<u64>,
+    /// The record of the member's node heartbeats.
+    pub(crate) lease: Arc<NodeLease>,
 }
 
 /// The client for one remote member.
@@ -73,6 +82,8 @@ pub(crate) struct MemberNetwork {
     peers: Option<Arc<PeerClient>>,
     /// Whether this client is used only for heartbeats.
     is_heartbeat_client: bool,
+    /// Whether the last replication session over a link ended with an error.
+    has_failed: bool,
     local: Arc<OnceLock<LocalMemberState>>,
 }
 
@@ -134,6 +145,7 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
             replica: node.replica,
             peers,
             is_heartbeat_client: false,
+            has_failed: false,
             local,
         }
     }
@@ -165,21 +177,69 @@ impl MemberNetwork {
 
     /// Returns the path of an RPC to the target, restricted to its required replica.
     fn path(&self, method: &str) -> String {
-        let membership = self.local.get().map(|local| {
-            local
-                .metrics
-                .borrow_watched()
-                .membership_config
-                .membership()
-                .clone()
+        let replica = self.local.get().and_then(|local| {
+            let metrics = local.metrics.borrow_watched();
+            let membership = metrics.membership_config.membership();
+            required_replica(self.group, membership, self.target, self.replica)
         });
-        rpc_path(
-            self.group,
-            method,
-            membership.and_then(|membership| {
-                required_replica(self.group, &membership, self.target, self.replica)
-            }),
-        )
+        rpc_path(self.group, method, replica)
+    }
+
+    /// Returns whether messages go through a link.
+    fn uses_link(&self) -> bool {
+        self.group != GroupId::Metadata
+            && self.peers.as_ref().is_some_and(|peers| peers.has_links())
+    }
+
+    /// Enqueues a call on the link for log replication.
+    fn call_on_log_link(&self, method: &str, body: Vec<Bytes>) -> crate::Result<LinkCall> {
+        let no_peers = || Error::unreachable(self.target, "this node has no peers");
+        let peers = self.peers.as_ref().ok_or_else(no_peers)?;
+        let link = peers.link(self.target, ConnectionClass::Log)?;
+        Ok(link.call(&self.path(method), body))
+    }
+
+    /// Starts a replication session over the link, and returns the stream of its responses.
+    async fn replicate_over_link<'s, S>(
+        &'s mut self,
+        requests: S,
+    ) -> RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let mut left_behind = self.wait_until_left_behind();
+        // Do not read megabytes of log for every attempt to reach a follower that is down.
+        if self.has_failed {
+            let ping = self.call_on_log_link("ping", Vec::new());
+            let pinged = tokio::select! {
+                biased;
+                error = &mut left_behind => Err(error),
+                response = async { ping?.await } => response.map_err(unreachable),
+            };
+            if let Err(error) = pinged {
+                tokio::time::sleep(STREAM_RETRY_DELAY).await;
+                return Err(error);
+            }
+            self.has_failed = false;
+        }
+        let session = (self, AppendPipeline::new(requests), left_behind);
+        let responses = stream::try_unfold(
+            session,
+            |(network, mut pipeline, mut left_behind)| async move {
+                let sender: &MemberNetwork = network;
+                let send = |body: Vec<Bytes>| sender.call_on_log_link("replicate", body);
+                let response = tokio::select! {
+                    biased;
+                    error = &mut left_behind => Err(error),
+                    response = pipeline.next_response(send) => response.map_err(unreachable),
+                };
+                network.has_failed = response.is_err();
+                response.map(|response| {
+                    response.map(|response| (response, (network, pipeline, left_behind)))
+                })
+            },
+        );
+        Ok(responses.boxed())
     }
 
     /// Returns a future that resolves when the next purge goes past the follower's matched index.
@@ -215,9 +275,13 @@ impl MemberNetwork {
 
     async fn call(&self, method: &str, body: Bytes, option: &RPCOption) -> RpcResult<Bytes> {
         let path = self.path(method);
-        let call = self
-            .peers()?
-            .call(self.target, ConnectionClass::Votes, &path, body);
+        let (peers, class) = (self.peers()?, ConnectionClass::Votes);
+        let call = async {
+            match self.uses_link() {
+                true => peers.call_batched(self.target, class, &path, body).await,
+                false => peers.call(self.target, class, &path, body).await,
+            }
+        };
         match tokio::time::timeout(option.hard_ttl(), call).await {
             Ok(response) => response.map_err(unreachable),
             Err(_) => Err(unreachable(format!(
@@ -288,6 +352,9 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
                     .or(request.prev_log_id)))
             };
             return std::future::ready(Ok(input.map(acknowledge).boxed())).boxed();
+        }
+        if self.uses_link() {
+            return self.replicate_over_link(input).boxed();
         }
         async move {
             // hyper keeps sending a request body after its response is dropped, which would steal
@@ -386,6 +453,11 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
+        if let Some(local) = self.local.get() {
+            local
+                .lease
+                .record_transfer(req.from_leader().leader_id.term);
+        }
         // A member that declines leadership logs the reason itself. The caller only needs to see
         // that it does not become leader.
         self.call("transfer", codec::encode_transfer(&req), &option)

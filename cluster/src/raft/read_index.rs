@@ -82,7 +82,7 @@ impl LeadershipChecker {
         &self,
         raft: &Raft<TypeConfig, SM>,
         log: &RaftLog,
-        peers: &PeerClient,
+        peers: &Arc<PeerClient>,
     ) -> bool {
         let Some(term) = leader_term(raft) else {
             return false;
@@ -116,7 +116,7 @@ impl LeadershipChecker {
             let path = rpc_path(self.group, "current-vote", replica);
             async move {
                 let response = peers
-                    .call(NodeId(id), ConnectionClass::Votes, &path, Bytes::new())
+                    .call_batched(NodeId(id), ConnectionClass::Votes, &path, Bytes::new())
                     .await;
                 let vote = response
                     .ok()

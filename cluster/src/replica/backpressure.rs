@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{LOG_SLACK_BYTES, Replica};
+use super::Replica;
 use crate::raft::group::LogId;
 use crate::{Error, Result};
 
@@ -117,7 +117,7 @@ impl Replica {
     }
 
     fn reserve_for_entries(&self, bytes: usize) -> Result<()> {
-        self.parts.log.reserve(bytes + LOG_SLACK_BYTES)?;
+        self.parts.log.reserve_with_slack(bytes)?;
         let limit = self.parts.progress.memory.limit_without_files();
         if self.is_missing_files.load(Ordering::Relaxed) && self.memtables_exceed(limit) {
             return Err(Error::Overloaded {

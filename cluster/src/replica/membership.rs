@@ -8,6 +8,7 @@ use openraft::async_runtime::WatchReceiver;
 use super::Replica;
 use crate::Error;
 use crate::raft::group::{self, LEADER_LEASE};
+use crate::raft::lease;
 
 /// A leader that no quorum has acknowledged for this long is considered partitioned.
 pub(crate) const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,6 +38,18 @@ impl Replica {
         } else {
             age
         })
+    }
+
+    /// Prepares a leader that has been idle for a proposal (`raft::lease`). One that has lost its
+    /// quorum does not wait, so that its writers look for another leader at once.
+    pub(super) async fn renew_lease(&self) {
+        if !self.log().is_sole_voter()
+            && lease::needs_renewal(self.raft())
+            && self.leader_staleness().is_none_or(|age| age.is_zero())
+        {
+            // Box this cold path to keep the write future small.
+            Box::pin(lease::renew(self.raft())).await;
+        }
     }
 
     /// Returns whether this replica considers itself the leader but has lost contact with a quorum.

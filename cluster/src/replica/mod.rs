@@ -50,9 +50,6 @@ use crate::replica::file_transfer::IncomingTransfers;
 use crate::replica::state_machine::{ApplyProgress, ShardStateMachine};
 use crate::{Error, Result};
 
-/// Log space reserved for maintenance and openraft's internal entries, which writes may not use.
-pub(crate) const LOG_SLACK_BYTES: usize = 1 << 20;
-
 /// The components from which a [`Replica`] is built.
 pub(crate) struct ReplicaParts {
     pub(crate) shard: ShardId,
@@ -209,8 +206,10 @@ impl Replica {
 
     /// Returns the replication state of the voters, if this replica is the leader.
     pub(crate) fn voter_lags(&self) -> Option<Vec<VoterLag>> {
-        self.lag
-            .observe(&self.parts.raft.metrics().borrow_watched())
+        self.lag.observe(
+            &self.parts.raft.metrics().borrow_watched(),
+            self.log().lease(),
+        )
     }
 
     /// Returns the number of rows applied since this replica was opened.

@@ -1,9 +1,9 @@
 //! Staleness tracking for follower reads (`consistency=stale`).
 //!
 //! Each heartbeat carries the leader's commit index, unless the leader has been out of contact with
-//! a quorum long enough for another leader to exist (`raft::network`). Once the replica has applied
-//! that index, its data is at least as recent as the heartbeat. The heartbeat's age is measured
-//! with the local monotonic clock only.
+//! a quorum long enough for another leader to exist (`controller::heartbeats`). Once the replica
+//! has applied that index, its data is at least as recent as the heartbeat. The heartbeat's age is
+//! measured with the local monotonic clock only.
 
 use std::collections::VecDeque;
 use std::time::Duration;

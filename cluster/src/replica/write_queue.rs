@@ -20,9 +20,9 @@ use openraft::raft::ClientWriteResult;
 use storage::log_entry::{Entry, MAX_ENTRY_BYTES, ShardWrite, WriteChunk};
 use tokio::sync::oneshot;
 
+use super::Replica;
 use super::batching::{BatchItem, take_batch};
 use super::chunked_write::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES};
-use super::{LOG_SLACK_BYTES, Replica};
 use crate::raft::group::{ApplyResponse, Proposal, ResponseCallback, TypeConfig};
 use crate::replica::write::ApplyResult;
 use crate::{ClusterVersion, Error, Result, trace};
@@ -180,7 +180,7 @@ impl Replica {
     ) -> Option<impl Future<Output = ()> + Send + use<>> {
         let trace = pending.iter_mut().find_map(|w| w.trace.take());
         let (mut group, entry) = self.combine_writes(pending);
-        if let Err(error) = self.reserve_log_space(group.bytes) {
+        if let Err(error) = self.reserve_log_space() {
             group.reject(&error);
             return None;
         }
@@ -246,11 +246,12 @@ impl Replica {
         (group, entry)
     }
 
-    /// Reserves log space for a group of `bytes` and for those that may be in flight with it.
+    /// Reserves log space for the groups in flight, including the one that is being proposed.
     /// Inside openraft, a full disk would be fatal.
-    fn reserve_log_space(&self, bytes: usize) -> Result<()> {
-        let in_flight = MAX_GROUPS_IN_FLIGHT * (MAX_ENTRY_BYTES + WRITE_OVERHEAD_BYTES);
-        let reserved = self.parts.log.reserve(in_flight + bytes + LOG_SLACK_BYTES);
+    fn reserve_log_space(&self) -> Result<()> {
+        let in_flight = (self.queue.lock().bytes).min(MAX_GROUPS_IN_FLIGHT * MAX_ENTRY_BYTES);
+        let overhead = MAX_GROUPS_IN_FLIGHT * WRITE_OVERHEAD_BYTES;
+        let reserved = self.parts.log.reserve_with_slack(in_flight + overhead);
         if matches!(
             reserved,
             Err(Error::DiskFull(_) | Error::Storage(storage::Error::DiskFull { .. }))

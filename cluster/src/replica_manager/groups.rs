@@ -1,13 +1,14 @@
 //! The registry through which inbound Raft RPCs find the local member of each group.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use model::ShardId;
 use openraft::Raft;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use crate::metadata::MetadataStateMachine;
-use crate::raft::group::{GroupId, TypeConfig};
+use crate::raft::group::{GroupId, LogId, TypeConfig};
 use crate::raft::log_store::RaftLog;
 use crate::replica::staleness::StalenessTracker;
 use crate::replica::state_machine::ShardStateMachine;
@@ -26,12 +27,32 @@ pub(crate) struct RegisteredGroup {
     pub(crate) log: Arc<RaftLog>,
     /// Tracks the commit indexes in the leader's heartbeats.
     pub(crate) staleness: Arc<StalenessTracker>,
+    pub(crate) admitted: Arc<Mutex<AdmittedEntries>>,
+}
+
+/// Append requests that were admitted but may not be appended yet, each as its last log id and its
+/// size in bytes.
+#[derive(Default)]
+pub(crate) struct AdmittedEntries(VecDeque<(LogId, usize)>);
+
+impl AdmittedEntries {
+    /// Returns the bytes of admitted entries that are before index `first`, and not yet in a log
+    /// that ends at `end`. Forgets all others, because a request from `first` on replaces them.
+    pub(crate) fn bytes_between(&mut self, end: Option<LogId>, first: u64) -> usize {
+        self.0
+            .retain(|(last, _)| Some(*last) > end && last.index < first);
+        self.0.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    pub(crate) fn push(&mut self, last: LogId, bytes: usize) {
+        self.0.push_back((last, bytes));
+    }
 }
 
 /// The local members of all Raft groups.
 #[derive(Default)]
 pub(crate) struct GroupRegistry {
-    groups: RwLock<HashMap<GroupId, RegisteredGroup>>,
+    groups: RwLock<BTreeMap<GroupId, RegisteredGroup>>,
 }
 
 impl GroupRegistry {
@@ -42,12 +63,25 @@ impl GroupRegistry {
                 handle,
                 log,
                 staleness: Arc::default(),
+                admitted: Arc::default(),
             },
         );
     }
 
     pub(crate) fn unregister(&self, group: GroupId) {
         self.groups.write().remove(&group);
+    }
+
+    /// Calls `visit` for the local member of each shard. It must not use the registry.
+    pub(crate) fn for_each_shard(
+        &self,
+        mut visit: impl FnMut(ShardId, &Raft<TypeConfig, ShardStateMachine>, &RaftLog),
+    ) {
+        for (group, member) in self.groups.read().iter() {
+            if let (GroupId::Shard(shard), GroupHandle::Shard(raft)) = (group, &member.handle) {
+                visit(*shard, raft, &member.log);
+            }
+        }
     }
 
     /// Returns the local member of a group.

@@ -13,7 +13,7 @@ mod open;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use arc_swap::ArcSwap;
 use model::{Epoch, ErrorKind, ShardId};
@@ -233,12 +233,22 @@ impl ReplicaManager {
             .values()
             .map(|pending| pending.child)
             .filter(|shard| is_closed(*shard) && self.context.has_replica_of(*shard));
+        // List one directory instead of one for every shard of the cluster.
+        let options = &self.context.options;
+        let dirs = LazyLock::new(|| options.fs.list(&options.data_dir.join("shards")).ok());
+        let has_replica_of = |shard: ShardId| {
+            let dir = self.context.shard_dir(shard);
+            (*dirs)
+                .as_ref()
+                .is_none_or(|dirs| dirs.binary_search(&dir).is_ok())
+                && self.context.has_replica_of(shard)
+        };
         let missing: Vec<(ShardId, Placement)> = (state.placements.iter())
             .filter(|(shard, _)| is_closed(**shard))
             // A replica that is assigned elsewhere remains a member until its group removes it,
             // even across a restart.
             .filter(|(shard, placement)| {
-                placement.replicas.contains(&me) || self.context.has_replica_of(**shard)
+                placement.replicas.contains(&me) || has_replica_of(**shard)
             })
             .filter(|(shard, placement)| match placement.split_from {
                 Some(from) => {

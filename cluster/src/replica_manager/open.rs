@@ -26,7 +26,9 @@ use crate::replica_manager::groups::GroupHandle;
 use crate::state::Placement;
 
 /// Sizes of the first and the largest segment of a shard's log.
-const SHARD_SEGMENT_BYTES: (u64, u64) = (4 << 20, 64 << 20);
+const SHARD_SEGMENT_BYTES: (u64, u64) = (256 << 10, 64 << 20);
+/// Segments may grow to this size however small `flush_bytes` is, so that they hold a few entries.
+const MIN_SEGMENT_LIMIT_BYTES: u64 = 4 << 20;
 /// A segment is at most this fraction of `flush_bytes`, because the active segment cannot be purged
 /// after a flush.
 const SEGMENTS_PER_FLUSH: u64 = 2;
@@ -213,7 +215,8 @@ impl ReplicaManager {
             .into());
         }
         let (first, max) = SHARD_SEGMENT_BYTES;
-        let segment_bytes = (options.flush_bytes as u64 / SEGMENTS_PER_FLUSH).clamp(first, max);
+        let segment_bytes =
+            (options.flush_bytes as u64 / SEGMENTS_PER_FLUSH).clamp(MIN_SEGMENT_LIMIT_BYTES, max);
         let wal = self.context.wal_options(
             dir.join("wal"),
             (

@@ -3,7 +3,7 @@
 //! Shard writes for the same leader are sent together: the next message accumulates while the
 //! previous ones are in flight. A partitioned leader accepts writes but never completes them. Once
 //! another node leads, queued writes are redirected to it, and writes that were already sent have
-//! an unknown outcome.
+//! an unknown outcome. The messages of all shards for one node share a link (`rpc::link`).
 //!
 //! ```text
 //! POST /peer/v1/shards/N/write    | length u32 | entry with one shard write | …
@@ -145,7 +145,7 @@ impl ShardRouter {
             .as_ref()
             .expect("a standalone node never forwards writes");
         let path = format!("/peer/v1/shards/{shard}/write");
-        let call = peers.call(
+        let call = peers.call_batched(
             node,
             ConnectionClass::Requests,
             &path,

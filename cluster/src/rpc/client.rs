@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -33,6 +33,7 @@ use tokio::runtime::Handle;
 use crate::ClusterVersion;
 use crate::error::TransportFailure;
 use crate::rpc::Network;
+use crate::rpc::link::{Link, LinkDriver};
 use crate::rpc::transport_error::classify;
 use crate::rpc::{
     CLUSTER_HEADER, FORMAT_HEADER, MAX_FORMAT_HEADER, NODE_HEADER, PeerBody, PeerSecurity,
@@ -162,6 +163,9 @@ pub struct PeerClient {
     versions: RwLock<[HeaderValue; 2]>,
     addresses: RwLock<HashMap<NodeId, String>>,
     slots: Mutex<HashMap<(Endpoint, ConnectionClass), Arc<ConnectionSlot>>>,
+    /// Whether the cluster version allows links.
+    has_links: AtomicBool,
+    links: Mutex<HashMap<(NodeId, ConnectionClass), LinkDriver>>,
 }
 
 /// The runtimes that drive connections, which must outlive the request that opened them.
@@ -279,6 +283,8 @@ impl PeerClient {
             ),
             addresses: RwLock::default(),
             slots: Mutex::default(),
+            has_links: AtomicBool::new(false),
+            links: Mutex::default(),
         })
     }
 
@@ -312,6 +318,13 @@ impl PeerClient {
     /// Sets the versions that all further requests carry: the one in use and the latest supported.
     pub(crate) fn set_versions(&self, current: ClusterVersion, max: ClusterVersion) {
         *self.versions.write() = [current, max].map(|version| version.get().into());
+        self.has_links
+            .store(current >= ClusterVersion::V8, Ordering::Relaxed);
+    }
+
+    /// Returns whether every node accepts links (`rpc::link`) and node heartbeats.
+    pub(crate) fn has_links(&self) -> bool {
+        self.has_links.load(Ordering::Relaxed)
     }
 
     /// Returns a node's RPC address, if known.
@@ -455,6 +468,47 @@ impl PeerClient {
             .expect("internal paths are valid URIs");
         let response = self.send(node, class, request).await?;
         read_response(&node.to_string(), response).await
+    }
+
+    /// Like [`call`](Self::call), but shares a message with other calls to the node. Only the paths
+    /// of `rpc_server::link` can be called this way. A traced call is sent by itself, with its
+    /// trace.
+    pub(crate) async fn call_batched(
+        self: &Arc<Self>,
+        node: NodeId,
+        class: ConnectionClass,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Bytes> {
+        let body: Bytes = body.into();
+        if !self.has_links() || trace::current().is_some() {
+            // Box this cold path to keep the future small.
+            return Box::pin(self.call(node, class, path, body)).await;
+        }
+        let call = self.link(node, class)?.call(path, vec![body]);
+        call.await
+    }
+
+    /// Returns the link to a node, and starts opening it if there is none.
+    pub(crate) fn link(
+        self: &Arc<Self>,
+        node: NodeId,
+        class: ConnectionClass,
+    ) -> Result<Arc<Link>> {
+        let unknown_address = || Error::unreachable(node, "address is unknown");
+        let address = self.address(node).ok_or_else(unknown_address)?;
+        let gate = self.gate.get().and_then(Weak::upgrade);
+        let is_verified = gate.is_none_or(|gate| gate.is_verified(node));
+        let mut links = self.links.lock();
+        if let Some(driver) = links.get(&(node, class))
+            && driver.is_usable(&address, is_verified)
+        {
+            return Ok(driver.link().clone());
+        }
+        let driver = LinkDriver::start(self, node, class, address);
+        let link = driver.link().clone();
+        links.insert((node, class), driver);
+        Ok(link)
     }
 
     /// Like [`call`](Self::call), but to an address instead of a node id.

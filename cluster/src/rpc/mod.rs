@@ -6,6 +6,7 @@
 //! | `rpc::network` | name resolution and TCP, replaceable in simulations |
 //! | `rpc::body` | bodies that are sent and read in one piece |
 //! | `rpc::streamed` | bodies of any size, for snapshots |
+//! | `rpc::link` | many calls to one node in one message |
 //! | `rpc::error_codec` | encoding of errors between nodes |
 //! | `rpc::transport_error` | classification of failed requests |
 //! | `rpc::listener`, `rpc::server` | the peer port; authentication |
@@ -23,6 +24,7 @@
 mod body;
 pub mod client;
 pub(crate) mod error_codec;
+pub(crate) mod link;
 pub mod listener;
 mod network;
 pub(crate) mod server;

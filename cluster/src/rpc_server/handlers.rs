@@ -1,39 +1,23 @@
 //! The components that serve peer requests: the local Raft groups, the metadata client and the
 //! services, each registered once it has started.
 
-use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use model::NodeId;
 
 use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::discovery::{Discovery, HelloRequest, HelloResponse};
 use crate::disk_history::DiskHistories;
 use crate::metadata::{LOG_SLACK_BYTES, MetadataClient};
 use crate::node_info::NodeInfo;
-use crate::raft::group::{GroupId, LogId, RaftEntry};
+use crate::raft::group::{GroupId, RaftEntry};
 use crate::raft::log_store::payload_bytes;
-use crate::replica::LOG_SLACK_BYTES as SHARD_SLACK_BYTES;
-use crate::replica_manager::groups::GroupRegistry;
+use crate::replica_manager::groups::{GroupRegistry, RegisteredGroup};
 use crate::routing::probe::Liveness;
 use crate::rpc::PeerClient;
 use crate::service::Services;
 use crate::{Error, Result};
-
-/// Messages of one replication stream that were admitted but may not be appended yet, each as its
-/// last log id and its size in bytes.
-#[derive(Default)]
-pub(crate) struct AdmittedEntries(VecDeque<(LogId, usize)>);
-
-impl AdmittedEntries {
-    /// Returns the bytes of admitted entries that are not yet in a log that ends at `end`.
-    fn bytes_after(&mut self, end: Option<LogId>) -> usize {
-        while self.0.front().is_some_and(|(last, _)| Some(*last) <= end) {
-            self.0.pop_front();
-        }
-        self.0.iter().map(|(_, bytes)| bytes).sum()
-    }
-}
 
 /// The targets of peer requests.
 pub(crate) struct PeerHandlers {
@@ -85,50 +69,54 @@ impl PeerHandlers {
         );
     }
 
-    /// Checks that the local member has capacity for `entries` in addition to those in `pending`.
+    /// Checks that `member` has capacity for `entries` in addition to those admitted earlier.
     /// openraft treats a log error as fatal, so a full disk must be detected beforehand.
     pub(crate) fn admit_entries(
         &self,
         group: GroupId,
+        member: &RegisteredGroup,
         entries: &[RaftEntry],
-        pending: &mut AdmittedEntries,
     ) -> Result<()> {
-        let bytes = entries.iter().map(payload_bytes).sum();
-        let Some(last) = entries.last().filter(|_| bytes > 0) else {
+        let bytes: usize = entries.iter().map(payload_bytes).sum();
+        let Some((first, last)) = entries.first().zip(entries.last()).filter(|_| bytes > 0) else {
             return Ok(());
         };
+        let log_end = member.log.last();
+        let total = bytes
+            + member
+                .admitted
+                .lock()
+                .bytes_between(log_end, first.log_id.index);
         let admitted = match group {
-            GroupId::Metadata => {
-                let local = self.metadata.get().and_then(|m| m.local_replica());
-                local.map(|local| {
-                    local
-                        .log
-                        .reserve(pending.bytes_after(local.log.last()) + bytes + LOG_SLACK_BYTES)
-                })
-            }
+            GroupId::Metadata => member.log.reserve(total + LOG_SLACK_BYTES),
             GroupId::Shard(shard) => {
                 let slot = self
                     .services()
                     .ok()
                     .and_then(|services| services.replicas.get(shard));
                 match slot.as_ref().and_then(|slot| slot.replica().ok()) {
-                    Some(replica) => Some(
-                        replica.admit_entries(pending.bytes_after(replica.log().last()) + bytes),
-                    ),
+                    Some(replica) => replica.admit_entries(total),
                     // The node is still opening its other shards.
-                    None => self.groups.get(group).map(|local| {
-                        local.log.reserve(
-                            pending.bytes_after(local.log.last()) + bytes + SHARD_SLACK_BYTES,
-                        )
-                    }),
+                    None => member.log.reserve_with_slack(total),
                 }
             }
         };
         admitted
-            .unwrap_or(Ok(()))
             .inspect_err(|error| tracing::debug!(%group, %error, "rejected entries from leader"))?;
-        pending.0.push_back((last.log_id, bytes));
+        member.admitted.lock().push(last.log_id, bytes);
         Ok(())
+    }
+
+    /// Rejects a node that was removed from the cluster and has come back (`recovery::shard`).
+    pub(crate) fn ensure_not_removed(&self, node: NodeId) -> Result<()> {
+        let metadata = self.metadata.get();
+        match metadata.is_some_and(|metadata| metadata.state().is_removed(node)) {
+            true => Err(Error::unreachable(
+                "this node",
+                format!("node {node} was removed from the cluster"),
+            )),
+            false => Ok(()),
+        }
     }
 
     /// Returns the metadata client, or an error while the node is still starting.

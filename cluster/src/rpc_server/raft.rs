@@ -8,77 +8,108 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
-use http::{Response, StatusCode};
+use http::Response;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use model::ReplicaId;
+use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
     TransferLeaderRequest, VoteRequest, VoteResponse,
 };
+use tokio::time::Instant;
 
-use super::handlers::{AdmittedEntries, PeerHandlers};
+use super::handlers::PeerHandlers;
 use crate::error::Component;
 use crate::raft::codec;
-use crate::raft::group::{GroupId, GroupKind, Snapshot, TypeConfig, Vote};
+use crate::raft::group::{GroupId, GroupKind, LEADER_LEASE, Snapshot, TypeConfig, Vote};
 use crate::replica::file_transfer;
 use crate::replica_manager::groups::{GroupHandle, RegisteredGroup};
 use crate::rpc::PeerBody;
-use crate::rpc::server::{PeerIdentity, status_response};
+use crate::rpc::server::PeerIdentity;
 use crate::rpc_server::router::{malformed_request, ok_response, read_body};
 use crate::{Error, Result};
 
-/// Dispatches a message to the local member of a group. If `replica` is set, only that replica may
-/// handle it.
+/// The local member that a message is addressed to.
+pub(crate) struct Recipient {
+    group: GroupId,
+    member: RegisteredGroup,
+}
+
+impl Recipient {
+    /// Finds the member from the segments of a path. If `replica` is set, only that replica may
+    /// handle the message.
+    pub(crate) fn find(
+        handlers: &PeerHandlers,
+        peer: PeerIdentity,
+        group: &str,
+        replica: Option<&str>,
+    ) -> Result<Recipient> {
+        let group: GroupId = group
+            .parse()
+            .map_err(|_| malformed_request(peer, "invalid group id"))?;
+        let replica = replica
+            .map(|replica| u128::from_str_radix(replica, 16).map(ReplicaId))
+            .transpose();
+        let replica = replica.map_err(|_| malformed_request(peer, "invalid replica id"))?;
+        let Some(member) = handlers.groups.get(group) else {
+            let reason = format!("no member of group {group} is running yet");
+            return Err(Error::unreachable("this node", reason));
+        };
+        if replica.is_some_and(|replica| replica != member.log.replica()) {
+            let reason = format!("the requested replica of group {group} has been replaced");
+            return Err(Error::unreachable("this node", reason));
+        }
+        handlers.ensure_not_removed(peer.node)?;
+        Ok(Recipient { group, member })
+    }
+
+    /// Returns the rejection of a candidate if node heartbeats show that the group has a leader.
+    /// openraft does not see them.
+    fn reject_candidate(
+        &self,
+        request: &VoteRequest<TypeConfig>,
+    ) -> Option<VoteResponse<TypeConfig>> {
+        let (GroupHandle::Shard(raft), log) = (&self.member.handle, &self.member.log) else {
+            return None;
+        };
+        let vote = log.vote()?;
+        let ack_age = log.lease().quorum_ack_age(&raft.metrics().borrow_watched());
+        let has_leader =
+            log.lease().is_granted(Some(vote)) || ack_age.is_some_and(|age| age < LEADER_LEASE);
+        (has_leader && !request.leadership_transfer)
+            .then(|| VoteResponse::new(vote, log.last(), false))
+    }
+}
+
+fn stopped_error(group: GroupId, reason: String) -> Error {
+    Error::Stopped {
+        component: Component::Other(format!("group {group}")),
+        reason,
+    }
+}
+
+/// Serves a message that arrived as a request of its own.
 pub(crate) async fn route(
     handlers: &Arc<PeerHandlers>,
     peer: PeerIdentity,
-    group: GroupId,
-    replica: Option<ReplicaId>,
+    recipient: Recipient,
     method: &str,
     body: Incoming,
 ) -> Result<Response<PeerBody>> {
-    let Some(RegisteredGroup {
-        handle,
-        log,
-        staleness: tracker,
-    }) = handlers.groups.get(group)
-    else {
-        return Err(Error::unreachable(
-            "this node",
-            format!("no member of group {group} is running yet"),
-        ));
-    };
-    if replica.is_some_and(|replica| replica != log.replica()) {
-        let reason = format!("the requested replica of group {group} has been replaced");
-        return Err(Error::unreachable("this node", reason));
-    }
-    // A removed node may come back; reject its messages (`recovery::shard`).
-    let is_removed = handlers
-        .metadata()
-        .is_ok_and(|metadata| metadata.state().is_removed(peer.node));
-    if is_removed {
-        return Err(Error::unreachable(
-            "this node",
-            format!("node {} was removed from the cluster", peer.node),
-        ));
-    }
+    let (group, handle) = (recipient.group, &recipient.member.handle);
     let malformed = |e: io::Error| malformed_request(peer, e);
-    let stopped_error = |e: String| Error::Stopped {
-        component: Component::Other(format!("group {group}")),
-        reason: e,
-    };
     match method {
         "stream" => {
-            let (admission, mut admitted) = (handlers.clone(), AdmittedEntries::default());
+            let (admission, member) = (handlers.clone(), recipient.member.clone());
             let is_rejected = Arc::new(AtomicBool::new(false));
             let rejected_flag = is_rejected.clone();
             let appends = decode_append_stream(group.kind(), body).take_while(move |request| {
                 let is_admitted = admission
-                    .admit_entries(group, &request.entries, &mut admitted)
+                    .admit_entries(group, &member, &request.entries)
                     .is_ok();
                 rejected_flag.store(!is_admitted, Ordering::Relaxed);
                 std::future::ready(is_admitted)
@@ -97,57 +128,6 @@ pub(crate) async fn route(
                     Ok::<_, io::Error>(Frame::data(bytes.freeze()))
                 });
             Ok(Response::new(StreamBody::new(responses).boxed_unsync()))
-        }
-        "append" => {
-            let mut bytes = BytesMut::from(&read_body(peer, body).await?[..]);
-            let request = codec::take_append_request(group.kind(), &mut bytes)
-                .map_err(malformed)?
-                .ok_or_else(|| malformed_request(peer, "truncated message"))?;
-            let last = request
-                .entries
-                .last()
-                .map(|e| e.log_id)
-                .or(request.prev_log_id);
-            let previous = request.prev_log_id;
-            handlers.admit_entries(group, &request.entries, &mut AdmittedEntries::default())?;
-            let committed = request.leader_commit.as_ref().map(|id| id.index);
-            let response = handle.append(request).await.map_err(stopped_error)?;
-            // Ignore a deposed leader, whose commit index is stale.
-            if matches!(response, AppendEntriesResponse::Success) {
-                tracker.record_heartbeat(committed);
-            }
-            let mut bytes = BytesMut::new();
-            codec::put_append_response(
-                &mut bytes,
-                Some(&response.into_stream_result(previous, last)),
-            );
-            ok_response(bytes.freeze())
-        }
-        "vote" => {
-            let request =
-                codec::decode_vote_request(read_body(peer, body).await?).map_err(malformed)?;
-            ok_response(codec::encode_vote_response(
-                &handle.vote(request).await.map_err(stopped_error)?,
-            ))
-        }
-        "pre-vote" => {
-            let request =
-                codec::decode_vote_request(read_body(peer, body).await?).map_err(malformed)?;
-            ok_response(codec::encode_vote_response(
-                &handle.pre_vote(request).await.map_err(stopped_error)?,
-            ))
-        }
-        "current-vote" => {
-            let vote = log
-                .vote()
-                .ok_or_else(|| malformed_request(peer, "this member has not voted yet"))?;
-            ok_response(codec::encode_vote(&vote))
-        }
-        "transfer" => {
-            let request =
-                codec::decode_transfer(read_body(peer, body).await?).map_err(malformed)?;
-            handle.transfer(request).await.map_err(stopped_error)?;
-            ok_response("")
         }
         "snapshot" => {
             let bytes = crate::rpc::streamed::read(body).await;
@@ -172,13 +152,79 @@ pub(crate) async fn route(
             let response = handle
                 .install(vote, snapshot)
                 .await
-                .map_err(stopped_error)?;
+                .map_err(|reason| stopped_error(group, reason))?;
             ok_response(codec::encode_vote(&response.vote))
         }
-        _ => Ok(status_response(
-            StatusCode::NOT_FOUND,
-            "unknown Raft endpoint",
-        )),
+        _ => {
+            let body = read_body(peer, body).await?;
+            ok_response(call(handlers, peer, &recipient, method, body).await?)
+        }
+    }
+}
+
+/// Serves a message with a single response. An append reaches the Raft task before this first waits,
+/// so those of a link stay in order.
+pub(crate) async fn call(
+    handlers: &PeerHandlers,
+    peer: PeerIdentity,
+    recipient: &Recipient,
+    method: &str,
+    body: Bytes,
+) -> Result<Bytes> {
+    let (group, member) = (recipient.group, &recipient.member);
+    let malformed = |e: io::Error| malformed_request(peer, e);
+    let stopped = |reason: String| stopped_error(group, reason);
+    match method {
+        // An `append` is a heartbeat, and a `replicate` is part of the log (`raft::replication`).
+        "append" | "replicate" => {
+            let request = codec::take_append_request(group.kind(), &mut BytesMut::from(body))
+                .map_err(malformed)?
+                .ok_or_else(|| malformed_request(peer, "truncated message"))?;
+            let previous = request.prev_log_id;
+            let last = request.entries.last().map(|e| e.log_id).or(previous);
+            handlers.admit_entries(group, member, &request.entries)?;
+            let committed = request.leader_commit.as_ref().map(|id| id.index);
+            let response = member.handle.append(request).await.map_err(stopped)?;
+            // Only a heartbeat vouches for its commit index. That of a deposed leader is stale.
+            if method == "append"
+                && matches!(response, AppendEntriesResponse::Success)
+                && member.log.lease().record_arrival(Instant::now())
+            {
+                member.staleness.record_heartbeat(committed);
+            }
+            let mut bytes = BytesMut::with_capacity(codec::APPEND_RESPONSE_BYTES);
+            codec::put_append_response(
+                &mut bytes,
+                Some(&response.into_stream_result(previous, last)),
+            );
+            Ok(bytes.freeze())
+        }
+        "vote" | "pre-vote" => {
+            let request = codec::decode_vote_request(body).map_err(malformed)?;
+            let response = match recipient.reject_candidate(&request) {
+                Some(rejection) => rejection,
+                None if method == "vote" => member.handle.vote(request).await.map_err(stopped)?,
+                None => member.handle.pre_vote(request).await.map_err(stopped)?,
+            };
+            Ok(codec::encode_vote_response(&response))
+        }
+        "current-vote" => {
+            let not_voted = || malformed_request(peer, "this member has not voted yet");
+            Ok(codec::encode_vote(
+                &member.log.vote().ok_or_else(not_voted)?,
+            ))
+        }
+        "transfer" => {
+            let request = codec::decode_transfer(body).map_err(malformed)?;
+            member
+                .log
+                .lease()
+                .revoke(*request.from_leader(), Instant::now());
+            member.handle.transfer(request).await.map_err(stopped)?;
+            Ok(Bytes::new())
+        }
+        "ping" => Ok(Bytes::new()),
+        _ => Err(malformed_request(peer, "unknown Raft endpoint")),
     }
 }
 

@@ -14,6 +14,7 @@
 //! raft/GROUP/{snapshot, transfer}                  rpc_server::raft, raft::network
 //! raft/GROUP/current-vote                          raft::read_index
 //! raft/GROUP/METHOD/REPLICA                        the same, for one specific replica
+//! link                                             rpc_server::link
 //! shards/N/{write, delete, propose, leader}        routing
 //! shards/N/{flush, compact}                        service::maintenance
 //! shards/N/large-integer                           service::widening
@@ -33,19 +34,19 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
-use model::{NodeId, ReplicaId, ShardId};
+use model::{NodeId, ShardId};
 
 use super::handlers::PeerHandlers;
 use crate::ClusterVersion;
 use crate::maintenance::MaintenanceJob;
-use crate::raft::group::GroupId;
 use crate::recovery::metadata::{local_member_status, recover_local_member};
 use crate::replica::file_transfer::{self, Pace};
 use crate::rpc::client::is_gated;
 
 use crate::rpc::PeerBody;
 use crate::rpc::server::{PeerIdentity, RequestHandler, status_response};
-use crate::rpc_server::raft;
+use crate::rpc_server::link;
+use crate::rpc_server::raft::{self, Recipient};
 use crate::{Error, Result};
 
 /// Maximum size of a request body that is read into memory: an entry with its framing, or a
@@ -183,16 +184,10 @@ async fn route(
             json_response(&recover_local_member(metadata, me, &lost).await?)
         }
         ["raft", group, method, replica @ ..] => {
-            let group: GroupId = group
-                .parse()
-                .map_err(|_| malformed_request(peer, "invalid group id"))?;
-            let replica = replica
-                .first()
-                .map(|replica| u128::from_str_radix(replica, 16).map(ReplicaId))
-                .transpose();
-            let replica = replica.map_err(|_| malformed_request(peer, "invalid replica id"))?;
-            raft::route(handlers, peer, group, replica, method, body).await
+            let recipient = Recipient::find(handlers, peer, group, replica.first().copied())?;
+            raft::route(handlers, peer, recipient, method, body).await
         }
+        ["link"] => Ok(Response::new(link::serve(handlers.clone(), peer, body))),
         ["shards", shard, method] => {
             let shard = shard
                 .parse()

@@ -31,6 +31,7 @@ use crate::ClusterVersion;
 use crate::Result;
 use crate::config::ClusterOptions;
 use crate::context::NodeContext;
+use crate::controller::heartbeats::HeartbeatSender;
 use crate::controller::readiness::ReadinessController;
 use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::data_dir::identity::{IdGenerator, Identity, KnownReplicas};
@@ -52,6 +53,10 @@ use crate::service::Services;
 const RESERVE_BYTES: u64 = 32 << 20;
 /// A node with peers starts serving after this time even if it is not ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Idle time after which a thread for blocking work exits. The threads take jobs in turn, so with a
+/// long time, occasional jobs would keep all threads of a burst alive.
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 /// Returns the number of Raft runtime threads: half the cores. Messages between the tasks of a
 /// group then mostly stay on one thread, which avoids wakeups.
@@ -77,6 +82,7 @@ pub(crate) async fn start(options: ClusterOptions) -> Result<StartedNode> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(raft_thread_count())
         .thread_name("groups")
+        .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
         .enable_all()
         .build()
         .map_err(|e| storage::Error::io("start threads for", &options.data_dir, e))?;
@@ -129,8 +135,14 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<(Arc<Servic
         peer_handlers: peer_handlers.clone(),
     };
     let metadata = metadata_startup.run(discovery_outcome).await?;
+    let mut controllers = JoinSet::new();
+    // Opening many replicas takes a while, and the first ones already take part in their groups.
+    if let Some(handlers) = &peer_handlers {
+        let (groups, peers) = (handlers.groups.clone(), handlers.peers().clone());
+        controllers.spawn(HeartbeatSender { groups, peers }.run());
+    }
     let services = open_replicas(context, metadata, peer_handlers.as_deref()).await;
-    let mut controllers = services::spawn_controllers(&services);
+    services::spawn_controllers(&services, &mut controllers);
     wait_until_serving(&services, &mut controllers).await?;
     controllers.spawn(services.retention.clone().run());
     controllers.spawn(services.sweeper.clone().run());

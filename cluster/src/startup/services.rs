@@ -155,8 +155,7 @@ pub(super) fn build(
 }
 
 /// Spawns, on the current runtime, the controllers that must run before the node is ready.
-pub(super) fn spawn_controllers(services: &Services) -> JoinSet<()> {
-    let mut tasks = JoinSet::new();
+pub(super) fn spawn_controllers(services: &Services, tasks: &mut JoinSet<()>) {
     let replica_controller = ReplicaController {
         context: services.context.clone(),
         metadata: services.metadata.clone(),
@@ -202,5 +201,4 @@ pub(super) fn spawn_controllers(services: &Services) -> JoinSet<()> {
         tasks.spawn(balancer.run());
         tasks.spawn(failure_detector.run());
     }
-    tasks
 }

@@ -183,7 +183,8 @@ async fn output_of_a_killed_compaction_is_reclaimed_without_new_writes() {
 #[tokio::test]
 async fn shard_that_could_not_be_created_opens_once_space_is_available() {
     let disk = FaultInjectionFileSystem::new(9);
-    disk.set_capacity(3 << 20);
+    // Enough for the first segment of the metadata log, but not for that of the shard.
+    disk.set_capacity((1 << 20) + (128 << 10));
     let (node, table) = start_with_table(&disk).await;
     disk.set_capacity(u64::MAX);
     write_when_space_is_available(&node, shard_write(&table, 1, "d", &[(1, 1.0)])).await;

@@ -4,6 +4,7 @@
 mod bootstrap;
 mod corruption;
 mod file_transfer;
+mod idle;
 mod leaders;
 mod placement;
 mod recovery;

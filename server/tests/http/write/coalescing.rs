@@ -154,7 +154,7 @@ async fn cancelled_first_write_is_not_stored_and_does_not_block_the_group() {
 
 #[tokio::test]
 async fn hung_shard_affects_only_bodies_with_rows_for_it() {
-    let nodes = TwoNodeCluster::start().await;
+    let nodes = TwoNodeCluster::start_without_links().await;
     let node = &nodes.ingest;
     node.write_ok("/write?db=d", FIRST).await;
     nodes.shard_1_blocked.send_replace(true);
@@ -196,7 +196,7 @@ async fn hung_shard_affects_only_bodies_with_rows_for_it() {
 
 #[tokio::test]
 async fn cancelled_write_stays_charged_until_its_group_is_abandoned() {
-    let nodes = TwoNodeCluster::start().await;
+    let nodes = TwoNodeCluster::start_without_links().await;
     let node = &nodes.ingest;
     node.write_ok("/write?db=d", FIRST).await;
     nodes.shard_1_blocked.send_replace(true);

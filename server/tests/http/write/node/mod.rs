@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use arrow::util::pretty::pretty_format_batches;
-use cluster::{Clock, Cluster, ClusterOptions, PeerOptions};
+use cluster::{Clock, Cluster, ClusterOptions};
 use ingest::line_protocol::Precision;
 use ingest::{Ingest, IngestOptions, WriteRequest, WriteSummary};
 use model::Timestamp;
@@ -90,23 +90,7 @@ impl TestNode {
     }
 
     pub(crate) async fn start_with(configure_ingest: impl FnOnce(&mut IngestOptions)) -> TestNode {
-        TestNode::start_with_peers(7, None, configure_ingest).await
-    }
-
-    /// Starts a standalone node, or a cluster member if `peers` is given.
-    pub(crate) async fn start_with_peers(
-        seed: u64,
-        peers: Option<PeerOptions>,
-        configure_ingest: impl FnOnce(&mut IngestOptions),
-    ) -> TestNode {
-        let configure_cluster = |cluster: &mut ClusterOptions| {
-            if let Some(peers) = &peers {
-                cluster.node = peers.http.clone();
-            }
-            cluster.seed = seed;
-            cluster.peers = peers;
-        };
-        TestNode::start_with_options(configure_cluster, configure_ingest).await
+        TestNode::start_with_options(|_| {}, configure_ingest).await
     }
 
     /// Starts a node with customized cluster options, for example a different file system.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster::rpc::listener;
 use cluster::rpc::{PeerSecurity, PeerServer};
-use cluster::{OperationState, PeerOptions};
+use cluster::{ClusterOptions, ClusterVersion, OperationState, PeerOptions};
 use model::ShardId;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -19,13 +19,22 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct TwoNodeCluster {
     pub storage: TestNode,
     pub ingest: TestNode,
-    /// While set, writes to shard 1 are blocked.
+    /// While set, writes to shard 1 are blocked. Needs [`TwoNodeCluster::start_without_links`].
     pub shard_1_blocked: watch::Sender<bool>,
     metadata_paused: watch::Sender<bool>,
 }
 
 impl TwoNodeCluster {
     pub(crate) async fn start() -> TwoNodeCluster {
+        TwoNodeCluster::start_at(ClusterVersion::LATEST).await
+    }
+
+    /// Starts a cluster in which each forwarded write is a request that the test can intercept.
+    pub(crate) async fn start_without_links() -> TwoNodeCluster {
+        TwoNodeCluster::start_at("7".parse().expect("a supported version")).await
+    }
+
+    async fn start_at(version: ClusterVersion) -> TwoNodeCluster {
         let (metadata_paused, shard_1_blocked) =
             (watch::Sender::new(false), watch::Sender::new(false));
         let [first, second] = [listener().await, listener().await];
@@ -39,6 +48,7 @@ impl TwoNodeCluster {
             first,
             &join,
             Some(1),
+            version,
             [&metadata_paused, &shard_1_blocked],
         )
         .await;
@@ -48,6 +58,7 @@ impl TwoNodeCluster {
             second,
             &join,
             None,
+            version,
             [&metadata_paused, &shard_1_blocked],
         )
         .await;
@@ -104,6 +115,7 @@ async fn start(
     listener: TcpListener,
     join: &[String],
     bootstrap_expect: Option<u32>,
+    version: ClusterVersion,
     [metadata_paused, shard_1_blocked]: [&watch::Sender<bool>; 2],
 ) -> TestNode {
     let peer_server = PeerServer::new(PeerSecurity::default());
@@ -167,5 +179,11 @@ async fn start(
         network: std::sync::Arc::new(cluster::rpc::TcpNetwork),
         server: peer_server,
     };
-    TestNode::start_with_peers(seed, Some(peers), |_| {}).await
+    let configure = |cluster: &mut ClusterOptions| {
+        cluster.node = role.to_owned();
+        cluster.seed = seed;
+        cluster.max_cluster_version = version;
+        cluster.peers = Some(peers);
+    };
+    TestNode::start_with_options(configure, |_| {}).await
 }
