@@ -14,6 +14,8 @@ from node import expect, start_cluster
 
 # A cluster has settled once no term has changed for this long. Some never do.
 STABLE_S, MAX_SETTLE_S = 5, 45
+# The further time in which the timers and threads of the last write expire.
+COOL_DOWN_S = 5
 IDLE_S, BUSY_S = 15, 10
 BUSY_LOOPS_PER_CORE = 2
 THREAD_SAMPLES = 10
@@ -106,6 +108,7 @@ def measure_idle(run):
         with start_cluster(run, point.build, point.size) as nodes:
             terms = warm_up(run, nodes, lines.paths[0])
             expect("the number of shards", len(terms), point.size)
+            time.sleep(run.scaled(COOL_DOWN_S, minimum=0))
             point.add(**observe_idle(nodes, run.scaled(IDLE_S, minimum=1)))
             occupy_all_cores(run.scaled(BUSY_S, minimum=1))
             point.add(elections=sum(read_terms(nodes[0])) - sum(terms))
