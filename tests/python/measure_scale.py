@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
-"""Measures the cost of idle shards and of followers, for docs/design/capacity.md.
+"""Measures the CPU time of writes on each node of a cluster, for docs/design/capacity.md.
 
     tests/python/measure_scale.py
-        1 and 101 idle shards for a minute each, then 10 million points written to one shard
-    tests/python/measure_scale.py --shards 10 --seconds 5 --points 100000
+        one idle minute, then 10 million points written to one shard
+    tests/python/measure_scale.py --seconds 5 --points 100000
 
 The script starts `alluvium cluster dev` with three storage nodes and reads the CPU time of each
-process from /proc.
+process from /proc. Results are per million rows in requests of 5,000 lines. They include flush and
+compaction, and exclude idle usage.
 
-    h    CPU added by each of the `--shards` extra idle shards, summed over its three replicas
-    f    CPU time of a follower per million rows, written in requests of 5,000 lines, including
-         flush and compaction and excluding the follower's idle usage
+    c3   the ingest node and the leader together
+    f    a follower
 
 The results are only meaningful on an otherwise idle machine.
 """
@@ -88,59 +88,31 @@ def main():
         help="alluvium binary to run [default: $ALLUVIUM, else %(default)s]",
     )
     parser.add_argument(
-        "--shards",
-        type=int,
-        default=100,
-        help="idle shards in addition to the first [default: %(default)s]",
-    )
-    parser.add_argument(
         "--seconds",
         type=int,
         default=60,
-        help="duration of each idle measurement [default: %(default)s]",
+        help="duration of the idle measurement [default: %(default)s]",
     )
     parser.add_argument("--points", type=int, default=10_000_000)
     args = parser.parse_args()
     directory = pathlib.Path(tempfile.mkdtemp(prefix="alluvium-scale-"))
     print(f"in {directory}", flush=True)
-    idle_usage = {}
-    for shards in (1 + args.shards, 1):
-        cluster = DevCluster(
-            directory / f"{shards}",
-            "--shards",
-            shards,
-            "--ingest",
-            1,
-            "--query",
-            1,
-            binary=args.binary,
-        )
-        try:
-            idle_usage[shards] = measure_idle(cluster, args.seconds)
-            storage = cluster.nodes_with_role("storage")
-            print(
-                f"{shards} idle shards, % of a core:",
-                ", ".join(
-                    f"{n} {100 * idle_usage[shards][n]:.1f}" for n in sorted(idle_usage[shards])
-                ),
-                flush=True,
-            )
-            if shards == 1:
-                leader, write_cost = measure_writes(
-                    cluster, args.binary, args.points, idle_usage[shards]
-                )
-            assert cluster.stop() == 0
-        finally:
-            cluster.terminate()
-    many_shards, one_shard = (
-        sum(idle_usage[shards][node] for node in storage) for shards in (1 + args.shards, 1)
+    nodes = ["--shards", 1, "--ingest", 1, "--query", 1]
+    cluster = DevCluster(directory / "cluster", *nodes, binary=args.binary)
+    try:
+        idle_usage = measure_idle(cluster, args.seconds)
+        leader, cost = measure_writes(cluster, args.binary, args.points, idle_usage)
+        assert cluster.stop() == 0
+    finally:
+        cluster.terminate()
+    followers = [cost[node] for node in cluster.nodes_with_role("storage") if node != leader]
+    print(
+        f"c3 = {cost['ingest-1'] + cost[leader]:.2f} CPU-s "
+        f"(ingest node {cost['ingest-1']:.2f}, leader {cost[leader]:.2f})"
     )
-    followers = [write_cost[node] for node in storage if node != leader]
-    print(f"h = {100 * (many_shards - one_shard) / args.shards:.3f} % of a core")
     print(
         f"f = {sum(followers) / len(followers):.2f} CPU-s "
-        f"({' and '.join(f'{f:.2f}' for f in followers)});"
-        f" leader {write_cost[leader]:.2f}, ingest node {write_cost['ingest-1']:.2f}"
+        f"({' and '.join(f'{f:.2f}' for f in followers)})"
     )
     shutil.rmtree(directory)
 
