@@ -31,8 +31,11 @@ impl ClusterVersion {
     pub(crate) const V8: ClusterVersion = ClusterVersion(8);
     /// Adds overlap records, tiled files, summary scans and latest rows within a time range.
     pub const V9: ClusterVersion = ClusterVersion(9);
+    /// Adds last-value files, the manifest log, packed log entries, links and heartbeats per pair
+    /// of nodes, streamed snapshots and automatic splits.
+    pub(crate) const V10: ClusterVersion = ClusterVersion(10);
     /// The latest version that this binary supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::V9;
+    pub const LATEST: ClusterVersion = ClusterVersion::V10;
 
     /// Returns the version's number.
     pub fn get(self) -> u32 {
@@ -42,11 +45,10 @@ impl ClusterVersion {
     /// Returns the first version in which every node can apply `entry`.
     pub(crate) fn required_by_entry(entry: &Entry) -> ClusterVersion {
         match entry {
-            Entry::Manifest(
-                ManifestEdit::AddView(_)
-                | ManifestEdit::Refresh(_)
-                | ManifestEdit::LastValues { .. },
-            ) => ClusterVersion::V8,
+            Entry::Manifest(ManifestEdit::LastValues { .. }) => ClusterVersion::V10,
+            Entry::Manifest(ManifestEdit::AddView(_) | ManifestEdit::Refresh(_)) => {
+                ClusterVersion::V8
+            }
             Entry::Manifest(edit) if edit.files().iter().any(|file| file.is_tiered()) => {
                 ClusterVersion::V8
             }

@@ -236,7 +236,7 @@ impl Entry {
     }
 
     /// Like [`encode`](Entry::encode), but with [packed](PointBatch::encode_packed) rows, which
-    /// require cluster version 8.
+    /// require cluster version 10.
     pub fn encode_packed(&self, out: &mut Vec<u8>) {
         self.encode_with(PointBatch::encode_packed, out);
     }

@@ -36,7 +36,7 @@ impl AutoSplitController {
         loop {
             tokio::time::sleep(options.interval).await;
             // Nodes of earlier versions do not report their load.
-            if !self.metadata.is_leader() || self.metadata.version() < ClusterVersion::V8 {
+            if !self.metadata.is_leader() || self.metadata.version() < ClusterVersion::V10 {
                 previous.clear();
                 self.context.metrics.postponed_splits.set(0);
                 continue;

@@ -169,7 +169,7 @@ impl MaintenanceContext {
             if self.is_stopping() {
                 return Err(Error::ShuttingDown);
             }
-            if self.metadata.version() >= ClusterVersion::V8 {
+            if self.metadata.version() >= ClusterVersion::V10 {
                 self.replica.store().enable_last_values();
             }
             if self.metadata.version() >= ClusterVersion::V9 && !is_tiling_disabled() {

@@ -95,7 +95,7 @@ impl FlushWorker {
                 self.free_disk_space().await;
             }
             self.repairer.poll();
-            if self.context.metadata.version() >= ClusterVersion::V8 {
+            if self.context.metadata.version() >= ClusterVersion::V10 {
                 self.context.replica.store().enable_manifest_log();
             }
             self.log_leader_change();

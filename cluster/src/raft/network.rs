@@ -5,7 +5,7 @@
 //! messages of all shards share a link (`rpc::link`, `raft::replication`).
 //!
 //! The metadata group, which determines the cluster version, uses no links, and neither do shards
-//! before version 8. A vote or heartbeat is then a request, and the log is one stream per follower.
+//! before version 10. A vote or heartbeat is then a request, and the log is one stream per follower.
 //!
 //! Every failure is reported as `Unreachable`, which makes openraft back off before retrying. That
 //! includes a node whose replica is not the one in the group's membership; see

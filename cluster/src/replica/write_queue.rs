@@ -185,7 +185,7 @@ impl Replica {
             return None;
         }
         let mut encoded = Vec::with_capacity(group.bytes + WRITE_OVERHEAD_BYTES);
-        match self.parts.metadata.version() >= ClusterVersion::V8 {
+        match self.parts.metadata.version() >= ClusterVersion::V10 {
             true => entry.encode_packed(&mut encoded),
             false => entry.encode(&mut encoded),
         }

@@ -1,7 +1,7 @@
 //! The sizes and write counts of a node's replicas, from which automatic splits are decided.
 //!
 //! ```text
-//! POST /peer/v1/load   -> JSON NodeLoad   (cluster version 8)
+//! POST /peer/v1/load   -> JSON NodeLoad   (cluster version 10)
 //! ```
 
 use std::collections::BTreeMap;

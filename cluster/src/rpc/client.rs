@@ -319,7 +319,7 @@ impl PeerClient {
     pub(crate) fn set_versions(&self, current: ClusterVersion, max: ClusterVersion) {
         *self.versions.write() = [current, max].map(|version| version.get().into());
         self.has_links
-            .store(current >= ClusterVersion::V8, Ordering::Relaxed);
+            .store(current >= ClusterVersion::V10, Ordering::Relaxed);
     }
 
     /// Returns whether every node accepts links (`rpc::link`) and node heartbeats.

@@ -38,7 +38,7 @@ impl PointBatch {
     }
 
     /// Like [`encode`](PointBatch::encode), but shortens decimal floats and repeated tags. Only
-    /// nodes that support cluster version 8 can decode the result.
+    /// nodes that support cluster version 10 can decode the result.
     pub fn encode_packed(&self, out: &mut Vec<u8>) {
         self.encode_as(true, out);
     }

@@ -339,7 +339,7 @@ impl Shard {
     }
 
     /// Lets later saves append their changes to the manifest file instead of rewriting it. Binaries
-    /// from before cluster version 8 cannot read the result.
+    /// from before cluster version 10 cannot read the result.
     pub fn enable_manifest_log(&self) {
         self.appends_to_manifest.store(true, Ordering::Relaxed);
     }

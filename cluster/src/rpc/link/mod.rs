@@ -7,7 +7,7 @@
 //!
 //! The receiver starts calls in the order in which they were made, and responds in any order.
 //! Dropping a call cancels it. When a link breaks, all its calls fail and the next call opens a new
-//! one. Links need cluster version 8.
+//! one. Links need cluster version 10.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -106,7 +106,7 @@ mod tests {
             network,
             Runtimes::current(),
         );
-        client.set_versions(ClusterVersion::V8, ClusterVersion::V8);
+        client.set_versions(ClusterVersion::V10, ClusterVersion::V10);
         client
     }
 

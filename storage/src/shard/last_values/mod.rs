@@ -51,7 +51,7 @@ struct Refresh<'a> {
 
 impl Shard {
     /// Lets [`compact`](Shard::compact) return [`ManifestEdit::LastValues`]. All replicas must know
-    /// that edit, which was added in cluster version 8.
+    /// that edit, which was added in cluster version 10.
     pub fn enable_last_values(&self) {
         self.writes_last_values.store(true, Ordering::Relaxed);
     }
