@@ -166,10 +166,12 @@ impl ReadView {
     fn split_by_file_count(&self, request: &ScanRequest) -> Vec<RangeInclusive<i64>> {
         let limit = (MAX_DECODERS_PER_RANGE / merge_request(request).projection.len())
             .min(MAX_FILES_PER_RANGE);
+        // A file of merged days may begin before the request, where no range must start.
+        let first_day = Timestamp(*request.times.start()).day();
         let mut days: Vec<i32> = self
             .matching_files(request)
             .filter(|file| file.day.is_some() || file.has_merged_days())
-            .map(|file| file.first_day())
+            .map(|file| file.first_day().max(first_day))
             .collect();
         days.sort_unstable();
         let (mut ranges, mut start, mut files) = (Vec::new(), *request.times.start(), 0);

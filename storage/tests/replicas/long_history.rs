@@ -110,6 +110,25 @@ fn time_ordered_scan_reads_one_file_of_merged_days_at_a_time() {
 }
 
 #[test]
+fn scan_that_starts_within_merged_days_returns_no_earlier_row() {
+    let mut history = History::new("d1", 20);
+    history.compact();
+    // With the merged file, these are more files than one merge takes.
+    let noon = 24 + 24 * 10;
+    for value in 0..32 {
+        history.flush(&rows("d1", noon - 1..noon + 1, value));
+    }
+    let start = START + noon * HOUR;
+    let request = ScanRequest {
+        times: start..=i64::MAX,
+        ..ScanRequest::full_table(catalog().table(TableId(1)).unwrap().1, 50)
+    };
+    let found = rows_in(history.shard.view().scan_by_time(&request).unwrap());
+    history.expected.retain(|(_, time), _| *time >= start);
+    assert_eq!(found, history.expected);
+}
+
+#[test]
 fn sweep_removes_the_keys_of_replaced_files_from_the_manifest_file() {
     let mut history = History::new("d1", 40);
     history.compact();
