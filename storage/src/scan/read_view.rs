@@ -415,7 +415,7 @@ impl ReadView {
     /// Fails if rows may have columns that the schema does not know. An unknown tag would merge
     /// distinct series, and an unknown field would make `SELECT *` omit acknowledged data. Also
     /// fails if the table was dropped or altered, because its names may now have another meaning.
-    pub(super) fn prepare_request(&self, request: &ScanRequest) -> Result<ScanRequest> {
+    pub(crate) fn prepare_request(&self, request: &ScanRequest) -> Result<ScanRequest> {
         let table = &request.table;
         let in_files = self
             .files

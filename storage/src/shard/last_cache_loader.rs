@@ -69,7 +69,7 @@ impl Shard {
             };
             let newest = match stored {
                 Some(file) if file.rows > MAX_CACHED_SERIES as u64 => Ok(None),
-                Some(_) => self.read_stored_latest_rows(&view, full_request),
+                Some(_) => self.read_stored_latest_rows(&view, &full_request),
                 None => self.read_latest_rows(&view, files, &full_request, MAX_FULL_ROWS),
             };
             if cancelled.load(Ordering::Relaxed) {
@@ -100,12 +100,10 @@ impl Shard {
     fn read_stored_latest_rows(
         &self,
         view: &ReadView,
-        full_request: ScanRequest,
+        full_request: &ScanRequest,
     ) -> Result<Option<TableLastCache>> {
-        let request = ScanRequest {
-            times: unexpired_scan_request(view, &full_request.table).times,
-            ..full_request
-        };
+        // With a schema older than a later file, the cache would lack that file's new columns.
+        let request = view.prepare_request(full_request)?;
         let Some(sources) = view.flushed_latest_sources(&request)? else {
             return Ok(None);
         };

@@ -4,7 +4,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use model::{Epoch, TableId, Timestamp};
+use model::schema::NewColumn;
+use model::{ColumnType, DatabaseSchema, Epoch, TableId, TableSchema, Timestamp};
 use storage::compaction::CompactionMode;
 use storage::fs::FaultInjectionFileSystem;
 use storage::manifest::{FileMeta, ManifestEdit};
@@ -143,6 +144,39 @@ fn restarted_follower_finds_the_latest_rows_without_reading_their_history() {
     restarted.load_last_cache(&catalog(), &Arc::default());
     assert_eq!(latest(&restarted).unwrap(), Some(expected));
     assert_eq!(restarted.corrupt_files(), []);
+}
+
+#[test]
+fn cache_is_not_loaded_with_a_schema_older_than_a_later_file() {
+    let mut group = Group::with_days(2);
+    group.compact();
+    let mut newer = catalog();
+    let mut table = TableSchema::clone(newer.table(TableId(1)).unwrap().1);
+    let column = NewColumn {
+        name: "c".into(),
+        field: Some(ColumnType::I64),
+    };
+    table.add(&column, "device_id", 100).unwrap();
+    let table = Arc::new(table);
+    let mut database = DatabaseSchema::clone(newer.database("fleet").unwrap());
+    database.tables.insert("phone".into(), table.clone());
+    newer.databases.insert("fleet".into(), Arc::new(database));
+    let Entry::Write(mut writes) = write(100, 1, &rows("d1", 49..50, 7)) else {
+        unreachable!("expected a write entry")
+    };
+    let batch = &mut writes[0].batches[0];
+    batch.schema_version = table.version;
+    batch.columns[0].id = table.column("c").unwrap().id;
+    group.apply(&Entry::Write(writes));
+    group.apply(&Entry::Seal);
+    let edit = group.leader.flush(&newer).unwrap().unwrap();
+    group.replicate(edit);
+
+    group.follower.load_last_cache(&catalog(), &Arc::default());
+    let request = ScanRequest::full_table(&table, 50);
+    let batches = group.follower.view().latest(&request).unwrap().unwrap();
+    let nulls: usize = batches.iter().map(|b| b.column(4).null_count()).sum();
+    assert_eq!(nulls, DEVICES - 1);
 }
 
 #[test]
