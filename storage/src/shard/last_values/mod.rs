@@ -141,7 +141,7 @@ impl Shard {
                     && plan.log_range().1 > stored.to
                     && backlog.should_precede_merge_of(covered.map(|file| file.rows).sum())
             }),
-            None if stored.is_some_and(|file| has_hidden_rows(view, file, up_to)) => true,
+            None if has_hidden_rows(view, table, up_to) => true,
             None if backlog.is_worthwhile() => {
                 let is_read = view.latest_readers.lock().contains(&table);
                 is_full || is_read || !self.has_unflushed(Some(table))
@@ -199,7 +199,7 @@ impl Shard {
                 history.retry_at.insert(table, Instant::now() + RETRY_DELAY);
                 // A data file that is lost for good must not keep deleted rows in the old file.
                 let is_stuck = matches!(error, Error::Corrupt { .. })
-                    && stored.is_some_and(|file| has_hidden_rows(view, file, view.flushed));
+                    && has_hidden_rows(view, table, view.flushed);
                 return is_stuck.then(|| replacement(view, table, None));
             }
         };
@@ -335,14 +335,17 @@ impl<'a> Refresh<'a> {
     }
 }
 
-/// Returns whether a last-value file may have rows of other shards, rows that were deleted up to log
-/// index `up_to`, or rows that expired more than a day ago.
-fn has_hidden_rows(view: &ReadView, file: &FileMeta, up_to: Option<LogIndex>) -> bool {
-    let cutoff = view.cutoffs.of(file.database, file.table).0;
-    let mut tombstones = view.tombstones_up_to(up_to).iter();
-    view.range.is_narrower_than(file.range_version)
-        || file.min_time < cutoff.saturating_sub(Timestamp::DAY)
-        || tombstones.any(|tombstone| tombstone.applies_to(file))
+/// Returns whether any last-value file of `table` may have rows of other shards, rows that were
+/// deleted up to log index `up_to`, or rows that expired more than a day ago.
+fn has_hidden_rows(view: &ReadView, table: TableId, up_to: Option<LogIndex>) -> bool {
+    let mut files = view.last_values.get(&table).into_iter().flatten();
+    files.any(|file| {
+        let cutoff = view.cutoffs.of(file.database, table).0;
+        let mut tombstones = view.tombstones_up_to(up_to).iter();
+        view.range.is_narrower_than(file.range_version)
+            || file.min_time < cutoff.saturating_sub(Timestamp::DAY)
+            || tombstones.any(|tombstone| tombstone.applies_to(file))
+    })
 }
 
 /// Returns the edit that replaces all last-value files of a table with `output`.
