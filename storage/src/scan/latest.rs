@@ -20,6 +20,9 @@ use crate::series_keys::KeyColumns;
 /// Length of the first window in nanoseconds, and the factor by which each further one grows.
 const FIRST_WINDOW: i64 = 60_000_000_000;
 const WINDOW_GROWTH: i64 = 16;
+/// Maximum number of series that are searched for, which limits the memory for their keys. With
+/// more, the whole range is read.
+const MAX_UNSETTLED_SERIES: usize = 256 << 10;
 
 /// The row of each series that [`ReadView::scan_latest`] looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +69,7 @@ impl ReadView {
             wanted,
             latest: Some(latest),
             unsettled: HashSet::new(),
+            has_unlisted_series: false,
             window_end: None,
             window_length: FIRST_WINDOW,
             rows: None,
@@ -91,6 +95,8 @@ struct BackwardSearch {
     latest: Option<BatchIter>,
     /// The keys of the series whose wanted row has not been returned.
     unsettled: HashSet<Vec<u8>>,
+    /// Whether there are more such series than `unsettled` may hold.
+    has_unlisted_series: bool,
     /// The end of the next window, or `None` if there is none.
     window_end: Option<i64>,
     window_length: i64,
@@ -107,7 +113,11 @@ impl BackwardSearch {
         for (row, &time) in times.values().iter().enumerate() {
             if time > end || !self.wanted.accepts(latest, self.tags, row) {
                 is_settled[row] = false;
-                self.unsettled.insert(self.tags.key(latest, row));
+                if self.unsettled.len() < MAX_UNSETTLED_SERIES {
+                    self.unsettled.insert(self.tags.key(latest, row));
+                } else {
+                    self.has_unlisted_series = true;
+                }
                 self.window_end = self.window_end.max(Some(time.min(end)));
             }
         }
@@ -133,6 +143,13 @@ impl BackwardSearch {
         let (first, end) = (*self.request.times.start(), self.window_end?);
         if self.unsettled.is_empty() || end < first {
             return None;
+        }
+        if self.has_unlisted_series {
+            (self.unsettled, self.window_end) = (HashSet::new(), None);
+            return Some(ScanRequest {
+                times: first..=end,
+                ..self.request.clone()
+            });
         }
         let start = first.max(end.saturating_sub(self.window_length - 1));
         self.window_end = start.checked_sub(1);
