@@ -89,3 +89,28 @@ impl GroupRegistry {
         self.groups.read().get(&group).cloned()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use model::{LogIndex, Term};
+
+    use super::*;
+    use crate::raft::group::log_id;
+
+    #[test]
+    fn admitted_entries_are_counted_until_appended_or_replaced() {
+        let id = |term, index| log_id(Term(term), LogIndex(index));
+        let mut admitted = AdmittedEntries::default();
+        admitted.push(id(2, 7), 30);
+        admitted.push(id(2, 9), 20);
+        // The log ends with entries from an earlier leader, which the admitted ones will replace.
+        assert_eq!(admitted.bytes_between(Some(id(1, 12)), 10), 50);
+        assert_eq!(admitted.bytes_between(Some(id(2, 7)), 10), 20);
+        assert_eq!(admitted.bytes_between(Some(id(2, 9)), 10), 0);
+
+        admitted.push(id(2, 11), 40);
+        admitted.push(id(2, 13), 10);
+        // The leader sends the entries from index 12 on again.
+        assert_eq!(admitted.bytes_between(Some(id(2, 9)), 12), 40);
+    }
+}

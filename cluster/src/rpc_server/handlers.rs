@@ -188,21 +188,3 @@ impl PeerHandlers {
         ])
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use model::{LogIndex, Term};
-
-    use super::*;
-    use crate::raft::group::log_id;
-
-    #[test]
-    fn admitted_entries_are_counted_until_appended() {
-        let id = |term, index| log_id(Term(term), LogIndex(index));
-        let mut admitted = AdmittedEntries(VecDeque::from([(id(2, 7), 30), (id(2, 9), 20)]));
-        // The log ends with entries from an earlier leader, which the admitted ones will replace.
-        assert_eq!(admitted.bytes_after(Some(id(1, 12))), 50);
-        assert_eq!(admitted.bytes_after(Some(id(2, 7))), 20);
-        assert_eq!(admitted.bytes_after(Some(id(2, 9))), 0);
-    }
-}
