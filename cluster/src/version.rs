@@ -32,7 +32,7 @@ impl ClusterVersion {
     /// Adds overlap records, tiled files, summary scans and latest rows within a time range.
     pub const V9: ClusterVersion = ClusterVersion(9);
     /// Adds last-value files, the manifest log, packed log entries, links and heartbeats per pair
-    /// of nodes, streamed snapshots and automatic splits.
+    /// of nodes, and automatic splits.
     pub(crate) const V10: ClusterVersion = ClusterVersion(10);
     /// The latest version that this binary supports.
     pub const LATEST: ClusterVersion = ClusterVersion::V10;

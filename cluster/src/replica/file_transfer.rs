@@ -51,7 +51,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of bytes read and sent at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// The query string of a request for a throttled file. Versions before 8 ignore it.
+/// The query string of a request for a throttled file. Versions before 10 ignore it.
 const THROTTLED_QUERY: &str = "throttled";
 
 /// The speed of a file transfer.

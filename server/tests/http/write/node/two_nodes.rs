@@ -31,7 +31,7 @@ impl TwoNodeCluster {
 
     /// Starts a cluster in which each forwarded write is a request that the test can intercept.
     pub(crate) async fn start_without_links() -> TwoNodeCluster {
-        TwoNodeCluster::start_at("7".parse().expect("a supported version")).await
+        TwoNodeCluster::start_at("9".parse().expect("a supported version")).await
     }
 
     async fn start_at(version: ClusterVersion) -> TwoNodeCluster {
