@@ -28,7 +28,7 @@ mod windows;
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch};
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{Result, ScalarValue};
 use datafusion::execution::SendableRecordBatchStream;
@@ -143,9 +143,14 @@ pub(crate) fn reduced_batch_rows(row_bytes: u64, batch_rows: usize) -> Option<us
 /// Splits a batch into chunks that are small enough to serialize or copy, counting shared strings
 /// once per occurrence.
 pub(crate) fn split_batch(batch: RecordBatch) -> Vec<RecordBatch> {
+    // Short strings are stored in their views, whose size is counted below.
+    let is_inline = |column: &ArrayRef| {
+        (column.as_string_view_opt()).is_some_and(|strings| strings.data_buffers().is_empty())
+    };
     let view_bytes: usize = batch
         .columns()
         .iter()
+        .filter(|column| !is_inline(column))
         .map(|column| view_data_bytes(column))
         .sum();
     if batch.num_rows() < 2 || view_bytes + CopySize::of_batch(&batch).total <= MAX_CHUNK_BYTES {

@@ -22,6 +22,7 @@ use model::TableSchema;
 
 use self::batch_builder::MergeBatchBuilder;
 pub(crate) use self::series_runs::SeriesRuns;
+pub use self::series_runs::string_changes;
 use crate::Result;
 use crate::batch_size::BATCH_BYTES;
 use crate::scan_request::{BatchIter, ScanColumn, projected_schema};

@@ -1,8 +1,12 @@
 //! Finds the series boundaries in a sorted batch.
 
 use arrow::array::{Array, RecordBatch, StringViewArray};
+use arrow::buffer::{BooleanBuffer, Buffer};
 
 use crate::series_keys::KeyColumns;
+
+/// Maximum length of a string that is stored in its view.
+const MAX_INLINE_BYTES: u32 = 12;
 
 /// The runs of rows with equal tags in one batch, optionally with their series keys.
 #[derive(Debug, Default)]
@@ -25,24 +29,9 @@ impl SeriesRuns {
         if rows == 0 {
             return runs;
         }
-        // Equal views imply equal strings. Unequal views are compared by value below, which is
-        // usually needed only once per run.
-        let mut differs = vec![false; rows];
-        for column in columns {
-            let views: &[u128] = column.views();
-            for (differs, pair) in differs[1..].iter_mut().zip(views.windows(2)) {
-                *differs |= pair[0] != pair[1];
-            }
-            if let Some(nulls) = column.nulls() {
-                for (row, differs) in differs.iter_mut().enumerate().skip(1) {
-                    *differs |= nulls.is_null(row) != nulls.is_null(row - 1);
-                }
-            }
-        }
-        for (row, differs) in differs.iter().enumerate().skip(1) {
-            if *differs && columns.iter().any(|c| value(c, row) != value(c, row - 1)) {
-                runs.ends.push(row as u32);
-            }
+        let changes = columns.iter().map(|column| string_changes(column));
+        if let Some(changes) = changes.reduce(|any, changes| &any | &changes) {
+            runs.ends = changes.set_indices_u32().map(|row| row + 1).collect();
         }
         runs.ends.push(rows as u32);
         runs
@@ -110,6 +99,59 @@ impl SeriesRuns {
     }
 }
 
-fn value(column: &StringViewArray, row: usize) -> Option<&str> {
-    column.is_valid(row).then(|| column.value(row))
+/// Returns whether each row but the last differs from the next. Two NULLs are equal.
+///
+/// A scan repeats the view of a tag over a run, so the strings themselves are rarely compared.
+pub fn string_changes(strings: &StringViewArray) -> BooleanBuffer {
+    let (views, pairs) = (strings.views(), strings.len().saturating_sub(1));
+    let differs = |row: usize| {
+        // The lower half of a view has the length and the first four bytes.
+        let (view, next) = (views[row], views[row + 1]);
+        view != next
+            && (view as u64 != next as u64
+                || view as u32 <= MAX_INLINE_BYTES
+                || strings.value(row) != strings.value(row + 1))
+    };
+    let words = (0..pairs).step_by(u16::BITS as usize).map(|start| {
+        let end = pairs.min(start + u16::BITS as usize);
+        // Most blocks lie within a run, which one `memcmp` finds.
+        if views[start..end] == views[start + 1..=end] {
+            return 0;
+        }
+        let bits = (start..end).rev().map(|row| u16::from(differs(row)));
+        bits.fold(0, |word, bit| word << 1 | bit).to_le()
+    });
+    let changes = BooleanBuffer::new(Buffer::from_vec(words.collect::<Vec<u16>>()), 0, pairs);
+    let Some(nulls) = strings.nulls().filter(|_| pairs > 0) else {
+        return changes;
+    };
+    let (is_valid, is_next_valid) = (nulls.inner().slice(0, pairs), nulls.inner().slice(1, pairs));
+    &(&changes & &is_valid) | &(&is_valid ^ &is_next_valid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_are_those_of_the_strings_whatever_their_views() {
+        let values = [
+            Some("a"),
+            None,
+            Some("a long tag, 1"),
+            Some("a long tag, 2"),
+        ];
+        for run_rows in [1, 3, 16, 17, 40] {
+            // Each long string is stored again, so equal ones have different views.
+            let rows: Vec<Option<&str>> = (0..200).map(|row| values[row / run_rows % 4]).collect();
+            for len in [0, 1, 2, 17, 33, 190] {
+                let strings = StringViewArray::from(rows.clone()).slice(5, len);
+                let expected = rows[5..5 + len].windows(2).map(|pair| pair[0] != pair[1]);
+                assert!(
+                    string_changes(&strings).iter().eq(expected),
+                    "{run_rows} {len}"
+                );
+            }
+        }
+    }
 }

@@ -246,12 +246,16 @@ fn fold<N: Copy>(values: &[N], identity: N, add: impl Fn(N, N) -> N) -> N {
 /// Returns whether `<` and `>` order these floats as the accumulators do. They do not for NaN and
 /// -0.
 fn are_totally_ordered(values: &ArrayRef) -> bool {
-    let is_special = |value: &f64| value.is_nan() || value.to_bits() == (-0.0_f64).to_bits();
-    !values
-        .as_primitive::<Float64Type>()
-        .values()
-        .iter()
-        .fold(false, |found, value| found | is_special(value))
+    // Of the values without a magnitude, only +0 has no bit set. This form is vectorized.
+    let special_bits = |value: &f64| {
+        if value.abs() > 0.0 {
+            0
+        } else {
+            value.to_bits()
+        }
+    };
+    let values = values.as_primitive::<Float64Type>().values();
+    values.iter().fold(0, |bits, v| bits | special_bits(v)) == 0
 }
 
 /// Returns whether no sum over a subset of `values` can overflow `i64`.

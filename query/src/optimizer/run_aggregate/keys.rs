@@ -2,17 +2,15 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch, StringViewArray};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use datafusion::arrow::buffer::BooleanBuffer;
 use datafusion::arrow::compute::kernels::cmp::distinct;
 use datafusion::common::{Result, ScalarValue};
 use datafusion::physical_expr::expressions::Literal;
 use datafusion::physical_expr::{PhysicalExpr, ScalarFunctionExpr};
+use storage::merge::string_changes;
 
 use crate::functions::time_bucket::compute_buckets;
-
-/// Maximum length of a string that is stored in its view.
-const MAX_INLINE_BYTES: u32 = 12;
 
 /// Evaluates `key` if it is a `date_bin` with buckets of a fixed width, without a division per row.
 pub(super) fn evaluate_date_bin(
@@ -66,27 +64,4 @@ pub(super) fn run_bounds(keys: &[ArrayRef]) -> Result<Vec<u32>> {
     bounds.extend(changes.set_indices_u32().map(|row| row + 1));
     bounds.push(rows as u32);
     Ok(bounds)
-}
-
-/// Returns whether each row differs from the next. A scan repeats the view of a tag over a run, so
-/// the strings themselves are rarely compared.
-fn string_changes(strings: &StringViewArray) -> BooleanBuffer {
-    let pairs = strings.len() - 1;
-    let (views, next_views) = (&strings.views()[..pairs], &strings.views()[1..]);
-    let changes = match strings.data_buffers().is_empty() {
-        true => BooleanBuffer::collect_bool(pairs, |row| views[row] != next_views[row]),
-        false => BooleanBuffer::collect_bool(pairs, |row| {
-            // The lower half of a view has the length and the first four bytes.
-            let (view, next) = (views[row], next_views[row]);
-            view != next
-                && (view as u64 != next as u64
-                    || view as u32 <= MAX_INLINE_BYTES
-                    || strings.value(row) != strings.value(row + 1))
-        }),
-    };
-    let Some(nulls) = strings.nulls() else {
-        return changes;
-    };
-    let (is_valid, is_next_valid) = (nulls.inner().slice(0, pairs), nulls.inner().slice(1, pairs));
-    &(&changes & &is_valid) | &(&is_valid ^ &is_next_valid)
 }
