@@ -1,7 +1,7 @@
 //! Bounds on the value of a field, by which a source that is not merged skips rows.
 
 use arrow::array::{Array, AsArray};
-use arrow::buffer::BooleanBuffer;
+use arrow::buffer::{BooleanBuffer, Buffer};
 use arrow::datatypes::{DataType, Float64Type, Int64Type, UInt64Type};
 use model::ColumnId;
 
@@ -39,15 +39,15 @@ impl FieldFilter {
         let passes = match column.data_type() {
             DataType::Float64 => {
                 let values: &[f64] = column.as_primitive::<Float64Type>().values();
-                BooleanBuffer::collect_bool(rows, |row| self.matches(values[row]))
+                select_values(values, |value| self.matches(value))
             }
             DataType::Int64 => {
                 let values: &[i64] = column.as_primitive::<Int64Type>().values();
-                BooleanBuffer::collect_bool(rows, |row| self.matches(values[row] as f64))
+                select_values(values, |value| self.matches(value as f64))
             }
             DataType::UInt64 => {
                 let values: &[u64] = column.as_primitive::<UInt64Type>().values();
-                BooleanBuffer::collect_bool(rows, |row| self.matches(values[row] as f64))
+                select_values(values, |value| self.matches(value as f64))
             }
             DataType::Boolean => {
                 let values = column.as_boolean().values();
@@ -63,6 +63,40 @@ impl FieldFilter {
         match column.nulls() {
             Some(nulls) => &passes & nulls.inner(),
             None => passes,
+        }
+    }
+}
+
+/// Returns whether each value passes.
+///
+/// Neighbors in a series are similar, so most blocks of 64 values pass or fail entirely. Counting
+/// finds those, and unlike packing bits it is vectorized.
+pub(crate) fn select_values<T: Copy>(values: &[T], passes: impl Fn(T) -> bool) -> BooleanBuffer {
+    let bit = |value: &T| u64::from(passes(*value));
+    let pack = |block: &[T]| block.iter().rev().fold(0, |word, v| word << 1 | bit(v));
+    let (blocks, rest) = values.as_chunks::<64>();
+    let words = blocks
+        .iter()
+        .map(|block| match block.iter().map(bit).sum() {
+            0_u64 => 0,
+            64 => u64::MAX,
+            _ => pack(block),
+        });
+    let words: Vec<u64> = words.chain([pack(rest)]).map(u64::to_le).collect();
+    BooleanBuffer::new(Buffer::from_vec(words), 0, values.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selection_covers_uniform_mixed_and_partial_blocks() {
+        let passes = |value: i64| (70..200).contains(&value) || value == 300;
+        for len in [0, 1, 64, 128, 301, 400] {
+            let values: Vec<i64> = (0..len).collect();
+            let expected = values.iter().map(|value| passes(*value));
+            assert!(select_values(&values, passes).iter().eq(expected), "{len}");
         }
     }
 }

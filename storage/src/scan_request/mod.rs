@@ -18,6 +18,7 @@ use model::{ColumnId, ColumnKind, ColumnType, TableSchema};
 use serde::{Deserialize, Serialize};
 
 pub use self::field_filter::FieldFilter;
+pub(crate) use self::field_filter::select_values;
 pub(crate) use self::key_filter::KeyFilter;
 pub(crate) use self::statistic::count_array;
 pub use self::statistic::{Statistic, summary_schema};

@@ -22,6 +22,9 @@ use crate::merge::SeriesRuns;
 use crate::page_cache::{DecodedPage, PageSlot};
 use crate::sst::reader::corrupt;
 
+/// A filter is evaluated over gaps of up to this many rows, instead of starting again after them.
+const MAX_EVALUATED_GAP_ROWS: usize = 256;
+
 /// Rows of one page: its index, and the rows counted from its start.
 type PageRows = (usize, Range<usize>);
 
@@ -96,9 +99,19 @@ impl ColumnReader {
             })
     }
 
+    /// Like [`split`](ColumnReader::split) for each range. Deletes and filters leave many short
+    /// ranges, most of which lie in the page of their predecessor.
     fn split_all(&self, ranges: &[Range<usize>]) -> Vec<PageRows> {
-        let parts = ranges.iter().flat_map(|rows| self.split(rows.clone()));
-        parts.collect()
+        let mut parts: Vec<PageRows> = Vec::with_capacity(ranges.len());
+        for rows in ranges {
+            let page = parts.last().map_or(0, |(page, _)| *page);
+            let (offset, end) = (self.bounds[page], self.bounds[page + 1]);
+            match offset <= rows.start && rows.start < end && rows.end <= end {
+                true => parts.push((page, rows.start - offset..rows.end - offset)),
+                false => parts.extend(self.split(rows.clone())),
+            }
+        }
+        parts
     }
 
     /// Declares the rows that will be needed, and drops the pages of all others.
@@ -194,12 +207,13 @@ impl ColumnReader {
         evaluate: impl Fn(&DecodedPage, Range<usize>) -> BooleanBuffer,
     ) -> Result<Vec<Range<usize>>> {
         let parts = self.split_all(ranges);
-        let by_page = || parts.chunk_by(|a, b| a.0 == b.0);
-        let pages = by_page().map(|parts| parts[0].0);
+        let groups =
+            || parts.chunk_by(|a, b| a.0 == b.0 && b.1.start - a.1.end <= MAX_EVALUATED_GAP_ROWS);
+        let pages = groups().map(|parts| parts[0].0);
         self.plan_pages(pages.filter(|&page| !passes_entirely(page)));
         self.load_before(usize::MAX)?;
         let mut passing: Vec<Range<usize>> = Vec::new();
-        for parts in by_page() {
+        for parts in groups() {
             let (page, first) = (parts[0].0, parts[0].1.start);
             let hull = first..parts[parts.len() - 1].1.end;
             let bits = match passes_entirely(page) {

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use arrow::array::{
     BooleanBufferBuilder, RecordBatch, RecordBatchOptions, make_array, new_null_array,
 };
-use arrow::buffer::BooleanBuffer;
 
 use super::ScanContext;
 use super::column::{ColumnReader, runs_of, values_of};
 use crate::Result;
 use crate::batch_size::VALUE_BYTES;
 use crate::page_cache::DecodedPage;
-use crate::scan_request::widen_to;
+use crate::scan_request::{select_values, widen_to};
 use crate::sst::batch_ranges::{self, BatchRange};
 use crate::sst::deletion_vector::DeletionVector;
 use crate::sst::pruning::{self, PruningPredicate};
@@ -114,20 +113,6 @@ impl RowGroupScan {
             };
             ranges = self.column(leaf)?.filter(&ranges, 0, |_| false, evaluate)?;
         }
-        let (file, group) = (self.context.file.clone(), self.group);
-        let (first, last) = (*predicate.times.start(), *predicate.times.end());
-        if file.min_time < first || last < file.max_time {
-            let is_within =
-                |page| pruning::is_page_within_times(file.arrow.metadata(), group, page, predicate);
-            let evaluate = |page: &DecodedPage, rows: Range<usize>| {
-                let times = &values_of(page).buffer::<i64>(0)[rows];
-                BooleanBuffer::collect_bool(times.len(), |i| {
-                    (first <= times[i]) & (times[i] <= last)
-                })
-            };
-            let column = self.column(predicate.time_leaf)?;
-            ranges = column.filter(&ranges, 0, is_within, evaluate)?;
-        }
         for &(leaf, filter) in &predicate.fields {
             let evaluate = |page: &DecodedPage, rows: Range<usize>| {
                 let values = make_array(values_of(page).slice(rows.start, rows.len()));
@@ -135,6 +120,19 @@ impl RowGroupScan {
             };
             let column = self.column(leaf)?;
             ranges = column.filter(&ranges, MAX_FIELD_GAP_ROWS, |_| false, evaluate)?;
+        }
+        // Statistics have already pruned most pages by time, and integers compare more slowly.
+        let (file, group) = (self.context.file.clone(), self.group);
+        let (first, last) = (*predicate.times.start(), *predicate.times.end());
+        if file.min_time < first || last < file.max_time {
+            let is_within =
+                |page| pruning::is_page_within_times(file.arrow.metadata(), group, page, predicate);
+            let evaluate = |page: &DecodedPage, rows: Range<usize>| {
+                let times = &values_of(page).buffer::<i64>(0)[rows];
+                select_values(times, |time| (first <= time) & (time <= last))
+            };
+            let column = self.column(predicate.time_leaf)?;
+            ranges = column.filter(&ranges, 0, is_within, evaluate)?;
         }
         Ok(ranges)
     }
