@@ -9,7 +9,7 @@ use storage::Scrubber;
 use storage::Shard;
 use storage::compaction::CompactionMode;
 use storage::log_entry::ApplyOutcome;
-use storage::sst::Tiling;
+use storage::sst::TilingPolicy;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
 
@@ -173,7 +173,7 @@ impl MaintenanceContext {
                 self.replica.store().enable_last_values();
             }
             if self.metadata.version() >= ClusterVersion::V9 && !is_tiling_disabled() {
-                self.replica.store().set_tiling(Tiling::Auto);
+                self.replica.store().set_tiling(TilingPolicy::Auto);
             }
             let started = Instant::now();
             let build = move |store: &Shard, catalog: &Catalog| store.compact(catalog, table, mode);

@@ -62,7 +62,7 @@ use crate::scan::live_files::TableFiles;
 use crate::scan::{ReadView, ScanRequest};
 use crate::schema_fence::SchemaFences;
 use crate::snapshot::Snapshot;
-use crate::sst::{DROP_GRACE_PERIOD, LOW_SPACE_DROP_GRACE_PERIOD, ParquetFiles, Tiling};
+use crate::sst::{DROP_GRACE_PERIOD, LOW_SPACE_DROP_GRACE_PERIOD, ParquetFiles, TilingPolicy};
 use crate::tier::Tier;
 use crate::tombstone::Tombstone;
 use crate::{Error, Result};
@@ -432,7 +432,7 @@ impl Shard {
 
     /// Sets the policy for tiling the files of later compactions. Every replica must be able to
     /// read the result.
-    pub fn set_tiling(&self, tiling: Tiling) {
+    pub fn set_tiling(&self, tiling: TilingPolicy) {
         self.parquet.set_tiling(tiling);
     }
 

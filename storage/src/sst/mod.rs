@@ -50,7 +50,7 @@ pub(crate) use purger::{DROP_GRACE_PERIOD, FilePurger, LOW_SPACE_DROP_GRACE_PERI
 pub(crate) use reader::read_error;
 pub use reader::{ParquetFile, is_catching_decode_panics};
 pub(crate) use scan::FilePart;
-pub use tiling::{TileShape, Tiling};
+pub use tiling::{TileShape, TilingPolicy};
 pub(crate) use writer::truncate_bounds;
 pub use writer::{FileSpec, FileWriter};
 
@@ -79,7 +79,7 @@ pub struct ParquetFiles {
     dir_lock: Mutex<()>,
     closing: Arc<AtomicBool>,
     tier: Option<Arc<Tier>>,
-    tiling: Mutex<Tiling>,
+    tiling: Mutex<TilingPolicy>,
 }
 
 impl ParquetFiles {
@@ -129,7 +129,7 @@ impl ParquetFiles {
     }
 
     /// Sets the policy for the compacted files that are created from now on.
-    pub fn set_tiling(&self, tiling: Tiling) {
+    pub fn set_tiling(&self, tiling: TilingPolicy) {
         *self.tiling.lock() = tiling;
     }
 

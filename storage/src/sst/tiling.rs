@@ -34,7 +34,7 @@ const MIN_RUN_ROWS: usize = 16;
 
 /// The policy for tiling the files that compactions write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Tiling {
+pub enum TilingPolicy {
     /// Files stay sorted. Readers from before cluster version 9 rely on that.
     #[default]
     Off,

@@ -30,7 +30,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 use super::encoding::{self, EncodingProfile, FileFormat, ROW_GROUP_ROWS, SAMPLE_ROWS};
 use super::page_checksums::{self, PageChecksum};
 use super::tag_encoder::TagEncoder;
-use super::tiling::{self, TileShape, Tiling};
+use super::tiling::{self, TileShape, TilingPolicy};
 use super::{ParquetFiles, path};
 use crate::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes, rows_within};
 use crate::fs::WriteFile;
@@ -154,7 +154,7 @@ pub struct FileWriter {
     relative_path: String,
     path: PathBuf,
     file: Option<Box<dyn WriteFile>>,
-    tiling: Tiling,
+    tiling: TilingPolicy,
     /// The sample until encodings are chosen, and then the current band of a tiled file.
     pending: PendingRows,
     encoder: Option<Encoder>,
@@ -269,8 +269,8 @@ impl FileWriter {
             (None, EncodingProfile::Compact) => {
                 self.pending.push(batch.clone());
                 let sample_rows = match self.tiling {
-                    Tiling::Auto => tiling::BAND_ROWS,
-                    Tiling::Off | Tiling::Fixed(_) => SAMPLE_ROWS,
+                    TilingPolicy::Auto => tiling::BAND_ROWS,
+                    TilingPolicy::Off | TilingPolicy::Fixed(_) => SAMPLE_ROWS,
                 };
                 if self.pending.rows >= sample_rows || self.pending.bytes >= MAX_SAMPLE_BYTES {
                     self.choose_encodings()?;
@@ -332,11 +332,11 @@ impl FileWriter {
         let format = match self.spec.profile {
             EncodingProfile::Fast => encoding::fastest_format(table),
             EncodingProfile::Compact => {
-                let may_tile = self.tiling == Tiling::Auto;
+                let may_tile = self.tiling == TilingPolicy::Auto;
                 let mut format =
                     encoding::choose_by_sampling(table, &self.schema, &sample, may_tile)
                         .map_err(|e| self.encode_error(e))?;
-                if let Tiling::Fixed(shape) = self.tiling {
+                if let TilingPolicy::Fixed(shape) = self.tiling {
                     format.tiles = Some(shape);
                 }
                 format

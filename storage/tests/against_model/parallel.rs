@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use storage::page_cache::{PageCache, PageCacheMetrics};
 use storage::scan::ParallelScan;
-use storage::sst::{TileShape, Tiling};
+use storage::sst::{TileShape, TilingPolicy};
 
 use super::*;
 
@@ -19,14 +19,14 @@ pub(super) fn page_cache() -> Arc<PageCache> {
 
 /// Returns the tiling for a compaction at log index `index`. The small shapes give files several
 /// bands and row groups.
-pub(super) fn tiling_at(index: usize) -> Tiling {
+pub(super) fn tiling_at(index: usize) -> TilingPolicy {
     let fixed = |band_rows, page_rows| {
-        Tiling::Fixed(TileShape {
+        TilingPolicy::Fixed(TileShape {
             band_rows,
             page_rows,
         })
     };
-    [Tiling::Off, fixed(16, 4), fixed(64, 8)][index % 3]
+    [TilingPolicy::Off, fixed(16, 4), fixed(64, 8)][index % 3]
 }
 
 /// Checks that the streams of a parallel scan together return each row once. It takes small batches

@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use storage::fs::FaultInjectionFileSystem;
 use storage::manifest::FileMeta;
-use storage::sst::{EncodingProfile, ParquetFiles, TileShape, Tiling, inspect};
+use storage::sst::{EncodingProfile, ParquetFiles, TileShape, TilingPolicy, inspect};
 use storage::{ScanRequest, TagFilter};
 
 use crate::page_cache::{scan, with_cache};
@@ -17,7 +17,7 @@ use crate::support::*;
 
 const SECOND: i64 = 1_000_000_000;
 
-fn write_with(files: &Arc<ParquetFiles>, rows: &Model, tiling: Tiling) -> FileMeta {
+fn write_with(files: &Arc<ParquetFiles>, rows: &Model, tiling: TilingPolicy) -> FileMeta {
     files.set_tiling(tiling);
     write(files, rows, Some(TODAY), EncodingProfile::Compact).unwrap()
 }
@@ -75,7 +75,7 @@ proptest! {
         let disk = FaultInjectionFileSystem::new(1);
         let files = files_on(&disk);
         let shape = TileShape { band_rows: page_rows * slices, page_rows };
-        let meta = write_with(&files, &rows, Tiling::Fixed(shape));
+        let meta = write_with(&files, &rows, TilingPolicy::Fixed(shape));
         prop_assert_eq!(&read(&files, &meta).unwrap(), &rows);
         let start = today().start() + from * (DAY / 60);
         let (request, _) = with_cache(ScanRequest {
@@ -95,8 +95,8 @@ fn ten_minutes_and_one_device_decode_a_small_part_of_a_tiled_file() {
     let disk = FaultInjectionFileSystem::new(1);
     let mut rng = SmallRng::seed_from_u64(1);
     let rows = fleet(98, || rng.random());
-    let sorted = write_with(&files_on(&disk), &rows, Tiling::Off);
-    let tiled = write_with(&files_on(&disk), &rows, Tiling::Auto);
+    let sorted = write_with(&files_on(&disk), &rows, TilingPolicy::Off);
+    let tiled = write_with(&files_on(&disk), &rows, TilingPolicy::Auto);
     assert!(is_tiled(&disk, &tiled) && !is_tiled(&disk, &sorted));
     assert!(10 * tiled.bytes <= 11 * sorted.bytes, "{tiled:?}");
 
@@ -123,6 +123,6 @@ fn ten_minutes_and_one_device_decode_a_small_part_of_a_tiled_file() {
 fn file_that_tiling_would_enlarge_stays_sorted() {
     let disk = FaultInjectionFileSystem::new(1);
     // Constant values leave little but the page headers.
-    let meta = write_with(&files_on(&disk), &fleet(33, || 7), Tiling::Auto);
+    let meta = write_with(&files_on(&disk), &fleet(33, || 7), TilingPolicy::Auto);
     assert!(!is_tiled(&disk, &meta));
 }
