@@ -76,9 +76,7 @@ impl Encoder for LineEncoder {
         ensure_times_in_range(batch)?;
         let times = self.time_index.map(|index| to_nanos(batch.column(index)));
         let times = times.transpose()?;
-        let options = FormatOptions::default()
-            .with_timestamp_format(Some(TIME_FORMAT))
-            .with_timestamp_tz_format(Some(TIME_FORMAT));
+        let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT));
         let mut columns = Vec::with_capacity(self.columns.len());
         for column in &self.columns {
             let array = batch.column(column.index);

@@ -47,11 +47,9 @@ impl JsonEncoder {
     }
 
     fn builder() -> WriterBuilder {
-        let format = || TIME_FORMAT.to_owned();
         WriterBuilder::new()
             .with_explicit_nulls(true)
-            .with_timestamp_format(format())
-            .with_timestamp_tz_format(format())
+            .with_timestamp_format(TIME_FORMAT.to_owned())
     }
 }
 
@@ -125,9 +123,7 @@ impl Encoder for CsvEncoder {
         let mut bytes = self.header.take().unwrap_or_default();
         let batch = &to_utc(batch, "CSV")?;
         ensure_times_in_range(batch)?;
-        let options = FormatOptions::default()
-            .with_timestamp_format(Some(TIME_FORMAT))
-            .with_timestamp_tz_format(Some(TIME_FORMAT));
+        let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT));
         let nested = options
             .clone()
             .with_formatter_factory(Some(&JsonStringFormatterFactory))
@@ -266,7 +262,7 @@ fn may_be_out_of_range(data_type: &DataType) -> bool {
     }
 }
 
-/// Converts all zoned timestamps in `batch` to UTC.
+/// Converts all zoned timestamps in `batch` to UTC, and marks the usual unzoned ones as UTC.
 pub(super) fn to_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
     let schema = batch.schema();
     let types: Vec<Option<DataType>> = schema
@@ -303,6 +299,10 @@ fn utc_type(data_type: &DataType) -> Option<DataType> {
     Some(match data_type {
         DataType::Timestamp(unit, Some(zone)) if &**zone != "+00:00" => {
             DataType::Timestamp(*unit, Some("+00:00".into()))
+        }
+        // Arrow writes RFC 3339 for a zoned timestamp without parsing a format for every value.
+        DataType::Timestamp(TimeUnit::Nanosecond, None) => {
+            DataType::Timestamp(TimeUnit::Nanosecond, Some("+00:00".into()))
         }
         DataType::List(field) => DataType::List(inner(field)?),
         DataType::LargeList(field) => DataType::LargeList(inner(field)?),
