@@ -56,13 +56,20 @@ impl GroupCache {
     ) -> Result<(Vec<usize>, usize)> {
         self.prepare_for(keys);
         let width = keys.len();
-        let (mut found, mut missing_rows) = (Vec::with_capacity(rows.len()), Vec::new());
+        let mut found: Vec<usize> = Vec::with_capacity(rows.len());
+        let mut missing_rows = Vec::new();
         for (codes, &row) in encode(keys, rows).chunks_exact(width).zip(rows) {
-            let hash = hash_codes(&self.hasher, codes);
             let is_match = |entry: &u32| {
                 let stored = entry_codes(&self.codes, *entry, width);
                 stored.iter().zip(codes).all(|(a, b)| a == b)
             };
+            // Keys recur in order: the buckets of each series, or the devices of each report.
+            let next = found.last().map_or(0, |entry| entry + 1);
+            if next < self.entries.len() && is_match(&(next as u32)) {
+                found.push(next);
+                continue;
+            }
+            let hash = hash_codes(&self.hasher, codes);
             if let Some(&entry) = self.entries.find(hash, is_match) {
                 found.push(entry as usize);
                 continue;
