@@ -32,6 +32,8 @@ pub(super) type Loads = BTreeMap<NodeId, NodeLoad>;
 pub(super) struct ShardLoad {
     pub(super) bytes: u64,
     pub(super) rows_per_second: u64,
+    /// Whether files from before a split remain, so that `bytes` is too low.
+    has_shared_files: bool,
 }
 
 /// A shard that exceeds a limit.
@@ -159,6 +161,9 @@ fn shard_load(
     ShardLoad {
         bytes: sizes.max().unwrap_or(0),
         rows_per_second: (rows as f64 / elapsed.as_secs_f64()) as u64,
+        has_shared_files: (nodes.iter())
+            .filter_map(|node| replica_load(current.get(node), range))
+            .any(|replica| replica.shared_bytes > 0),
     }
 }
 
@@ -174,6 +179,7 @@ fn find_candidates<'a>(
         let ShardLoad {
             bytes,
             rows_per_second,
+            ..
         } = loads[i];
         [
             (bytes, options.bytes),
@@ -187,23 +193,29 @@ fn find_candidates<'a>(
     let density = |i: usize, measure: usize| {
         usage(i)[measure] / ((ranges[i].last - ranges[i].start) as f64 + 1.0)
     };
+    let neighbors = |i: usize| {
+        (i.checked_sub(1).into_iter()).chain(Some(i + 1).filter(|next| *next < ranges.len()))
+    };
     // The first split of a shard shows whether its load can be divided.
     let is_divisible = |i: usize, measure: usize| {
-        let mut neighbors =
-            (i.checked_sub(1).into_iter()).chain(Some(i + 1).filter(|next| *next < ranges.len()));
         ranges[i].start < ranges[i].last
             && (ranges[i].version == Epoch(1)
-                || neighbors.any(|other| density(other, measure) * MAX_SKEW >= density(i, measure)))
+                || neighbors(i)
+                    .any(|other| density(other, measure) * MAX_SKEW >= density(i, measure)))
     };
     let peak_usage = |i: usize| usage(i).into_iter().fold(0.0, f64::max);
     let mut exceeding: Vec<usize> = (0..ranges.len()).filter(|&i| peak_usage(i) > 1.0).collect();
     exceeding.sort_by(|&a, &b| peak_usage(b).total_cmp(&peak_usage(a)));
     let to_candidate = |i: usize| {
         let would_help = (0..2).any(|measure| usage(i)[measure] > 1.0 && is_divisible(i, measure));
+        let obstacle = match neighbors(i).any(|other| loads[other].has_shared_files) {
+            true => Obstacle::Queued,
+            false => Obstacle::Skewed,
+        };
         let candidate = SplitCandidate {
             shard: ranges[i].shard,
             load: loads[i],
-            obstacle: (!would_help).then_some(Obstacle::Skewed),
+            obstacle: (!would_help).then_some(obstacle),
         };
         (&ranges[i], candidate)
     };
@@ -364,6 +376,19 @@ mod tests {
             shards_after_convergence(&[(12_345, 0, 1 << 40), (u64::MAX, 5, 5)]),
             2
         );
+    }
+
+    #[test]
+    fn skew_is_not_reported_while_a_neighbor_has_shared_files() {
+        let mut state = cluster(3, 1, 3);
+        let (shard, at) = (ShardId(0), Timestamp(0));
+        let child = start_split(&mut state, shard);
+        state.apply(&Command::CompleteSplit { shard, child, at });
+        let mut loads = sample(&state, |range| (5_000 * u64::from(range.shard == child), 0));
+        let obstacle = |loads: &Loads| plan(&OPTIONS, &state, loads)[0].1;
+        assert_eq!(obstacle(&loads), Some(Obstacle::Skewed));
+        replica_on(&mut loads, 1).shared_bytes = 5_000;
+        assert_eq!(obstacle(&loads), Some(Obstacle::Queued));
     }
 
     #[test]
