@@ -261,6 +261,10 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> Result<(Manifest, Option<Mani
     if (end..bytes.len()).any(has_marker_at) {
         return Err(corrupt(end, "a synced record is invalid".to_owned()));
     }
+    if end < bytes.len() {
+        let (path, bytes) = (path.display(), bytes.len() - end);
+        tracing::warn!(%path, bytes, "ignoring an incomplete record at the end of the manifest");
+    }
     let log = (is_marked && end == bytes.len())
         .then(|| ManifestLog::ending_with(&manifest, end as u64, 2 * checkpoint.len() as u64));
     Ok((manifest, log))
