@@ -14,7 +14,7 @@ impl TestCluster {
             .iter()
             .filter_map(|(path, _)| path.strip_prefix("/data/shards/0/data").ok()?.to_str());
         paths
-            .filter(|path| path.starts_with("parquet/"))
+            .filter(|path| path.starts_with("parquet/") && !path.contains("/_latest/"))
             .map(str::to_owned)
             .collect()
     }

@@ -508,7 +508,9 @@ async fn replicas_of_a_dead_node_are_rebuilt_despite_stalled_moves() {
     cluster.start(&[0, 1, 2, 3], Some(4)).await;
     let (table, mut rows) = (cluster.create_table().await, Rows::new());
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    cluster.hosts[4].disk.set_capacity(3 << 20);
+    let disk = &cluster.hosts[4].disk;
+    disk.set_capacity(3 << 20);
+    disk.fail_file_creation("/data/shards".as_ref(), std::io::ErrorKind::StorageFull);
     cluster.start(&[4], None).await;
     let (small, nodes) = (
         cluster.node(4).node_id(),
