@@ -10,6 +10,8 @@ from trucks import FLEETS
 
 IN_FLEET = "fleet = '$fleet' AND name IS NOT NULL"
 INFLUX_IN_FLEET = """fleet = '$fleet' AND "name" != ''"""
+# InfluxDB combines the means of series, which can round a mean of exactly 1 up or down.
+INFLUX_IS_MOVING = "v > 1.000000001"
 LABELS = '{fleet="$fleet", name!=""}'
 TEN_MINUTES = "date_bin(INTERVAL '10 minutes', time)"
 QUESTDB_TEN_MINUTES = "timestamp_floor('10m', timestamp)"
@@ -54,7 +56,7 @@ def long_sessions(name, window_s, buckets):
                          SELECT mean(velocity) AS v FROM readings
                          WHERE $window AND {INFLUX_IN_FLEET}
                          GROUP BY time(10m), "name", driver fill(none))
-                     WHERE v > 1 GROUP BY "name", driver)
+                     WHERE {INFLUX_IS_MOVING} GROUP BY "name", driver)
                      WHERE n > {buckets} GROUP BY "name", driver""",
         metricsql=f"count_over_time(({velocity} > 1)[$length:10m] offset -1ms) > {buckets}",
     )
@@ -132,7 +134,7 @@ QUERIES = [
                     WHERE $window AND {IN_FLEET}) WHERE v < 1""",
         influxql=f"""SELECT v FROM (SELECT mean(velocity) AS v FROM readings
                          WHERE $window AND {INFLUX_IN_FLEET} GROUP BY "name", driver)
-                     WHERE v < 1 GROUP BY "name", driver""",
+                     WHERE v < 0.999999999 GROUP BY "name", driver""",
         metricsql=f"{average_velocity(LABELS, '[$length]', 'name, driver')} < 1",
     ),
     long_sessions("long-driving-sessions", 4 * HOUR, 22),
@@ -158,10 +160,11 @@ QUERIES = [
                         SELECT fleet, name, driver, timestamp_floor('d', b) dd, count(*) n FROM (
                             SELECT fleet, name, driver, {QUESTDB_TEN_MINUTES} b, avg(velocity) v
                             FROM readings) WHERE v > 1)""",
-        influxql="""SELECT mean(n) / 6 AS value FROM (SELECT count(v) AS n FROM (
+        influxql=f"""SELECT mean(n) / 6 AS value FROM (SELECT count(v) AS n FROM (
                             SELECT mean(velocity) AS v FROM readings WHERE $window
                             GROUP BY time(10m), fleet, "name", driver fill(none))
-                        WHERE v > 1 AND $window GROUP BY time(1d), fleet, "name", driver fill(none))
+                        WHERE {INFLUX_IS_MOVING} AND $window
+                        GROUP BY time(1d), fleet, "name", driver fill(none))
                     GROUP BY fleet, "name", driver""",
         metricsql=f"""avg_over_time(count_over_time(
                           ({average_velocity("", "[10m] offset 1ms", "fleet, name, driver")} > 1)
