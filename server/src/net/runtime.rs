@@ -34,12 +34,12 @@ thread_local! {
     static REQUESTS: Cell<u32> = const { Cell::new(0) };
     static PINNED_PARKS_LEFT: Cell<u32> = const { Cell::new(0) };
     /// Set while this thread is pinned, and retained until its next park.
-    static PINNING: Cell<Option<Pinning>> = const { Cell::new(None) };
+    static AFFINITY: Cell<Option<WorkerAffinity>> = const { Cell::new(None) };
 }
 
 /// The affinities between which a worker alternates under high load.
 #[derive(Clone, Copy)]
-struct Pinning {
+struct WorkerAffinity {
     home: CpuSet,
     allowed: CpuSet,
     parks: u32,
@@ -70,15 +70,15 @@ fn on_park() {
         PINNED_PARKS_LEFT.get()
     };
     PINNED_PARKS_LEFT.set(parks_left.saturating_sub(1));
-    let previous = PINNING.take();
+    let previous = AFFINITY.take();
     if parks_left > 0 {
         // If pinning fails, the thread wakes on any core, which affects only performance.
-        PINNING.set(pin_to_home_core(previous).unwrap_or(None));
+        AFFINITY.set(pin_to_home_core(previous).unwrap_or(None));
     }
 }
 
 fn on_unpark() {
-    if let Some(pinning) = PINNING.get()
+    if let Some(pinning) = AFFINITY.get()
         && let Err(error) = pinning.allowed.apply_to_current_thread()
     {
         tracing::debug!(%error, "failed to restore thread CPU affinity");
@@ -87,9 +87,9 @@ fn on_unpark() {
 
 /// Pins the calling thread to its home core, if it has one. `previous` is the result of the
 /// preceding park.
-fn pin_to_home_core(previous: Option<Pinning>) -> io::Result<Option<Pinning>> {
+fn pin_to_home_core(previous: Option<WorkerAffinity>) -> io::Result<Option<WorkerAffinity>> {
     let pinning = match previous.filter(|previous| previous.parks < PARKS_PER_AFFINITY_CHECK) {
-        Some(previous) => Some(Pinning {
+        Some(previous) => Some(WorkerAffinity {
             parks: previous.parks + 1,
             ..previous
         }),
@@ -102,7 +102,7 @@ fn pin_to_home_core(previous: Option<Pinning>) -> io::Result<Option<Pinning>> {
 }
 
 /// Reads the process affinity and returns the calling thread's home core in it, if it has one.
-fn find_home_core() -> io::Result<Option<Pinning>> {
+fn find_home_core() -> io::Result<Option<WorkerAffinity>> {
     let threads = Handle::current().metrics().num_workers();
     if !(2..=MAX_CORES_FOR_PINNING).contains(&threads) {
         return Ok(None);
@@ -113,7 +113,7 @@ fn find_home_core() -> io::Result<Option<Pinning>> {
     );
     // A container with a CPU quota spread over many cores has no dedicated cores.
     if let Some(home) = allowed.nth(home).filter(|_| allowed.count() == threads) {
-        return Ok(Some(Pinning {
+        return Ok(Some(WorkerAffinity {
             home,
             allowed,
             parks: 1,
