@@ -68,7 +68,7 @@ impl Replica {
             let (pending, result_rx) =
                 PendingWrite::new(WritePayload::Write(write), bytes, completion_guard);
             let guard = self.enqueue([pending], bytes)?;
-            form_group_when_ready(guard, bytes).await;
+            form_group_when_ready(guard).await;
             return Ok(result_rx);
         }
         // Box this cold path to keep the write future small.
@@ -90,7 +90,7 @@ impl Replica {
         let bytes = pending.iter().map(|chunk| chunk.bytes).sum();
         // Enqueue all chunks or none.
         let guard = self.enqueue(pending, bytes)?;
-        form_group_when_ready(guard, bytes).await;
+        form_group_when_ready(guard).await;
         for receiver in receivers {
             let applied = self.resolve_result(receiver.await)?;
             match applied.outcome {

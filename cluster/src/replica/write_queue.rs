@@ -2,9 +2,9 @@
 //!
 //! Queued writes are combined into one log entry of at most [`MAX_ENTRY_BYTES`], and the next group
 //! accumulates while that entry is synced. There is no timer. The first queued writer forms the
-//! group as soon as an in-flight slot is free and, if its write is small, every ready task has run.
-//! An idle shard therefore proposes immediately, and a busy one in larger groups. Each writer
-//! receives its own outcome from the task that applied the entry.
+//! group as soon as an in-flight slot is free and every ready task has run. An idle shard therefore
+//! proposes immediately, and a busy one in larger groups. Each writer receives its own outcome from
+//! the task that applied the entry.
 //!
 //! The queue is limited in bytes. A write that exceeds the limit is rejected immediately, and
 //! nothing of it is stored.
@@ -33,9 +33,6 @@ const MAX_GROUPS_IN_FLIGHT: usize = 2;
 /// Number of yields before a group is formed. During the first, the ready tasks respond to the
 /// writers of the previous group; by the second, some of those have sent their next write.
 const YIELDS_BEFORE_GROUP: usize = 2;
-/// Size of a write that does not yield: about ten rows, which are usually coalesced requests. The
-/// log would be idle while the ready tasks send the previous responses or parse a large body.
-const NO_YIELD_BYTES: usize = 1_536;
 
 #[derive(Default)]
 pub(super) struct WriteQueue {
@@ -416,8 +413,7 @@ impl Drop for FormGroupGuard {
 
 /// Forms the next group once an in-flight slot is free and the currently ready tasks have run. They
 /// may add writes of their own, and a group costs the same with one write as with thirty.
-/// `bytes` is the size of the caller's write.
-pub(super) async fn form_group_when_ready(guard: Option<FormGroupGuard>, bytes: usize) {
+pub(super) async fn form_group_when_ready(guard: Option<FormGroupGuard>) {
     let Some(guard) = guard else { return };
     loop {
         let slot_freed = guard.replica.slot_freed.notified();
@@ -426,9 +422,7 @@ pub(super) async fn form_group_when_ready(guard: Option<FormGroupGuard>, bytes: 
         }
         slot_freed.await;
     }
-    if bytes < NO_YIELD_BYTES {
-        for _ in 0..YIELDS_BEFORE_GROUP {
-            tokio::task::yield_now().await;
-        }
+    for _ in 0..YIELDS_BEFORE_GROUP {
+        tokio::task::yield_now().await;
     }
 }

@@ -1,8 +1,9 @@
 //! Write coalescing: small bodies that arrive together share one parse and one write per shard.
 //!
 //! A shard write of one line costs almost as much as one of fifty, on every node and in every log
-//! that it passes through. `group_queue` decides when a group is submitted. Each body is
-//! acknowledged as soon as its own shards have responded, and it does not fail with other shards.
+//! that it passes through. There is no timer: a group is submitted once the runnable tasks have
+//! been polled, and it never waits for another group. Each body is acknowledged as soon as its own
+//! shards have responded, and it is unaffected by failures of other shards.
 //!
 //! This path does not reject lines, change the schema or retry. A body that needs any of those
 //! falls back to the direct path. See decision 0017.
@@ -13,10 +14,11 @@ use bytes::Bytes;
 use cluster::{ApplyResult, ShardMap};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use hashbrown::HashMap;
 use model::{DatabaseSchema, Timestamp};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::group_queue::GroupQueue;
 use super::parse::Arrival;
 use super::partition::{RowFilter, partition_by_shard};
 use super::replicate::{InFlightWrite, collect_results};
@@ -29,11 +31,25 @@ use crate::line_protocol::{AcceptedBody, BodyInput, Decoder, ParsedBodies, Preci
 
 /// Maximum size of a body that is coalesced. A larger one amortizes its own shard writes.
 const MAX_COALESCED_BODY_BYTES: usize = 16 << 10;
+/// Total body size at which a group is full. The next group can then be parsed on another core.
+const MAX_GROUP_BYTES: usize = 128 << 10;
+/// Number of bodies at which a group is full.
+const MAX_GROUP_BODIES: usize = 256;
+/// Number of times to yield to runnable tasks before submitting a group. This is more than
+/// `YIELDS_BEFORE_SUBMIT` of the shard write queue, because a body that joins here also saves a
+/// parse and its own shard writes.
+const YIELDS_BEFORE_SUBMIT: usize = 4;
 
 /// Holds the open group of each database.
 #[derive(Default)]
 pub(super) struct WriteCoalescer {
-    groups: GroupQueue<PendingBody>,
+    open_groups: Mutex<HashMap<String, WriteGroup>>,
+}
+
+#[derive(Default)]
+struct WriteGroup {
+    bodies: Vec<PendingBody>,
+    bytes: usize,
 }
 
 struct PendingBody {
@@ -125,19 +141,36 @@ impl Ingest {
     /// Adds a body to the open group of `database`. Each group runs in its own task, so that
     /// cancelling one request does not block the others.
     fn enqueue(self: &Arc<Self>, database: &str, body: PendingBody) {
-        let bytes = body.text.len();
-        let pushed = self.coalescer.groups.push(database, body, bytes);
-        if let Some(full) = pushed.full {
-            tokio::spawn(self.clone().submit_group(database.to_owned(), full));
+        let mut is_first = false;
+        let mut open_groups = self.coalescer.open_groups.lock();
+        let group = open_groups.entry_ref(database).or_insert_with(|| {
+            is_first = true;
+            WriteGroup::default()
+        });
+        group.bytes += body.text.len();
+        group.bodies.push(body);
+        let full = (group.bytes >= MAX_GROUP_BYTES || group.bodies.len() >= MAX_GROUP_BODIES)
+            .then(|| std::mem::take(group));
+        drop(open_groups);
+        if let Some(full) = full {
+            tokio::spawn(self.clone().submit_group(database.to_owned(), full.bodies));
         }
-        if pushed.needs_submitter {
-            tokio::spawn(self.clone().submit_when_ready(database.to_owned()));
+        if is_first {
+            tokio::spawn(self.clone().submit_after_yielding(database.to_owned()));
         }
     }
 
-    async fn submit_when_ready(self: Arc<Self>, database: String) {
-        let bodies = self.coalescer.groups.take_when_ready(&database).await;
-        self.submit_group(database, bodies).await;
+    async fn submit_after_yielding(self: Arc<Self>, database: String) {
+        for _ in 0..YIELDS_BEFORE_SUBMIT {
+            tokio::task::yield_now().await;
+        }
+        let group = self
+            .coalescer
+            .open_groups
+            .lock()
+            .remove(&database)
+            .expect("only this task removes the group");
+        self.submit_group(database, group.bodies).await;
     }
 
     /// Parses, partitions and proposes a group. Returns once every body is completed or cancelled.
@@ -147,7 +180,6 @@ impl Ingest {
         let Some(arrived_at) = bodies.first().map(|body| body.arrival) else {
             return;
         };
-        let _in_flight = self.coalescer.groups.track(&database, bodies.len());
         let Some(database) = self.cluster.catalog().database(&database).cloned() else {
             return bodies.into_iter().for_each(|body| body.complete(None));
         };

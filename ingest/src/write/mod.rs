@@ -7,13 +7,12 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `service`, `request` | the [`Ingest`] service; the parameters and outcome of a write |
-//! | `coalesce`, `group_queue` | the first attempt for a small body, which is shared with other bodies |
+//! | `coalesce` | the first attempt for a small body, which is shared with other bodies |
 //! | `parse`, `schema`, `partition`, `replicate` | the stages, in order |
 //! | `target` | the rows that remain after a shard was split or a table dropped |
 //! | `idempotency` | deduplication of requests with an idempotency key |
 
 mod coalesce;
-mod group_queue;
 mod idempotency;
 mod parse;
 mod partition;
