@@ -5,6 +5,7 @@ The side with a quorum of replicas stays available, and no other side acknowledg
 
 import itertools
 import json
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -174,6 +175,22 @@ def test_writes_and_queries_stay_available_and_linearizable_on_a_degraded_networ
             cluster.heal()
         checker.wait()
     assert not cluster.find_errors()
+
+
+def test_idle_shards_accept_writes_when_all_round_trips_are_slow(cluster):
+    def write(numbers):
+        return cluster.request("ingest-1", "/write?db=default", lines(numbers))
+
+    cluster.request_until(lambda _: (write(range(100)) or [0])[0] == 204, "ingest-1", "/ping")
+    cluster.network.links = dict.fromkeys(
+        itertools.permutations(nodes_with_role("storage"), 2), Link(delay_s=0.1)
+    )
+    # A leader stops renewing its lease for proposals after three seconds without a write.
+    time.sleep(5)
+    response = write(range(100, 200))
+    assert response and response[0] == 204, response
+    cluster.heal()
+    assert read_values(cluster, "query-1") == set(range(200))
 
 
 def test_results_stay_correct_under_random_link_faults_and_clients_resume_after_healing(cluster):

@@ -1,9 +1,9 @@
 //! Node heartbeats: one message per follower node for all the shards that this node leads
 //! (`raft::lease`, decision 0041).
 //!
-//! This task also switches each group's openraft timers, which cost fifty wakeups a second. They are
-//! off on a leader, and on a follower that receives its leader's heartbeats. In every other state
-//! the group runs as it would without this task.
+//! This task also switches each group's openraft timers, which would wake it several times a second.
+//! They are off on a leader, and on a follower that receives its leader's heartbeats. Before cluster
+//! version 10, it triggers a heartbeat of each group instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,13 +83,13 @@ impl HeartbeatSender {
             let lease_end = log.lease().granted_until(log.vote());
             return lease_end.is_none_or(|end| now >= end + election_timeout(shard, metrics.id));
         }
-        if !self.peers.has_links() {
-            return true;
-        }
         // A leader that cannot do its work stays silent, so that it is replaced.
         if !log.is_busy() && !log.lease().has_transferred(metrics.current_term) {
-            add_heartbeats(shard, &metrics, log, messages);
-            if should_refresh_raft_lease(&metrics, log, now) {
+            let has_links = self.peers.has_links();
+            if has_links {
+                add_heartbeats(shard, &metrics, log, messages);
+            }
+            if !has_links || should_refresh_raft_lease(&metrics, log, now) {
                 trigger_raft_heartbeat(raft);
             }
         }

@@ -345,7 +345,14 @@ where
     };
     let (raft_log, local_member) = (log.log(), network.local.clone());
     let is_standalone = network.peers.is_none();
-    let config = Arc::new(config.validate().expect("the Raft configuration is valid"));
+    let mut config = config.validate().expect("the Raft configuration is valid");
+    if network.group != GroupId::Metadata {
+        // `controller::heartbeats` paces the heartbeats of a shard, but openraft also uses the
+        // interval as their timeout. With a shorter one than that of node heartbeats, a slow leader
+        // would keep its followers and yet never obtain the lease that proposals need.
+        config.heartbeat_interval = ELECTION_MAX_MS;
+    }
+    let config = Arc::new(config);
     let (applied, _) = state_machine
         .applied_state()
         .await
