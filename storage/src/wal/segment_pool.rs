@@ -6,8 +6,8 @@
 //! purged segments, preferring large ones, or only one when disk space is low.
 //!
 //! Sizes follow the log's working set, which is what it grows to between two purges. A new segment
-//! is about that large, and the pool holds at most twice as much. A quiet log therefore stays small,
-//! and a busy one rarely changes segments.
+//! has a quarter to a half of that size, and the pool holds at most twice the working set. A quiet
+//! log therefore stays small, and a growing one zero-fills little more than it uses.
 
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
@@ -196,12 +196,13 @@ pub(super) fn parse_pool_file_number(path: &Path) -> Option<u64> {
 }
 
 impl WalInner {
-    /// Returns the size for a new segment: enough for the working set and for two space requests
-    /// like the last, within the configured limits.
+    /// Returns the size for a new segment: enough for a full pool to hold the working set, and for
+    /// two space requests like the last, within the configured limits.
     pub(super) fn next_segment_bytes(&self) -> u64 {
         let requested = self.requested_bytes.load(Ordering::Relaxed);
-        let wanted = self.index.read().working_set_bytes().max(2 * requested);
-        wanted
+        let share = self.index.read().working_set_bytes() / MAX_POOLED_SEGMENTS as u64;
+        share
+            .max(2 * requested)
             .next_power_of_two()
             .clamp(self.first_segment_bytes, self.max_segment_bytes)
     }
@@ -548,8 +549,8 @@ mod tests {
     fn pool_keeps_the_largest_purged_segments() {
         let fs = FaultInjectionFileSystem::new(1);
         let mut wal = open_with(&fs, 16 * SEGMENT_BYTES);
-        append(&mut wal, 0..700, 1);
-        wal.purge(LogIndex(700)).unwrap();
+        append(&mut wal, 0..1_400, 1);
+        wal.purge(LogIndex(1_400)).unwrap();
         let pooled_paths = fs
             .list(Path::new("log"))
             .unwrap()
@@ -584,7 +585,7 @@ mod tests {
         let next = append_and_purge(&mut wal, next, 4, 400);
         assert_eq!(
             wal.log.tail.lock().active.as_ref().unwrap().len(),
-            512 << 10
+            128 << 10
         );
 
         append_and_purge(&mut wal, next, 60, 25);
@@ -595,7 +596,7 @@ mod tests {
     fn idle_wal_gives_up_its_large_pooled_segments() {
         let fs = FaultInjectionFileSystem::new(1);
         let mut wal = open_with(&fs, 16 * SEGMENT_BYTES);
-        let next = append_and_purge(&mut wal, 0, 1, 700);
+        let next = append_and_purge(&mut wal, 0, 1, 1_400);
         assert!(disk_bytes(&fs) > 5 * 16 * SEGMENT_BYTES);
         wal.space().trim_idle();
         assert!(disk_bytes(&fs) < 2 * 16 * SEGMENT_BYTES, "{:?}", fs.files());
