@@ -98,12 +98,11 @@ impl Memtable {
             let before = table.bytes;
             let index = self.series.entry(batch.table).or_default();
             self.series_ids.clear();
-            let series_ids = (0..batch.series())
-                .zip(&mut existing_ids)
-                .map(|(i, &(hash, id))| {
-                    id.unwrap_or_else(|| table.get_or_add_series(index, batch.key(i), hash))
-                });
-            self.series_ids.extend(series_ids);
+            let keys = (0..batch.series()).map(|i| batch.key(i));
+            let series = keys.zip(existing_ids.by_ref().copied());
+            for key in index.assign_ids(&mut table.keys, series, &mut self.series_ids) {
+                table.count_new_series(key);
+            }
             table.append(batch, &self.series_ids);
             self.rows += batch.rows();
             self.bytes += table.bytes - before;
@@ -168,15 +167,10 @@ impl TableRows {
         }
     }
 
-    /// Returns the id of the series with this key, adding the series if it is new.
-    fn get_or_add_series(&mut self, index: &mut SeriesIndex, key: &[u8], hash: u32) -> u32 {
-        let (id, is_new) = index.find_or_add(&mut self.keys, key, hash);
-        if is_new {
-            self.series += 1;
-            self.lacks_routing_tag |= key.first() != Some(&1);
-            self.bytes += key.len() + SERIES_OVERHEAD_BYTES;
-        }
-        id
+    fn count_new_series(&mut self, key: &[u8]) {
+        self.series += 1;
+        self.lacks_routing_tag |= key.first() != Some(&1);
+        self.bytes += key.len() + SERIES_OVERHEAD_BYTES;
     }
 
     fn append(&mut self, batch: &PointBatch, series_ids: &[u32]) {

@@ -59,25 +59,48 @@ impl SeriesIndex {
         })
     }
 
-    /// Returns the id of the series with this key, and whether it is new. A new key is appended to
-    /// `blocks`. `hash` must be the result of [`hash_key`].
-    pub(super) fn find_or_add(
+    /// Appends the id of each series to `ids`, and the keys of the new ones to `blocks`. Each item
+    /// is a key with its result from [`lookup_many`]. Returns the new keys.
+    pub(super) fn assign_ids<'a>(
         &mut self,
         blocks: &mut Vec<Arc<KeyBlock>>,
-        bytes: &[u8],
-        hash: u32,
-    ) -> (u32, bool) {
-        let is_match = |&(h, id): &(u32, u32)| h == hash && key(blocks, id) == bytes;
-        if let Some(&(_, id)) = self.slots.find(table_hash(hash), is_match) {
-            return (id, false);
+        series: impl Iterator<Item = (&'a [u8], LookupResult)>,
+        ids: &mut Vec<u32>,
+    ) -> Vec<&'a [u8]> {
+        let (first_new_id, mut new_keys) = (self.slots.len(), Vec::new());
+        for (bytes, (hash, found)) in series {
+            let key_of = |id: u32| match (id as usize).checked_sub(first_new_id) {
+                Some(position) => new_keys[position],
+                None => key(blocks, id),
+            };
+            let is_match = |&(h, id): &(u32, u32)| h == hash && key_of(id) == bytes;
+            let found = found.or_else(|| Some(self.slots.find(table_hash(hash), is_match)?.1));
+            ids.push(found.unwrap_or_else(|| {
+                new_keys.push(bytes);
+                self.insert(hash)
+            }));
         }
+        append_keys(blocks, &new_keys);
+        new_keys
+    }
+
+    /// Indexes the next id under `hash`, and returns it.
+    fn insert(&mut self, hash: u32) -> u32 {
         let id = self.slots.len() as u32;
         if id == 0 {
             self.slots = HashTable::with_capacity(self.expected_series);
         }
         self.slots
             .insert_unique(table_hash(hash), (hash, id), |&(h, _)| table_hash(h));
-        if (id as usize).is_multiple_of(KEYS_PER_BLOCK) {
+        id
+    }
+}
+
+/// Appends `keys` a block at a time. Unsharing a block is an atomic operation, which waits for all
+/// earlier stores, and those to a large index miss the CPU cache.
+fn append_keys(blocks: &mut Vec<Arc<KeyBlock>>, mut keys: &[&[u8]]) {
+    while !keys.is_empty() {
+        if (blocks.last()).is_none_or(|last| last.ends.len() == KEYS_PER_BLOCK) {
             // The keys of a table have similar lengths.
             let next = blocks.last().map(|full| KeyBlock {
                 keys: Vec::with_capacity(MAX_RESERVED_KEY_BYTES.min(full.keys.len() * 9 / 8)),
@@ -86,14 +109,13 @@ impl SeriesIndex {
             blocks.push(Arc::new(next.unwrap_or_default()));
         }
         // Copies at most one block if a reader holds it.
-        let last = Arc::make_mut(
-            blocks
-                .last_mut()
-                .expect("the table has at least one key block"),
-        );
-        last.keys.extend_from_slice(bytes);
-        last.ends.push(last.keys.len() as u32);
-        (id, true)
+        let last = Arc::make_mut(blocks.last_mut().expect("a block was just added"));
+        let (fitting, rest) = keys.split_at(keys.len().min(KEYS_PER_BLOCK - last.ends.len()));
+        for key in fitting {
+            last.keys.extend_from_slice(key);
+            last.ends.push(last.keys.len() as u32);
+        }
+        keys = rest;
     }
 }
 

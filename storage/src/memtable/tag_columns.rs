@@ -108,11 +108,11 @@ mod tests {
         ) {
             let (mut index, mut blocks) = (SeriesIndex::default(), Vec::new());
             let mut ids = Vec::new();
-            for tags in &series {
-                let key = SeriesKey::new(tags.iter().map(|tag| tag.as_deref()));
-                let key = key.as_bytes();
-                ids.push(index.find_or_add(&mut blocks, key, hash_key(key)).0);
-            }
+            let keys: Vec<SeriesKey> = (series.iter())
+                .map(|tags| SeriesKey::new(tags.iter().map(|tag| tag.as_deref())))
+                .collect();
+            let keys = keys.iter().map(|key| (key.as_bytes(), (hash_key(key.as_bytes()), None)));
+            index.assign_ids(&mut blocks, keys, &mut ids);
             let positions: Vec<u16> = positions.into_iter().collect();
             let columns = tag_columns(&blocks, ids.into_iter(), &positions);
             for (column, &position) in columns.iter().zip(&positions) {
