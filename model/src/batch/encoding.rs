@@ -1,6 +1,8 @@
 //! Binary encoding of [`PointBatch`]. The layout is documented in the parent module. Decoding never
 //! panics on untrusted input.
 
+use std::convert::identity;
+
 use super::packing::{Decimals, SplitKeys};
 use super::{Bitmap, FieldColumn, MAX_ROWS, Numbers, PointBatch, Strings, Values};
 use crate::error::DecodeError;
@@ -174,16 +176,8 @@ impl PointBatch {
         }
         let row_series: Numbers<u32> = match series_width & !PACKED_KEYS {
             0 if series == rows => (0..rows as u32).collect(),
-            1 => r
-                .take(rows, "row series")?
-                .iter()
-                .map(|&b| u32::from(b))
-                .collect(),
-            2 => r
-                .take(rows * 2, "row series")?
-                .chunks_exact(2)
-                .map(|c| u32::from(u16::from_le_bytes([c[0], c[1]])))
-                .collect(),
+            1 => collect_numbers::<1, _>(r.take(rows, "row series")?, |series| series as u32),
+            2 => collect_numbers::<2, _>(r.take(rows * 2, "row series")?, |series| series as u32),
             4 => r.u32s(rows, "row series")?,
             _ => return Err(r.error("series width")),
         };
@@ -191,17 +185,10 @@ impl PointBatch {
             return Err(r.error("row series"));
         }
         let min = r.u64("time")? as i64;
-        let times: Numbers<i64> = match time_width {
-            4 => r
-                .take(rows * 4, "times")?
-                .chunks_exact(4)
-                .map(|c| min.wrapping_add(i64::from(le_u32(c))))
-                .collect(),
-            8 => r
-                .take(rows * 8, "times")?
-                .chunks_exact(8)
-                .map(|c| min.wrapping_add(le_u64(c) as i64))
-                .collect(),
+        let time = |delta: u64| min.wrapping_add(delta.cast_signed());
+        let times = match time_width {
+            4 => collect_numbers::<4, _>(r.take(rows * 4, "times")?, time),
+            8 => collect_numbers::<8, _>(r.take(rows * 8, "times")?, time),
             _ => return Err(r.error("time width")),
         };
         let mut batch = PointBatch {
@@ -283,27 +270,21 @@ impl<'a> Reader<'a> {
         Ok(Bitmap::from_words(words, rows))
     }
 
-    pub(super) fn narrow_integers(&mut self, rows: usize) -> Result<Numbers<u64>, DecodeError> {
+    /// Reads `rows` integers that [`put_narrow_integers`] wrote, and converts each.
+    pub(super) fn narrow_integers<T>(
+        &mut self,
+        rows: usize,
+        convert: impl Fn(u64) -> T,
+    ) -> Result<Numbers<T>, DecodeError> {
         let width = self.u8("integer width")? as usize;
         let min = self.u64("integer minimum")?;
         let bytes = self.take(rows * width.min(8), "integers")?;
+        let convert = |delta: u64| convert(min.wrapping_add(delta));
         Ok(match width {
-            1 => bytes
-                .iter()
-                .map(|&b| min.wrapping_add(u64::from(b)))
-                .collect(),
-            2 => bytes
-                .chunks_exact(2)
-                .map(|c| min.wrapping_add(u64::from(u16::from_le_bytes([c[0], c[1]]))))
-                .collect(),
-            4 => bytes
-                .chunks_exact(4)
-                .map(|c| min.wrapping_add(u64::from(le_u32(c))))
-                .collect(),
-            8 => bytes
-                .chunks_exact(8)
-                .map(|c| min.wrapping_add(le_u64(c)))
-                .collect(),
+            1 => collect_numbers::<1, T>(bytes, convert),
+            2 => collect_numbers::<2, T>(bytes, convert),
+            4 => collect_numbers::<4, T>(bytes, convert),
+            8 => collect_numbers::<8, T>(bytes, convert),
             _ => return Err(self.error("integer width")),
         })
     }
@@ -326,20 +307,10 @@ impl<'a> Reader<'a> {
             }
             ColumnType::F64 => {
                 let bytes = self.take(rows * 8, "floats")?;
-                Values::F64(
-                    bytes
-                        .chunks_exact(8)
-                        .map(|c| f64::from_bits(le_u64(c)))
-                        .collect(),
-                )
+                Values::F64(collect_numbers::<8, _>(bytes, f64::from_bits))
             }
-            ColumnType::I64 => Values::I64(
-                self.narrow_integers(rows)?
-                    .into_iter()
-                    .map(|v| v as i64)
-                    .collect(),
-            ),
-            ColumnType::U64 => Values::U64(self.narrow_integers(rows)?),
+            ColumnType::I64 => Values::I64(self.narrow_integers(rows, u64::cast_signed)?),
+            ColumnType::U64 => Values::U64(self.narrow_integers(rows, identity)?),
             ColumnType::Bool => Values::Bool(self.bitmap(rows, "booleans")?),
             ColumnType::Str => {
                 let total = self.u32("text bytes")? as usize;
@@ -358,6 +329,20 @@ impl<'a> Reader<'a> {
             }
         };
         Ok(FieldColumn { id, values, valid })
+    }
+}
+
+/// Converts little-endian integers of `WIDTH` bytes. Those that do not fit inline are collected as a
+/// `Vec`, which vectorizes the loop.
+fn collect_numbers<const WIDTH: usize, T>(bytes: &[u8], convert: impl Fn(u64) -> T) -> Numbers<T> {
+    let numbers = bytes.chunks_exact(WIDTH).map(|chunk| {
+        let mut word = [0; 8];
+        word[..WIDTH].copy_from_slice(chunk);
+        convert(u64::from_le_bytes(word))
+    });
+    match numbers.len() > Numbers::<T>::new().inline_size() {
+        true => Numbers::from_vec(numbers.collect()),
+        false => numbers.collect(),
     }
 }
 

@@ -76,11 +76,7 @@ impl Decimals {
     ) -> Result<Numbers<f64>, DecodeError> {
         let digits = usize::from(reader.u8("decimal digits")?);
         let power = *POWERS.get(digits).ok_or(reader.error("decimal digits"))?;
-        let integers = reader.narrow_integers(rows)?;
-        let floats = integers
-            .iter()
-            .map(|&integer| to_float(integer as i32, power));
-        Ok(Numbers::from_vec(floats.collect()))
+        reader.narrow_integers(rows, |integer| to_float(integer as i32, power))
     }
 }
 
@@ -158,10 +154,10 @@ impl<'a> SplitKeys<'a> {
         }
         let suffixes = take_slices(reader, suffix_count)?;
         let prefixes = take_slices(reader, series)?;
-        let suffix_indexes = reader.narrow_integers(series)?;
+        let suffix_indexes = reader.narrow_integers(series, |index| index as usize)?;
         let (mut keys, mut ends) = (Vec::with_capacity(key_bytes), Vec::with_capacity(series));
         for (prefix, &index) in prefixes.into_iter().zip(suffix_indexes.iter()) {
-            let suffix = (suffixes.get(index as usize).copied())
+            let suffix = (suffixes.get(index).copied())
                 .filter(|suffix| keys.len() + prefix.len() + suffix.len() <= key_bytes)
                 .ok_or(reader.error("key suffix"))?;
             keys.extend_from_slice(prefix);
@@ -188,10 +184,10 @@ fn put_slices(out: &mut Vec<u8>, slices: &[&[u8]]) {
 }
 
 fn take_slices<'a>(reader: &mut Reader<'a>, count: usize) -> Result<Vec<&'a [u8]>, DecodeError> {
-    let lens = reader.narrow_integers(count)?;
+    let lens = reader.narrow_integers(count, |len| len as usize)?;
     let mut slices = Vec::with_capacity(count);
     for &len in lens.iter() {
-        slices.push(reader.take(len as usize, "keys")?);
+        slices.push(reader.take(len, "keys")?);
     }
     Ok(slices)
 }
