@@ -35,6 +35,7 @@ pub(crate) const PARENT_PID_ENV: &str = "ALLUVIUM_DEV_PARENT";
 pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
     exit_with_parent()?;
     server::os::sys::disable_huge_pages();
+    server::os::sys::extend_purge_delay();
     let loaded = config::load(
         &super::command_line(),
         argv,

@@ -106,6 +106,25 @@ unsafe impl GlobalAlloc for TrackingAllocator {
     }
 }
 
+/// The position of `mi_option_purge_delay` in mimalloc's `mi_option_t`. The bindings omit it.
+const PURGE_DELAY_OPTION: libc::c_int = 15;
+/// Time for which freed memory is kept for reuse, in milliseconds.
+const PURGE_DELAY_MS: libc::c_long = 10_000;
+
+unsafe extern "C" {
+    fn mi_option_set_default(option: libc::c_int, value: libc::c_long);
+}
+
+/// Makes the allocator keep freed memory for ten seconds instead of one, unless the environment
+/// variable `MIMALLOC_PURGE_DELAY` is set. Call it before starting threads.
+///
+/// Under load, the next memtable and flush need the memory of the previous ones within seconds. If
+/// it has been returned, the kernel must zero and map each page again.
+pub fn extend_purge_delay() {
+    // SAFETY: mimalloc is linked, and the call only stores an integer in its table of options.
+    unsafe { mi_option_set_default(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
+}
+
 /// Disables transparent huge pages for this process and its children. Has no effect on kernels
 /// without this option.
 ///
@@ -245,6 +264,18 @@ mod tests {
                 None
             ]
         );
+    }
+
+    #[test]
+    fn purge_delay_option_has_the_expected_position() {
+        unsafe extern "C" {
+            fn mi_option_get(option: libc::c_int) -> libc::c_long;
+        }
+        // SAFETY: the call only reads mimalloc's table of options.
+        let delay_ms = || unsafe { mi_option_get(PURGE_DELAY_OPTION) };
+        assert_eq!(delay_ms(), 1_000, "mimalloc's default");
+        extend_purge_delay();
+        assert_eq!(delay_ms(), PURGE_DELAY_MS);
     }
 
     #[test]
