@@ -4,6 +4,7 @@ DuckDB is the oracle: it reads the objects in place and must find each written r
 """
 
 import contextlib
+import os
 import random
 import shutil
 import time
@@ -295,6 +296,11 @@ def test_kill_during_uploads_loses_nothing_and_leaves_no_garbage(tiered, store):
     assert store.rows("d") == rows
 
 
+def has_local_parquet(directory):
+    """Unlike `Path.rglob`, this tolerates directories that a node removes meanwhile."""
+    return any(name.endswith(".parquet") for _, _, names in os.walk(directory) for name in names)
+
+
 @pytest.mark.slow
 def test_replicas_and_the_halves_of_a_split_share_objects(tmp_path, store):
     (tmp_path / "c").mkdir()
@@ -306,7 +312,7 @@ def test_replicas_and_the_halves_of_a_split_share_objects(tmp_path, store):
         cluster.request_until(lambda response: response[0] == 204, "ingest-1", path, lines(rows))
         cluster.sql("COMPACT", db="d")
         # If the leader changes during COMPACT, the next one uploads the file.
-        cluster.wait("no replica has a copy", lambda: not any(cluster.directory.rglob("*.parquet")))
+        cluster.wait("no replica has a copy", lambda: not has_local_parquet(cluster.directory))
         cluster.wait("garbage is deleted", lambda: store.objects("d") == tiered_paths(cluster.sql))
 
     try:
