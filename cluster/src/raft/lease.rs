@@ -24,6 +24,9 @@ use super::group::{HEARTBEAT_INTERVAL, LEADER_LEASE, LogId, TypeConfig, Vote};
 /// Age at which openraft's lease is renewed before a proposal. The rest of the lease is the time
 /// that the proposal has to reach the Raft task.
 const RENEWAL_AGE: Duration = Duration::from_millis(400);
+/// Heartbeat intervals after which a renewal fails. A longer wait would let a lease expire that the
+/// replication of the waiting proposals could have renewed.
+const RENEWAL_ATTEMPTS: usize = 4;
 
 /// The part of a node heartbeat that concerns one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,12 +204,16 @@ pub(crate) fn needs_renewal<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeCo
 /// Renews openraft's lease with a round of heartbeats if that is needed. Returns `false` if it
 /// fails; the proposal that follows then reports the cause.
 pub(crate) async fn renew<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>) -> bool {
-    if !needs_renewal(raft) {
-        return true;
+    for _ in 0..RENEWAL_ATTEMPTS {
+        if !needs_renewal(raft) {
+            return true;
+        }
+        let confirmation = raft.get_read_linearizer(ReadPolicy::ReadIndex);
+        if let Ok(confirmed) = tokio::time::timeout(HEARTBEAT_INTERVAL, confirmation).await {
+            return confirmed.is_ok();
+        }
     }
-    let confirmation = raft.get_read_linearizer(ReadPolicy::ReadIndex);
-    let confirmed = tokio::time::timeout(LEADER_LEASE, confirmation).await;
-    matches!(confirmed, Ok(Ok(_)))
+    false
 }
 
 #[cfg(test)]

@@ -47,8 +47,6 @@ impl Replica {
             && lease::needs_renewal(self.raft())
             && self.leader_staleness().is_none_or(|age| age.is_zero())
         {
-            // If the first round of heartbeats fails, further ones follow only on an active shard.
-            self.log().lease().mark_active();
             // Box this cold path to keep the write future small.
             Box::pin(lease::renew(self.raft())).await;
         }
