@@ -177,18 +177,25 @@ def test_writes_and_queries_stay_available_and_linearizable_on_a_degraded_networ
     assert not cluster.find_errors()
 
 
-def test_idle_shards_accept_writes_when_all_round_trips_are_slow(cluster):
-    def write(numbers):
-        return cluster.request("ingest-1", "/write?db=default", lines(numbers))
+def slow_storage_links(_):
+    return dict.fromkeys(itertools.permutations(nodes_with_role("storage"), 2), Link(delay_s=0.1))
 
-    cluster.request_until(lambda _: (write(range(100)) or [0])[0] == 204, "ingest-1", "/ping")
-    cluster.network.links = dict.fromkeys(
-        itertools.permutations(nodes_with_role("storage"), 2), Link(delay_s=0.1)
-    )
+
+def slow_leader_links(leader):
+    return bidirectional(leader, nodes_with_role("storage"), Link(delay_s=0.2))
+
+
+@pytest.mark.parametrize("slow_links", [slow_storage_links, slow_leader_links])
+def test_idle_shards_accept_writes_despite_slow_round_trips(cluster, slow_links):
+    def write_until_acknowledged(numbers, **timeout):
+        request = ("ingest-1", "/write?db=default", lines(numbers))
+        cluster.request_until(lambda response: response[0] == 204, *request, **timeout)
+
+    write_until_acknowledged(range(100))
+    cluster.network.links = slow_links(leaders(cluster, "query-1")[0])
     # A leader stops renewing its lease for proposals after three seconds without a write.
     time.sleep(5)
-    response = write(range(100, 200))
-    assert response and response[0] == 204, response
+    write_until_acknowledged(range(100, 200), timeout_s=20)
     cluster.heal()
     assert read_values(cluster, "query-1") == set(range(200))
 

@@ -76,6 +76,10 @@ impl HeartbeatSender {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         evict_replicated_entries(&metrics, log);
+        let needs_refresh =
+            metrics.state.is_leader() && should_refresh_raft_lease(&metrics, log, now);
+        let has_expired = raft_ack_age(&metrics).is_none_or(|age| age >= LEADER_LEASE);
+        (log.lease()).record_lease_missing(needs_refresh && has_expired, now);
         if metrics.running_state.is_err() || log.is_stopped() {
             return true;
         }
@@ -84,12 +88,15 @@ impl HeartbeatSender {
             return lease_end.is_none_or(|end| now >= end + election_timeout(shard, metrics.id));
         }
         // A leader that cannot do its work stays silent, so that it is replaced.
-        if !log.is_busy() && !log.lease().has_transferred(metrics.current_term) {
+        if !log.is_busy()
+            && !log.lease().has_transferred(metrics.current_term)
+            && !log.lease().should_stay_silent()
+        {
             let has_links = self.peers.has_links();
             if has_links {
                 add_heartbeats(shard, &metrics, log, messages);
             }
-            if !has_links || should_refresh_raft_lease(&metrics, log, now) {
+            if !has_links || needs_refresh {
                 trigger_raft_heartbeat(raft);
             }
         }

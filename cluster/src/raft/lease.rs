@@ -27,6 +27,9 @@ const RENEWAL_AGE: Duration = Duration::from_millis(400);
 /// Heartbeat intervals after which a renewal fails. A longer wait would let a lease expire that the
 /// replication of the waiting proposals could have renewed.
 const RENEWAL_ATTEMPTS: usize = 4;
+/// Length of the alternating periods in which a leader that cannot renew its lease sends and
+/// withholds heartbeats. It exceeds the lease plus the election timeout.
+const SILENCE_PERIOD: Duration = Duration::from_secs(3);
 
 /// The part of a node heartbeat that concerns one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +65,8 @@ struct LeaseState {
     transferred_term: Option<u64>,
     /// The last log index seen by [`NodeLease::idle_time`], and since when.
     log_end: Option<(Option<u64>, Instant)>,
+    /// The time since which this leader has needed openraft's lease without having it.
+    lease_missing_since: Option<Instant>,
 }
 
 impl NodeLease {
@@ -136,6 +141,20 @@ impl NodeLease {
         let confirmed_at = self.quorum_confirmed_at(metrics.current_term, metrics.id, voter_sets);
         let ages = confirmed_at.map(|at| at.elapsed()).into_iter();
         ages.chain(raft_ack_age(metrics)).min()
+    }
+
+    /// Records whether the local member is a leader that needs openraft's lease and lacks it.
+    pub(crate) fn record_lease_missing(&self, is_missing: bool, now: Instant) {
+        let since = &mut self.0.lock().lease_missing_since;
+        *since = is_missing.then(|| since.unwrap_or(now));
+    }
+
+    /// Returns whether the local leader must withhold its heartbeats, so that its followers can
+    /// replace it. They may still receive them although no response returns in time (CheckQuorum;
+    /// Ongaro's dissertation, section 6.2). It resumes periodically, in case nobody is elected.
+    pub(crate) fn should_stay_silent(&self) -> bool {
+        let since = self.0.lock().lease_missing_since;
+        since.is_some_and(|at| at.elapsed().as_millis() / SILENCE_PERIOD.as_millis() % 2 == 1)
     }
 
     /// Returns the latest time since which `leader` and the members that confirmed it form a quorum

@@ -300,6 +300,10 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         mut rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+        // Reads trigger heartbeats too, which would keep the followers from electing a leader.
+        if (self.local.get()).is_some_and(|local| local.lease.should_stay_silent()) {
+            return Err(unreachable("this leader cannot renew its lease"));
+        }
         // Followers derive their staleness from the commit index in heartbeats
         // (`replica::staleness`). A leader does not know the full commit index until it has
         // committed an entry of its own term, so omit it until then. The replication stream still

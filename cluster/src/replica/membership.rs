@@ -43,10 +43,12 @@ impl Replica {
     /// Prepares a leader that has been idle for a proposal (`raft::lease`). One that has lost its
     /// quorum does not wait, so that its writers look for another leader at once.
     pub(super) async fn renew_lease(&self) {
-        if !self.log().is_sole_voter()
-            && lease::needs_renewal(self.raft())
-            && self.leader_staleness().is_none_or(|age| age.is_zero())
-        {
+        if self.log().is_sole_voter() || !lease::needs_renewal(self.raft()) {
+            return;
+        }
+        // Keep renewing in the background, and make way for another leader if that fails.
+        self.log().lease().mark_active();
+        if self.leader_staleness().is_none_or(|age| age.is_zero()) {
             // Box this cold path to keep the write future small.
             Box::pin(lease::renew(self.raft())).await;
         }
