@@ -151,7 +151,7 @@ impl NodeLease {
 
     /// Returns whether the local leader must withhold its heartbeats, so that its followers can
     /// replace it. They may still receive them although no response returns in time (CheckQuorum;
-    /// Ongaro's dissertation, section 6.2). It resumes periodically, in case nobody is elected.
+    /// Ongaro's dissertation, section 6.2). It resumes periodically, in case the election fails.
     pub(crate) fn should_stay_silent(&self) -> bool {
         let since = self.0.lock().lease_missing_since;
         since.is_some_and(|at| at.elapsed().as_millis() / SILENCE_PERIOD.as_millis() % 2 == 1)
