@@ -1,17 +1,17 @@
-//! Replays the fuzzing corpus (`fuzz/corpus`) as regression tests.
+//! Replays the fuzzing corpus (`tests/fuzz/corpus`) as regression tests.
 
 use std::path::Path;
 
-#[path = "../../fuzz/checks/http_body.rs"]
+#[path = "../../tests/fuzz/checks/http_body.rs"]
 mod http_body;
-#[path = "../../fuzz/checks/json.rs"]
+#[path = "../../tests/fuzz/checks/json.rs"]
 mod json;
-#[path = "../../fuzz/checks/line_protocol.rs"]
+#[path = "../../tests/fuzz/checks/line_protocol.rs"]
 mod line_protocol;
 
 fn replay(target: &str, check: fn(&[u8])) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../fuzz/corpus")
+        .join("../tests/fuzz/corpus")
         .join(target);
     let mut files: Vec<_> = directory
         .read_dir()

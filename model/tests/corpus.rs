@@ -1,13 +1,13 @@
-//! Replays the fuzz corpus (`fuzz/corpus`) as regression tests.
+//! Replays the fuzz corpus (`tests/fuzz/corpus`) as regression tests.
 
 use std::path::Path;
 
-#[path = "../../fuzz/checks/batch_decode.rs"]
+#[path = "../../tests/fuzz/checks/batch_decode.rs"]
 mod batch_decode;
 
 fn replay(target: &str, check: fn(&[u8])) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../fuzz/corpus")
+        .join("../tests/fuzz/corpus")
         .join(target);
     let mut files: Vec<_> = dir
         .read_dir()

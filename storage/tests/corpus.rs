@@ -1,16 +1,16 @@
-//! Replays the fuzz corpus (`fuzz/corpus`) as regression tests.
+//! Replays the fuzz corpus (`tests/fuzz/corpus`) as regression tests.
 
 use std::path::Path;
 
-#[path = "../../fuzz/checks/entry_decode.rs"]
+#[path = "../../tests/fuzz/checks/entry_decode.rs"]
 mod entry_decode;
 
-#[path = "../../fuzz/checks/wal_record.rs"]
+#[path = "../../tests/fuzz/checks/wal_record.rs"]
 mod wal_record;
 
 fn replay(target: &str, check: fn(&[u8])) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../fuzz/corpus")
+        .join("../tests/fuzz/corpus")
         .join(target);
     let mut files: Vec<_> = dir
         .read_dir()

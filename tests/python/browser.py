@@ -17,7 +17,7 @@ from dev_cluster import BINARY, TIMEOUT_S
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium")
-AXE = ROOT / "console/node_modules/axe-core/axe.min.js"
+AXE = ROOT / "server/console/node_modules/axe-core/axe.min.js"
 
 expect.set_options(timeout=TIMEOUT_S * 1000)
 

@@ -18,7 +18,7 @@ import browser as chromium
 from browser import ROOT, Console
 from dev_cluster import DevCluster
 
-CONSOLE = ROOT / "console"
+CONSOLE = ROOT / "server/console"
 SERVED_FILES = ["index.html", "console.js", "console.css", "icon.svg"]
 HOSTILE = "<img src=x onerror=alert(1)>'\""
 ENDLESS_SQL = "SELECT max(value % 7) FROM range(1000000000000)"
@@ -26,7 +26,7 @@ ENDLESS_SQL = "SELECT max(value % 7) FROM range(1000000000000)"
 
 def slow(test):
     """Marks a test of the slow suite, which also needs axe-core."""
-    reason = "axe-core is missing; run npm ci in console/"
+    reason = "axe-core is missing; run npm ci in server/console/"
     return pytest.mark.slow(pytest.mark.skipif(not chromium.AXE.exists(), reason=reason)(test))
 
 
@@ -80,7 +80,7 @@ def test_bundle_is_current_and_small():
         if path.is_file() and path.name != "SHA256SUMS"
     }
     recorded = set((CONSOLE / "dist/SHA256SUMS").read_text().splitlines())
-    assert actual == recorded, "console/dist is stale; run in console/: npm ci && npm run build"
+    assert actual == recorded, "console/dist is stale; run in server/console/: npm ci && npm run build"
     sizes = [len(gzip.compress((CONSOLE / "dist" / name).read_bytes())) for name in SERVED_FILES]
     assert sum(sizes) <= 300_000
 

@@ -20,7 +20,7 @@ from psycopg import pq
 
 from protocol_node import ADMIN, COLUMNS, MINUTE, START, node  # noqa: F401
 
-GRAFANA = pathlib.Path(__file__).resolve().parents[2] / "grafana"
+GRAFANA = pathlib.Path(__file__).resolve().parents[2] / "docs/grafana"
 FROM, TO = "'2026-01-01T00:00:00Z'", "'2026-01-01T01:00:00.123Z'"
 TIME_FILTER = f"time >= {FROM} AND time <= {TO}"
 DATE_BIN = "date_bin(interval '60 second', time, timestamp '1970-01-01T00:00:00Z')"

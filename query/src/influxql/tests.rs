@@ -13,7 +13,7 @@ use super::select::sql::table_query;
 use super::syntax::{self, Statement, Value};
 use crate::Result;
 
-#[path = "../../../fuzz/checks/influxql.rs"]
+#[path = "../../../tests/fuzz/checks/influxql.rs"]
 mod fuzz_checks;
 
 fn parse(text: &str) -> Result<Vec<Statement>, String> {
@@ -242,10 +242,10 @@ fn each_limit_admits_its_maximum_and_no_more() {
     check("max_tokens", 50_000, |n| ";".repeat(n));
 }
 
-/// Replays `fuzz/corpus`. Every prefix of an input is parsed, and each whole input is planned.
+/// Replays `tests/fuzz/corpus`. Every prefix of an input is parsed, and each whole input is planned.
 #[test]
 fn fuzz_corpus_passes() {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/influxql");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus/influxql");
     let mut planned = 0;
     for file in directory.read_dir().unwrap() {
         let path = file.unwrap().path();

@@ -1,4 +1,4 @@
-//! Serves the web console: the static files of `console/dist`, which are embedded in the binary.
+//! Serves the web console: the static files of `server/console/dist`, which are embedded in the binary.
 //!
 //! The files need no token and contain no data. The console reads everything else through the
 //! public API.
@@ -26,22 +26,22 @@ static FILES: [StaticFile; 4] = [
     StaticFile::new(
         "/",
         "text/html; charset=utf-8",
-        include_bytes!("../../../console/dist/index.html"),
+        include_bytes!("../../console/dist/index.html"),
     ),
     StaticFile::new(
         "/console.js",
         "text/javascript; charset=utf-8",
-        include_bytes!("../../../console/dist/console.js"),
+        include_bytes!("../../console/dist/console.js"),
     ),
     StaticFile::new(
         "/console.css",
         "text/css; charset=utf-8",
-        include_bytes!("../../../console/dist/console.css"),
+        include_bytes!("../../console/dist/console.css"),
     ),
     StaticFile::new(
         "/icon.svg",
         "image/svg+xml",
-        include_bytes!("../../../console/dist/icon.svg"),
+        include_bytes!("../../console/dist/icon.svg"),
     ),
 ];
 

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use super::codec;
 
-#[path = "../../../fuzz/checks/mqtt.rs"]
+#[path = "../../../tests/fuzz/checks/mqtt.rs"]
 mod fuzz_checks;
 
 /// Checks each input, each of its prefixes, and each copy with one byte changed.
 #[test]
 fn fuzz_corpus_passes() {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/mqtt");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus/mqtt");
     let mut decoded = 0;
     for file in directory.read_dir().unwrap() {
         let path = file.unwrap().path();

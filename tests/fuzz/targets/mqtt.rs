@@ -2,7 +2,7 @@
 
 // Including the codec avoids an instrumented build of the server and DataFusion.
 #[allow(dead_code, unused_imports)]
-#[path = "../../server/src/mqtt/codec.rs"]
+#[path = "../../../server/src/mqtt/codec.rs"]
 mod codec;
 
 #[path = "../checks/mqtt.rs"]

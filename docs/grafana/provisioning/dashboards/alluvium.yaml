@@ -1,4 +1,4 @@
-# Loads the files of grafana/dashboards into the folder "alluvium".
+# Loads the files of docs/grafana/dashboards into the folder "alluvium".
 apiVersion: 1
 providers:
   - name: alluvium
