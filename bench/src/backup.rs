@@ -48,7 +48,8 @@ pub(crate) fn run(
     };
     // Returns the growth of the target in bytes, which includes the index, and the seconds taken.
     let back_up = || {
-        let (before, started) = (total_bytes(&target.0)?, Instant::now());
+        let before = total_bytes(&target.0)?;
+        let started = Instant::now();
         let status = Command::new(binary)
             .args(["backup", "--url", server.address(), "--to"])
             .arg(format!("file://{}", target.0.display()))
@@ -88,9 +89,10 @@ fn total_bytes(dir: &Path) -> Result<u64> {
     let mut total = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        total += match entry.file_type()?.is_dir() {
-            true => total_bytes(&entry.path())?,
-            false => entry.metadata()?.len(),
+        total += if entry.file_type()?.is_dir() {
+            total_bytes(&entry.path())?
+        } else {
+            entry.metadata()?.len()
         };
     }
     Ok(total)

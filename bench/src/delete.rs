@@ -67,7 +67,8 @@ pub(crate) fn run(bodies: &Bodies, binary: &Path, dir: &Path, flags: &[String]) 
         tombstones >= DELETES as u64,
         "only {tombstones} tombstones were pending after the queries"
     );
-    let (rows, remaining) = (servers[0].count("phone")?, servers[1].count("phone")?);
+    let rows = servers[0].count("phone")?;
+    let remaining = servers[1].count("phone")?;
     ensure!(remaining < rows, "no row was deleted");
     for server in servers {
         server.stop()?;

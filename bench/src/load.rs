@@ -99,7 +99,8 @@ impl Bodies {
 
     /// Returns the bodies of these HTTP requests as QoS 1 messages.
     pub(crate) fn to_mqtt(&self) -> Bodies {
-        let (mut bytes, mut requests) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut requests = Vec::new();
         for range in &self.requests {
             let request = &self.bytes[range.clone()];
             let headers_end = request.windows(4).position(|w| w == b"\r\n\r\n");
@@ -225,9 +226,10 @@ impl<R: Requests> Load<R> {
                     stream
                         .write_all(&slice.bodies.bytes[request.clone()])
                         .await?;
-                    let is_acknowledged = match slice.bodies.is_mqtt {
-                        true => read_mqtt_response(&mut stream).await? == MQTT_PUBACK,
-                        false => read_response(&mut stream, &mut response).await? == 204,
+                    let is_acknowledged = if slice.bodies.is_mqtt {
+                        read_mqtt_response(&mut stream).await? == MQTT_PUBACK
+                    } else {
+                        read_response(&mut stream, &mut response).await? == 204
                     };
                     if !is_acknowledged {
                         failed.set(failed.get() + 1);

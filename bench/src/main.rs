@@ -111,25 +111,22 @@ fn main() -> Result<()> {
             kinds: vec![DeviceKind::Phone],
             ..fleet(&arguments, arguments.rows)
         };
-        let (bodies, binary) = (Bodies::generate(phones, 5_000), server_binary(&arguments)?);
+        let bodies = Bodies::generate(phones, 5_000);
+        let binary = server_binary(&arguments)?;
         let result = delete::run(&bodies, &binary, &dir, &arguments.serve_flag)?;
         println!("{:#}", json!({ "delete": result }));
         return Ok(());
     }
     if arguments.case == "backup" {
-        let (options, binary) = (
-            fleet(&arguments, arguments.rows),
-            server_binary(&arguments)?,
-        );
+        let options = fleet(&arguments, arguments.rows);
+        let binary = server_binary(&arguments)?;
         let result = backup::run(options, &binary, &dir, &arguments.serve_flag)?;
         println!("{:#}", json!({ "backup": result }));
         return Ok(());
     }
     if arguments.case == "views" {
-        let (options, binary) = (
-            fleet(&arguments, arguments.rows),
-            server_binary(&arguments)?,
-        );
+        let options = fleet(&arguments, arguments.rows);
+        let binary = server_binary(&arguments)?;
         let result = views::run(options, &binary, &dir, &arguments.serve_flag)?;
         println!("{:#}", json!({ "views": result }));
         return Ok(());

@@ -29,7 +29,8 @@ pub(crate) fn run(requests: &Bodies, binary: &Path, dir: &Path, flags: &[String]
 fn compare_rates(requests: &Bodies, server: Server) -> Result<Value> {
     let per_round = requests.len() / (2 * ROUNDS);
     ensure!(per_round >= CONNECTIONS, "too few lines; increase --rows");
-    let (messages, mqtt_address) = (requests.to_mqtt(), server.mqtt_address()?);
+    let messages = requests.to_mqtt();
+    let mqtt_address = server.mqtt_address()?;
     let protocols = [
         (requests, server.address()),
         (&messages, mqtt_address.as_str()),

@@ -76,7 +76,9 @@ fn convert_to_ndjson(body: &mut Vec<u8>) {
                 .next()
                 .expect("a line has a series, fields and a time")
         };
-        let (time, fields, series) = (next(), next(), next().replace("\\ ", " "));
+        let time = next();
+        let fields = next();
+        let series = next().replace("\\ ", " ");
         json += &format!("{{\"time\":{time}");
         for (name, value) in series.split(',').filter_map(|tag| tag.split_once('=')) {
             json += &format!(",\"{name}\":\"{value}\"");

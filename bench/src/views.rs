@@ -74,7 +74,8 @@ pub(crate) fn run(
     }
     servers.into_iter().try_for_each(Server::stop)?;
 
-    let ([plain_rate, view_rate], [raw_ms, view_ms]) = (rates.map(median), times.map(median));
+    let [plain_rate, view_rate] = rates.map(median);
+    let [raw_ms, view_ms] = times.map(median);
     Ok(json!({
         "rows": rows,
         "devices": devices,

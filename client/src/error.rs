@@ -102,7 +102,8 @@ fn format_status(status: StatusCode) -> String {
 impl Error {
     /// Classifies the failure of a request to `url` that received no response.
     pub(crate) fn from_transport(url: &str, error: &reqwest::Error) -> Error {
-        let (url, reason) = (url.to_owned(), root_cause(error));
+        let url = url.to_owned();
+        let reason = root_cause(error);
         // A TLS server responds to plain HTTP with an alert, which is not a valid status line.
         let is_not_http = find_cause::<hyper::Error>(error).is_some_and(hyper::Error::is_parse);
         match CertificateProblem::of(error) {

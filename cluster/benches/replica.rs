@@ -79,10 +79,13 @@ async fn run(dir: &Path, rows: usize, direct: bool, duration: Duration) {
         WritePath::Raft(node.clone())
     });
     let next = Arc::new(AtomicU64::new(0));
-    let (started_at, cpu) = (Instant::now(), cpu_seconds());
+    let started_at = Instant::now();
+    let cpu = cpu_seconds();
     let writers: Vec<_> = (0..WRITERS)
         .map(|writer| {
-            let (write_path, table, next) = (write_path.clone(), table.clone(), next.clone());
+            let write_path = write_path.clone();
+            let table = table.clone();
+            let next = next.clone();
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
                 let mut time = 0;
@@ -107,7 +110,8 @@ async fn run(dir: &Path, rows: usize, direct: bool, duration: Duration) {
     for writer in writers {
         latencies.extend(writer.await.expect("writer panicked"));
     }
-    let (elapsed, cpu) = (started_at.elapsed().as_secs_f64(), cpu_seconds() - cpu);
+    let elapsed = started_at.elapsed().as_secs_f64();
+    let cpu = cpu_seconds() - cpu;
     latencies.sort_unstable();
     let requests = latencies.len() as f64;
     let quantile_ms =

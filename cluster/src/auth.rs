@@ -245,10 +245,10 @@ pub fn find<'a>(
 
 /// Checks that a token name is not empty, not too long and printable.
 pub fn check_token_name(name: &str) -> Result<()> {
-    match name.is_empty() || name.len() > MAX_TOKEN_NAME_BYTES || name.chars().any(char::is_control)
-    {
-        true => Err(Error::InvalidTokenName),
-        false => Ok(()),
+    if name.is_empty() || name.len() > MAX_TOKEN_NAME_BYTES || name.chars().any(char::is_control) {
+        Err(Error::InvalidTokenName)
+    } else {
+        Ok(())
     }
 }
 

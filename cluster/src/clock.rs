@@ -96,7 +96,8 @@ impl SteadyClock {
 
     /// Returns the value of `now` at `elapsed_ns` nanoseconds after startup.
     fn time_after(&self, elapsed_ns: i64) -> Timestamp {
-        let (time, mut anchor) = ((self.clock)(), self.anchor.lock());
+        let time = (self.clock)();
+        let mut anchor = self.anchor.lock();
         if anchor.time < MIN_VALID_TIME {
             let persisted = anchor
                 .persisted
@@ -161,7 +162,8 @@ mod tests {
 
     #[test]
     fn clock_synced_after_startup_is_rate_limited_too() {
-        let (persisted, hour) = (MIN_VALID_TIME.0, Timestamp::DAY / 24);
+        let persisted = MIN_VALID_TIME.0;
+        let hour = Timestamp::DAY / 24;
         for (synced_to, expected) in [
             (persisted + 2 * hour, persisted + 3 * hour),
             (
@@ -189,8 +191,9 @@ mod tests {
 
     #[test]
     fn downtime_is_caught_up_at_one_day_per_hour() {
-        let (persisted, downtime, hour) =
-            (MIN_VALID_TIME, 48 * Timestamp::DAY, Timestamp::DAY / 24);
+        let persisted = MIN_VALID_TIME;
+        let downtime = 48 * Timestamp::DAY;
+        let hour = Timestamp::DAY / 24;
         let steady = SteadyClock::new(
             Arc::new(move || Timestamp(persisted.0 + downtime)),
             Some(persisted),

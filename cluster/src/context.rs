@@ -99,7 +99,8 @@ impl NodeContext {
 
     /// Returns whether this node has a replica of the shard on disk that is not tombstoned.
     pub(crate) fn has_replica_of(&self, shard: ShardId) -> bool {
-        let (fs, dir) = (&self.options.fs, self.shard_dir(shard));
+        let fs = &self.options.fs;
+        let dir = self.shard_dir(shard);
         fs.list(&dir)
             .is_ok_and(|names| names.contains(&dir.join("replica")))
             && tombstone::is_tombstoned(&**fs, &dir).is_ok_and(|is_tombstoned| !is_tombstoned)

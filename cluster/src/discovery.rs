@@ -489,7 +489,8 @@ impl Discovery {
             .iter()
             .filter(|name| **name != self.local_node.rpc)
             .map(|name| self.send_hello(name, &hello));
-        let (mut responses, mut failures) = (Vec::new(), Vec::new());
+        let mut responses = Vec::new();
+        let mut failures = Vec::new();
         for response in join_all(requests).await.into_iter().flatten() {
             match response {
                 // Skip this node itself, reached through a multi-address name or an alias.
@@ -521,7 +522,9 @@ impl Discovery {
             _ => vec![None],
         };
         join_all(addresses.into_iter().map(|address| async move {
-            let (class, path, hello) = (ConnectionClass::Votes, "/peer/v1/hello", hello.to_vec());
+            let class = ConnectionClass::Votes;
+            let path = "/peer/v1/hello";
+            let hello = hello.to_vec();
             let call = async {
                 match address {
                     Some(address) => {
@@ -835,10 +838,8 @@ mod tests {
                 Arc::new(crate::rpc::TcpNetwork),
                 Runtimes::current(),
             );
-            let (disk, dir) = (
-                Arc::new(FaultInjectionFileSystem::new(id)),
-                PathBuf::from("/data"),
-            );
+            let disk = Arc::new(FaultInjectionFileSystem::new(id));
+            let dir = PathBuf::from("/data");
             let disk_space = Arc::new(DiskSpaceMonitor::new(disk.clone(), dir.clone(), 0));
             let mut discovery = Discovery::new(local_node, identity, disk, dir, peers.clone());
             let all = addresses.clone();
@@ -855,10 +856,8 @@ mod tests {
                 id,
             )
             .unwrap();
-            let (handlers, server) = (
-                PeerHandlers::new(discovery, histories, peers, disk_space),
-                PeerServer::new(PeerSecurity::default()),
-            );
+            let handlers = PeerHandlers::new(discovery, histories, peers, disk_space);
+            let server = PeerServer::new(PeerSecurity::default());
             server.set_handler(handlers.clone());
             let handler_server = server.clone();
             let handler = move |request| {

@@ -125,7 +125,8 @@ mod tests {
 
     fn redacted(ids: &[&str], text: &str) -> String {
         let ids: Vec<String> = ids.iter().map(|&id| id.to_owned()).collect();
-        let (devices, mut result) = (ErasedDevices::new(7, &ids), text.to_owned());
+        let devices = ErasedDevices::new(7, &ids);
+        let mut result = text.to_owned();
         devices.redact(&mut result);
         assert_eq!(devices.is_named_in(text), result != text, "{text}");
         result

@@ -48,7 +48,9 @@ pub fn current() -> Option<HeaderValue> {
 /// Returns the trace id of a valid `traceparent` (`version-trace-parent-flags`).
 pub fn trace_id(traceparent: &HeaderValue) -> Option<&str> {
     let mut parts = traceparent.to_str().ok()?.split('-');
-    let (version, trace, parent) = (parts.next()?, parts.next()?, parts.next()?);
+    let version = parts.next()?;
+    let trace = parts.next()?;
+    let parent = parts.next()?;
     // Both ids must be lower case and non-zero (https://www.w3.org/TR/trace-context, section 3.2).
     let is_valid_id = |text: &str, digits: usize| {
         text.len() == digits
@@ -147,9 +149,12 @@ pub async fn trace_peer_request<F: Future>(
         .instrument(span.clone())
         .await;
     // A span appears in the log only through the events inside it.
-    span.in_scope(|| match should_log {
-        true => tracing::info!("request completed"),
-        false => tracing::debug!("request completed"),
+    span.in_scope(|| {
+        if should_log {
+            tracing::info!("request completed")
+        } else {
+            tracing::debug!("request completed")
+        }
     });
     response
 }

@@ -47,7 +47,8 @@ fn find_missing_files(
     problems: &mut Vec<Problem>,
 ) -> Result<()> {
     let shards = ShardDirState::list(&**disk, data_dir)?;
-    let (identity_path, meta) = (data_dir.join("identity"), data_dir.join("meta"));
+    let identity_path = data_dir.join("identity");
+    let meta = data_dir.join("meta");
     let has_metadata = has_log(&**disk, &meta.join("wal"))?;
     if (has_metadata || !shards.is_empty()) && !path_exists(&**disk, &identity_path)? {
         let message = "file is missing: on startup this directory would be treated as a new node of a \
@@ -121,11 +122,9 @@ pub fn find_shards_without_manifest(
             .map(|known_replicas| known_replicas.shards())
             .unwrap_or_default()
     };
-    let (before, shards, after) = (
-        known_replicas(),
-        ShardDirState::list(&**disk, data_dir)?,
-        known_replicas(),
-    );
+    let before = known_replicas();
+    let shards = ShardDirState::list(&**disk, data_dir)?;
+    let after = known_replicas();
     let is_missing = |shard: &ShardId| {
         after.contains(shard) && !shards.iter().any(|shard_dir| shard_dir.id == shard.0)
     };
@@ -246,11 +245,9 @@ impl ShardDirState {
         is_splitting: bool,
         problems: &mut Vec<Problem>,
     ) -> Result<()> {
-        let (log, data, replica) = (
-            self.dir.join("wal"),
-            self.dir.join("data"),
-            self.dir.join("replica"),
-        );
+        let log = self.dir.join("wal");
+        let data = self.dir.join("data");
+        let replica = self.dir.join("replica");
         if !self.has_log {
             let has_files = self.manifest_exists || path_exists(disk, &data.join("parquet"))?;
             if has_files && !is_splitting {

@@ -69,12 +69,13 @@ impl ClusterVersion {
 
     /// Fails with [`Error::UpgradeIncomplete`] if this version is older than `required`.
     pub(crate) fn ensure_at_least(self, required: ClusterVersion) -> Result<()> {
-        match self >= required {
-            true => Ok(()),
-            false => Err(Error::UpgradeIncomplete {
+        if self >= required {
+            Ok(())
+        } else {
+            Err(Error::UpgradeIncomplete {
                 current: self.0,
                 required: required.0,
-            }),
+            })
         }
     }
 }
@@ -97,7 +98,8 @@ impl FromStr for ClusterVersion {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<ClusterVersion, String> {
-        let (oldest, latest) = (ClusterVersion::OLDEST, ClusterVersion::LATEST);
+        let oldest = ClusterVersion::OLDEST;
+        let latest = ClusterVersion::LATEST;
         text.parse()
             .ok()
             .map(ClusterVersion)

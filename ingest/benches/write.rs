@@ -83,10 +83,13 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         .expect("failed to create the tables");
     drop(permit);
     let next = Arc::new(AtomicUsize::new(0));
-    let (started, cpu) = (Instant::now(), cpu_seconds());
+    let started = Instant::now();
+    let cpu = cpu_seconds();
     let writers: Vec<_> = (0..connections)
         .map(|_| {
-            let (ingest, bodies, next) = (ingest.clone(), bodies.clone(), next.clone());
+            let ingest = ingest.clone();
+            let bodies = bodies.clone();
+            let next = next.clone();
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
                 while started.elapsed() < duration {
@@ -113,7 +116,8 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
     for writer in writers {
         latencies.extend(writer.await.expect("no panic"));
     }
-    let (elapsed, cpu) = (started.elapsed().as_secs_f64(), cpu_seconds() - cpu);
+    let elapsed = started.elapsed().as_secs_f64();
+    let cpu = cpu_seconds() - cpu;
     latencies.sort_unstable();
     let requests = latencies.len() as f64;
     let quantile_ms =

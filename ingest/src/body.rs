@@ -429,7 +429,8 @@ mod tests {
         assert_eq!(rejected.unwrap_err().to_string(), expected);
         assert!(polls >= 1);
         // Members with several lines each are large enough to stay within the limit.
-        let (mut text, mut members) = (Vec::new(), Vec::new());
+        let mut text = Vec::new();
+        let mut members = Vec::new();
         let mut random = 1u64;
         for _ in 0..2_000 {
             let lines: String = (0..30)

@@ -48,8 +48,9 @@ fn scale_decimal(text: &str, unit: i64) -> Option<i64> {
         .checked_sub(fraction.len() as i32)?;
     let scaled = digits.checked_mul(i128::from(unit))?;
     let power = 10i128.checked_pow(exponent.unsigned_abs())?;
-    match exponent < 0 {
-        true => i64::try_from(scaled / power).ok(),
-        false => i64::try_from(scaled.checked_mul(power)?).ok(),
+    if exponent < 0 {
+        i64::try_from(scaled / power).ok()
+    } else {
+        i64::try_from(scaled.checked_mul(power)?).ok()
     }
 }

@@ -66,7 +66,9 @@ mod tests {
     #[test]
     fn each_position_escapes_its_own_delimiters() {
         let text = r#"a,b c=d"e\f"#;
-        let (mut table, mut name, mut string) = (String::new(), String::new(), String::new());
+        let mut table = String::new();
+        let mut name = String::new();
+        let mut string = String::new();
         push_table(&mut table, text).unwrap();
         push_name(&mut name, text).unwrap();
         push_string(&mut string, text);

@@ -550,12 +550,13 @@ pub fn validate_name(object_kind: &str, name: &str) -> Result<(), SchemaError> {
 /// case-insensitively.
 pub fn validate_database_name(name: &str) -> Result<(), SchemaError> {
     validate_name("database", name)?;
-    match RESERVED_DATABASE_NAMES
+    if RESERVED_DATABASE_NAMES
         .iter()
         .any(|reserved| name.eq_ignore_ascii_case(reserved))
     {
-        true => Err(invalid_name("database", name, "is reserved".to_owned())),
-        false => Ok(()),
+        Err(invalid_name("database", name, "is reserved".to_owned()))
+    } else {
+        Ok(())
     }
 }
 
@@ -574,9 +575,10 @@ pub fn is_default_policy(name: &str) -> bool {
 
 /// Returns the database that holds the InfluxDB 1 retention policy `policy` of `database`.
 pub fn policy_database(database: &str, policy: &str) -> String {
-    match is_default_policy(policy) {
-        true => database.to_owned(),
-        false => format!("{database}/{policy}"),
+    if is_default_policy(policy) {
+        database.to_owned()
+    } else {
+        format!("{database}/{policy}")
     }
 }
 

@@ -94,9 +94,10 @@ pub async fn encode(
         _ => None,
     };
     let encoder = format.encoder_with_source(results.schema(), source.as_ref())?;
-    match results.is_small {
-        true => encode_small(results, encoder).await,
-        false => encode_large(engine, results, encoder).await,
+    if results.is_small {
+        encode_small(results, encoder).await
+    } else {
+        encode_large(engine, results, encoder).await
     }
 }
 
@@ -181,7 +182,8 @@ async fn encode_results(
     mut encoder: Box<dyn Encoder>,
     sender: mpsc::Sender<Chunk>,
 ) {
-    let (query_ctx, mut killed) = (results.query_ctx().clone(), results.killed.clone());
+    let query_ctx = results.query_ctx().clone();
+    let mut killed = results.killed.clone();
     let mut send = async |chunk: Chunk| {
         tokio::select! {
             biased;
@@ -189,7 +191,8 @@ async fn encode_results(
             _ = wait_for_cancellation(&query_ctx.cancellation, &mut killed) => false,
         }
     };
-    let (mut buffer, mut has_started) = (Vec::new(), false);
+    let mut buffer = Vec::new();
+    let mut has_started = false;
     let last = 'rows: loop {
         let batch = match results.next().await {
             Some(Ok(batch)) => batch,

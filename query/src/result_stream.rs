@@ -104,12 +104,14 @@ impl ResultStream {
         }
         self.finished = true;
         let cancellation = &self.query_ctx.cancellation;
-        Some(Err(match *self.killed.borrow() {
-            true => cancellation.killed_error(),
-            false if cancellation.time_remaining().is_zero() => cancellation.deadline_error(),
-            false => Error::Internal {
+        Some(Err(if *self.killed.borrow() {
+            cancellation.killed_error()
+        } else if cancellation.time_remaining().is_zero() {
+            cancellation.deadline_error()
+        } else {
+            Error::Internal {
                 message: "the query ended before its result was complete".to_owned(),
-            },
+            }
         }))
     }
 

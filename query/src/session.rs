@@ -81,8 +81,8 @@ impl SessionCache {
         options: &QueryOptions,
         scan_resources: ScanResources,
     ) -> SessionCache {
-        let (partitions, memory_bytes) =
-            (options.threads.max(MIN_PARTITIONS), options.memory_bytes);
+        let partitions = options.threads.max(MIN_PARTITIONS);
+        let memory_bytes = options.memory_bytes;
         let scan_resources = Arc::new(scan_resources);
         let mut base_config = SessionConfig::new()
             .with_target_partitions(partitions)

@@ -187,10 +187,8 @@ impl PeerRouter {
         if let Err(rejection) = self.peer_server.authenticate(request.headers()) {
             return rejection;
         }
-        let (trace, path) = (
-            request.headers().get(trace::TRACEPARENT).cloned(),
-            request.uri().path().to_owned(),
-        );
+        let trace = request.headers().get(trace::TRACEPARENT).cloned();
+        let path = request.uri().path().to_owned();
         trace::trace_peer_request(trace, &path, self.queries.handle(request))
             .await
             .unwrap_or_else(|| {

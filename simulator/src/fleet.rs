@@ -396,7 +396,8 @@ mod tests {
 
     fn generate_all(options: FleetOptions) -> (Vec<u8>, Vec<PointInfo>) {
         let mut fleet = Fleet::new(options);
-        let (mut text, mut points) = (Vec::new(), Vec::new());
+        let mut text = Vec::new();
+        let mut points = Vec::new();
         while let Some(line) = fleet.next_line(&mut text) {
             points.push(line);
         }

@@ -129,12 +129,13 @@ pub async fn run(
     progress: Arc<Progress>,
 ) -> Result<RunOutcome, SendError> {
     let mqtt_urls = mqtt::parse_urls(&options)?;
-    let uris: Vec<Uri> = match mqtt_urls.is_empty() {
-        true => build_uris(&options, "/api/v3/write_lp", &[("precision", "ns")])?,
-        false => mqtt_urls
+    let uris: Vec<Uri> = if mqtt_urls.is_empty() {
+        build_uris(&options, "/api/v3/write_lp", &[("precision", "ns")])?
+    } else {
+        mqtt_urls
             .iter()
             .map(mqtt::to_uri)
-            .collect::<Result<_, _>>()?,
+            .collect::<Result<_, _>>()?
     };
     let connections = options.connections.max(1);
     let (batches, queue) = mpsc::channel::<Batch>(connections * 2);
@@ -156,7 +157,8 @@ pub async fn run(
     let queue = Arc::new(AsyncMutex::new(queue));
     let senders: Vec<_> = (0..connections)
         .map(|sender_index| {
-            let (run, queue) = (run.clone(), queue.clone());
+            let run = run.clone();
+            let queue = queue.clone();
             tokio::spawn(async move { run.send_all(sender_index, &queue).await })
         })
         .collect();

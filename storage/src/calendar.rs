@@ -107,16 +107,18 @@ impl Calendar {
 
     /// Returns the start of the bucket that contains `time`.
     pub fn start_of(&self, time: i128) -> i128 {
-        let (offset, index) = (self.utc_offset(time), self.index_of(time));
+        let offset = self.utc_offset(time);
+        let index = self.index_of(time);
         let mut start = self.local_start(index) - offset;
         let has_clock_change = self.utc_offset(start) != offset;
         if has_clock_change {
             start = bisect(start, time, |time| self.utc_offset(time) == offset);
         }
         let is_whole_days = !matches!(self.width, Width::Nanoseconds(width) if width % DAY != 0);
-        match (has_clock_change || is_whole_days) && self.index_of(start - 1) >= index {
-            true => self.start_of(start - 1),
-            false => start,
+        if (has_clock_change || is_whole_days) && self.index_of(start - 1) >= index {
+            self.start_of(start - 1)
+        } else {
+            start
         }
     }
 
@@ -124,10 +126,11 @@ impl Calendar {
     pub fn next_start(&self, start: i128) -> i128 {
         let guess = self.local_start(self.index_of(start) + 1) - self.utc_offset(start);
         let is_later = |time: i128| self.start_of(time) > start;
-        match self.zone.is_none() || (is_later(guess) && !is_later(guess - 1)) {
-            true => guess,
+        if self.zone.is_none() || (is_later(guess) && !is_later(guess - 1)) {
+            guess
+        } else {
             // No clock has changed by more than a day.
-            false => bisect(start, guess + 2 * DAY, is_later),
+            bisect(start, guess + 2 * DAY, is_later)
         }
     }
 
@@ -182,9 +185,10 @@ fn to_datetime(time: i128) -> DateTime<Utc> {
 fn bisect(mut low: i128, mut high: i128, predicate: impl Fn(i128) -> bool) -> i128 {
     while high - low > 1 {
         let middle = low + (high - low) / 2;
-        match predicate(middle) {
-            true => high = middle,
-            false => low = middle,
+        if predicate(middle) {
+            high = middle;
+        } else {
+            low = middle;
         }
     }
     high

@@ -88,7 +88,10 @@ fn write_tables(
 ) -> Result<()> {
     for table in tables {
         let table = table?;
-        let (database, table, rows, days) = (table.database, table.schema, table.rows, table.days);
+        let database = table.database;
+        let rows = table.rows;
+        let days = table.days;
+        let table = table.schema;
         let spec = FileSpec {
             database,
             table,
@@ -176,7 +179,8 @@ impl DayPartitionedWriter {
         let (min, max) = times
             .iter()
             .fold((first, first), |(lo, hi), &t| (lo.min(t), hi.max(t)));
-        let (first_day, last_day) = (Timestamp(min).day(), Timestamp(max).day());
+        let first_day = Timestamp(min).day();
+        let last_day = Timestamp(max).day();
         if first_day == last_day {
             return self.writer_for_day(first_day)?.write(batch);
         }

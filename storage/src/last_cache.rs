@@ -82,7 +82,8 @@ impl TableLastCache {
     ) -> Result<Option<TableLastCache>> {
         let columns = full_layout(table);
         let mut batches = Vec::new();
-        let (mut bytes, mut series) = (0, 0);
+        let mut bytes = 0;
+        let mut series = 0;
         for batch in last_row_per_series(table, rows) {
             let batch = copy_strings(&batch?);
             bytes += batch.get_array_memory_size();
@@ -116,7 +117,8 @@ impl TableLastCache {
             .column(0)
             .as_primitive::<TimestampNanosecondType>()
             .values();
-        let (bounds, keys) = (condition.time_bounds(), &self.keys);
+        let bounds = condition.time_bounds();
+        let keys = &self.keys;
         let is_match = |i: usize| {
             bounds.contains(&times[i]) && condition.times(keys.key(i)).contains(times[i])
         };
@@ -166,7 +168,8 @@ impl TableLastCache {
             .rows
             .column(0)
             .as_primitive::<TimestampNanosecondType>();
-        let (mut low, mut high) = (0, self.keys.len());
+        let mut low = 0;
+        let mut high = self.keys.len();
         while low < high {
             let middle = low + (high - low) / 2;
             match self.keys.key(middle).cmp(key) {
@@ -196,7 +199,8 @@ impl TableLastCache {
         if let Err(error) = request.ensure_not_widened(has_floats) {
             return Box::new(std::iter::once(Err(error)));
         }
-        let (filter, start) = (KeyFilter::new(request), *request.times.start());
+        let filter = KeyFilter::new(request);
+        let start = *request.times.start();
         let times = self
             .rows
             .column(0)
@@ -212,10 +216,11 @@ impl TableLastCache {
             .filter(is_selected)
             .map(|i| i as u32)
             .collect();
-        let rows = match selected.len() == self.keys.len() {
-            true => self.rows.clone(),
-            false => take_record_batch(&self.rows, &UInt32Array::from(selected))
-                .expect("indices are in range"),
+        let rows = if selected.len() == self.keys.len() {
+            self.rows.clone()
+        } else {
+            take_record_batch(&self.rows, &UInt32Array::from(selected))
+                .expect("indices are in range")
         };
         let schema = projected_schema(&request.table, &request.projection);
         // `None` marks a column added after the rows were cached. Its null arrays are allocated in

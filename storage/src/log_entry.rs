@@ -367,7 +367,8 @@ impl Entry {
             CHUNK => Entry::Chunk(decode_chunk(&mut reader)?),
             SEAL => Entry::Seal,
             DELETE => {
-                let (element, offset) = ("delete", reader.offset);
+                let element = "delete";
+                let offset = reader.offset;
                 return serde_json::from_slice(&bytes[offset..])
                     .map(Entry::Delete)
                     .map_err(|_| DecodeError { element, offset });
@@ -623,7 +624,8 @@ mod tests {
                 ..crate::manifest::tests::file("f", 1, 1..=9)
             }
         });
-        let (end, term) = (model::LogIndex(9), model::Term(3));
+        let end = model::LogIndex(9);
+        let term = model::Term(3);
         Entry::Manifest(ManifestEdit::Flush {
             start: None,
             end,
@@ -634,7 +636,8 @@ mod tests {
     }
 
     fn sample_entries() -> Vec<Entry> {
-        let (inputs, replica) = (vec!["a".to_owned()], model::ReplicaId(7));
+        let inputs = vec!["a".to_owned()];
+        let replica = model::ReplicaId(7);
         let rebuild = ManifestEdit::Rebuild {
             inputs: inputs.clone(),
             outputs: Vec::new(),

@@ -208,7 +208,8 @@ impl FileMeta {
     /// Returns whether the file may contain rows in `times`. A `late/` file has no rows for most
     /// days of its time range.
     pub(crate) fn may_overlap(&self, times: &RangeInclusive<i64>) -> bool {
-        let (first, last) = (*times.start(), *times.end());
+        let first = *times.start();
+        let last = *times.end();
         let has_day_in_range = |days: &Vec<i32>| {
             let next = days.get(days.partition_point(|&day| day < Timestamp(first).day()));
             days.is_empty() || next.is_some_and(|&day| day <= Timestamp(last).day())
@@ -542,7 +543,8 @@ impl Manifest {
     /// Like [`save`](Manifest::save), and returns the size of the file in bytes.
     pub(crate) fn save_checkpoint(&mut self, fs: &dyn FileSystem, dir: &Path) -> Result<u64> {
         self.version += 1;
-        let (temp_path, path) = (dir.join(TEMP_FILE_NAME), dir.join(FILE_NAME));
+        let temp_path = dir.join(TEMP_FILE_NAME);
+        let path = dir.join(FILE_NAME);
         let bytes = self.encode();
         let written = write_temp_file(fs, &temp_path, &bytes);
         if let Err(error) = written {
@@ -585,7 +587,8 @@ impl Manifest {
     /// `witnesses` has, by tombstone index, the path of the file that needed it in the previous
     /// call. The search resumes there, so that an edit does not cost a pass over all files.
     pub(crate) fn prune_tombstones(&mut self, witnesses: &mut BTreeMap<LogIndex, String>) {
-        let (files, mut previous) = (&self.files, std::mem::take(witnesses));
+        let files = &self.files;
+        let mut previous = std::mem::take(witnesses);
         let mut has_file = |tombstone: &Tombstone| {
             let start = previous.remove(&tombstone.index).unwrap_or_default();
             let mut candidates = files.range(start.clone()..).chain(files.range(..start));
@@ -593,7 +596,8 @@ impl Manifest {
             witnesses.extend(witness.map(|(path, _)| (tombstone.index, path.clone())));
             witness.is_some()
         };
-        let (mut has_earlier, min_index) = (false, &mut self.min_last_values_index);
+        let mut has_earlier = false;
+        let min_index = &mut self.min_last_values_index;
         self.tombstones.retain(|tombstone| {
             let is_needed = (has_earlier && tombstone.is_erasure()) || has_file(tombstone.as_ref());
             has_earlier |= is_needed;
@@ -840,7 +844,8 @@ pub(crate) mod tests {
     }
 
     fn with_two_files() -> (Manifest, FileMeta, FileMeta) {
-        let (a, b) = (file("a", 1, 0..=4), file("b", 1, 5..=9));
+        let a = file("a", 1, 0..=4);
+        let b = file("b", 1, 5..=9);
         let mut manifest = Manifest::default();
         assert_eq!(
             manifest.apply_edit(&flush(None, 4, vec![a.clone()])),

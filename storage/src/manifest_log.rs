@@ -178,7 +178,8 @@ impl ManifestLog {
             Some(paths) => {
                 assert!(previous.can_append(), "a checkpoint is due");
                 manifest.version += 1;
-                let (path, record) = (dir.join(FILE_NAME), previous.encode_record(manifest, paths));
+                let path = dir.join(FILE_NAME);
+                let record = previous.encode_record(manifest, paths);
                 let bytes = append_record(fs, &path, previous.bytes, &record)
                     .map_err(|e| Error::io("append to", &path, e))?;
                 (bytes, previous.max_bytes)
@@ -244,7 +245,8 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> Result<(Manifest, Option<Mani
     let has_marker_at = |offset: usize| bytes[offset..].starts_with(&marker(offset as u64));
     let checkpoint = frame::first(bytes);
     let mut manifest = Manifest::decode_checkpoint(path, checkpoint)?;
-    let (mut end, mut is_marked) = (checkpoint.len(), true);
+    let mut end = checkpoint.len();
+    let mut is_marked = true;
     while is_marked && end < bytes.len() {
         let framed = frame::first(&bytes[end..]);
         let body = match frame::decode(FRAME_KIND, path, framed) {
@@ -262,7 +264,8 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> Result<(Manifest, Option<Mani
         return Err(corrupt(end, "a synced record is invalid".to_owned()));
     }
     if end < bytes.len() {
-        let (path, bytes) = (path.display(), bytes.len() - end);
+        let path = path.display();
+        let bytes = bytes.len() - end;
         tracing::warn!(%path, bytes, "ignoring an incomplete record at the end of the manifest");
     }
     let log = (is_marked && end == bytes.len())
@@ -297,7 +300,8 @@ mod tests {
                 tombstones: vec![Arc::new(Tombstone::new(LogIndex(5), 1, Vec::new()))],
                 ..Manifest::default()
             };
-            let (fs, mut log) = (FaultInjectionFileSystem::new(seed), ManifestLog::default());
+            let fs = FaultInjectionFileSystem::new(seed);
+            let mut log = ManifestLog::default();
             let mut update = ManifestUpdate::checkpoint(manifest);
             log.save(&fs, Path::new(DIR), &mut update).unwrap();
             Fixture {
@@ -308,9 +312,10 @@ mod tests {
         }
 
         fn save(&mut self, paths: BTreeSet<String>) -> Result<()> {
-            let mut update = match self.log.can_append() {
-                true => ManifestUpdate::changes(&mut self.manifest, paths),
-                false => ManifestUpdate::checkpoint(self.manifest.clone()),
+            let mut update = if self.log.can_append() {
+                ManifestUpdate::changes(&mut self.manifest, paths)
+            } else {
+                ManifestUpdate::checkpoint(self.manifest.clone())
             };
             let saved = self.log.save(&self.fs, Path::new(DIR), &mut update);
             self.manifest.version = update.manifest.version;
@@ -319,7 +324,8 @@ mod tests {
 
         /// Replaces the file of `day` and saves the change.
         fn replace(&mut self, day: i32) -> Result<()> {
-            let (old, new) = (file("old", day, 0..=4), file("new", day, 0..=4));
+            let old = file("old", day, 0..=4);
+            let new = file("new", day, 0..=4);
             self.manifest.files.remove(&old.path);
             self.manifest.files.insert(new.path.clone(), new.clone());
             self.save([old.path, new.path].into())
@@ -407,7 +413,8 @@ mod tests {
         let mut fixture = Fixture::new(1, 2);
         fixture.replace(0).unwrap();
         fixture.replace(1).unwrap();
-        let (bytes, path) = (fixture.bytes(), Path::new(FILE_NAME));
+        let bytes = fixture.bytes();
+        let path = Path::new(FILE_NAME);
         let last_marker = bytes.len() - MARKER_BYTES;
         assert!(bytes[last_marker..].starts_with(MARKER_MAGIC));
         for byte in (frame::first(&bytes).len()..bytes.len()).step_by(5) {

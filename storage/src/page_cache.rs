@@ -304,7 +304,8 @@ mod tests {
     /// Reads all pages of a file and returns the number of hits.
     fn scan(cache: &PageCache, file: &Arc<[PageSlot]>) -> usize {
         let page = DecodedPage::Values(Int64Array::from(vec![7; PAGE_ROWS]).to_data());
-        let (tick, mut hits) = (cache.next_tick(), 0);
+        let tick = cache.next_tick();
+        let mut hits = 0;
         for (index, slot) in file.iter().enumerate() {
             match cache.get(slot, tick) {
                 Some(_) => hits += 1,
@@ -317,7 +318,9 @@ mod tests {
 
     #[test]
     fn large_scans_do_not_evict_a_working_set() {
-        let (cache, dashboard, history) = (cache_of(100), file_of(80), file_of(1_000));
+        let cache = cache_of(100);
+        let dashboard = file_of(80);
+        let history = file_of(1_000);
         assert_eq!(scan(&cache, &dashboard), 0);
         for hits in [0, 20, 20] {
             assert_eq!(scan(&cache, &history), hits);
@@ -327,7 +330,9 @@ mod tests {
 
     #[test]
     fn new_working_set_is_admitted_to_a_full_cache_on_its_second_pass() {
-        let (cache, dashboard, history) = (cache_of(100), file_of(100), file_of(1_000));
+        let cache = cache_of(100);
+        let dashboard = file_of(100);
+        let history = file_of(1_000);
         scan(&cache, &history);
         assert_eq!([(); 3].map(|()| scan(&cache, &dashboard)), [0, 0, 100]);
     }

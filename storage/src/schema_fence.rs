@@ -98,7 +98,8 @@ mod tests {
 
     #[test]
     fn replayed_write_meets_the_fence_of_its_own_index() {
-        let (table, flushed) = (TableId(1), Some(LogIndex(12)));
+        let table = TableId(1);
+        let flushed = Some(LogIndex(12));
         let mut fences = SchemaFences::default();
         for (version, index) in [(2, 5), (4, 10), (6, 20), (8, 30), (7, 40)] {
             fences.raise(table, version, LogIndex(index), flushed);

@@ -425,7 +425,8 @@ impl Harness {
             };
             assert_eq!(self.propose(Entry::Manifest(edit)), [expected]);
         }
-        let (pending, flushed) = (self.shard.pending_tombstones(), self.shard.stats().flushed);
+        let pending = self.shard.pending_tombstones();
+        let flushed = self.shard.stats().flushed;
         assert!(
             !full || pending.iter().all(|t| Some(t.index) > flushed),
             "a full compaction applies every flushed delete"
@@ -673,7 +674,8 @@ impl Harness {
 
     fn query(&mut self) {
         let view = self.shard.view();
-        let (model, catalog) = (self.model.clone(), self.catalog.clone());
+        let model = self.model.clone();
+        let catalog = self.catalog.clone();
         self.check_view(&view, &model, &catalog);
         if self.rng.random_bool(0.1) && self.open_views.len() < 4 {
             self.open_views.push((view, model, catalog));
@@ -966,7 +968,9 @@ fn shard_matches_the_model() {
     let first = number("ALLUVIUM_SEED");
     let min_cases = if first.is_some() { 1 } else { CASES };
     let deadline = Instant::now() + Duration::from_secs(number("ALLUVIUM_SECONDS").unwrap_or(0));
-    let (mut queries, mut cache_hits, mut failed) = (0, 0, Vec::new());
+    let mut queries = 0;
+    let mut cache_hits = 0;
+    let mut failed = Vec::new();
     let mut cases = 0;
     while cases < min_cases || Instant::now() < deadline {
         let seed = first.unwrap_or(0) + cases;

@@ -102,10 +102,11 @@ fn format_toml(loaded: &LoadedConfig) -> String {
 }
 
 fn format_toml_line(setting: &EffectiveSetting) -> String {
-    match config::is_secret(&setting.key) && !setting.value.is_empty() {
+    if config::is_secret(&setting.key) && !setting.value.is_empty() {
         // Print a comment, because a redacted placeholder would be read back as the secret itself.
-        true => format!("# {} is set", setting.key),
-        false => format!("{} = {}", setting.key, config::toml_value(&setting.value)),
+        format!("# {} is set", setting.key)
+    } else {
+        format!("{} = {}", setting.key, config::toml_value(&setting.value))
     }
 }
 

@@ -212,7 +212,8 @@ fn move_common_flags_after_subcommand(argv: &mut [OsString]) {
         flags_end += if arg.contains('=') { 1 } else { 2 };
     }
     let all = command_line();
-    let (mut command, mut command_end) = (&all, flags_end);
+    let mut command = &all;
+    let mut command_end = flags_end;
     while let Some(inner) = argv
         .get(command_end)
         .and_then(|arg| command.find_subcommand(arg))
@@ -355,10 +356,10 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
 fn format_error_chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for message in error.chain().map(ToString::to_string) {
-        match text.is_empty() {
-            true => text = message,
-            false if !text.contains(&message) => text = format!("{text}: {message}"),
-            false => {}
+        if text.is_empty() {
+            text = message;
+        } else if !text.contains(&message) {
+            text = format!("{text}: {message}");
         }
     }
     if let Some(hint) = error.downcast_ref().and_then(connection::error_hint) {

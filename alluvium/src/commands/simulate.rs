@@ -179,10 +179,8 @@ pub(crate) async fn run(args: SimulateArgs) -> anyhow::Result<()> {
     if matches!(&result, Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted)))
         && progress.bytes.load(Relaxed) > 0
     {
-        let (acknowledged, rejected) = (
-            format_thousands(progress.acknowledged.load(Relaxed)),
-            format_thousands(progress.rejected.load(Relaxed)),
-        );
+        let acknowledged = format_thousands(progress.acknowledged.load(Relaxed));
+        let rejected = format_thousands(progress.rejected.load(Relaxed));
         // Stderr may be closed.
         let _ = writeln!(
             io::stderr(),
@@ -195,10 +193,8 @@ pub(crate) async fn run(args: SimulateArgs) -> anyhow::Result<()> {
 async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result<()> {
     let max_devices = host::memory_bytes() / Fleet::DEVICE_BYTES;
     if u64::from(args.devices) > max_devices {
-        let (devices, max_devices) = (
-            format_thousands(args.devices.into()),
-            format_thousands(max_devices),
-        );
+        let devices = format_thousands(args.devices.into());
+        let max_devices = format_thousands(max_devices);
         let reason = format!(
             "not enough memory for {devices} devices: at most {max_devices} fit on this machine; \
              reduce --devices"
@@ -574,13 +570,12 @@ impl LineFileWriter {
             Box::new(BufWriter::new(file))
         };
         let mut fleet = Fleet::new(fleet);
-        let written = match self.gzip {
-            false => self.write_all(&mut fleet, &mut sink),
-            true => {
-                let mut encoder = GzEncoder::new(&mut sink, Compression::fast());
-                self.write_all(&mut fleet, &mut encoder)
-                    .and_then(|()| encoder.finish().map(|_| ()))
-            }
+        let written = if self.gzip {
+            let mut encoder = GzEncoder::new(&mut sink, Compression::fast());
+            self.write_all(&mut fleet, &mut encoder)
+                .and_then(|()| encoder.finish().map(|_| ()))
+        } else {
+            self.write_all(&mut fleet, &mut sink)
         };
         written
             .and_then(|()| sink.flush())

@@ -276,10 +276,8 @@ fn reset(args: &ResetArgs) -> anyhow::Result<()> {
     let secret = tokens::write_reset_token(dir, &args.name, now())?;
     let mut err = std::io::stderr();
     if let Some(earlier) = replaced {
-        let (name, created_at) = (
-            escape_control_chars(&earlier.name),
-            tokens::format_created_at(&earlier),
-        );
+        let name = escape_control_chars(&earlier.name);
+        let created_at = tokens::format_created_at(&earlier);
         writeln!(
             err,
             "replacing the pending reset of token {name} from {created_at}; its secret is no \

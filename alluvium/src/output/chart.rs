@@ -131,7 +131,9 @@ impl TextChart {
                 writeln!(out, "{}", line.trim_end())?;
             }
             let indent = plot.chars().position(|c| matches!(c, '┤' | '┼'));
-            let (indent, from, to) = (indent.unwrap_or(0), format_time(start), format_time(end));
+            let indent = indent.unwrap_or(0);
+            let from = format_time(start);
+            let to = format_time(end);
             let rest = columns.saturating_sub(from.len() + 1);
             writeln!(out, "{:indent$}{from} {to:>rest$}\n", "")?;
         }

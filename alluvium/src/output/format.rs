@@ -193,7 +193,8 @@ pub(crate) fn print(
             out.write_all(&bytes)?;
         }
         OutputFormat::Parquet => {
-            let (batch, mut bytes) = (columns.to_record_batch(rows)?, Vec::new());
+            let batch = columns.to_record_batch(rows)?;
+            let mut bytes = Vec::new();
             let mut writer = ArrowWriter::try_new(&mut bytes, batch.schema(), None)?;
             writer.write(&batch)?;
             writer.close()?;

@@ -178,14 +178,12 @@ impl TextTable {
         }
         let hidden = self.render_grid(out, width)?;
         if let Some(width) = width.filter(|_| !hidden.is_empty()) {
-            let (count, columns) = (
-                hidden.len(),
-                if hidden.len() == 1 {
-                    "column"
-                } else {
-                    "columns"
-                },
-            );
+            let count = hidden.len();
+            let columns = if hidden.len() == 1 {
+                "column"
+            } else {
+                "columns"
+            };
             let note = format!(
                 "… {count} more {columns} ({}): {}",
                 self.hidden_columns_hint,

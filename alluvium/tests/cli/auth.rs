@@ -876,7 +876,8 @@ fn repeated_writes_on_one_connection_are_each_authenticated() {
         .trim()
         .to_owned()
     });
-    let (mut revoked, mut changing) = (connect(), connect());
+    let mut revoked = connect();
+    let mut changing = connect();
     assert_eq!(
         [
             status(&mut changing, &writer),

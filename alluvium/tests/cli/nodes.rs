@@ -377,7 +377,8 @@ fn node_waiting_for_its_cluster_responds_503() {
         .local_addr()
         .expect("an address")
         .port();
-    let (address, data_dir) = (format!("127.0.0.1:{port}"), dir.path().join("data"));
+    let address = format!("127.0.0.1:{port}");
+    let data_dir = dir.path().join("data");
     let extra_args = [
         "--rpc-listen",
         "127.0.0.1:0",
@@ -585,7 +586,8 @@ fn open_connection_count(client: &mut BufReader<TcpStream>) -> usize {
         .get_mut()
         .write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")
         .expect("failed to send the request");
-    let (mut line, mut length) = (String::new(), 0);
+    let mut line = String::new();
+    let mut length = 0;
     while line != "\r\n" {
         line.clear();
         client.read_line(&mut line).expect("response headers");

@@ -66,7 +66,8 @@ fn run_query(url: &str, authority: &str) -> crate::common::CommandOutput {
 #[test]
 fn renewed_certificate_is_loaded_without_restart() {
     let keys = tempfile::tempdir().expect("a temporary directory");
-    let (cert, key) = (keys.path().join("tls.crt"), keys.path().join("tls.key"));
+    let cert = keys.path().join("tls.crt");
+    let key = keys.path().join("tls.key");
     let install = |name: &str| {
         std::fs::copy(fixture_path(&format!("{name}.key")), &key).expect("a key");
         std::fs::copy(fixture_path(&format!("{name}.pem")), &cert).expect("a certificate");

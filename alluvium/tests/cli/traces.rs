@@ -34,7 +34,8 @@ type Exports = SyncSender<(String, Bytes)>;
 
 async fn collect(listener: TcpListener, tls: Option<TlsAcceptor>, exports: Exports) {
     while let Ok((stream, _)) = listener.accept().await {
-        let (tls, exports) = (tls.clone(), exports.clone());
+        let tls = tls.clone();
+        let exports = exports.clone();
         tokio::spawn(async move {
             match tls {
                 None => serve_exports(stream, exports).await,
@@ -125,7 +126,8 @@ fn traced_write(url: &str) {
 
 /// Sends a request under the test trace and returns the response.
 fn traced_post(url: &str, target: &str, body: &str) -> String {
-    let (trace, length) = (trace_id_hex(), body.len());
+    let trace = trace_id_hex();
+    let length = body.len();
     let request = format!(
         "POST {target} HTTP/1.1\r\n\
          Host: localhost\r\n\

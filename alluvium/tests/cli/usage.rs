@@ -316,7 +316,8 @@ fn invalid_settings_fail_config_check_and_serve() {
 #[test]
 fn config_check_validates_like_serve_and_ignores_environment() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let (file, data_dir) = (dir.path().join("alluvium.toml"), dir.path().join("data"));
+    let file = dir.path().join("alluvium.toml");
+    let data_dir = dir.path().join("data");
     let path = file.to_str().expect("a UTF-8 path");
     for (contents, expected_error) in [
         ("admin_token = \"***\"", "consists only of asterisks"),

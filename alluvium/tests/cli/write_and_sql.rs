@@ -668,10 +668,8 @@ fn inspect_reports_corrupt_or_missing_manifest() {
         .expect("a file")
         .to_owned();
     let shard = dir.path().join("shards").join(shard_id);
-    let (manifest, copy) = (
-        shard.join("data").join("MANIFEST"),
-        shard.join("data").join("copy"),
-    );
+    let manifest = shard.join("data").join("MANIFEST");
+    let copy = shard.join("data").join("copy");
     let mut bytes = std::fs::read(&manifest).expect("a manifest");
     std::fs::write(&copy, &bytes).expect("a copy");
     assert_eq!(

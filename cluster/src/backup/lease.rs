@@ -60,7 +60,8 @@ impl SnapshotLeases {
 /// Waits until the backup has finished, or its record has not changed for [`BACKUP_LEASE`].
 async fn wait_until_released(metadata: &MetadataClient, id: &str) {
     let mut changes = metadata.subscribe();
-    let (mut last_record, mut deadline) = (None, Instant::now() + BACKUP_LEASE);
+    let mut last_record = None;
+    let mut deadline = Instant::now() + BACKUP_LEASE;
     loop {
         // The record is missing while the local metadata lags.
         let record = metadata.state().backup(id).cloned();

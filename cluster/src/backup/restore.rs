@@ -137,10 +137,8 @@ impl RestoreTarget {
         create_dir_durably(FS, &data_dir, &self.dir)?;
         let mut new_dirs = BTreeSet::new();
         for meta in shard.manifest.files.values() {
-            let (from, to) = (
-                self.download_path(&shard.file(meta)),
-                data_dir.join(&meta.path),
-            );
+            let from = self.download_path(&shard.file(meta));
+            let to = data_dir.join(&meta.path);
             let parent = to.parent().expect("a file path has a parent");
             FS.create_dir_all(parent)
                 .map_err(io_error("create", parent))?;

@@ -160,7 +160,8 @@ impl BackupService {
     async fn snapshot_locally(&self, id: &str, shard: ShardId) -> Result<Manifest> {
         let slot = self.replicas.require(shard)?;
         let running = slot.running()?;
-        let (replica, store) = (&running.replica, running.replica.store().clone());
+        let replica = &running.replica;
+        let store = running.replica.store().clone();
         let acknowledged = replica.read().await?.applied();
         running.maintenance.flush(None).await?;
         // A flush without rows seals nothing, and so leaves out entries of other kinds.

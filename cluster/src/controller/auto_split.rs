@@ -32,7 +32,8 @@ impl AutoSplitController {
         if options.bytes == 0 && options.rows_per_second == 0 {
             return;
         }
-        let (mut previous, mut previous_at) = (Loads::new(), Instant::now());
+        let mut previous = Loads::new();
+        let mut previous_at = Instant::now();
         loop {
             tokio::time::sleep(options.interval).await;
             // Nodes of earlier versions do not report their load.
@@ -41,7 +42,8 @@ impl AutoSplitController {
                 self.context.metrics.postponed_splits.set(0);
                 continue;
             }
-            let (current, at) = (self.collect_loads().await, Instant::now());
+            let current = self.collect_loads().await;
+            let at = Instant::now();
             let state = self.metadata.state().clone();
             let candidates = plan_splits(&options, &state, &previous, &current, at - previous_at);
             self.report_obstacles(&candidates);

@@ -193,14 +193,12 @@ impl Balancer {
             .filter_map(|node| self.metadata.node(*node))
             .map(|node| node.incarnation)
             .sum();
-        let (attempt, now) = (
-            MoveAttempt {
-                voters: report.voters.clone(),
-                new_nodes: new_nodes.to_vec(),
-                incarnation_sum,
-            },
-            Instant::now(),
-        );
+        let attempt = MoveAttempt {
+            voters: report.voters.clone(),
+            new_nodes: new_nodes.to_vec(),
+            incarnation_sum,
+        };
+        let now = Instant::now();
         let before = balancer_state
             .moves
             .remove(&report.shard)
@@ -272,13 +270,14 @@ impl Balancer {
 
     /// Returns the liveness of `node`, or `None` if it is unreachable.
     async fn probe_node(&self, node: NodeId) -> Option<Liveness> {
-        match node == self.context.node_id() {
-            true => Some(Liveness {
+        if node == self.context.node_id() {
+            Some(Liveness {
                 is_cordoned: self.node_health.is_cordoned(),
                 max_cluster_version: self.context.local_node.max_cluster_version,
                 spare_shards: self.probe.replicas.spare_shards(),
-            }),
-            false => self.probe.liveness(node, PROBE_TIMEOUT).await,
+            })
+        } else {
+            self.probe.liveness(node, PROBE_TIMEOUT).await
         }
     }
 
@@ -323,7 +322,8 @@ impl Balancer {
         let mut state_changed = false;
         // Update all probed nodes now. In a large cluster, their next probe is a long time away.
         for (node, cordoned) in responses {
-            let (info, is_reachable) = (&state.nodes[&node], cordoned.is_some());
+            let info = &state.nodes[&node];
+            let is_reachable = cordoned.is_some();
             let state = if is_reachable
                 && info.state == NodeState::Gone
                 && !info.is_removed
@@ -448,7 +448,8 @@ impl Balancer {
             .schedule
             .next_shards(state, moving, batch_size);
         for report in self.collect_leader_reports(&shards, liveness).await {
-            let (shard, voters) = (report.shard, &report.voters);
+            let shard = report.shard;
+            let voters = &report.voters;
             let placement = &state.placements[&shard];
             active_moves.slots.set_leader(shard, report.leader);
             // A shard without a reachable quorum cannot move and must not block other shards.
@@ -469,7 +470,8 @@ impl Balancer {
                     .running(OperationKind::Move, shard)
                     .is_some()
                 {
-                    let (replicas, at) = (placement.replicas.clone(), self.context.now());
+                    let replicas = placement.replicas.clone();
+                    let at = self.context.now();
                     self.metadata
                         .propose(Command::CompleteMove {
                             shard,
@@ -646,7 +648,8 @@ mod tests {
 
     #[test]
     fn local_process_pause_does_not_count_as_peer_downtime() {
-        let (node, start) = (NodeId(1), Instant::now());
+        let node = NodeId(1);
+        let start = Instant::now();
         let mut balancer_state = BalancerState {
             last_probe_round: Some(start),
             last_reachable: BTreeMap::from([(node, start)]),

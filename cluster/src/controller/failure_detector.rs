@@ -223,7 +223,8 @@ mod tests {
 
     #[tokio::test]
     async fn reconnect_raises_suspicion_temporarily() {
-        let (mut history, start) = (ProbeHistory::default(), Instant::now());
+        let mut history = ProbeHistory::default();
+        let start = Instant::now();
         history.record(ProbeResult::Connected(1), start);
         history.record(ProbeResult::Unknown, start);
         history.record(ProbeResult::Connected(1), start);

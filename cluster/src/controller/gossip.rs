@@ -30,7 +30,9 @@ pub(crate) async fn run_gossip(
     metadata: Arc<MetadataClient>,
     histories: Arc<DiskHistories>,
 ) {
-    let (mut appended, mut advanced_at, mut exchanged_at) = (0, None, None);
+    let mut appended = 0;
+    let mut advanced_at = None;
+    let mut exchanged_at = None;
     let mut cursor = context.node_id().0 as usize;
     let is_due = |at: Option<Instant>, interval| at.is_none_or(|at| at.elapsed() >= interval);
     loop {
@@ -44,10 +46,8 @@ pub(crate) async fn run_gossip(
         }
         if advance || is_due(exchanged_at, IDLE_INTERVAL) {
             exchanged_at = Some(Instant::now());
-            let (peers, count) = (
-                live_storage_nodes(&context, &metadata, &histories),
-                if advance { FAN_OUT } else { 1 },
-            );
+            let peers = live_storage_nodes(&context, &metadata, &histories);
+            let count = if advance { FAN_OUT } else { 1 };
             for (i, &peer) in peers
                 .iter()
                 .cycle()

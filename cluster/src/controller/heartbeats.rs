@@ -53,7 +53,8 @@ impl HeartbeatSender {
         loop {
             ticks.tick().await;
             while exchanges.try_join_next().is_some() {}
-            let (mut messages, now) = (Messages::new(), Instant::now());
+            let mut messages = Messages::new();
+            let now = Instant::now();
             self.groups.for_each_shard(|shard, raft, log| {
                 let needs_timers = self.poll_group(shard, raft, log, now, &mut messages);
                 raft.runtime_config().tick(needs_timers);
@@ -135,7 +136,8 @@ fn add_heartbeats(
     log: &RaftLog,
     messages: &mut Messages,
 ) {
-    let (term, commit) = (metrics.current_term, metrics.cluster_committed);
+    let term = metrics.current_term;
+    let commit = metrics.cluster_committed;
     // A leader knows the full commit index only once it has committed an entry of its own term.
     let is_commit_current = commit.is_some_and(|commit| commit.leader_id.term == term)
         && log

@@ -158,7 +158,8 @@ impl MembershipController {
         };
         for slot in self.replicas.all() {
             let Ok(running) = &slot.state else { continue };
-            let (shard, replica) = (slot.shard, &running.replica);
+            let shard = slot.shard;
+            let replica = &running.replica;
             if !replica.raft().is_leader() {
                 controller_state.leader_since.remove(&shard);
                 controller_state
@@ -184,7 +185,8 @@ impl MembershipController {
             let Some(placement) = state.placements.get(&shard) else {
                 continue;
             };
-            let (raft, group) = (replica.raft(), GroupId::Shard(shard));
+            let raft = replica.raft();
+            let group = GroupId::Shard(shard);
             let step = async {
                 // A replica with missing files cannot flush until it has fetched them.
                 if should_step_down || replica.store().stats().edits_behind > 0 {
@@ -265,11 +267,9 @@ impl MembershipController {
         target_nodes: &[NodeId],
         check_all: bool,
     ) -> Result<bool> {
-        let (raft, group, local_id) = (
-            replica.raft(),
-            GroupId::Shard(replica.shard()),
-            self.context.node_id(),
-        );
+        let raft = replica.raft();
+        let group = GroupId::Shard(replica.shard());
+        let local_id = self.context.node_id();
         let metrics = raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership().clone();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
@@ -318,9 +318,10 @@ impl MembershipController {
                 node = member.name,
                 "replica id does not match the membership; re-adding the member"
             );
-            let change = match voters.contains(&node.0) {
-                true => ChangeMembers::ReplaceAllVoters(remaining_voters),
-                false => ChangeMembers::RemoveNodes(BTreeSet::from([node.0])),
+            let change = if voters.contains(&node.0) {
+                ChangeMembers::ReplaceAllVoters(remaining_voters)
+            } else {
+                ChangeMembers::RemoveNodes(BTreeSet::from([node.0]))
             };
             let to_error = |reason: String| Error::Stopped {
                 component: Component::Other(format!("membership change of group {group}")),

@@ -77,9 +77,10 @@ impl MoveProgress {
             .filter(|(_, (_, last_progress))| now - *last_progress >= timeout)
             .map(|(node, _)| *node)
             .collect();
-        match stalled.is_empty() {
-            true => (now - self.last_progress >= timeout).then(|| self.attempt.new_nodes.clone()),
-            false => Some(stalled),
+        if stalled.is_empty() {
+            (now - self.last_progress >= timeout).then(|| self.attempt.new_nodes.clone())
+        } else {
+            Some(stalled)
         }
     }
 }
@@ -93,7 +94,8 @@ mod tests {
     /// Returns the stalled nodes after one minute. `progress` gives the progress of the leader and
     /// of two new replicas at each second.
     fn stalled_after_a_minute(progress: impl Fn(u64) -> [ReplicaProgress; 3]) -> Option<Vec<u64>> {
-        let (new_nodes, start) = ([NodeId(1), NodeId(2)], Instant::now());
+        let new_nodes = [NodeId(1), NodeId(2)];
+        let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let mut tracker = MoveProgress::new(
             MoveAttempt {
@@ -119,10 +121,11 @@ mod tests {
             complete_index: Some(LogIndex(index)),
             received_bytes: 0,
         };
-        let (nothing, receiving) = (ReplicaProgress::default(), |received| ReplicaProgress {
+        let nothing = ReplicaProgress::default();
+        let receiving = |received| ReplicaProgress {
             complete_index: None,
             received_bytes: received,
-        });
+        };
         assert_eq!(
             stalled_after_a_minute(|second| [complete(second + 5), complete(second), nothing]),
             Some(vec![2]),

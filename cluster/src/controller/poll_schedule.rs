@@ -103,10 +103,8 @@ mod tests {
             roles: roles(id),
             ..NodeInfo::for_test(id)
         };
-        let (shards, nodes) = (
-            ShardMap::even(shards),
-            (1..=storage + query).map(node).collect(),
-        );
+        let shards = ShardMap::even(shards);
+        let nodes = (1..=storage + query).map(node).collect();
         let mut state = ClusterState::default();
         assert_eq!(
             state.apply(&Command::Bootstrap {
@@ -123,7 +121,8 @@ mod tests {
 
     #[test]
     fn small_cluster_is_fully_probed_in_every_pass() {
-        let (state, mut schedule) = (cluster(5, 2, 200), PollSchedule::default());
+        let state = cluster(5, 2, 200);
+        let mut schedule = PollSchedule::default();
         for poll in 1..=20 {
             let nodes = if poll % POLLS_PER_STATELESS_PROBE == 0 {
                 7
@@ -143,13 +142,13 @@ mod tests {
 
     #[test]
     fn large_cluster_is_covered_in_bounded_batches() {
-        let (state, mut schedule) = (cluster(1_000, 300, 10_000), PollSchedule::default());
-        let (mut nodes, mut shards) = (BTreeSet::new(), BTreeSet::new());
+        let state = cluster(1_000, 300, 10_000);
+        let mut schedule = PollSchedule::default();
+        let mut nodes = BTreeSet::new();
+        let mut shards = BTreeSet::new();
         for _ in 0..40 {
-            let (selected, leaders) = (
-                schedule.next_nodes(&state),
-                schedule.next_shards(&state, iter::empty(), PROBE_BATCH_SIZE),
-            );
+            let selected = schedule.next_nodes(&state);
+            let leaders = schedule.next_shards(&state, iter::empty(), PROBE_BATCH_SIZE);
             assert!(selected.len() <= 2 * PROBE_BATCH_SIZE && leaders.len() == PROBE_BATCH_SIZE);
             nodes.extend(selected);
             shards.extend(leaders);
@@ -159,8 +158,10 @@ mod tests {
 
     #[test]
     fn moving_shards_are_probed_in_every_pass() {
-        let (mut state, mut schedule) = (cluster(1_000, 0, 10_000), PollSchedule::default());
-        let (placed, tracked) = (ShardId(9_000), ShardId(5_000));
+        let mut state = cluster(1_000, 0, 10_000);
+        let mut schedule = PollSchedule::default();
+        let placed = ShardId(9_000);
+        let tracked = ShardId(5_000);
         let previous = state.placements[&placed].replicas.clone();
         let replicas = [4, 5, 6].map(NodeId).to_vec();
         assert_eq!(

@@ -43,7 +43,8 @@ impl ReadinessController {
     ) -> ReadinessController {
         node_health.set_unready_reason(Some("starting".to_owned()));
         let snapshot = metadata.snapshot();
-        let (state, local_node) = (&snapshot.state, &context.local_node);
+        let state = &snapshot.state;
+        let local_node = &context.local_node;
         let predecessors: Vec<NodeId> = state
             .namesakes(local_node)
             .map(|node| node.id)
@@ -106,7 +107,8 @@ impl ReadinessController {
     }
 
     fn is_shard_ready(&self, shard: ShardId) -> bool {
-        let (state, me) = (self.metadata.state(), self.context.node_id());
+        let state = self.metadata.state();
+        let me = self.context.node_id();
         let placement = self.metadata.replicas(shard);
         let mut holders = placement
             .iter()

@@ -49,7 +49,8 @@ pub(crate) struct ReplicaController {
 impl ReplicaController {
     /// Runs until the task is aborted.
     pub(crate) async fn run(self: Arc<Self>) {
-        let (mut changes, mut rebuilt_at) = (self.metadata.subscribe(), BTreeMap::new());
+        let mut changes = self.metadata.subscribe();
+        let mut rebuilt_at = BTreeMap::new();
         loop {
             self.set_aside_corrupt_replicas(&mut rebuilt_at).await;
             self.replicas.open_assigned_replicas().await;
@@ -63,7 +64,8 @@ impl ReplicaController {
     async fn set_aside_corrupt_replicas(&self, rebuilt_at: &mut BTreeMap<ShardId, Instant>) {
         let me = self.context.node_id();
         for slot in self.replicas.all().iter().filter(|slot| slot.is_corrupt()) {
-            let (shard, dir) = (slot.shard, self.context.shard_dir(slot.shard));
+            let shard = slot.shard;
+            let dir = self.context.shard_dir(slot.shard);
             if rebuilt_at
                 .get(&shard)
                 .is_some_and(|at| at.elapsed() < REBUILD_INTERVAL)
@@ -88,10 +90,12 @@ impl ReplicaController {
     }
 
     async fn set_aside_replica(&self, slot: &ReplicaSlot) -> Result<()> {
-        let (context, shard) = (self.context.clone(), slot.shard);
+        let context = self.context.clone();
+        let shard = slot.shard;
         self.replicas.stop_replica(slot).await;
         run_blocking(move || {
-            let (fs, dir) = (&*context.options.fs, context.shard_dir(shard));
+            let fs = &*context.options.fs;
+            let dir = context.shard_dir(shard);
             if belongs_to_other_shard(fs, &dir, shard) {
                 return Err(Error::InvalidRequest(format!(
                     "{} belongs to another shard",
@@ -177,7 +181,8 @@ impl ReplicaController {
     /// Also returns `true` if the shard is moving to this node but has been recovered without this
     /// replica's data.
     async fn is_replica_removed(&self, slot: &ReplicaSlot) -> bool {
-        let (shard, state) = (slot.shard, self.metadata.state().clone());
+        let shard = slot.shard;
+        let state = self.metadata.state().clone();
         let me = self.context.node_id();
         let Some(placement) = state.placements.get(&shard) else {
             return false;
@@ -230,10 +235,8 @@ async fn delete_when_unused(
 ) {
     let mut last_move_at = Instant::now();
     while let Some(controller) = controller.upgrade() {
-        let (context, state) = (
-            controller.context.clone(),
-            controller.metadata.state().clone(),
-        );
+        let context = controller.context.clone();
+        let state = controller.metadata.state().clone();
         if state
             .operations
             .operations()
@@ -256,9 +259,10 @@ async fn delete_when_unused(
         {
             let removed = run_blocking(move || {
                 let dir = context.shard_dir(shard);
-                Ok(match is_assigned {
-                    true => tombstone::reset_replica_dir(&*context.options.fs, &dir),
-                    false => context.remove_tombstoned(&dir),
+                Ok(if is_assigned {
+                    tombstone::reset_replica_dir(&*context.options.fs, &dir)
+                } else {
+                    context.remove_tombstoned(&dir)
                 })
             });
             if let Ok(Err(error)) = removed.await {

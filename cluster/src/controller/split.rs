@@ -112,7 +112,8 @@ fn find_first_split(
             .copied()
             .find(|(_, part)| last.checked_add(1) == Some(part.start))
     };
-    let (mut last, mut lower_weight) = (current.last, weight(current)?);
+    let mut last = current.last;
+    let mut lower_weight = weight(current)?;
     while lower_weight < HALF {
         let (_, part) = part_after(last)?;
         (last, lower_weight) = (part.last, lower_weight + weight(part)?);
@@ -232,7 +233,9 @@ impl SplitController {
         let Some((child, at)) = self.find_unmapped_child(replica, range) else {
             return Ok(());
         };
-        let (shard, version, requested_at) = (range.shard, range.version, self.context.now());
+        let shard = range.shard;
+        let version = range.version;
+        let requested_at = self.context.now();
         if let CommandResult::SplitStarted { .. } = self
             .metadata
             .propose(Command::RestoreSplit {
@@ -257,7 +260,8 @@ impl SplitController {
         replica: &Replica,
         range: &ShardRange,
     ) -> Option<(ShardId, u64)> {
-        let (disk, map) = (&self.context.options.fs, self.metadata.shard_map());
+        let disk = &self.context.options.fs;
+        let map = self.metadata.shard_map();
         let is_unknown = |shard: &ShardId| map.range_of_shard(*shard).is_none();
         let mut parts: Vec<(ShardId, HashRange)> = replica
             .store()
@@ -283,7 +287,8 @@ impl SplitController {
 
     /// Takes the next split step on the leader of a shard, which may be the parent or the child.
     async fn advance_split(&self, replica: &Arc<Replica>, state: &ClusterState) -> Result<()> {
-        let (shard, store) = (replica.shard(), replica.store());
+        let shard = replica.shard();
+        let store = replica.store();
         let map = self.metadata.shard_map();
         // Finish the previous split first, since the next one cannot start before that.
         if let Some(split) = store.pending_split()
@@ -344,7 +349,8 @@ impl SplitController {
         pending_split: &PendingSplit,
         state: &ClusterState,
     ) -> Result<()> {
-        let (shard, store) = (replica.shard(), replica.store());
+        let shard = replica.shard();
+        let store = replica.store();
         if store.range().version == pending_split.version {
             let target_nodes: BTreeSet<NodeId> = state
                 .placements
@@ -434,19 +440,15 @@ impl SplitController {
         {
             return Ok(());
         }
-        let (context, child, store, split_off) = (
-            self.context.clone(),
-            split.child,
-            parent.store().clone(),
-            split.clone(),
-        );
+        let context = self.context.clone();
+        let child = split.child;
+        let store = parent.store().clone();
+        let split_off = split.clone();
         let membership = self.child_membership(split)?;
         let bootstrap = run_blocking(move || {
-            let (disk, dir, shards) = (
-                &context.options.fs,
-                context.shard_dir(child),
-                context.options.data_dir.join("shards"),
-            );
+            let disk = &context.options.fs;
+            let dir = context.shard_dir(child);
+            let shards = context.options.data_dir.join("shards");
             let replica = context.initial_replica_id(GroupId::Shard(child), context.local_node.id);
             store.create_child_shard(&split_off, &dir.join("data"), replica, membership)?;
             for path in [&dir, &shards] {

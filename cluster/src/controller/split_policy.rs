@@ -208,9 +208,10 @@ fn find_candidates<'a>(
     exceeding.sort_by(|&a, &b| peak_usage(b).total_cmp(&peak_usage(a)));
     let to_candidate = |i: usize| {
         let would_help = (0..2).any(|measure| usage(i)[measure] > 1.0 && is_divisible(i, measure));
-        let obstacle = match neighbors(i).any(|other| loads[other].has_shared_files) {
-            true => Obstacle::Queued,
-            false => Obstacle::Skewed,
+        let obstacle = if neighbors(i).any(|other| loads[other].has_shared_files) {
+            Obstacle::Queued
+        } else {
+            Obstacle::Skewed
         };
         let candidate = SplitCandidate {
             shard: ranges[i].shard,
@@ -353,7 +354,8 @@ mod tests {
             let Some(&(shard, _)) = planned.iter().find(|(_, obstacle)| obstacle.is_none()) else {
                 return ranges(&state).len();
             };
-            let (shard, at) = (ShardId(shard), Timestamp(0));
+            let shard = ShardId(shard);
+            let at = Timestamp(0);
             let child = start_split(&mut state, shard);
             state.apply(&Command::CompleteSplit { shard, child, at });
         }
@@ -381,7 +383,8 @@ mod tests {
     #[test]
     fn skew_is_not_reported_while_a_neighbor_has_shared_files() {
         let mut state = cluster(3, 1, 3);
-        let (shard, at) = (ShardId(0), Timestamp(0));
+        let shard = ShardId(0);
+        let at = Timestamp(0);
         let child = start_split(&mut state, shard);
         state.apply(&Command::CompleteSplit { shard, child, at });
         let mut loads = sample(&state, |range| (5_000 * u64::from(range.shard == child), 0));
@@ -394,10 +397,8 @@ mod tests {
     #[test]
     fn limit_of_zero_is_off() {
         let state = cluster(3, 1, 3);
-        let (large, busy) = (
-            sample(&state, |_| (5_000, 0)),
-            sample(&state, |_| (0, 5_000)),
-        );
+        let large = sample(&state, |_| (5_000, 0));
+        let busy = sample(&state, |_| (0, 5_000));
         let by_rate = SplitOptions {
             bytes: 0,
             ..OPTIONS

@@ -52,8 +52,10 @@ mod tests {
 
     #[test]
     fn failed_transfers_back_off_exponentially() {
-        let (mut backoff, shard, slow, other) =
-            (TransferBackoff::default(), ShardId(1), NodeId(1), NodeId(2));
+        let mut backoff = TransferBackoff::default();
+        let shard = ShardId(1);
+        let slow = NodeId(1);
+        let other = NodeId(2);
         let delays = [(); 9].map(|()| {
             backoff.record_transfer(shard, slow);
             backoff.record_leader(shard, Some(other));

@@ -40,14 +40,15 @@ impl UpgradeController {
     async fn try_upgrade(&self) -> Result<()> {
         let incarnations: Vec<_> = self.metadata.state().live_incarnations().collect();
         let probes = incarnations.iter().map(|&(node, _)| async move {
-            match node == self.context.node_id() {
-                true => Some(self.context.local_node.max_cluster_version),
-                false => Some(
+            if node == self.context.node_id() {
+                Some(self.context.local_node.max_cluster_version)
+            } else {
+                Some(
                     self.probe
                         .liveness(node, PROBE_TIMEOUT)
                         .await?
                         .max_cluster_version,
-                ),
+                )
             }
         });
         // An unreachable node yields `None`, which is less than any version.

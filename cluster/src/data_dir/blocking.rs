@@ -55,8 +55,9 @@ pub(crate) async fn run_with_priority<T: Send + 'static>(
 
 /// Runs `work` on the current thread, after moving the thread's other tasks to another worker.
 pub(crate) fn run_blocking_in_place<T>(work: impl FnOnce() -> T) -> T {
-    match is_multi_threaded() {
-        true => tokio::task::block_in_place(work),
-        false => work(),
+    if is_multi_threaded() {
+        tokio::task::block_in_place(work)
+    } else {
+        work()
     }
 }

@@ -59,9 +59,10 @@ impl DiskSpaceMonitor {
 
     /// Returns an error if free space is below the reserve, in which case the log must not grow.
     pub(crate) fn ensure_reserve(&self) -> Result<()> {
-        match self.free_bytes() >= self.reserve_bytes {
-            true => Ok(()),
-            false => Err(self.disk_full_error()),
+        if self.free_bytes() >= self.reserve_bytes {
+            Ok(())
+        } else {
+            Err(self.disk_full_error())
         }
     }
 
@@ -111,13 +112,14 @@ impl DiskSpaceMonitor {
             if (self.cached_free_bytes.swap(free, Ordering::Relaxed) >= self.reserve_bytes)
                 != has_reserve
             {
-                match has_reserve {
-                    true => tracing::info!(free, "disk space recovered; accepting writes again"),
-                    false => tracing::warn!(
+                if has_reserve {
+                    tracing::info!(free, "disk space recovered; accepting writes again")
+                } else {
+                    tracing::warn!(
                         free,
                         reserve = self.reserve_bytes,
                         "disk is full; rejecting writes, reads are unaffected"
-                    ),
+                    )
                 }
             }
         }
@@ -126,13 +128,14 @@ impl DiskSpaceMonitor {
 
     /// Returns an error if `bytes` plus some slack do not fit on the disk. The reserve is ignored.
     pub(crate) fn ensure_space_for(&self, bytes: u64) -> Result<()> {
-        match self
+        if self
             .disk
             .free_bytes(&self.dir)
             .is_ok_and(|free| free < bytes + SLACK_BYTES)
         {
-            true => Err(self.disk_full_error()),
-            false => Ok(()),
+            Err(self.disk_full_error())
+        } else {
+            Ok(())
         }
     }
 

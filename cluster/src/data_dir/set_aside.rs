@@ -35,7 +35,8 @@ pub(crate) fn set_aside(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
 
 /// Completes a [`set_aside`] that a crash interrupted. Does nothing otherwise.
 pub(crate) fn complete_set_aside(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
-    let (marker, target) = (dir.join(MARKER_FILE), dir.join(SET_ASIDE_DIR));
+    let marker = dir.join(MARKER_FILE);
+    let target = dir.join(SET_ASIDE_DIR);
     if !fs.list(dir)?.contains(&marker) {
         return Ok(());
     }

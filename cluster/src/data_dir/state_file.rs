@@ -207,10 +207,8 @@ mod tests {
 
     #[test]
     fn file_of_the_previous_format_is_rejected_with_a_remedy() {
-        let (disk, path) = (
-            FaultInjectionFileSystem::new(1),
-            Path::new("/data/snapshot"),
-        );
+        let disk = FaultInjectionFileSystem::new(1);
+        let path = Path::new("/data/snapshot");
         save(&disk, path, StateFileKind::Metadata, b"{}").unwrap();
         let mut bytes = disk.read(path).unwrap().to_vec();
         let end = bytes.len() - CHECKSUM_BYTES;
@@ -228,10 +226,8 @@ mod tests {
     /// binary is needed.
     #[test]
     fn every_bit_flip_is_reported_as_corruption() {
-        let (disk, path) = (
-            FaultInjectionFileSystem::new(1),
-            Path::new("/data/identity"),
-        );
+        let disk = FaultInjectionFileSystem::new(1);
+        let path = Path::new("/data/identity");
         save(&disk, path, StateFileKind::Identity, b"who I am").unwrap();
         let intact = disk.read(path).unwrap();
         for bit in 0..intact.len() * 8 {

@@ -86,7 +86,8 @@ mod tests {
             let fs = populated.kill();
             fs.fail_from(n, ErrorKind::Other);
             let removed = write_tombstone(&fs, dir).and_then(|()| delete_replica_dir(&fs, dir));
-            let (fs, total) = (fs.kill(), populated.files().len());
+            let fs = fs.kill();
+            let total = populated.files().len();
             if removed.is_ok() {
                 assert!(fs.files().is_empty());
                 break;

@@ -77,7 +77,8 @@ impl DiskWatchdog {
     }
 
     fn record_stall(&self, stall_seconds: u64) {
-        let (dir, was_stalled) = (self.dir.display(), self.is_stalled());
+        let dir = self.dir.display();
+        let was_stalled = self.is_stalled();
         self.stall_seconds.set(stall_seconds as i64);
         match (was_stalled, self.is_stalled()) {
             (false, true) => {

@@ -69,7 +69,8 @@ impl History {
     /// directory was then rolled back and started again.
     pub(super) fn compare(&self, other: &History) -> Option<Ordering> {
         for number in self.first_run.max(other.first_run)..self.end().min(other.end()) {
-            let (ours, theirs) = (self.run(number)?, other.run(number)?);
+            let ours = self.run(number)?;
+            let theirs = other.run(number)?;
             // A run that has a successor has reached its final generation.
             let is_consistent = match ours.generation.cmp(&theirs.generation) {
                 Ordering::Less => number + 1 == self.end(),

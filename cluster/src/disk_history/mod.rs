@@ -135,7 +135,8 @@ impl DiskHistories {
         peers: Arc<PeerClient>,
         run_id: u64,
     ) -> Result<Arc<DiskHistories>> {
-        let (path, mut file) = (dir.join(FILE_NAME), HistoryFile::default());
+        let path = dir.join(FILE_NAME);
+        let mut file = HistoryFile::default();
         if has_storage {
             file = HistoryFile::load(&*fs, &path)?;
             if file.node != Some(local_node.id) {
@@ -226,12 +227,13 @@ impl DiskHistories {
 
     /// Fails if this node is fenced.
     pub(crate) fn ensure_not_fenced(&self) -> Result<()> {
-        match self.is_fenced() {
-            true => Err(Error::unreachable(
+        if self.is_fenced() {
+            Err(Error::unreachable(
                 &self.local_node.name,
                 "its data directory is being replaced",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -245,9 +247,10 @@ impl DiskHistories {
         let is_known =
             state.file.histories.contains_key(&peer) || state.conflicts.contains_key(&peer);
         let is_trusted = !self.has_storage || !is_known || state.verified.contains(&peer);
-        match is_trusted && !self.is_fenced() {
-            true => Ok(()),
-            false => Err(Error::ShuttingDown),
+        if is_trusted && !self.is_fenced() {
+            Ok(())
+        } else {
+            Err(Error::ShuttingDown)
         }
     }
 
@@ -339,7 +342,8 @@ impl DiskHistories {
 
     /// Compares and adopts the copies of `peer`. Returns whether requests may be exchanged with it.
     fn merge(&self, peer: NodeId, has_announced: bool, mut received: Exchange) -> bool {
-        let (me, state) = (self.local_node.id, &mut *self.state.lock());
+        let me = self.local_node.id;
+        let state = &mut *self.state.lock();
         let file = &mut state.file;
         if !self.has_storage {
             file.histories
@@ -428,7 +432,8 @@ impl DiskHistories {
             state.file.clone()
         };
         advance_own(&mut file);
-        let (fs, path) = (self.fs.clone(), self.path.clone());
+        let fs = self.fs.clone();
+        let path = self.path.clone();
         let saved = run_blocking(move || file.save(&*fs, &path)).await;
         let mut state = self.state.lock();
         match saved {
@@ -474,12 +479,13 @@ impl PeerGate for DiskHistories {
                         error => error,
                     })?;
             }
-            match self.is_verified(node) {
-                true => Ok(()),
-                false => Err(Error::unreachable(
+            if self.is_verified(node) {
+                Ok(())
+            } else {
+                Err(Error::unreachable(
                     node,
                     "it is starting, or its data has diverged from this node's",
-                )),
+                ))
             }
         })
     }

@@ -49,7 +49,8 @@ impl MaintenanceContext {
     /// Runs the compaction loop until it is stopped.
     pub(crate) async fn run_compaction_loop(self, mut requests: Receiver<MaintenanceRequest>) {
         let mut backoff: Option<Backoff> = None;
-        let (mut scrub, mut last_scrub) = (Scrubber::default(), Instant::now());
+        let mut scrub = Scrubber::default();
+        let mut last_scrub = Instant::now();
         let mut pending_edit = None;
         let mut refresh_schedule = RefreshSchedule::default();
         let mut tiering_backoff: Option<TieringBackoff> = None;

@@ -147,7 +147,8 @@ impl FlushWorker {
     /// Returns whether the round that starts now has no disk work, unless it is requested.
     fn start_round(&mut self) -> bool {
         let replica = &self.context.replica;
-        let (stats, is_leader) = (replica.store().stats(), replica.raft().is_leader());
+        let stats = replica.store().stats();
+        let is_leader = replica.raft().is_leader();
         let is_behind = stats.edits_behind > 0;
         self.idle_detector
             .start_round(stats, is_leader, Instant::now())
@@ -183,9 +184,10 @@ impl FlushWorker {
             return;
         }
         let release = move || {
-            match is_full {
-                true => replica.log().release_segment_pool(),
-                false => replica.log().space().trim_idle(),
+            if is_full {
+                replica.log().release_segment_pool()
+            } else {
+                replica.log().space().trim_idle()
             }
             Ok(())
         };
@@ -317,10 +319,8 @@ impl FlushWorker {
     /// Returns whether to seal in this round, and updates the state on which that decision is
     /// based.
     fn should_seal(&mut self, waiters: &[(Option<TableId>, ResultSender)]) -> bool {
-        let (store, log_bytes) = (
-            self.context.replica.store(),
-            self.context.replica.log().bytes(),
-        );
+        let store = self.context.replica.store();
+        let log_bytes = self.context.replica.log().bytes();
         let has_unflushed = store.has_unflushed(None);
         if !has_unflushed {
             self.unflushed_since = None;
@@ -423,7 +423,8 @@ impl MaintenanceContext {
             .voter_ids()
             .map(NodeId)
             .filter(|node| *node != peers.me() && Some(*node) != leader);
-        let (mut last_error, mut has_leader_files) = (None, false);
+        let mut last_error = None;
+        let mut has_leader_files = false;
         for node in leader.into_iter().chain(members) {
             match self
                 .wait_for(file_transfer::fetch_missing_files(
@@ -647,16 +648,14 @@ mod tests {
             seal_log_bytes: 100,
             is_blocked: false,
         };
-        let (old, long) = (
-            SealInputs {
-                unflushed_for: Some(MAX_UNFLUSHED_AGE),
-                ..quiet
-            },
-            SealInputs {
-                log_bytes: 100,
-                ..quiet
-            },
-        );
+        let old = SealInputs {
+            unflushed_for: Some(MAX_UNFLUSHED_AGE),
+            ..quiet
+        };
+        let long = SealInputs {
+            log_bytes: 100,
+            ..quiet
+        };
         for (inputs, is_due) in [
             (quiet, false),
             (

@@ -93,10 +93,8 @@ mod tests {
     fn compactions_do_not_block_flushes() {
         let limiter = JobLimiter::new(1);
         let acquire = |job| limiter.acquire(job).now_or_never();
-        let (first, _second) = (
-            acquire(MaintenanceJob::Compact).unwrap(),
-            acquire(MaintenanceJob::Compact).unwrap(),
-        );
+        let first = acquire(MaintenanceJob::Compact).unwrap();
+        let _second = acquire(MaintenanceJob::Compact).unwrap();
         assert!(
             acquire(MaintenanceJob::Compact).is_none() && acquire(MaintenanceJob::Flush).is_some()
         );

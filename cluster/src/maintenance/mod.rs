@@ -114,7 +114,8 @@ impl Worker {
         run: impl FnOnce(Receiver<MaintenanceRequest>) -> F,
     ) -> Worker {
         let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
-        let (work, owner) = (AssertUnwindSafe(run(receiver)), replica.clone());
+        let work = AssertUnwindSafe(run(receiver));
+        let owner = replica.clone();
         let task = replica.runtime().spawn(async move {
             if work.catch_unwind().await.is_err() {
                 let reason = "a maintenance task panicked; restart the node".to_owned();
@@ -277,7 +278,8 @@ impl MaintenanceContext {
             MaintenanceJob::Compact => ThreadPriority::Background,
         };
         let name = format!("{}-{}", job.name(), self.replica.shard());
-        let (store, catalog) = (self.replica.store().clone(), self.catalog());
+        let store = self.replica.store().clone();
+        let catalog = self.catalog();
         run_with_priority(name, priority, move || Ok(work(&store, &catalog)?)).await
     }
 
@@ -379,7 +381,8 @@ impl MaintenanceContext {
         requests: &mut Receiver<MaintenanceRequest>,
         timeout: Duration,
     ) -> Option<Vec<(Option<TableId>, ResultSender)>> {
-        let (mut stopping, mut received) = (self.stopping.clone(), Vec::new());
+        let mut stopping = self.stopping.clone();
+        let mut received = Vec::new();
         let next_poll = async {
             tokio::time::sleep(timeout).await;
             self.limiter.pace_poll().await;

@@ -89,7 +89,8 @@ impl Drop for FileRepairer {
 }
 
 async fn repair(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) {
-    let (mut deadline, mut repaired) = (Instant::now(), BTreeSet::new());
+    let mut deadline = Instant::now();
+    let mut repaired = BTreeSet::new();
     loop {
         let store = replica.store().clone();
         let Ok(corrupt) = run_blocking(move || Ok(store.corrupt_files())).await else {
@@ -136,7 +137,8 @@ async fn repair(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) {
 /// Fetches a file from the first other member that has an intact copy. Returns whether it was
 /// replaced.
 async fn replace_file(replica: &Replica, peers: &Arc<PeerClient>, file: &FileMeta) -> bool {
-    let (group, path) = (replica.name(), &file.path);
+    let group = replica.name();
+    let path = &file.path;
     for node in replica
         .members()
         .into_iter()

@@ -77,7 +77,8 @@ impl MaintenanceContext {
             let recorded = self.wait_for(self.metadata.propose(Command::RecordTierUse));
             (recorded.await?).into_result("the use of the object store was not recorded", None)?;
         }
-        let (path, bytes) = (file.path.clone(), file.bytes);
+        let path = file.path.clone();
+        let bytes = file.bytes;
         let upload = self.wait_for(async {
             let _permit = self.limiter.acquire_upload().await;
             let name = format!("tier-{}", self.replica.shard());

@@ -118,7 +118,8 @@ impl MaintenanceContext {
         pending_edit: &mut PendingEdit,
     ) -> Result<Option<RefreshCursor>> {
         self.replica.ensure_running()?;
-        let (started, expire_before) = (Instant::now(), self.view_cutoff(view));
+        let started = Instant::now();
+        let expire_before = self.view_cutoff(view);
         let build = move |store: &Shard, catalog: &Catalog| {
             store.refresh_view(catalog, view, from, expire_before)
         };

@@ -111,7 +111,8 @@ impl MetadataClient {
         )
         .await;
         // Include the encoding time in the reported age.
-        let (age, started) = (self.age().ok_or_else(too_old)?, Instant::now());
+        let age = self.age().ok_or_else(too_old)?;
+        let started = Instant::now();
         let committed = self.published.commands_since(after);
         let snapshot = match &committed {
             Some(_) => None,

@@ -320,7 +320,8 @@ impl MetadataClient {
         let bytes = Command::encode(&commands);
         let response = self
             .with_leader(|location| {
-                let (commands, bytes) = (commands.clone(), bytes.clone());
+                let commands = commands.clone();
+                let bytes = bytes.clone();
                 async move {
                     match location {
                         MetadataLeaderLocation::Local(member) => {
@@ -373,9 +374,10 @@ impl MetadataClient {
         let proposal = Proposal::metadata(commands);
         if let Err(error) = member.log.reserve(proposal.bytes().len() + slack) {
             // On a follower, redirect the caller instead of reporting that the local disk is full.
-            return Err(match member.raft.is_leader() {
-                true => error,
-                false => self.not_leader_error(None),
+            return Err(if member.raft.is_leader() {
+                error
+            } else {
+                self.not_leader_error(None)
             });
         }
         match member.raft.client_write(proposal).await {
@@ -572,7 +574,8 @@ impl MetadataClient {
         Fut: Future<Output = Result<T>>,
     {
         let deadline = Instant::now() + LEADER_TIMEOUT;
-        let (mut attempt, mut hinted) = (0, None);
+        let mut attempt = 0;
+        let mut hinted = None;
         loop {
             // Try a different node on every other attempt, since the presumed leader may be out of
             // date.

@@ -60,15 +60,17 @@ mod tests {
     /// Runs a thousand concurrent callers, and returns the number of requests sent and of callers
     /// that failed. `fails` selects the failing requests.
     async fn run_callers(fails: fn(usize) -> bool) -> (usize, usize) {
-        let (barrier, request_count) = (ReadBarrier::default(), AtomicUsize::new(0));
+        let barrier = ReadBarrier::default();
+        let request_count = AtomicUsize::new(0);
         let request = || {
             barrier.wait(async {
                 tokio::task::yield_now().await;
-                match fails(request_count.fetch_add(1, Relaxed)) {
-                    true => Err(Error::NoMetadataLeader {
+                if fails(request_count.fetch_add(1, Relaxed)) {
+                    Err(Error::NoMetadataLeader {
                         reason: "no leader is elected".to_owned(),
-                    }),
-                    false => Ok(()),
+                    })
+                } else {
+                    Ok(())
                 }
             })
         };

@@ -311,7 +311,8 @@ impl MetadataStateMachine {
     }
 
     async fn save(&mut self, payload: Vec<u8>) -> Result<()> {
-        let (fs, path) = (self.fs.clone(), self.path.clone());
+        let fs = self.fs.clone();
+        let path = self.path.clone();
         run_blocking(move || state_file::save(&*fs, &path, StateFileKind::Metadata, &payload))
             .await?;
         self.snapshot_meta = Some(self.meta());

@@ -186,7 +186,8 @@ mod tests {
         let age = MAX_STATE_AGE / 2;
         let ring = [age, age, age].map(new_watcher);
         for round in 0..9 {
-            let ((watcher, _), (_, source)) = (&ring[round % 3], &ring[(round + 1) % 3]);
+            let (watcher, _) = &ring[round % 3];
+            let (_, source) = &ring[(round + 1) % 3];
             watcher.apply_delta(
                 fetch_delta(source, 0)
                     .await

@@ -76,7 +76,9 @@ fn put_vote(out: &mut impl BufMut, vote: &Vote) {
 
 fn take_vote(bytes: &mut impl Buf) -> io::Result<Vote> {
     ensure_remaining(bytes, VOTE_BYTES, "vote")?;
-    let (term, node, committed) = (bytes.get_u64_le(), bytes.get_u64_le(), bytes.get_u8() != 0);
+    let term = bytes.get_u64_le();
+    let node = bytes.get_u64_le();
+    let committed = bytes.get_u8() != 0;
     Ok(if committed {
         Vote::new_committed(term, node)
     } else {
@@ -92,7 +94,9 @@ fn put_log_id(out: &mut impl BufMut, id: Option<&LogId>) {
 
 fn take_log_id(bytes: &mut impl Buf) -> io::Result<Option<LogId>> {
     ensure_remaining(bytes, LOG_ID_BYTES, "log id")?;
-    let (is_present, term, index) = (bytes.get_u8() != 0, bytes.get_u64_le(), bytes.get_u64_le());
+    let is_present = bytes.get_u8() != 0;
+    let term = bytes.get_u64_le();
+    let index = bytes.get_u64_le();
     Ok(is_present.then(|| log_id(Term(term), LogIndex(index))))
 }
 
@@ -178,9 +182,11 @@ pub(crate) fn take_append_request(
         Vec::with_capacity(count.min(message.remaining() / ENTRY_HEADER_BYTES));
     for _ in 0..count {
         ensure_remaining(&message, ENTRY_HEADER_BYTES, "entry")?;
-        let (record_kind, term, index) =
-            (message.get_u8(), message.get_u64_le(), message.get_u64_le());
-        let (length, trace) = (message.get_u32_le() as usize, usize::from(message.get_u8()));
+        let record_kind = message.get_u8();
+        let term = message.get_u64_le();
+        let index = message.get_u64_le();
+        let length = message.get_u32_le() as usize;
+        let trace = usize::from(message.get_u8());
         ensure_remaining(&message, trace, "trace")?;
         let trace = message.split_to(trace);
         ensure_remaining(&message, length, "payload")?;
@@ -286,7 +292,8 @@ pub(crate) fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> Bytes
 }
 
 pub(crate) fn decode_vote_response(mut bytes: Bytes) -> io::Result<VoteResponse<TypeConfig>> {
-    let (vote, last_log_id) = (take_vote(&mut bytes)?, take_log_id(&mut bytes)?);
+    let vote = take_vote(&mut bytes)?;
+    let last_log_id = take_log_id(&mut bytes)?;
     ensure_remaining(&bytes, 1, "flags")?;
     Ok(VoteResponse {
         vote,
@@ -311,7 +318,8 @@ pub(crate) fn encode_snapshot(vote: &Vote, snapshot: &Snapshot) -> Vec<Bytes> {
 }
 
 pub(crate) fn decode_snapshot(mut bytes: Bytes) -> io::Result<(Vote, Snapshot)> {
-    let (vote, last_log_id) = (take_vote(&mut bytes)?, take_log_id(&mut bytes)?);
+    let vote = take_vote(&mut bytes)?;
+    let last_log_id = take_log_id(&mut bytes)?;
     ensure_remaining(&bytes, 4, "membership")?;
     let length = bytes.get_u32_le() as usize;
     ensure_remaining(&bytes, length, "membership")?;
@@ -545,10 +553,8 @@ mod tests {
 
     #[test]
     fn snapshots_and_transfers_round_trip() {
-        let (vote, last) = (
-            Vote::new_committed(9, 4),
-            Some(log_id(Term(1), LogIndex(2))),
-        );
+        let vote = Vote::new_committed(9, 4);
+        let last = Some(log_id(Term(1), LogIndex(2)));
         let member = GroupMember {
             name: "n4".to_owned(),
             replica: ReplicaId(7),

@@ -343,7 +343,8 @@ where
         allow_log_reversion: Some(true),
         ..Config::default()
     };
-    let (raft_log, local_member) = (log.log(), network.local.clone());
+    let raft_log = log.log();
+    let local_member = network.local.clone();
     let is_standalone = network.peers.is_none();
     let mut config = config.validate().expect("the Raft configuration is valid");
     if network.group != GroupId::Metadata {
@@ -422,12 +423,13 @@ where
         // Without peers, the leader never changes and sends no heartbeats.
         raft.runtime_config().tick(!is_standalone);
     }
-    match is_in_membership {
-        true => raft.runtime_config().elect(true),
-        false => drop(tokio::spawn(enable_elections_once_member(
+    if is_in_membership {
+        raft.runtime_config().elect(true)
+    } else {
+        drop(tokio::spawn(enable_elections_once_member(
             raft.clone(),
             raft_log,
-        ))),
+        )))
     }
     Ok(raft)
 }

@@ -46,9 +46,10 @@ impl LagTracker {
         metrics: &RaftMetrics<TypeConfig>,
         lease: &NodeLease,
     ) -> Option<Vec<VoterLag>> {
-        let (replication, heartbeats) =
-            (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
-        let (now, last) = (Instant::now(), metrics.last_log_index.unwrap_or(0));
+        let replication = metrics.replication.as_ref()?;
+        let heartbeats = metrics.heartbeat.as_ref()?;
+        let now = Instant::now();
+        let last = metrics.last_log_index.unwrap_or(0);
         let (term, records) = &mut *self.0.lock();
         let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
         records.retain(|voter, _| *term == metrics.current_term && voters.contains(voter));

@@ -241,7 +241,8 @@ mod tests {
 
     #[test]
     fn leader_is_confirmed_since_the_oldest_heartbeat_that_a_quorum_needs() {
-        let (lease, start) = (NodeLease::default(), Instant::now());
+        let lease = NodeLease::default();
+        let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let confirmed_at = |term, sets: &[&[u64]]| {
             let sets: Vec<BTreeSet<u64>> = sets
@@ -267,7 +268,8 @@ mod tests {
 
     #[test]
     fn backlog_of_heartbeats_after_a_pause_is_not_recent() {
-        let (lease, start) = (NodeLease::default(), Instant::now());
+        let lease = NodeLease::default();
+        let start = Instant::now();
         let is_recent = |ms| lease.record_arrival(start + Duration::from_millis(ms));
         assert_eq!(
             [0, 100, 9_000, 9_001, 9_100].map(is_recent),
@@ -277,8 +279,10 @@ mod tests {
 
     #[test]
     fn granted_lease_ends_with_a_new_vote_or_a_transfer() {
-        let (lease, now) = (NodeLease::default(), Instant::now());
-        let (leader, successor) = (Vote::new_committed(3, 1), Vote::new(4, 2));
+        let lease = NodeLease::default();
+        let now = Instant::now();
+        let leader = Vote::new_committed(3, 1);
+        let successor = Vote::new(4, 2);
         lease.grant(leader, now);
         lease.revoke(successor, now);
         assert_eq!(lease.granted_until(Some(leader)), Some(now + LEADER_LEASE));

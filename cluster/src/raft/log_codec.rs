@@ -178,9 +178,12 @@ impl HardState {
         let read_u64 =
             |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         let flags = bytes[1];
-        let vote = (flags & 1 != 0).then(|| match flags & 2 != 0 {
-            true => Vote::new_committed(read_u64(2), read_u64(10)),
-            false => Vote::new(read_u64(2), read_u64(10)),
+        let vote = (flags & 1 != 0).then(|| {
+            if flags & 2 != 0 {
+                Vote::new_committed(read_u64(2), read_u64(10))
+            } else {
+                Vote::new(read_u64(2), read_u64(10))
+            }
         });
         let purged = (flags & 4 != 0).then(|| log_id(Term(read_u64(18)), LogIndex(read_u64(26))));
         Ok(HardState { vote, purged })

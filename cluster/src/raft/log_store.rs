@@ -289,7 +289,8 @@ impl LogStore {
             opened.last.map(|(term, index)| log_id(term, index)),
             hard_state.purged,
         );
-        let (reader, space) = (wal.reader(), wal.space());
+        let reader = wal.reader();
+        let space = wal.space();
         let cache = Mutex::new(EntryCache {
             last,
             ..EntryCache::default()
@@ -764,7 +765,8 @@ mod tests {
     use super::*;
 
     fn open(fs: &FaultInjectionFileSystem, syncer: Syncer) -> LogStore {
-        let (fs, dir) = (Arc::new(fs.clone()), "wal".into());
+        let fs = Arc::new(fs.clone());
+        let dir = "wal".into();
         let options = WalOptions {
             fs,
             syncer,
@@ -824,11 +826,9 @@ mod tests {
     fn cache_accounts_for_the_overhead_of_small_writes() {
         let cached_count = |writes: usize| {
             let batches = vec![PointBatch::new(model::TableId(1), 1)];
-            let (arrived, range_version, retry_window) = (
-                Timestamp(0),
-                model::Epoch(0),
-                storage::log_entry::RetryWindow::Recent,
-            );
+            let arrived = Timestamp(0);
+            let range_version = model::Epoch(0);
+            let retry_window = storage::log_entry::RetryWindow::Recent;
             let write = ShardWrite {
                 producer_id: 1,
                 sequence: 1,

@@ -138,7 +138,8 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
         {
             peers.set_address(target, &node.rpc);
         }
-        let (peers, local) = (self.peers.clone(), self.local.clone());
+        let peers = self.peers.clone();
+        let local = self.local.clone();
         MemberNetwork {
             group: self.group,
             target,
@@ -247,11 +248,9 @@ impl MemberNetwork {
         let Some(local) = self.local.get() else {
             return std::future::pending().boxed();
         };
-        let (metrics, mut purge_target, target) = (
-            local.metrics.clone(),
-            local.purge_target.clone(),
-            self.target.0,
-        );
+        let metrics = local.metrics.clone();
+        let mut purge_target = local.purge_target.clone();
+        let target = self.target.0;
         purge_target.mark_unchanged();
         let matched_index = move || {
             metrics
@@ -275,11 +274,13 @@ impl MemberNetwork {
 
     async fn call(&self, method: &str, body: Bytes, option: &RPCOption) -> RpcResult<Bytes> {
         let path = self.path(method);
-        let (peers, class) = (self.peers()?, ConnectionClass::Votes);
+        let peers = self.peers()?;
+        let class = ConnectionClass::Votes;
         let call = async {
-            match self.uses_link() {
-                true => peers.call_batched(self.target, class, &path, body).await,
-                false => peers.call(self.target, class, &path, body).await,
+            if self.uses_link() {
+                peers.call_batched(self.target, class, &path, body).await
+            } else {
+                peers.call(self.target, class, &path, body).await
             }
         };
         match tokio::time::timeout(option.hard_ttl(), call).await {

@@ -104,9 +104,10 @@ impl CommitFilter {
             return false;
         }
         for entry in &request.entries {
-            match is_write(entry) {
-                true => self.has_sent_write = true,
-                false => self.last_urgent_index = Some(entry.log_id.index),
+            if is_write(entry) {
+                self.has_sent_write = true;
+            } else {
+                self.last_urgent_index = Some(entry.log_id.index);
             }
         }
         self.sent_commit_index = request.leader_commit.as_ref().map(|id| id.index);

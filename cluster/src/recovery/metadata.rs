@@ -139,22 +139,19 @@ impl UnsafeRecovery {
             Ok(())
         };
         abort_on_pause(PAUSE_THRESHOLD, ensure_lost_are_down).await?;
-        let (names, name) = (
-            node_names(&state, &lost),
-            node_names(&state, &[node]).concat(),
-        );
+        let names = node_names(&state, &lost);
+        let name = node_names(&state, &[node]).concat();
         tracing::warn!(lost = ?names, node = name, "removing lost members of the metadata group");
-        let entry = match node == peers.me() {
-            true => recover_local_member(&self.metadata, &self.context.local_node, &lost).await?,
-            false => {
-                call_metadata(
-                    peers,
-                    node,
-                    "recover",
-                    serde_json::to_vec(&lost).expect("serializing to memory cannot fail"),
-                )
-                .await?
-            }
+        let entry = if node == peers.me() {
+            recover_local_member(&self.metadata, &self.context.local_node, &lost).await?
+        } else {
+            call_metadata(
+                peers,
+                node,
+                "recover",
+                serde_json::to_vec(&lost).expect("serializing to memory cannot fail"),
+            )
+            .await?
         };
         self.metadata.set_cached_leader(node);
         self.metadata.refresh().await?;
@@ -292,12 +289,13 @@ pub(crate) async fn recover_local_member(
             )
             .await
             .map_err(|e| failed(e.to_string()))?;
-        match response.vote == vote {
-            true => Ok(()),
-            false => Err(failed(format!(
+        if response.vote == vote {
+            Ok(())
+        } else {
+            Err(failed(format!(
                 "the group is still active: {}",
                 response.vote
-            ))),
+            )))
         }
     };
     force_single_voter(raft, log, member, Term::default(), install).await?;
@@ -390,10 +388,8 @@ pub async fn recover_metadata_offline(
         });
     }
     let shards = find_shards_without_quorum(&offline.state, |node| !lost.contains(node));
-    let (lost_names, entry) = (
-        node_names(&offline.state, &lost),
-        offline.next_index.saturating_sub(1),
-    );
+    let lost_names = node_names(&offline.state, &lost);
+    let entry = offline.next_index.saturating_sub(1);
     let recovered = RecoveredMetadata {
         lost: lost_names,
         node: identity.name.clone(),

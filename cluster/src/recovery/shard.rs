@@ -140,7 +140,8 @@ impl UnsafeRecovery {
                 self.probe_shard_on_node(node, shard, split_from).await?,
             ))
         });
-        let (mut statuses, mut pending_bootstrap) = (BTreeMap::new(), None);
+        let mut statuses = BTreeMap::new();
+        let mut pending_bootstrap = None;
         for (node, (status, parent_shard)) in join_all(probes).await.into_iter().flatten() {
             statuses.insert(node, status);
             pending_bootstrap = pending_bootstrap.or(parent_shard.map(|parent| (node, parent)));
@@ -401,7 +402,8 @@ impl UnsafeRecovery {
             let maintenance = slot.running()?.maintenance.clone();
             tokio::spawn(async move { maintenance.flush(None).await }); // Failures are logged and retried by the flush itself.
         }
-        let (map, local_range) = (self.metadata.shard_map(), replica.store().range());
+        let map = self.metadata.shard_map();
+        let local_range = replica.store().range();
         let range = map.range_of_shard(shard);
         // The split controller restores splits that the metadata has lost, provided that the other
         // half is on this node.
@@ -705,7 +707,8 @@ mod tests {
             ]);
             longest_log(&statuses, &assess_quorum(&statuses, &[])).map(|node| node.0)
         };
-        let (less, more) = (Some((2, 9)), Some((3, 7)));
+        let less = Some((2, 9));
+        let more = Some((3, 7));
         assert_eq!(
             [
                 assess(less, more),

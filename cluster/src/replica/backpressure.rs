@@ -77,9 +77,10 @@ impl Replica {
     /// Fails if flushes are running out of disk space, which is then the real cause of full
     /// memtables.
     pub(crate) fn ensure_flushes_have_space(&self) -> Result<()> {
-        match self.flush_out_of_space.load(Ordering::Relaxed) {
-            true => Err(self.parts.disk_space.disk_full_error()),
-            false => Ok(()),
+        if self.flush_out_of_space.load(Ordering::Relaxed) {
+            Err(self.parts.disk_space.disk_full_error())
+        } else {
+            Ok(())
         }
     }
 

@@ -20,7 +20,9 @@ pub(crate) fn take_batch<W: BatchItem>(
     queue: &mut VecDeque<W>,
     max_bytes: usize,
 ) -> (Vec<W>, usize) {
-    let (mut batch, mut bytes, mut abandoned) = (Vec::with_capacity(queue.len().min(32)), 0, 0);
+    let mut batch = Vec::with_capacity(queue.len().min(32));
+    let mut bytes = 0;
+    let mut abandoned = 0;
     while let Some(next) = queue.pop_front() {
         let item_bytes = next.bytes();
         if !next.has_waiter() {

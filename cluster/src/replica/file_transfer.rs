@@ -65,9 +65,10 @@ pub(crate) enum Pace {
 impl Pace {
     /// Returns the pace at which `replica` fetches the files of edits that are already committed.
     fn for_catch_up(replica: &Replica) -> Pace {
-        match replica.is_voter() {
-            true => Pace::Unthrottled,
-            false => Pace::Throttled,
+        if replica.is_voter() {
+            Pace::Unthrottled
+        } else {
+            Pace::Throttled
         }
     }
 
@@ -104,7 +105,8 @@ pub(crate) async fn replicate_files(
     let others = members.iter().filter(|node| **node != peers.me());
     let mut fetching: FuturesUnordered<_> = others
         .map(|&node| {
-            let (body, path) = (body.clone(), &path);
+            let body = body.clone();
+            let path = &path;
             async move {
                 (
                     node,
@@ -134,13 +136,14 @@ pub(crate) async fn replicate_files(
             Ok(None) | Err(_) => break,
         }
     }
-    match acks >= quorum {
-        true => Ok(()),
-        false => Err(Error::NoQuorum {
+    if acks >= quorum {
+        Ok(())
+    } else {
+        Err(Error::NoQuorum {
             shard: replica.shard(),
             condition: "has fetched the new files".to_owned(),
             reason: last_failure,
-        }),
+        })
     }
 }
 
@@ -174,7 +177,8 @@ pub(crate) async fn fetch_missing_files(
     }
     let mut requested: Vec<FileMeta> = Vec::new();
     loop {
-        let (store, to_install) = (replica.store().clone(), snapshot.clone());
+        let store = replica.store().clone();
+        let to_install = snapshot.clone();
         match run_blocking(move || Ok(store.catch_up_from_snapshot(to_install)?)).await? {
             CatchUpResult::Complete => return Ok(MissingData::Nothing),
             // Later edits may have added files. If files are still missing after one request, the
@@ -326,7 +330,8 @@ async fn receive(
             format!("failed to fetch file {}", file.path),
         ));
     }
-    let (store, mut body) = (replica.store().clone(), response.into_body());
+    let store = replica.store().clone();
+    let mut body = response.into_body();
     let bandwidth = replica.parts.move_bandwidth.clone();
     let moved_bytes = replica.metrics().move_received_bytes.clone();
     // The transfer continues if the requester is cancelled, which shortens the wait for the next

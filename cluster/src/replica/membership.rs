@@ -74,11 +74,12 @@ impl Replica {
     pub(crate) fn committed_voters(&self) -> Vec<NodeId> {
         let metrics = self.parts.raft.metrics().borrow_watched().clone();
         let membership = &metrics.membership_config;
-        match *membership.log_id() <= metrics.last_applied
+        if *membership.log_id() <= metrics.last_applied
             && membership.membership().get_joint_config().len() == 1
         {
-            true => membership.voter_ids().map(NodeId).collect(),
-            false => Vec::new(),
+            membership.voter_ids().map(NodeId).collect()
+        } else {
+            Vec::new()
         }
     }
 

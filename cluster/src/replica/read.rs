@@ -94,11 +94,12 @@ impl Replica {
             {
                 replica.ensure_leadership().await?;
             }
-            match leader_term(replica.raft()) == Some(term) {
-                true => Ok(()),
+            if leader_term(replica.raft()) == Some(term) {
+                Ok(())
+            } else {
                 // There was another leader in between, and the view may miss writes that it
                 // acknowledged.
-                false => Err(replica.not_leader_error()),
+                Err(replica.not_leader_error())
             }
         });
         let confirmation = task

@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn age_does_not_grow_without_limit_under_constant_lag() {
-        let (tracker, lag) = (StalenessTracker::default(), 3 * MAX_HEARTBEATS as u64);
+        let tracker = StalenessTracker::default();
+        let lag = 3 * MAX_HEARTBEATS as u64;
         let mut half_way = Instant::now();
         for committed in lag..20 * lag {
             if committed == 10 * lag {

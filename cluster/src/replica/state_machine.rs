@@ -110,10 +110,8 @@ impl ShardStateMachine {
     }
 
     fn apply_one(&mut self, entry: &RaftEntry) -> io::Result<ApplyResponse> {
-        let (term, index) = (
-            Term(entry.log_id.leader_id.term),
-            LogIndex(entry.log_id.index),
-        );
+        let term = Term(entry.log_id.leader_id.term);
+        let index = LogIndex(entry.log_id.index);
         let response = match &entry.payload {
             EntryPayload::Normal(proposal) => match proposal.content() {
                 ProposalContent::Shard(entry) => {
@@ -338,7 +336,8 @@ mod tests {
     const ENTRIES: u64 = 100;
 
     fn open_log(fs: &FaultInjectionFileSystem) -> LogStore {
-        let (fs, dir) = (Arc::new(fs.clone()), "wal".into());
+        let fs = Arc::new(fs.clone());
+        let dir = "wal".into();
         let options = WalOptions {
             fs,
             syncer: Syncer::inline(),
@@ -373,7 +372,8 @@ mod tests {
             values,
             valid: None,
         }];
-        let (arrived, range_version) = (Timestamp(0), Epoch(1));
+        let arrived = Timestamp(0);
+        let range_version = Epoch(1);
         let write = ShardWrite {
             producer_id: 1,
             sequence: 1,
@@ -382,7 +382,8 @@ mod tests {
             retry_window: RetryWindow::Day,
             batches: vec![batch],
         };
-        let (entry, mut bytes) = (Entry::Write(vec![write]), Vec::new());
+        let entry = Entry::Write(vec![write]);
+        let mut bytes = Vec::new();
         entry.encode(&mut bytes);
         Proposal::shard(bytes.into(), entry)
     }
@@ -395,7 +396,8 @@ mod tests {
             .build()
             .unwrap();
         let replay = async move {
-            let (mut log, written) = (open_log(&fs), proposal());
+            let mut log = open_log(&fs);
+            let written = proposal();
             for index in 0..ENTRIES {
                 let entry = RaftEntry {
                     log_id: log_id(Term(1), LogIndex(index)),
@@ -435,7 +437,9 @@ mod tests {
                 }
             });
             // Bytes applied since the other task last ran, and the maximum of that value.
-            let (mut seen, mut since, mut max_bytes) = (0, 0, 0);
+            let mut seen = 0;
+            let mut since = 0;
+            let mut max_bytes = 0;
             let mut log = open_log(&fs);
             let entries = log.entries_stream(0..ENTRIES).await.map_ok(|entry| {
                 let now = other_polls.load(Ordering::Relaxed);

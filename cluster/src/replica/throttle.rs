@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn zero_means_unlimited() {
-        let (throttle, now) = (Throttle::new(0), Instant::now());
+        let throttle = Throttle::new(0);
+        let now = Instant::now();
         assert_eq!(throttle.reserve(usize::MAX, now), now);
         assert_eq!(throttle.chunk_bytes(1 << 20), 1 << 20);
     }

@@ -105,7 +105,8 @@ mod tests {
     #[test]
     fn shares_adapt_to_the_number_of_replicas() {
         let manager = WriteBufferManager::new(2_048 * MIB, 128 * MIB, Gauge::default());
-        let (first, mut others) = (manager.allocate_share(), Vec::new());
+        let first = manager.allocate_share();
+        let mut others = Vec::new();
         for (replicas, seal_threshold, limit) in [
             (1, 128, 512),
             (4, 128, 512),
@@ -127,7 +128,8 @@ mod tests {
     fn dropping_a_share_releases_its_usage() {
         let used = Gauge::default();
         let manager = WriteBufferManager::new(MIB, MIB, used.clone());
-        let (remaining, dropped) = (manager.allocate_share(), manager.allocate_share());
+        let remaining = manager.allocate_share();
+        let dropped = manager.allocate_share();
         assert_eq!(
             [
                 remaining.record_usage(9),

@@ -182,9 +182,10 @@ impl Replica {
             return None;
         }
         let mut encoded = Vec::with_capacity(group.bytes + WRITE_OVERHEAD_BYTES);
-        match self.parts.metadata.version() >= ClusterVersion::V10 {
-            true => entry.encode_packed(&mut encoded),
-            false => entry.encode(&mut encoded),
+        if self.parts.metadata.version() >= ClusterVersion::V10 {
+            entry.encode_packed(&mut encoded)
+        } else {
+            entry.encode(&mut encoded)
         }
         self.parts.metrics.group_bytes.observe(encoded.len() as f64);
         let proposal = Proposal::shard(encoded.into(), entry).with_trace(trace);
@@ -210,11 +211,10 @@ impl Replica {
             .metrics
             .group_writes
             .observe(pending.len() as f64);
-        let (mut writes, mut senders) = (
-            Vec::with_capacity(pending.len()),
-            Vec::with_capacity(pending.len()),
-        );
-        let (mut chunk, mut completion_guards) = (None, Vec::new());
+        let mut writes = Vec::with_capacity(pending.len());
+        let mut senders = Vec::with_capacity(pending.len());
+        let mut chunk = None;
+        let mut completion_guards = Vec::new();
         for PendingWrite {
             payload,
             result_tx,
@@ -390,9 +390,10 @@ impl Drop for InFlightGroup {
             }
             queue.is_forming
         };
-        match is_forming {
-            true => replica.slot_freed.notify_one(),
-            false => replica.propose_pending(),
+        if is_forming {
+            replica.slot_freed.notify_one()
+        } else {
+            replica.propose_pending()
         }
         replica.write_completed.notify_waiters();
     }

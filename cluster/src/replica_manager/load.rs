@@ -40,7 +40,8 @@ pub(crate) struct ReplicaLoad {
 impl ReplicaLoad {
     fn measure(replica: &Replica) -> ReplicaLoad {
         let store = replica.store();
-        let (stats, size) = (store.stats(), store.local_size());
+        let stats = store.stats();
+        let size = store.local_size();
         ReplicaLoad {
             range_version: store.range().version,
             is_ready: replica.is_voter()
@@ -57,7 +58,8 @@ impl ReplicaLoad {
 impl ReplicaManager {
     /// Returns the current load of this node. Fails only during shutdown.
     pub(crate) async fn measure_load(&self) -> Result<NodeLoad> {
-        let (running, disk_space) = (self.running(), self.context.disk_space.clone());
+        let running = self.running();
+        let disk_space = self.context.disk_space.clone();
         run_blocking(move || {
             let replicas = running
                 .iter()

@@ -298,10 +298,8 @@ impl ReplicaManager {
 
     /// Deletes tombstoned replica directories whose deletion was interrupted by a crash.
     pub(crate) fn delete_tombstoned_replicas(&self) {
-        let (fs, dir) = (
-            &self.context.options.fs,
-            self.context.options.data_dir.join("shards"),
-        );
+        let fs = &self.context.options.fs;
+        let dir = self.context.options.data_dir.join("shards");
         for dir in fs.list(&dir).unwrap_or_default() {
             if crate::data_dir::tombstone::is_tombstoned(&**fs, &dir).unwrap_or(false)
                 && let Err(error) = self.context.remove_tombstoned(&dir)

@@ -75,21 +75,21 @@ impl ReplicaManager {
         }
         let is_bootstrapped =
             is_dir_missing || placement.has_moved || placement.split_from.is_some();
-        let new_id = match is_initial_voter && !is_dir_missing {
-            true => self.context.initial_replica_id(group, node),
-            false => ReplicaId(self.context.id_generator.lock().next_id()),
+        let new_id = if is_initial_voter && !is_dir_missing {
+            self.context.initial_replica_id(group, node)
+        } else {
+            ReplicaId(self.context.id_generator.lock().next_id())
         };
         #[cfg(feature = "planted-bugs")]
-        let new_id =
-            match storage::planted_bugs::Bug::ReplicaIdReused.is_planted() && is_dir_missing {
-                true => {
-                    self.context.known_replicas.remove(shard)?;
-                    self.context.initial_replica_id(group, node)
-                }
-                false => new_id,
-            };
+        let new_id = if storage::planted_bugs::Bug::ReplicaIdReused.is_planted() && is_dir_missing {
+            self.context.known_replicas.remove(shard)?;
+            self.context.initial_replica_id(group, node)
+        } else {
+            new_id
+        };
         let health = Arc::new(GroupHealth::default());
-        let (manager, group_health) = (self.clone(), health.clone());
+        let manager = self.clone();
+        let group_health = health.clone();
         let (log, store, replica) =
             run_blocking(move || manager.open_dir(shard, new_id, group_health)).await?;
         let progress = Arc::new(ApplyProgress::new(
@@ -113,9 +113,10 @@ impl ReplicaManager {
         let is_initial_voter =
             is_initial_voter && replica == self.context.initial_replica_id(group, node);
         let is_bootstrapped = is_bootstrapped || !is_initial_voter;
-        let bootstrap = match placement.initial_voters.first() == Some(&node) && !is_bootstrapped {
-            true => BootstrapMode::Initialize(initial_voters.clone()),
-            false => BootstrapMode::Join,
+        let bootstrap = if placement.initial_voters.first() == Some(&node) && !is_bootstrapped {
+            BootstrapMode::Initialize(initial_voters.clone())
+        } else {
+            BootstrapMode::Join
         };
         if matches!(bootstrap, BootstrapMode::Initialize(_)) && raft_log.last().is_none() {
             // On a full disk, fail here and retry later. Inside openraft the error would be fatal
@@ -145,7 +146,8 @@ impl ReplicaManager {
                 BOOTSTRAP_TIMEOUT,
             ));
         }
-        let (failure, group_health) = (group::wait_for_failure(raft.clone()), health.clone());
+        let failure = group::wait_for_failure(raft.clone());
+        let group_health = health.clone();
         self.context.runtime.spawn(async move {
             if let Some(error) = failure.await {
                 group_health.stop(&group.name(), format!("the Raft task failed: {error}"));
@@ -194,7 +196,8 @@ impl ReplicaManager {
         health: Arc<GroupHealth>,
     ) -> Result<(LogStore, Arc<Shard>, ReplicaId)> {
         let group = GroupId::Shard(shard);
-        let (options, dir) = (&self.context.options, self.context.shard_dir(shard));
+        let options = &self.context.options;
+        let dir = self.context.shard_dir(shard);
         if tombstone::is_tombstoned(&*options.fs, &dir)
             .map_err(|e| storage::Error::io("list", dir.clone(), e))?
         {

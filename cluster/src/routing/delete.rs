@@ -73,7 +73,8 @@ impl ShardRouter {
 
     /// Deletes from one shard. If it was split, returns the ranges to delete from instead.
     async fn delete_in_range(&self, range: ShardRange, delete: Delete) -> Result<Vec<ShardRange>> {
-        let (shard, delete) = (range.shard, &delete);
+        let shard = range.shard;
+        let delete = &delete;
         // A partitioned leader may never respond.
         let deadline = Instant::now() + LEADER_TIMEOUT;
         let attempt =
@@ -106,7 +107,8 @@ impl ShardRouter {
         };
         let peers = self.context.peers.as_ref();
         let peers = peers.ok_or(Error::NoLeader { shard })?;
-        let (path, mut entry) = (format!("/peer/v1/shards/{shard}/delete"), Vec::new());
+        let path = format!("/peer/v1/shards/{shard}/delete");
+        let mut entry = Vec::new();
         Entry::Delete(delete.clone()).encode(&mut entry);
         let response = peers
             .call(node, ConnectionClass::Requests, &path, Bytes::from(entry))

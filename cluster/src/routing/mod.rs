@@ -118,10 +118,8 @@ impl ShardRouter {
                     .replica_status_with_timeout(shard, node, LEADER_LOOKUP_TIMEOUT)
             })
             .collect();
-        let (mut latest, mut deadline) = (
-            None::<ReplicaStatus>,
-            Instant::now() + LEADER_LOOKUP_TIMEOUT,
-        );
+        let mut latest = None::<ReplicaStatus>;
+        let mut deadline = Instant::now() + LEADER_LOOKUP_TIMEOUT;
         // Once a leader has been named, do not wait long for unresponsive nodes.
         while let Ok(Some(response)) = tokio::time::timeout_at(deadline, lookups.next()).await {
             let Some(status) = response.filter(|status| status.leader.is_some()) else {
@@ -222,7 +220,8 @@ impl ShardRouter {
         // A partitioned leader may never complete the write.
         let deadline = Instant::now() + LEADER_TIMEOUT;
         // The write is encoded only for a remote leader, and at most once.
-        let (write, encoded) = (&shard_write, &OnceLock::new());
+        let write = &shard_write;
+        let encoded = &OnceLock::new();
         let attempt = |location| async move {
             match location {
                 LeaderLocation::Local(replica) => {
@@ -282,7 +281,8 @@ impl ShardRouter {
         Fut: Future<Output = Result<T>>,
     {
         let deadline = Instant::now() + LEADER_TIMEOUT;
-        let (mut maybe_stored, mut queue) = (None, None);
+        let mut maybe_stored = None;
+        let mut queue = None;
         // A stopped replica is replaced as leader by another one, if the shard has any.
         let has_others = self.context.peers.is_some() && self.metadata.replicas(shard).len() > 1;
         let result = loop {

@@ -149,11 +149,9 @@ mod tests {
 
     #[tokio::test]
     async fn retry_rate_is_independent_of_queue_length_and_first_response_wakes_all() {
-        let (started, queue, waiting) = (
-            Instant::now(),
-            RetryQueues::default().join(ShardId(0)),
-            Gauge::default(),
-        );
+        let started = Instant::now();
+        let queue = RetryQueues::default().join(ShardId(0));
+        let waiting = Gauge::default();
         let mut requests: FuturesUnordered<_> = (0..1_000)
             .map(|_| queue.wait_for_retry(&waiting).boxed())
             .collect();
@@ -173,7 +171,8 @@ mod tests {
 
     #[tokio::test]
     async fn retry_happens_even_if_every_waiter_times_out_early() {
-        let (queue, waiting) = (RetryQueues::default().join(ShardId(0)), Gauge::default());
+        let queue = RetryQueues::default().join(ShardId(0));
+        let waiting = Gauge::default();
         for _ in 0..10 {
             if tokio::time::timeout(RETRY_INTERVAL / 4, queue.wait_for_retry(&waiting))
                 .await
@@ -197,13 +196,13 @@ mod tests {
 
     #[tokio::test]
     async fn shard_is_stalled_while_requests_wait_longer_than_an_election() {
-        let (queues, waiting, started) = (RetryQueues::default(), Gauge::default(), Instant::now());
+        let queues = RetryQueues::default();
+        let waiting = Gauge::default();
+        let started = Instant::now();
         let stalled = |now| [0, 1].map(|shard| queues.is_stalled(ShardId(shard), now));
         let queue = queues.join(ShardId(0));
-        let (retry_slot, mut request) = (
-            queue.retry_slot.lock().await,
-            queue.wait_for_retry(&waiting).boxed(),
-        );
+        let retry_slot = queue.retry_slot.lock().await;
+        let mut request = queue.wait_for_retry(&waiting).boxed();
         assert!(poll!(&mut request).is_pending());
         let later = Instant::now() + 2 * ELECTION_DURATION;
         assert_eq!(

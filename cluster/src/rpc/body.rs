@@ -25,11 +25,12 @@ pub async fn read_to_end(mut body: Incoming, limit: usize) -> io::Result<Bytes> 
         .map_err(io::Error::other)?;
     // hyper ends a body without an error when its stream or connection closes with NO_ERROR, which
     // is also the code that it uses for a ping timeout.
-    match body.is_end_stream() {
-        true => Ok(collected.to_bytes()),
-        false => Err(io::Error::new(
+    if body.is_end_stream() {
+        Ok(collected.to_bytes())
+    } else {
+        Err(io::Error::new(
             io::ErrorKind::ConnectionReset,
             "body was truncated",
-        )),
+        ))
     }
 }

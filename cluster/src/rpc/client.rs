@@ -606,7 +606,9 @@ impl PeerClient {
         }
         // Connect in a separate task. Heartbeats time out after 100 ms, and a slower connection
         // attempt must survive for the next one.
-        let (slot, endpoint, security) = (slot.clone(), endpoint.clone(), self.security.clone());
+        let slot = slot.clone();
+        let endpoint = endpoint.clone();
+        let security = self.security.clone();
         let network = self.network.clone();
         let connecting = self.runtimes.for_class(class).spawn(async move {
             let opened = match tokio::time::timeout(

@@ -78,8 +78,10 @@ pub async fn serve<F, Fut>(
         };
         match accepted {
             Ok((permit, stream, peer)) => {
-                let (handler, tls, server, mut closed) =
-                    (handler.clone(), tls.clone(), server.clone(), closed.clone());
+                let handler = handler.clone();
+                let tls = tls.clone();
+                let server = server.clone();
+                let mut closed = closed.clone();
                 let is_authenticated = Arc::new(AtomicBool::new(false));
                 let auth = ConnectionAuth {
                     server: server.clone(),
@@ -237,7 +239,8 @@ mod tests {
             tls: None,
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, node) = (listener.local_addr().unwrap(), NodeId(2));
+        let address = listener.local_addr().unwrap();
+        let node = NodeId(2);
         let (_open, closed) = watch::channel(false);
         let handler = |_: Request<Incoming>| async { Response::new(full_body("")) };
         tokio::spawn(serve(
@@ -349,10 +352,8 @@ mod tests {
     #[tokio::test]
     async fn requests_cancelled_during_a_process_pause_do_not_close_the_connection() {
         // A complete `GET /` over http, and a reset with CANCEL.
-        let (get, cancel) = (
-            |stream| frame(HEADERS, 5, stream, &[0x82, 0x86, 0x84]),
-            |stream| frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]),
-        );
+        let get = |stream| frame(HEADERS, 5, stream, &[0x82, 0x86, 0x84]);
+        let cancel = |stream| frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]);
         let mut sent = preface();
         sent.extend(
             (1..400)
@@ -377,11 +378,9 @@ mod tests {
             closed,
         ));
         loop {
-            let (length_and_type, _flags, stream) = (
-                peer.read_u32().await.unwrap(),
-                peer.read_u8().await.unwrap(),
-                peer.read_u32().await.unwrap(),
-            );
+            let length_and_type = peer.read_u32().await.unwrap();
+            let _flags = peer.read_u8().await.unwrap();
+            let stream = peer.read_u32().await.unwrap();
             assert_ne!(length_and_type as u8, GOAWAY);
             if (length_and_type as u8, stream) == (HEADERS, 401) {
                 return;

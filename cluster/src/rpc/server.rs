@@ -245,10 +245,8 @@ impl PeerServer {
         let Some(handler) = self.handler.get() else {
             return error_response(&Error::ShuttingDown);
         };
-        let (trace, path) = (
-            request.headers().get(trace::TRACEPARENT).cloned(),
-            request.uri().path().to_owned(),
-        );
+        let trace = request.headers().get(trace::TRACEPARENT).cloned();
+        let path = request.uri().path().to_owned();
         match trace::trace_peer_request(trace, &path, handler.clone().handle(peer, request)).await {
             Ok(response) => response,
             Err(error) => error_response(&error),

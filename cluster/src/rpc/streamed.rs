@@ -55,12 +55,13 @@ where
 /// Reads an HTTP/2 body to its end. Fails if it is truncated or stalls, or if memory runs out.
 pub(crate) async fn read(mut body: Incoming) -> io::Result<Bytes> {
     let bytes = collect(&mut body).await?;
-    match body.is_end_stream() {
-        true => Ok(bytes),
-        false => Err(io::Error::new(
+    if body.is_end_stream() {
+        Ok(bytes)
+    } else {
+        Err(io::Error::new(
             io::ErrorKind::ConnectionReset,
             "body was truncated",
-        )),
+        ))
     }
 }
 
@@ -110,7 +111,8 @@ mod tests {
     async fn parts_are_sent_in_bounded_chunks_and_arrive_in_order() {
         let large: Vec<u8> = (0..2 * CHUNK_BYTES + 5).map(|i| (i % 251) as u8).collect();
         let parts = vec![Bytes::from_static(b"header"), Bytes::new(), large.into()];
-        let (mut sent, mut lengths) = (body(parts.clone()), Vec::new());
+        let mut sent = body(parts.clone());
+        let mut lengths = Vec::new();
         while let Some(frame) = sent.frame().await {
             lengths.push(frame.unwrap().into_data().unwrap().len());
         }

@@ -110,12 +110,13 @@ impl PeerHandlers {
     /// Rejects a node that was removed from the cluster and has come back (`recovery::shard`).
     pub(crate) fn ensure_not_removed(&self, node: NodeId) -> Result<()> {
         let metadata = self.metadata.get();
-        match metadata.is_some_and(|metadata| metadata.state().is_removed(node)) {
-            true => Err(Error::unreachable(
+        if metadata.is_some_and(|metadata| metadata.state().is_removed(node)) {
+            Err(Error::unreachable(
                 "this node",
                 format!("node {node} was removed from the cluster"),
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

@@ -100,11 +100,13 @@ pub(crate) async fn route(
     method: &str,
     body: Incoming,
 ) -> Result<Response<PeerBody>> {
-    let (group, handle) = (recipient.group, &recipient.member.handle);
+    let group = recipient.group;
+    let handle = &recipient.member.handle;
     let malformed = |e: io::Error| malformed_request(peer, e);
     match method {
         "stream" => {
-            let (admission, member) = (handlers.clone(), recipient.member.clone());
+            let admission = handlers.clone();
+            let member = recipient.member.clone();
             let is_rejected = Arc::new(AtomicBool::new(false));
             let rejected_flag = is_rejected.clone();
             let appends = decode_append_stream(group.kind(), body).take_while(move |request| {
@@ -171,7 +173,8 @@ pub(crate) async fn call(
     method: &str,
     body: Bytes,
 ) -> Result<Bytes> {
-    let (group, member) = (recipient.group, &recipient.member);
+    let group = recipient.group;
+    let member = &recipient.member;
     let malformed = |e: io::Error| malformed_request(peer, e);
     let stopped = |reason: String| stopped_error(group, reason);
     match method {

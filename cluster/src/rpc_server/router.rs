@@ -180,7 +180,8 @@ async fn route(
         }
         ["metadata", "recover"] => {
             let lost: Vec<NodeId> = read_json(peer, body).await?;
-            let (metadata, me) = (handlers.metadata()?, handlers.discovery.local_node());
+            let metadata = handlers.metadata()?;
+            let me = handlers.discovery.local_node();
             json_response(&recover_local_member(metadata, me, &lost).await?)
         }
         ["raft", group, method, replica @ ..] => {
@@ -195,7 +196,8 @@ async fn route(
             route_shard(handlers, peer, ShardId(shard), method, pace, body).await
         }
         ["objects"] => {
-            let (sweeper, keys) = (handlers.services()?.sweeper.clone(), read_json(peer, body));
+            let sweeper = handlers.services()?.sweeper.clone();
+            let keys = read_json(peer, body);
             json_response(&sweeper.unreferenced_locally(keys.await?).await?)
         }
         ["load"] => json_response(&handlers.services()?.replicas.measure_load().await?),
@@ -248,7 +250,8 @@ async fn route_shard(
             json_response(&services.catalog.search_local_replica(shard, target).await?)
         }
         "fetch" => {
-            let (replica, peers) = (replica()?, handlers.peers());
+            let replica = replica()?;
+            let peers = handlers.peers();
             ok_response(file_transfer::handle_fetch_files(&replica, peers, peer.node, &body).await?)
         }
         "snapshot" => chunked_response(vec![

@@ -361,7 +361,8 @@ impl StatusService {
                 );
                 // Keep this node's ranges, which together cover the hash space. The leader's map
                 // may briefly differ.
-                let (hash_start, hash_last) = (status.hash_start, status.hash_last);
+                let hash_start = status.hash_start;
+                let hash_last = status.hash_last;
                 *status = ShardStatus {
                     hash_start,
                     hash_last,
@@ -430,7 +431,8 @@ impl StatusService {
         // learns a map before it discards any rows because of it.
         let shards = self.shard_status();
         let store_of = |slot: &Arc<ReplicaSlot>| {
-            let (range, running) = (map.range_of_shard(slot.shard)?, slot.state.as_ref().ok()?);
+            let range = map.range_of_shard(slot.shard)?;
+            let running = slot.state.as_ref().ok()?;
             let range = HashRange {
                 start: range.start,
                 last: range.last,

@@ -72,7 +72,8 @@ impl CatalogService {
         if change.alteration == Alteration::WidenToFloat
             && column.is_some_and(|column| column.large_value.is_none() && !column.can_widen())
         {
-            let (table, column) = (&*change.table, &*change.column);
+            let table = &*change.table;
+            let column = &*change.column;
             tracing::info!(database, table, column, "widened integer column to float");
         }
         Ok(())

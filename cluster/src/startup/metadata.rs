@@ -110,9 +110,10 @@ impl MetadataStartup {
             handlers.discovery.exchange_hellos(&options.join).await;
         }
         handlers.histories.check_with_peers().await;
-        match handlers.histories.is_fenced() {
-            true => Err(rejoin(&self.context, handlers, ROLLED_BACK).await),
-            false => Ok(()),
+        if handlers.histories.is_fenced() {
+            Err(rejoin(&self.context, handlers, ROLLED_BACK).await)
+        } else {
+            Ok(())
         }
     }
 
@@ -230,12 +231,13 @@ impl MetadataStartup {
             let handlers = handlers.clone();
             run_blocking(move || handlers.discovery.record_metadata_log()).await?;
         }
-        let bootstrap_mode = match initial_voters.is_empty() {
-            true => BootstrapMode::Join,
-            false => BootstrapMode::Initialize(
+        let bootstrap_mode = if initial_voters.is_empty() {
+            BootstrapMode::Join
+        } else {
+            BootstrapMode::Initialize(
                 self.context
                     .initial_members(GroupId::Metadata, initial_voters.iter().cloned()),
-            ),
+            )
         };
         let group_log = log.log();
         let network = GroupNetwork {
@@ -299,7 +301,8 @@ impl MetadataStartup {
             .discovery
             .ensure_not_duplicate(&self.known_storage_addresses(metadata, &peer_options.join))
             .await?;
-        let (join, local_id) = (&peer_options.join, self.context.local_node.id);
+        let join = &peer_options.join;
+        let local_id = self.context.local_node.id;
         let deadline = Instant::now() + CLUSTER_MISMATCH_TIMEOUT;
         let responses = loop {
             let (responses, failures) = exchange_hellos(handlers, metadata, join).await;
@@ -576,7 +579,8 @@ async fn track_addresses(
     join: Vec<String>,
     mut committed_addresses: HashMap<NodeId, String>,
 ) {
-    let (mut metadata_changes, mut was_disconnected) = (metadata.subscribe(), false);
+    let mut metadata_changes = metadata.subscribe();
+    let mut was_disconnected = false;
     let max_version = handlers.discovery.local_node().max_cluster_version;
     loop {
         handlers

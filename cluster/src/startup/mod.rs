@@ -138,7 +138,8 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<(Arc<Servic
     let mut controllers = JoinSet::new();
     // Opening many replicas takes a while, and the first ones already take part in their groups.
     if let Some(handlers) = &peer_handlers {
-        let (groups, peers) = (handlers.groups.clone(), handlers.peers().clone());
+        let groups = handlers.groups.clone();
+        let peers = handlers.peers().clone();
         controllers.spawn(HeartbeatSender { groups, peers }.run());
     }
     let services = open_replicas(context, metadata, peer_handlers.as_deref()).await;
@@ -178,7 +179,8 @@ impl LocalNode {
         if let Some(monitored_fs) = &monitored_fs {
             options.fs = monitored_fs.clone();
         }
-        let (fs, dir) = (&options.fs, &options.data_dir);
+        let fs = &options.fs;
+        let dir = &options.data_dir;
         let mut id_generator = IdGenerator::new(options.seed);
         fs.create_dir_all(dir)
             .map_err(|e| storage::Error::io("create", dir, e))?;

@@ -67,7 +67,8 @@ pub(super) async fn rejoin(
         }
     };
     tracing::warn!("rejoining as a new node because {reason}");
-    let (context, handlers) = (context.clone(), handlers.clone());
+    let context = context.clone();
+    let handlers = handlers.clone();
     let recorded = run_blocking(move || {
         for shard in context.known_shards() {
             if !held_shards.contains(&shard) && context.has_replica_of(shard) {

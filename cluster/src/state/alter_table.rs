@@ -14,7 +14,8 @@ impl ClusterState {
         let Some((database, old)) = self.catalog.table(id) else {
             return CommandResult::TableNotFound;
         };
-        let (database_name, old) = (database.name.clone(), old.clone());
+        let database_name = database.name.clone();
+        let old = old.clone();
         let table = match old.changed(change, &database.routing_tag) {
             Ok(Some(table)) => table,
             Ok(None) => return CommandResult::Done,
@@ -90,7 +91,8 @@ mod tests {
 
     #[test]
     fn table_with_its_own_retention_stops_following_the_database() {
-        let (mut state, database) = (state_with_two_tables(), DatabaseId(1));
+        let mut state = state_with_two_tables();
+        let database = DatabaseId(1);
         let advance = |time| Command::AdvanceCutoff {
             database,
             cutoff: Timestamp(time),

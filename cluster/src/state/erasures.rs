@@ -274,7 +274,8 @@ mod tests {
     }
 
     fn complete(state: &mut ClusterState) -> bool {
-        let (through, at) = (1, Timestamp(2));
+        let through = 1;
+        let at = Timestamp(2);
         apply(state, ErasureCommand::Complete { through, at })
     }
 

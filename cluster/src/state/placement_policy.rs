@@ -207,9 +207,10 @@ impl Planner<'_> {
     ) -> Option<(ShardId, Vec<NodeId>)> {
         let slots = &MoveSlots::unlimited();
         let (shard, to) = stage(&Planner { slots, ..*self })?;
-        match self.admits(shard, &placements[&shard].replicas, &to) {
-            true => Some((shard, to)),
-            false => stage(self).or(Some((shard, to))),
+        if self.admits(shard, &placements[&shard].replicas, &to) {
+            Some((shard, to))
+        } else {
+            stage(self).or(Some((shard, to)))
         }
     }
 
@@ -517,7 +518,8 @@ mod tests {
             slots.set_leader(*shard, leader(&placement.replicas));
         }
         let mut movable: BTreeSet<ShardId> = placements.keys().copied().collect();
-        let (history, mut started) = (OperationHistory::default(), Vec::new());
+        let history = OperationHistory::default();
+        let mut started = Vec::new();
         while let Some((shard, to)) = next_change(
             placements,
             &movable,
@@ -582,8 +584,11 @@ mod tests {
             (ShardId(1), placement(&[2, 3, 1])),
         ]);
         let mut history = OperationHistory::default();
-        let (shard, at) = (ShardId(0), None);
-        let (id, from, to) = (0, ids(&[1, 2, 3]), ids(&[2, 1, 3]));
+        let shard = ShardId(0);
+        let at = None;
+        let id = 0;
+        let from = ids(&[1, 2, 3]);
+        let to = ids(&[2, 1, 3]);
         history.start(ShardOperation {
             id,
             kind: OperationKind::Move,

@@ -34,11 +34,12 @@ impl ClusterState {
             let is_identical = routing_tag
                 .is_none_or(|requested| *requested == existing.routing_tag)
                 && retention_ns.is_none_or(|requested| Some(requested) == existing.retention_ns);
-            return match is_identical {
-                true => CommandResult::Done,
-                false => CommandResult::DatabaseExists {
+            return if is_identical {
+                CommandResult::Done
+            } else {
+                CommandResult::DatabaseExists {
                     routing_tag: existing.routing_tag.clone(),
-                },
+                }
             };
         }
         let routing_tag = routing_tag
@@ -85,20 +86,23 @@ impl ClusterState {
                 rejected: Vec::new(),
             };
         }
-        let (id, routing_tag) = (current.id, current.routing_tag.clone());
+        let id = current.id;
+        let routing_tag = current.routing_tag.clone();
         let mut rejected = Vec::new();
-        let (mut next_table, mut schema_bytes) = (self.next_table, self.schema_bytes);
+        let mut next_table = self.next_table;
+        let mut schema_bytes = self.schema_bytes;
         let schema = self.database_mut(database);
         for (name, columns) in tables {
             let count = schema.tables.len();
             if !schema.tables.contains_key(name) {
                 let checked = schema.validate_new_table(name).and_then(|()| {
-                    match count < MAX_TABLES_PER_DATABASE {
-                        true => Ok(()),
-                        false => Err(SchemaError::TooManyTables {
+                    if count < MAX_TABLES_PER_DATABASE {
+                        Ok(())
+                    } else {
+                        Err(SchemaError::TooManyTables {
                             database: database.clone(),
                             limit: MAX_TABLES_PER_DATABASE,
-                        }),
+                        })
                     }
                 });
                 if let Err(error) = checked {
@@ -111,7 +115,8 @@ impl ClusterState {
                 || TableSchema::new(TableId(next_table), id, name.clone()),
                 |t| TableSchema::clone(t),
             );
-            let (mut changed, mut conflicts) = (false, false);
+            let mut changed = false;
+            let mut conflicts = false;
             for column in columns {
                 match table.add(column, &routing_tag, column_limit) {
                     Ok(added) => changed |= added,
@@ -336,15 +341,14 @@ pub(crate) fn alterable_column(
 
 fn check_routing_tag(name: &str) -> Result<(), SchemaError> {
     validate_name("column", name)?;
-    match name == TIME_COLUMN {
-        true => {
-            let reason = "is reserved for the timestamp and cannot be the routing tag".to_owned();
-            Err(SchemaError::InvalidName {
-                object_kind: "column".to_owned(),
-                name: name.to_owned(),
-                reason,
-            })
-        }
-        false => Ok(()),
+    if name == TIME_COLUMN {
+        let reason = "is reserved for the timestamp and cannot be the routing tag".to_owned();
+        Err(SchemaError::InvalidName {
+            object_kind: "column".to_owned(),
+            name: name.to_owned(),
+            reason,
+        })
+    } else {
+        Ok(())
     }
 }

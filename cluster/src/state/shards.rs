@@ -81,7 +81,8 @@ impl ClusterState {
         }
         let added = replicas.iter().filter(|node| !expected.contains(node));
         self.reset_erasure_confirmations(added.copied());
-        let (from, to) = (expected.to_vec(), replicas.to_vec());
+        let from = expected.to_vec();
+        let to = replicas.to_vec();
         self.start_operation(ShardOperation {
             id: 0,
             kind: OperationKind::Move,
@@ -136,7 +137,8 @@ impl ClusterState {
         if range.version != version || at <= range.start || at > range.last {
             return CommandResult::PreconditionFailed;
         }
-        let (start, last) = (range.start, range.last);
+        let start = range.start;
+        let last = range.last;
         let child = child.unwrap_or_else(|| ShardId(self.next_shard_id()));
         Arc::make_mut(&mut self.splits).insert(
             shard,
@@ -153,7 +155,9 @@ impl ClusterState {
             .get(&shard)
             .map(|placement| placement.replicas.clone())
             .unwrap_or_default();
-        let (kind, from, state) = (OperationKind::Split, to.clone(), OperationState::Running);
+        let kind = OperationKind::Split;
+        let from = to.clone();
+        let state = OperationState::Running;
         self.start_operation(ShardOperation {
             id: 0,
             kind,
@@ -201,11 +205,9 @@ impl ClusterState {
         // have caught up.
         let old_holders: Vec<NodeId> = self.operations.possible_holders(shard).collect();
         if !old_holders.is_empty() {
-            let (kind, to, state) = (
-                OperationKind::Move,
-                replicas.clone(),
-                OperationState::Running,
-            );
+            let kind = OperationKind::Move;
+            let to = replicas.clone();
+            let state = OperationState::Running;
             self.start_operation(ShardOperation {
                 id: 0,
                 kind,

@@ -111,10 +111,8 @@ fn ids_are_never_reused() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
     add(&mut state, "t", &[("v", Some(ColumnType::F64))]);
-    let (database, table) = (
-        state.catalog.databases["d"].id,
-        state.catalog.databases["d"].tables["t"].id,
-    );
+    let database = state.catalog.databases["d"].id;
+    let table = state.catalog.databases["d"].tables["t"].id;
     let dropped = state.apply(&Command::DropDatabase {
         name: "d".into(),
         request_id: 7,
@@ -374,10 +372,8 @@ fn last_admin_token_is_protected_and_token_count_is_limited() {
     let revoke = |state: &mut ClusterState, name: &str| {
         state.apply(&Command::RevokeToken { name: name.into() })
     };
-    let (root, device) = (
-        token("root", Permission::Admin),
-        token("device", Permission::Write),
-    );
+    let root = token("root", Permission::Admin);
+    let device = token("device", Permission::Write);
     assert_eq!(create(&mut state, &root), CommandResult::Done);
     assert_eq!(create(&mut state, &device), CommandResult::Done);
     assert_eq!(create(&mut state, &device), CommandResult::Done);
@@ -657,7 +653,8 @@ fn ids_lost_in_recovery_are_never_reused() {
         panic!("the split must start")
     };
     assert_ne!(child, lost_child);
-    let (new, lost) = (ids(&state), ids(&lost));
+    let new = ids(&state);
+    let lost = ids(&lost);
     assert!(
         new.0
             .iter()

@@ -30,7 +30,8 @@ impl ClusterState {
                 limit: MAX_SCHEMA_BYTES,
             });
         }
-        let (database, mut table) = (database.name.clone(), TableSchema::clone(old));
+        let database = database.name.clone();
+        let mut table = TableSchema::clone(old);
         if let Err(error) = table.add_view(TableId(self.next_table), view.clone()) {
             return CommandResult::Schema(error);
         }
@@ -45,7 +46,8 @@ impl ClusterState {
         if let Some((database, state)) = self.catalog.table(id)
             && let Some(source) = &state.view_source
         {
-            let (database, mut table) = (database.name.clone(), TableSchema::clone(source));
+            let database = database.name.clone();
+            let mut table = TableSchema::clone(source);
             table.views.retain(|view| view.id != id);
             table.version += 1;
             self.replace_table(&database, table);

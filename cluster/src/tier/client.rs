@@ -108,7 +108,8 @@ impl ObjectClient for BlockingClient {
 
     fn read(&self, key: &str, range: Range<u64>) -> io::Result<Bytes> {
         let path = Path::parse(key).map_err(io::Error::other)?;
-        let (store, bytes) = (self.store.clone(), range.end - range.start);
+        let store = self.store.clone();
+        let bytes = range.end - range.start;
         self.run(bytes, async move { store.get_range(&path, range).await })
     }
 
@@ -117,7 +118,8 @@ impl ObjectClient for BlockingClient {
         if len > PART_BYTES {
             return self.write_parts(path, len, source);
         }
-        let (store, bytes) = (self.store.clone(), source(0, len as usize)?);
+        let store = self.store.clone();
+        let bytes = source(0, len as usize)?;
         self.run(len, async move {
             store.put(&path, bytes.into()).await.map(drop)
         })

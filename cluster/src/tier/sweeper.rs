@@ -112,7 +112,8 @@ impl ObjectSweeper {
             return;
         }
         let new_delays = || RetryDelays::new(POLL_INTERVAL, MAX_RETRY_DELAY);
-        let (mut next_full_sweep, mut delays) = (Instant::now(), new_delays());
+        let mut next_full_sweep = Instant::now();
+        let mut delays = new_delays();
         loop {
             let mut result = self.sweep_released().await;
             if result.is_ok() && Instant::now() >= next_full_sweep {
@@ -207,7 +208,8 @@ impl ObjectSweeper {
             return Ok(());
         }
         store.ensure_exists().await?;
-        let (objects, client) = (garbage.len(), store.client.clone());
+        let objects = garbage.len();
+        let client = store.client.clone();
         let deleted = stream::iter(garbage)
             .map(move |key: String| delete(client.clone(), key))
             .buffer_unordered(CONCURRENT_DELETES)
@@ -276,9 +278,10 @@ impl ObjectSweeper {
         let versions: Vec<(ShardId, Epoch)> = (map.ranges.iter())
             .map(|range| (range.shard, range.version))
             .collect();
-        match versions.is_empty() {
-            true => Err(Error::Unavailable("the cluster has no shards yet".into())),
-            false => Ok(versions),
+        if versions.is_empty() {
+            Err(Error::Unavailable("the cluster has no shards yet".into()))
+        } else {
+            Ok(versions)
         }
     }
 
@@ -350,9 +353,10 @@ impl ObjectSweeper {
         run_blocking(move || {
             store.remove_referenced_objects(&mut keys);
             // Check afterwards, because a split may begin at any time.
-            match store.is_splitting() || store.range().version != version {
-                true => Err(Error::RangeChanged { shard }),
-                false => Ok(keys),
+            if store.is_splitting() || store.range().version != version {
+                Err(Error::RangeChanged { shard })
+            } else {
+                Ok(keys)
             }
         })
         .await
@@ -407,7 +411,8 @@ async fn delete(client: Arc<dyn ObjectStore>, key: String) -> io::Result<()> {
 
 /// Returns the key and the path of every staged upload below `root`.
 fn find_partial_files(root: &std::path::Path) -> io::Result<Vec<(String, PathBuf)>> {
-    let (mut partial, mut dirs) = (Vec::new(), vec![root.to_owned()]);
+    let mut partial = Vec::new();
+    let mut dirs = vec![root.to_owned()];
     while let Some(dir) = dirs.pop() {
         let entries = match std::fs::read_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

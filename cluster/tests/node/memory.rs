@@ -8,10 +8,8 @@ const POINTS: i64 = 5_000;
 
 /// Returns the value of the node's memtable size metric.
 fn memtable_bytes(node: &Cluster) -> u64 {
-    let (mut registry, mut text) = (
-        prometheus_client::registry::Registry::default(),
-        String::new(),
-    );
+    let mut registry = prometheus_client::registry::Registry::default();
+    let mut text = String::new();
     node.metrics().register(&mut registry);
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
     text.lines()
@@ -32,7 +30,8 @@ async fn node_memtable_budget_triggers_flushes_before_the_shard_limit() {
     };
     let node = Cluster::start(options).await.unwrap();
     let table = create_table(&node).await;
-    let (mut peak_bytes, writes) = (0, 240);
+    let mut peak_bytes = 0;
+    let writes = 240;
     for sequence in 0..writes {
         let points: Vec<(i64, f64)> = (0..POINTS).map(|i| (sequence * POINTS + i, 1.0)).collect();
         let shard = ShardId(sequence as u32 % SHARDS);

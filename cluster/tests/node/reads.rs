@@ -9,7 +9,8 @@ async fn read_view_contains_all_previously_acknowledged_writes() {
     let disk = FaultInjectionFileSystem::new(1);
     let (node, table) = start_with_table(&disk).await;
     let writers = (0..8).map(|writer| {
-        let (node, table) = (node.clone(), table.clone());
+        let node = node.clone();
+        let table = table.clone();
         tokio::spawn(async move {
             let device = format!("d{writer}");
             for i in 0..60 {
@@ -50,7 +51,8 @@ async fn full_compaction_terminates_under_continuous_writes() {
         .await
         .unwrap();
     let flushing = tokio::spawn({
-        let (node, table) = (node.clone(), table.clone());
+        let node = node.clone();
+        let table = table.clone();
         async move {
             for i in 2.. {
                 node.router()
@@ -134,7 +136,8 @@ async fn chunked_write_is_atomic() {
             .sum::<usize>()
     };
     let writing = tokio::spawn({
-        let (node, large) = (node.clone(), shard_write(&table, 1, "d", &points));
+        let node = node.clone();
+        let large = shard_write(&table, 1, "d", &points);
         async move {
             node.router()
                 .write(SHARD, large)

@@ -31,7 +31,8 @@ async fn concurrent_conflicting_column_types_have_one_winner() {
         )
     };
     let (a, b) = tokio::join!(add_columns(ColumnType::F64), add_columns(ColumnType::I64));
-    let (a, b) = (a.unwrap(), b.unwrap());
+    let a = a.unwrap();
+    let b = b.unwrap();
     let winning_kind = table(&node).column("v").unwrap().kind;
     let (winner, loser) = if winning_kind == ColumnKind::Field(ColumnType::F64) {
         (a, b)

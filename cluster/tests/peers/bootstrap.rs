@@ -335,10 +335,8 @@ async fn sole_node_is_not_replaced_by_a_node_with_its_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_join_addresses_of_another_cluster_does_not_start() {
-    let (mut cluster, mut other) = (
-        TestCluster::new(&["storage"], 1),
-        TestCluster::new(&["storage"], 1),
-    );
+    let mut cluster = TestCluster::new(&["storage"], 1);
+    let mut other = TestCluster::new(&["storage"], 1);
     // Use a different seed. Otherwise both clusters would get the same id.
     other.hosts[0].starts = 100;
     cluster.start(&[0], Some(1)).await;

@@ -11,7 +11,8 @@ const SHARD: ShardId = ShardId(0);
 async fn three_replicas_with_one_file() -> (TestCluster, Arc<TableSchema>, FileMeta, Rows) {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     cluster
@@ -56,7 +57,8 @@ async fn corrupt_file_is_repaired_on_leader_and_follower() {
     let (cluster, table, file, rows) = three_replicas_with_one_file().await;
     let leader = cluster.wait_for_leader(SHARD).await;
     for i in [leader, (leader + 1) % 3] {
-        let (disk, path) = (&cluster.hosts[i].disk, file_path(&file));
+        let disk = &cluster.hosts[i].disk;
+        let path = file_path(&file);
         let intact = disk.bytes(&path);
         disk.flip_bit(&path, file.bytes / 3, 5);
         let error =
@@ -77,11 +79,9 @@ async fn corrupt_file_is_repaired_on_leader_and_follower() {
 async fn file_truncated_while_open_is_repaired() {
     let (cluster, table, file, rows) = three_replicas_with_one_file().await;
     let leader = cluster.wait_for_leader(SHARD).await;
-    let (node, disk, path) = (
-        cluster.node(leader),
-        &cluster.hosts[leader].disk,
-        file_path(&file),
-    );
+    let node = cluster.node(leader);
+    let disk = &cluster.hosts[leader].disk;
+    let path = file_path(&file);
     assert_eq!(read_local(node, &table).unwrap(), rows);
     disk.set_bytes(&path, disk.bytes(&path)[..10].to_vec());
     let error = read_local(node, &table).expect_err("corrupt data must not be served");
@@ -126,7 +126,8 @@ async fn many_corrupt_files_are_repaired_in_quick_succession() {
         tables.push(table);
     }
     let leader = cluster.wait_for_leader(SHARD).await;
-    let (node, disk) = (cluster.node(leader), &cluster.hosts[leader].disk);
+    let node = cluster.node(leader);
+    let disk = &cluster.hosts[leader].disk;
     node.maintenance_service().flush(None).await.unwrap();
     let files = node.status_service().files();
     assert_eq!(files.len(), tables.len());
@@ -233,14 +234,13 @@ async fn follower_with_a_corrupt_wal_is_reported_until_it_is_rebuilt() {
 async fn replica_that_fails_to_open_can_be_replaced() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.start(&[0, 1, 2, 3], Some(4)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let node = cluster.node(leader).clone();
-    let (ids, original) = (
-        [0, 1, 2, 3].map(|i| cluster.node(i).node_id()),
-        node.metadata().replicas(SHARD),
-    );
+    let ids = [0, 1, 2, 3].map(|i| cluster.node(i).node_id());
+    let original = node.metadata().replicas(SHARD);
     let corrupt = (0..4)
         .find(|i| *i != leader && original.contains(&ids[*i]))
         .expect("three nodes have a replica");

@@ -34,7 +34,8 @@ impl TestCluster {
 async fn start_with_file_and_memtable() -> (TestCluster, Arc<TableSchema>, Rows) {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     cluster
         .node(0)
@@ -52,7 +53,8 @@ async fn follower_that_cannot_fetch_files_applies_backpressure() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.flush_bytes = 16 << 10;
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     let leader = cluster.wait_for_leader(SHARD).await;
     let full = (leader + 1) % 3;
     let used: u64 = cluster.hosts[full]
@@ -101,13 +103,12 @@ async fn follower_resumes_after_its_missing_files_are_compacted() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.flush_bytes = 16 << 10;
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     let leader = cluster.wait_for_leader(SHARD).await;
-    let (lagging, other, node) = (
-        (leader + 1) % 3,
-        (leader + 2) % 3,
-        cluster.node(leader).clone(),
-    );
+    let lagging = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
+    let node = cluster.node(leader).clone();
     cluster
         .blocked_downloads
         .send_modify(|blocked| _ = blocked.insert(cluster.node(lagging).node_id().to_string()));
@@ -227,9 +228,11 @@ async fn unresponsive_follower_does_not_block_wal_purging() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     (cluster.flush_bytes, cluster.retained_log_bytes) = (1 << 20, 0);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     let leader = cluster.wait_for_leader(SHARD).await;
-    let (unresponsive, node) = ((leader + 1) % 3, cluster.node(leader).clone());
+    let unresponsive = (leader + 1) % 3;
+    let node = cluster.node(leader).clone();
     cluster.set_connectivity(|_, to| to != unresponsive);
     let points: Vec<(i64, f64)> = (0..20_000)
         .map(|time| (time, (time as f64).sin()))
@@ -262,7 +265,9 @@ async fn flush_completes_across_a_leader_change() {
         let leader = cluster.wait_for_leader(SHARD).await;
         write_points(&nodes[leader], &table, round, 0..10, &mut rows).await;
         let flushes = (0..3).map(|i| {
-            let (nodes, table, written) = (&nodes, table.id, rows.len() as u64);
+            let nodes = &nodes;
+            let table = table.id;
+            let written = rows.len() as u64;
             async move {
                 nodes[i]
                     .maintenance_service()
@@ -296,11 +301,9 @@ async fn flush_completes_across_a_leader_change() {
 async fn table_flush_includes_entries_not_yet_applied() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, other, node) = (
-        cluster.create_table().await,
-        cluster.create_table_named("watch").await,
-        cluster.node(0).clone(),
-    );
+    let table = cluster.create_table().await;
+    let other = cluster.create_table_named("watch").await;
+    let node = cluster.node(0).clone();
     let points: Vec<(i64, f64)> = (0..30_000).map(|time| (time, 0.5)).collect();
     for (sequence, table) in [&other, &other, &other, &table].into_iter().enumerate() {
         node.router()
@@ -412,7 +415,8 @@ async fn no_repeated_seal_when_the_wal_cannot_shrink() {
     let mut cluster = TestCluster::new(&["storage"], 1);
     (cluster.flush_bytes, cluster.retained_log_bytes) = (16 << 10, 0);
     cluster.start(&[0], Some(1)).await;
-    let (table, node) = (cluster.create_table().await, cluster.node(0));
+    let table = cluster.create_table().await;
+    let node = cluster.node(0);
     let points: Vec<(i64, f64)> = (0..10_000)
         .map(|time| (time, (time as f64).sin()))
         .collect();

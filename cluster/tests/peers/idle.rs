@@ -16,7 +16,8 @@ fn terms(cluster: &TestCluster) -> Vec<Term> {
 async fn start_idle_cluster(shards: u32) -> (TestCluster, Arc<TableSchema>, Rows) {
     let mut cluster = TestCluster::new(&["storage"; 3], shards);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     // A shard may first return to its preferred leader.
     wait_for("a period without elections", || async {
@@ -55,7 +56,8 @@ async fn silent_leader_of_an_idle_shard_is_replaced_and_serves_no_reads() {
     let leader = cluster.wait_for_leader(ShardId(0)).await;
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     cluster.partition(&[&[leader], &others]);
-    let (follower, old_leader) = (cluster.node(others[0]), cluster.node(leader));
+    let follower = cluster.node(others[0]);
+    let old_leader = cluster.node(leader);
     wait_for("a new leader", || async {
         (follower.router().leader(ShardId(0))).filter(|node| *node != old_leader.node_id())
     })

@@ -92,18 +92,17 @@ async fn writes_waiting_for_a_leader_share_their_probes() {
     const WRITES: usize = 300;
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
-    let (shard, table, node) = (
-        ShardId(0),
-        cluster.create_table().await,
-        cluster.node(3).clone(),
-    );
+    let shard = ShardId(0);
+    let table = cluster.create_table().await;
+    let node = cluster.node(3).clone();
     cluster.kill(1);
     cluster.kill(2);
     wait_for("the last replica to lose leadership", || async {
         cluster.node(0).router().read(shard).await.err()
     })
     .await;
-    let (before, start) = (cluster.status_probes.load(Relaxed), Instant::now());
+    let before = cluster.status_probes.load(Relaxed);
+    let start = Instant::now();
     let writes = (0..WRITES).map(|i| {
         node.router().write(
             shard,
@@ -117,10 +116,8 @@ async fn writes_waiting_for_a_leader_share_their_probes() {
     assert!(results.iter().all(Result::is_err) && !node.router().is_stalled(shard));
     // Each write probes four times itself, and one of them probes every 20 ms. The margin covers
     // the nodes' background probes.
-    let (probes, limit) = (
-        cluster.status_probes.load(Relaxed) - before,
-        4 * WRITES + start.elapsed().as_millis() as usize / 20,
-    );
+    let probes = cluster.status_probes.load(Relaxed) - before;
+    let limit = 4 * WRITES + start.elapsed().as_millis() as usize / 20;
     assert!(probes <= 2 * limit, "{probes} probes");
 }
 
@@ -129,7 +126,8 @@ async fn writes_waiting_for_a_leader_share_their_probes() {
 async fn cordoned_node_gets_no_leadership_until_it_restarts() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 2);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (shard, other) = (ShardId(0), ShardId(1));
+    let shard = ShardId(0);
+    let other = ShardId(1);
     let preferred_leader = |cluster: &TestCluster, shard| {
         (0..3)
             .find(|i| cluster.node(*i).node_id() == cluster.node(0).metadata().replicas(shard)[0])
@@ -141,10 +139,8 @@ async fn cordoned_node_gets_no_leadership_until_it_restarts() {
         })
         .await;
     };
-    let (cordoned, other_leader) = (
-        preferred_leader(&cluster, shard),
-        preferred_leader(&cluster, other),
-    );
+    let cordoned = preferred_leader(&cluster, shard);
+    let other_leader = preferred_leader(&cluster, other);
     assert_ne!(cordoned, other_leader);
     wait_for_leader(&cluster, shard, cordoned).await;
     wait_for_leader(&cluster, other, other_leader).await;
@@ -185,11 +181,15 @@ async fn cordoned_node_gets_no_leadership_until_it_restarts() {
 async fn node_is_ready_only_after_catching_up() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
+    let shard = ShardId(0);
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let leader = cluster.wait_for_leader(shard).await;
-    let (offline, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let (id, client) = (cluster.node(offline).node_id(), cluster.node(other).clone());
+    let offline = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
+    let id = cluster.node(offline).node_id();
+    let client = cluster.node(other).clone();
     cluster.kill(offline);
     write_points(cluster.node(leader), &table, 1, 0..40, &mut rows).await;
 
@@ -228,7 +228,9 @@ async fn node_is_ready_only_after_catching_up() {
 async fn quickly_restarted_leader_reads_all_acknowledged_writes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
-    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
+    let shard = ShardId(0);
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     for round in 0..5 {
         write_points(cluster.node(3), &table, round, 0..40, &mut rows).await;
         let leader = cluster.wait_for_leader(shard).await;
@@ -261,9 +263,11 @@ async fn reads_are_linearizable_during_leadership_transfers() {
     const ROUNDS: i64 = 20;
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (shard, table) = (ShardId(0), cluster.create_table().await);
+    let shard = ShardId(0);
+    let table = cluster.create_table().await;
     let nodes: Vec<_> = (0..3).map(|i| cluster.node(i).clone()).collect();
-    let (acknowledged, reads_done) = (watch::Sender::new(0), AtomicUsize::new(0));
+    let acknowledged = watch::Sender::new(0);
+    let reads_done = AtomicUsize::new(0);
     let writing = async {
         let mut rows = Rows::new();
         for round in 0..ROUNDS {
@@ -324,7 +328,8 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
         .sum();
     cluster.hosts[full].disk.set_capacity(used);
     // Write more than the follower's preallocated WAL segments can hold.
-    let (mut round, node) = (1, cluster.node(leader).clone());
+    let mut round = 1;
+    let node = cluster.node(leader).clone();
     let follower_rows = |cluster: &TestCluster| {
         scan_rows(
             &cluster
@@ -405,15 +410,15 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
 async fn leader_with_a_stalled_disk_steps_down_until_it_recovers() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows, shard) = (cluster.create_table().await, Rows::new(), ShardId(0));
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
+    let shard = ShardId(0);
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let preferred = (0..3)
         .find(|&i| cluster.node(i).node_id() == cluster.node(i).metadata().replicas(shard)[0])
         .unwrap();
-    let (node, other) = (
-        cluster.node(preferred).clone(),
-        cluster.node((preferred + 1) % 3),
-    );
+    let node = cluster.node(preferred).clone();
+    let other = cluster.node((preferred + 1) % 3);
     let preferred_is_leader = async || cluster.wait_for_leader(shard).await == preferred;
     wait_for("the preferred leader to be elected", || async {
         preferred_is_leader().await.then_some(())
@@ -450,7 +455,9 @@ async fn leader_with_a_stalled_disk_steps_down_until_it_recovers() {
 async fn leader_without_inbound_connectivity_steps_down() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows, shard) = (cluster.create_table().await, Rows::new(), ShardId(0));
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
+    let shard = ShardId(0);
     let firewalled = cluster.wait_for_leader(shard).await;
     cluster.hosts[firewalled]
         .running
@@ -459,10 +466,8 @@ async fn leader_without_inbound_connectivity_steps_down() {
         .shutdown_tx
         .send(true)
         .unwrap();
-    let (firewalled_id, other) = (
-        cluster.node(firewalled).node_id(),
-        cluster.node((firewalled + 1) % 3),
-    );
+    let firewalled_id = cluster.node(firewalled).node_id();
+    let other = cluster.node((firewalled + 1) % 3);
     wait_for("a new leader", || async {
         other
             .router()
@@ -593,7 +598,8 @@ async fn leader_with_a_full_disk_steps_down() {
 async fn follower_whose_raft_task_has_panicked_is_reported() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     let leader = cluster.wait_for_leader(ShardId(0)).await;
     let follower = &cluster.hosts[(leader + 1) % 3];
     follower.should_panic.store(true, Relaxed);
@@ -616,7 +622,9 @@ async fn follower_whose_raft_task_has_panicked_is_reported() {
 async fn leader_that_is_out_of_inodes_steps_down() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows, shard) = (cluster.create_table().await, Rows::new(), ShardId(0));
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
+    let shard = ShardId(0);
     write_points(cluster.node(0), &table, 0, 0..10, &mut rows).await;
     let full = cluster.wait_for_leader(shard).await;
     cluster.hosts[full].disk.fail_file_creation(
@@ -639,7 +647,8 @@ async fn leader_that_is_out_of_inodes_steps_down() {
 async fn concurrent_requests_for_a_file_download_it_once() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     let leader = cluster.wait_for_leader(ShardId(0)).await;
     let slow = (leader + 1) % 3;
     cluster
@@ -724,7 +733,9 @@ async fn member_behind_the_purged_log_catches_up_from_files() {
 async fn only_the_quorum_side_of_a_partition_acknowledges_writes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3, 4], Some(3)).await;
-    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
+    let shard = ShardId(0);
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(3), &table, 0, 0..40, &mut rows).await;
 
     // Isolate the leader together with an ingest node that has not noticed the partition.
@@ -813,7 +824,8 @@ async fn leader_probe_does_no_disk_io_on_the_rpc_thread() {
 async fn leader_partitioned_during_a_flush_can_shut_down() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let leader = cluster.wait_for_leader(ShardId(0)).await;
     let node = cluster.node(leader).clone();
@@ -832,7 +844,8 @@ async fn leader_partitioned_during_a_flush_can_shut_down() {
 async fn shutdown_with_a_write_in_flight_is_not_a_replica_failure() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (shard, table) = (ShardId(0), cluster.create_table().await);
+    let shard = ShardId(0);
+    let table = cluster.create_table().await;
     let leader = cluster.wait_for_leader(shard).await;
     let node = cluster.node(leader).clone();
     write_points(&node, &table, 0, 0..1, &mut Rows::new()).await;
@@ -860,14 +873,17 @@ async fn shutdown_with_a_write_in_flight_is_not_a_replica_failure() {
 async fn heartbeats_of_a_deposed_leader_do_not_reset_staleness() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
+    let shard = ShardId(0);
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 1, 0..1, &mut rows).await;
     for i in 0..3 {
         // The follower would not vote for a candidate that is missing one of its entries.
         wait_for_rows(cluster.node(i), &table, &rows).await;
     }
     let old = cluster.wait_for_leader(shard).await;
-    let (new, follower) = ((old + 1) % 3, (old + 2) % 3);
+    let new = (old + 1) % 3;
+    let follower = (old + 2) % 3;
     cluster.set_connectivity(|from, to| (from, to) == (new, follower));
     let [at_old, at_new, at_follower] = [old, new, follower].map(|i| cluster.node(i).clone());
     wait_for("another leader", || async {
@@ -910,7 +926,9 @@ async fn staleness_grows_when_the_leader_loses_its_quorum() {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.replicas = Some(5);
     cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
-    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
+    let shard = ShardId(0);
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..1, &mut rows).await;
     let leader = cluster.wait_for_leader(shard).await;
     let others: Vec<usize> = (1..5).map(|i| (leader + i) % 5).collect();
@@ -935,7 +953,8 @@ async fn staleness_grows_when_the_leader_loses_its_quorum() {
 async fn empty_disk_under_an_old_name_is_a_new_replica() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 2);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     for round in 0..3 {
         write_points(cluster.node(0), &table, round, 0..40, &mut rows).await;
         let old = cluster.node(2).node_id();

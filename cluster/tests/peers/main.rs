@@ -175,7 +175,8 @@ impl TestCluster {
 
     fn options(&self, i: usize, bootstrap_expect: Option<u32>) -> ClusterOptions {
         let host = &self.hosts[i];
-        let (open_gate, listing_threads) = (self.open_gate.clone(), self.listing_threads.clone());
+        let open_gate = self.open_gate.clone();
+        let listing_threads = self.listing_threads.clone();
         let disk = SlowDisk {
             disk: host.disk.clone(),
             open_gate,
@@ -260,24 +261,19 @@ impl TestCluster {
     fn listen(&self, i: usize, server: Arc<PeerServer>) -> watch::Sender<bool> {
         let listener = TcpListener::from_std(self.hosts[i].listener.try_clone().unwrap()).unwrap();
         let (shutdown_tx, shutdown_rx) = watch::channel(false);
-        let (cut_links, file_requests_to_fail, blocked_downloads) = (
-            self.cut_links.clone(),
-            self.file_requests_to_fail.clone(),
-            self.blocked_downloads.clone(),
-        );
-        let (drop_status_probes, delayed_links, authenticator) = (
-            self.drop_status_probes.clone(),
-            self.delayed_links.clone(),
-            server.clone(),
-        );
-        let (download_delay, status_probes) = (self.download_delay, self.status_probes.clone());
+        let cut_links = self.cut_links.clone();
+        let file_requests_to_fail = self.file_requests_to_fail.clone();
+        let blocked_downloads = self.blocked_downloads.clone();
+        let drop_status_probes = self.drop_status_probes.clone();
+        let delayed_links = self.delayed_links.clone();
+        let authenticator = server.clone();
+        let download_delay = self.download_delay;
+        let status_probes = self.status_probes.clone();
         let handler = move |request: http::Request<hyper::body::Incoming>| {
-            let (server, cut_links, file_requests_to_fail, mut blocked) = (
-                server.clone(),
-                cut_links.clone(),
-                file_requests_to_fail.clone(),
-                blocked_downloads.subscribe(),
-            );
+            let server = server.clone();
+            let cut_links = cut_links.clone();
+            let file_requests_to_fail = file_requests_to_fail.clone();
+            let mut blocked = blocked_downloads.subscribe();
             let is_status_probe = request.uri().path().ends_with("/leader");
             status_probes.fetch_add(usize::from(is_status_probe), Relaxed);
             let should_drop = drop_status_probes.load(Relaxed) && is_status_probe;
@@ -670,10 +666,8 @@ async fn write_points(
 
 /// Returns a request that scans all rows of `table`.
 fn full_scan(table: &Arc<TableSchema>) -> ScanRequest {
-    let (device, celsius) = (
-        table.column("device_id").unwrap().id,
-        table.column("celsius").unwrap().id,
-    );
+    let device = table.column("device_id").unwrap().id;
+    let celsius = table.column("celsius").unwrap().id;
     ScanRequest {
         table: table.clone(),
         projection: vec![

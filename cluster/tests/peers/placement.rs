@@ -145,10 +145,8 @@ async fn shard_moved_back_to_its_initial_node_is_not_bootstrapped_again() {
     cluster.start(&[1], None).await;
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
-    let (shard, ids) = (
-        ShardId(0),
-        [cluster.node(0).node_id(), cluster.node(1).node_id()],
-    );
+    let shard = ShardId(0);
+    let ids = [cluster.node(0).node_id(), cluster.node(1).node_id()];
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     for (round, (from, to)) in [(0, 1), (1, 0), (0, 1), (1, 0)].into_iter().enumerate() {
         cluster
@@ -192,7 +190,9 @@ async fn running_query_completes_after_its_shard_moves_away() {
     cluster.replicas = Some(1);
     cluster.start(&[0], Some(1)).await;
     cluster.start(&[1], None).await;
-    let (shard, table, node) = (ShardId(0), cluster.create_table().await, cluster.node(0));
+    let shard = ShardId(0);
+    let table = cluster.create_table().await;
+    let node = cluster.node(0);
     node.router()
         .write(
             shard,
@@ -258,7 +258,8 @@ async fn replica_is_removed_only_after_its_replacement_has_all_files() {
     cluster.replicas = Some(1);
     cluster.start(&[0], Some(1)).await;
     cluster.start(&[1], None).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     cluster
         .node(0)
@@ -302,7 +303,9 @@ async fn replica_is_removed_only_after_its_replacement_has_all_files() {
 async fn departing_leader_transfers_to_the_first_complete_replica() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.start(&[0, 1, 2, 3], Some(4)).await;
-    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
+    let shard = ShardId(0);
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let leader = wait_for("the preferred leader to be elected", || async {
         let leader = cluster.wait_for_leader(shard).await;
@@ -357,10 +360,8 @@ async fn status_reports_actual_replicas_not_the_target_placement() {
     let shard = ShardId(0);
     let holder = cluster.wait_for_leader(shard).await;
     let [offline, other] = [1, 2].map(|i| (holder + i) % 4);
-    let (from, to) = (
-        cluster.node(holder).node_id(),
-        cluster.node(offline).node_id(),
-    );
+    let from = cluster.node(holder).node_id();
+    let to = cluster.node(offline).node_id();
     cluster.kill(offline);
     wait_for("the move to be committed", || async {
         cluster
@@ -506,16 +507,15 @@ async fn replicas_of_a_dead_node_are_rebuilt_despite_stalled_moves() {
     // stall timeout.
     cluster.dead_node_timeout = Duration::from_secs(5);
     cluster.start(&[0, 1, 2, 3], Some(4)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let disk = &cluster.hosts[4].disk;
     disk.set_capacity(3 << 20);
     disk.fail_file_creation("/data/shards".as_ref(), std::io::ErrorKind::StorageFull);
     cluster.start(&[4], None).await;
-    let (small, nodes) = (
-        cluster.node(4).node_id(),
-        [0, 1, 2].map(|i| cluster.node(i).clone()),
-    );
+    let small = cluster.node(4).node_id();
+    let nodes = [0, 1, 2].map(|i| cluster.node(i).clone());
     for &shard in &nodes[0].metadata().shards()[..2] {
         wait_for("a move to the new node", || async {
             let original = nodes[0].metadata().replicas(shard);
@@ -565,10 +565,8 @@ async fn replicas_of_a_dead_node_avoid_a_full_disk() {
     // This node has the lowest id, so it would be chosen among equally loaded nodes.
     cluster.hosts[4].disk.set_capacity(3 << 20);
     cluster.start(&[4], None).await;
-    let (small, shard) = (
-        cluster.node(4).node_id(),
-        cluster.node(4).metadata().shards()[0],
-    );
+    let small = cluster.node(4).node_id();
+    let shard = cluster.node(4).metadata().shards()[0];
     let node = cluster.node(4).clone();
     assert!(
         node.metadata()
@@ -683,7 +681,8 @@ async fn nodes_that_lose_the_storage_role_release_their_replicas() {
     let mut cluster = TestCluster::new(&["storage"; 4], 2);
     cluster.start(&[0, 1, 2], Some(3)).await;
     cluster.start(&[3], None).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     for i in [0, 1] {
         cluster.kill(i);
@@ -894,16 +893,16 @@ async fn recovery_does_not_remove_a_replica_that_is_still_opening() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.replicas = Some(2);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
+    let table = cluster.create_table().await;
+    let shard = ShardId(0);
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let holder_ids = cluster.node(0).metadata().replicas(shard);
     let other = (0..3)
         .find(|i| !holder_ids.contains(&cluster.node(*i).node_id()))
         .expect("one of the three nodes has no replica");
-    let (holders, client) = (
-        [(other + 1) % 3, (other + 2) % 3],
-        cluster.node(other).clone(),
-    );
+    let holders = [(other + 1) % 3, (other + 2) % 3];
+    let client = cluster.node(other).clone();
     for i in holders {
         cluster.kill(i);
     }
@@ -948,7 +947,8 @@ async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.replicas = Some(1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, shard) = (cluster.create_table().await, ShardId(0));
+    let table = cluster.create_table().await;
+    let shard = ShardId(0);
     write_points(cluster.node(0), &table, 0, 0..40, &mut Rows::new()).await;
     cluster
         .node(0)
@@ -957,7 +957,8 @@ async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
         .await
         .unwrap();
     let from = cluster.wait_for_leader(shard).await;
-    let (to, client) = ((from + 1) % 3, cluster.node((from + 2) % 3).clone());
+    let to = (from + 1) % 3;
+    let client = cluster.node((from + 2) % 3).clone();
     let [source, destination] = [from, to].map(|i| cluster.node(i).node_id());
     cluster
         .blocked_downloads
@@ -1000,7 +1001,8 @@ async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
 async fn recovered_replica_serves_no_partial_data() {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
-    let (table, shard) = (cluster.create_table().await, ShardId(0));
+    let table = cluster.create_table().await;
+    let shard = ShardId(0);
     let dead: Vec<usize> = (0..5)
         .filter(|i| {
             cluster
@@ -1049,7 +1051,8 @@ async fn recovered_replica_serves_no_partial_data() {
 async fn wiped_replica_rejoins_with_a_new_id() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     for round in 1..3 {
         let leader = cluster.wait_for_leader(ShardId(0)).await;
@@ -1071,7 +1074,8 @@ async fn wiped_replica_rejoins_with_a_new_id() {
             (scan_rows(&node.router().read_stale(ShardId(0)).ok()?.0, &table) == rows).then_some(())
         })
         .await;
-        let (client, id) = (cluster.node(others[0]).clone(), node.node_id());
+        let client = cluster.node(others[0]).clone();
+        let id = node.node_id();
         wait_for("the replica to become a voter under its new id", || async {
             let peers = client.peers().expect("node has peers");
             let status = peers
@@ -1113,10 +1117,12 @@ async fn wiped_replica_rejoins_with_a_new_id() {
 async fn wiped_replica_does_not_acknowledge_for_its_predecessor() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let old = cluster.wait_for_leader(ShardId(0)).await;
-    let (wiped, offline) = ((old + 1) % 3, (old + 2) % 3);
+    let wiped = (old + 1) % 3;
+    let offline = (old + 2) % 3;
     cluster.partition(&[&[old], &[wiped, offline]]);
     write_points(cluster.node(offline), &table, 1, 0..40, &mut rows).await;
     cluster.kill(offline);
@@ -1158,7 +1164,8 @@ async fn missing_sole_replica_is_not_recreated_empty() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.replicas = Some(1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let victim = cluster.wait_for_leader(ShardId(0)).await;
     cluster.kill(victim);

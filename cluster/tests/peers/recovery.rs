@@ -35,7 +35,8 @@ async fn add_table(node: &Cluster, name: &str) -> cluster::Result<Arc<TableSchem
 async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
     let mut cluster = TestCluster::new(&["storage"; 5], 2);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     cluster
         .node(0)
@@ -153,7 +154,8 @@ async fn removed_members_with_their_own_quorum_stop_after_the_partition_heals() 
         add_table(&other_side, "lost").await.ok()
     })
     .await;
-    let (survivor, ingest) = (cluster.node(0).clone(), cluster.node(3).clone());
+    let survivor = cluster.node(0).clone();
+    let ingest = cluster.node(3).clone();
     let recovered = wait_for("the other side to be unreachable", || async {
         survivor.recovery().recover_metadata().await.ok()
     })
@@ -188,7 +190,8 @@ async fn removed_members_with_their_own_quorum_stop_after_the_partition_heals() 
 async fn offline_recovery_lets_a_stopped_node_start_without_peers() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     wait_for_rows(cluster.node(0), &table, &rows).await;
     for i in 0..3 {
@@ -277,7 +280,8 @@ impl TestCluster {
         &mut self,
         before: &FaultInjectionFileSystem,
     ) -> Arc<Cluster> {
-        let (disk, data_dir) = (self.hosts[0].disk.kill(), PathBuf::from("/data"));
+        let disk = self.hosts[0].disk.kill();
+        let data_dir = PathBuf::from("/data");
         disk.remove_dir_all(&data_dir.join("meta")).unwrap();
         for (path, _) in before
             .files()
@@ -302,7 +306,8 @@ impl TestCluster {
 async fn splits_lost_by_the_metadata_are_restored() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let before = cluster.hosts[0].disk.kill();
     let mut children = Vec::new();
@@ -354,7 +359,8 @@ async fn splits_lost_by_the_metadata_are_restored() {
 async fn shards_with_a_newer_schema_than_the_metadata_remain_usable() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let before = cluster.hosts[0].disk.kill();
 
@@ -377,7 +383,8 @@ async fn shards_with_a_newer_schema_than_the_metadata_remain_usable() {
         .unwrap()
         .tables
         .clone();
-    let (newer, lost) = (&tables[TABLE], &tables["lost"]);
+    let newer = &tables[TABLE];
+    let lost = &tables["lost"];
     assert!(newer.version > table.version);
     write_points(&node, lost, 1, 0..40, &mut Rows::new()).await;
     write_points(&node, newer, 2, 0..40, &mut rows).await;
@@ -440,7 +447,9 @@ async fn two_of_five_members_recover_together() {
 async fn start_with_lagging_replica() -> (TestCluster, Arc<TableSchema>, Rows, usize, [usize; 2]) {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
-    let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
+    let table = cluster.create_table().await;
+    let shard = ShardId(0);
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     cluster
         .node(0)
@@ -527,7 +536,8 @@ async fn recovered_replica_rewrites_files_lost_with_its_peers() {
 async fn replica_with_missing_files_recovers_both_halves_of_a_split() {
     let (mut cluster, table, mut rows, lagging, [leader, other]) =
         start_with_lagging_replica().await;
-    let (shard, node) = (ShardId(0), cluster.node(lagging).clone());
+    let shard = ShardId(0);
+    let node = cluster.node(lagging).clone();
     cluster.kill(other);
     let child = wait_for("the split to be committed", || async {
         node.placement_service().split_shard(shard, None).await.ok()
@@ -584,7 +594,9 @@ async fn replica_with_missing_files_recovers_both_halves_of_a_split() {
 async fn requested_split_completes_after_its_shard_is_recovered() {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
-    let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
+    let table = cluster.create_table().await;
+    let shard = ShardId(0);
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     let replicas = cluster.node(0).metadata().replicas(shard);
     let holders: Vec<usize> = (0..5)
@@ -661,11 +673,13 @@ async fn move_to(cluster: &TestCluster, client: usize, shard: ShardId, to: Vec<m
 async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
     let mut cluster = TestCluster::new(&["storage"; 7], 1);
     cluster.start(&[0, 1, 2, 3, 4, 5, 6], Some(7)).await;
-    let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
+    let table = cluster.create_table().await;
+    let shard = ShardId(0);
+    let mut rows = Rows::new();
     let ids: Vec<_> = (0..7).map(|i| cluster.node(i).node_id()).collect();
     let (holders, others) = holders_and_others(&cluster, shard);
-    let ([removed, stays, survivor], [added, client]) =
-        ([holders[0], holders[1], holders[2]], [others[0], others[1]]);
+    let [removed, stays, survivor] = [holders[0], holders[1], holders[2]];
+    let [added, client] = [others[0], others[1]];
     write_points(cluster.node(client), &table, 0, 0..40, &mut rows).await;
     wait_for_rows(cluster.node(survivor), &table, &rows).await;
     cluster.kill(survivor);
@@ -740,13 +754,14 @@ async fn caught_up_learner_survives_recovery() {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.replicas = Some(2);
     cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
-    let (table, shard, mut rows) = (cluster.create_table().await, ShardId(0), Rows::new());
+    let table = cluster.create_table().await;
+    let shard = ShardId(0);
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
-    let ((holders, others), leader) = (
-        holders_and_others(&cluster, shard),
-        cluster.wait_for_leader(shard).await,
-    );
-    let (node, offline) = (cluster.node(others[0]).clone(), others[1]);
+    let (holders, others) = holders_and_others(&cluster, shard);
+    let leader = cluster.wait_for_leader(shard).await;
+    let node = cluster.node(others[0]).clone();
+    let offline = others[1];
     // No learner is promoted until all learners have caught up.
     let to = [leader, others[0], offline].map(|i| cluster.node(i).node_id());
     cluster.kill(offline);
@@ -781,7 +796,8 @@ async fn caught_up_learner_survives_recovery() {
 async fn new_node_is_not_reported_as_leader_in_place_of_its_namesake() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, shard) = (cluster.create_table().await, ShardId(0));
+    let table = cluster.create_table().await;
+    let shard = ShardId(0);
     write_points(cluster.node(0), &table, 0, 0..40, &mut Rows::new()).await;
     let leader = cluster.wait_for_leader(shard).await;
     let follower = (leader + 1) % 3;

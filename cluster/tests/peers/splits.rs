@@ -128,7 +128,8 @@ async fn split_completes_despite_slow_flushes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.download_delay = Duration::from_secs(6);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..4, &mut rows).await;
     let child = cluster
         .node(0)
@@ -136,7 +137,8 @@ async fn split_completes_despite_slow_flushes() {
         .split_shard(ShardId(0), None)
         .await
         .unwrap();
-    let (mut round, start) = (0, tokio::time::Instant::now());
+    let mut round = 0;
+    let start = tokio::time::Instant::now();
     while cluster.node(0).shard_map().range_of_shard(child).is_none() {
         assert!(start.elapsed() < TIMEOUT, "the split never happened");
         round += 1;
@@ -321,12 +323,11 @@ async fn flush_covers_a_shard_missing_from_a_stale_shard_map() {
     let mut cluster = TestCluster::new(&["storage", "query"], 1);
     cluster.start(&[0], Some(1)).await;
     cluster.start(&[1], None).await;
-    let (table, mut rows) = (cluster.create_table().await, Rows::new());
-    let (storage, query_node, delayed_links) = (
-        cluster.node(0).clone(),
-        cluster.node(1).clone(),
-        cluster.delayed_links.clone(),
-    );
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
+    let storage = cluster.node(0).clone();
+    let query_node = cluster.node(1).clone();
+    let delayed_links = cluster.delayed_links.clone();
     delayed_links.send_replace(HashSet::from([(query_node.node_id().to_string(), 0)]));
     let child = storage
         .placement_service()
@@ -361,7 +362,9 @@ async fn split_succeeds_during_a_replica_move() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.replicas = Some(2);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let (shard, table, mut rows) = (ShardId(0), cluster.create_table().await, Rows::new());
+    let shard = ShardId(0);
+    let table = cluster.create_table().await;
+    let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     cluster
         .node(0)
@@ -369,10 +372,8 @@ async fn split_succeeds_during_a_replica_move() {
         .flush(None)
         .await
         .unwrap();
-    let (leader, original) = (
-        cluster.wait_for_leader(shard).await,
-        cluster.node(0).metadata().replicas(shard),
-    );
+    let leader = cluster.wait_for_leader(shard).await;
+    let original = cluster.node(0).metadata().replicas(shard);
     let has_replica = |i: &usize| original.contains(&cluster.node(*i).node_id());
     let source = (0..3)
         .find(|i| *i != leader && has_replica(i))
@@ -401,11 +402,9 @@ async fn split_succeeds_during_a_replica_move() {
 
     // If the range is split before the departing replica is removed, withhold the files that it
     // needs to bootstrap the child until it has been removed.
-    let (leader_node, source_node, task_blocked) = (
-        cluster.node(leader).clone(),
-        cluster.node(source).clone(),
-        blocked.clone(),
-    );
+    let leader_node = cluster.node(leader).clone();
+    let source_node = cluster.node(source).clone();
+    let task_blocked = blocked.clone();
     let blocker = tokio::spawn(async move {
         while leader_node
             .router()
@@ -477,7 +476,8 @@ fn large_request(node: &Cluster, table: &TableSchema) -> BTreeMap<ShardId, Shard
 async fn large_idempotent_request_is_deduplicated_after_a_split() {
     let mut cluster = TestCluster::new(&["ingest,storage,query"], 1);
     cluster.start(&[0], Some(1)).await;
-    let (node, table) = (cluster.node(0).clone(), cluster.create_table().await);
+    let node = cluster.node(0).clone();
+    let table = cluster.create_table().await;
     let send = || async {
         for (shard, request) in large_request(&node, &table) {
             assert!(matches!(
@@ -510,9 +510,10 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
     for while_serving in [false, true] {
         let (mut cluster, table, mut rows) = three_nodes_with_one_shard().await;
         let shard = ShardId(0);
-        let corrupt = match while_serving {
-            true => cluster.corrupt_leader_wal(shard, &table).await,
-            false => (cluster.wait_for_leader(shard).await + 1) % 3,
+        let corrupt = if while_serving {
+            cluster.corrupt_leader_wal(shard, &table).await
+        } else {
+            (cluster.wait_for_leader(shard).await + 1) % 3
         };
         if !while_serving {
             cluster.kill(corrupt);
@@ -579,7 +580,8 @@ async fn reads_during_a_split_see_each_row_exactly_once() {
         .await
         .unwrap();
     let nodes: Vec<_> = (0..3).map(|i| cluster.node(i).clone()).collect();
-    let (mut reads, mut reads_after_split) = (0, 0);
+    let mut reads = 0;
+    let mut reads_after_split = 0;
     while reads_after_split < 3 {
         // Read like a query: use one shard map for all shards, and retry if a range has changed.
         let map = nodes[reads % 3].shard_map();

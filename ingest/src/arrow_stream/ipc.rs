@@ -83,7 +83,8 @@ fn check_framing(mut rest: &[u8]) -> Result<(), &'static str> {
         }
         let mut total = 0u64;
         for buffer in batch.buffers().into_iter().flatten() {
-            let (offset, length) = (buffer.offset() as u64, buffer.length() as u64);
+            let offset = buffer.offset() as u64;
+            let length = buffer.length() as u64;
             total = total.saturating_add(length);
             if total.max(offset.saturating_add(length)) > data_bytes {
                 return Err("buffers overlap or lie outside their message");

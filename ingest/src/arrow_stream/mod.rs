@@ -102,10 +102,12 @@ impl Layout {
     ) -> Result<Layout, Error> {
         let mut tags: HashSet<&str> = sink.implied_tags(&decoder.table).into_iter().collect();
         tags.extend(decoder.tag_columns.iter().map(String::as_str));
-        let (mut names, mut columns) = (decoder.table.clone(), Vec::new());
+        let mut names = decoder.table.clone();
+        let mut columns = Vec::new();
         let mut seen: HashSet<&str> = HashSet::new();
         for field in schema.fields().iter() {
-            let (name, data_type) = (field.name().as_str(), field.data_type());
+            let name = field.name().as_str();
+            let data_type = field.data_type();
             if !cells::is_supported(data_type) {
                 return Err(invalid(format!(
                     "column '{name:.255}' has the unsupported type {data_type}: cast it \
@@ -149,9 +151,10 @@ impl Layout {
             let number = preceding_rows + row + 1;
             let filled = self.fill(sink.begin_record(), &columns, row, max_bytes);
             if let Err(error) = filled.and_then(|()| sink.append(&self.names, number)) {
-                let original = match sink.reports_rejections() {
-                    true => self.describe(&columns, row),
-                    false => String::new(),
+                let original = if sink.reports_rejections() {
+                    self.describe(&columns, row)
+                } else {
+                    String::new()
                 };
                 sink.reject(original.as_bytes(), number, error);
             }

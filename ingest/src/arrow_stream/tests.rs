@@ -102,7 +102,9 @@ fn unsupported_type_fails_the_body_and_names_the_column() {
 
 #[test]
 fn corrupt_stream_is_an_error_or_is_decoded() {
-    let (valid, database, mut parser) = (sample(), TestDatabase::default(), Parser::new());
+    let valid = sample();
+    let database = TestDatabase::default();
+    let mut parser = Parser::new();
     let mut decode = |body: &[u8]| parser.decode(&decoder(), body, &database.options());
     assert!(decode(&valid[..valid.len() - 9]).is_err());
     for at in 0..valid.len() {

@@ -49,7 +49,8 @@ impl JsonDecoder {
 
     /// Returns the text of each record of `body`, valid or not, as decoding numbers them.
     pub fn split_records(body: &[u8]) -> impl Iterator<Item = &[u8]> {
-        let (mut records, mut members) = (Records::new(body, body.len()), Vec::new());
+        let mut records = Records::new(body, body.len());
+        let mut members = Vec::new();
         std::iter::from_fn(move || Some(records.next_record(&mut members)?.0))
     }
 }
@@ -58,7 +59,8 @@ impl Decoder for JsonDecoder {
     fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
         let mut flattener = Flattener::new(self, sink.implied_tags(&self.table), sink);
         let mut records = Records::new(body, flattener.max_bytes);
-        let (mut members, mut number) = (Vec::with_capacity(16), 0);
+        let mut members = Vec::with_capacity(16);
+        let mut number = 0;
         while !sink.is_done()
             && let Some((raw, syntax)) = records.next_record(&mut members)
         {
@@ -283,7 +285,8 @@ fn unquote<'a>(text: &'a str, token: &Token) -> Result<Cow<'a, str>, LineError> 
 /// Returns the span of what [`unquote`] returns, and copies it only if it has escapes.
 #[inline]
 fn span_of(record: &mut Record, text: &str, token: &Token) -> Result<Span, LineError> {
-    let (start, end) = (token.range.start, token.range.end);
+    let start = token.range.start;
+    let end = token.range.end;
     Ok(match token.kind {
         Kind::String { has_escapes: false } => Span::new(start + 1, end - 1),
         Kind::String { has_escapes: true } => record.copy(&unquote(text, token)?),
@@ -305,8 +308,9 @@ fn number_value(literal: &str, is_integer: bool) -> Result<Value, LineError> {
     let float = parse_float(bytes)
         .map_err(|_| LineError::parse(format!("number {literal:.64} is out of range")))?;
     let whole = float as i64;
-    match whole as f64 == float && whole.unsigned_abs() < MAX_EXACT_INTEGER {
-        true => Ok(Value::I64(whole)),
-        false => Ok(Value::F64(float)),
+    if whole as f64 == float && whole.unsigned_abs() < MAX_EXACT_INTEGER {
+        Ok(Value::I64(whole))
+    } else {
+        Ok(Value::F64(float))
     }
 }

@@ -120,7 +120,9 @@ fn line_record_len(rest: &[u8]) -> usize {
 
 /// Returns the offset of the `,` or `]` that ends an invalid array element, by matching brackets.
 fn element_len(rest: &[u8]) -> Option<usize> {
-    let (mut depth, mut is_in_string, mut at) = (0usize, false, 0);
+    let mut depth = 0usize;
+    let mut is_in_string = false;
+    let mut at = 0;
     loop {
         match (*rest.get(at)?, is_in_string) {
             (b'\\', true) => at += 1,

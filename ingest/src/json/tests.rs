@@ -67,7 +67,8 @@ fn times_are_exact() {
 #[test]
 fn invalid_record_does_not_affect_its_neighbours() {
     let deep = format!("{{\"v\":{}{}}}", "[".repeat(40), "]".repeat(40));
-    let (first, last) = (r#"{"v":1,"time":1}"#, r#"{"v":3,"time":3}"#);
+    let first = r#"{"v":1,"time":1}"#;
+    let last = r#"{"v":3,"time":3}"#;
     let expected = (
         vec!["m v=1.0 1".to_owned(), "m v=3.0 3".to_owned()],
         vec![2],
@@ -134,7 +135,9 @@ fn coalesced_bodies_keep_their_own_constant_tags() {
         constant_tags: vec![("device_id".to_owned(), device.to_owned())],
         ..JsonDecoder::new("m")
     };
-    let (a, b, mut database) = (decoder("a"), decoder("b"), TestDatabase::default());
+    let a = decoder("a");
+    let b = decoder("b");
+    let mut database = TestDatabase::default();
     let (rows, _) = database.write(&a, r#"{"time":1,"v":1,"device_id":"other"}"#);
     assert_eq!(rows, ["m,device_id=a device_id_field=\"other\",v=1.0 1"]);
     let inputs: [(&dyn Decoder, &str); 4] = [

@@ -55,7 +55,8 @@ impl Parser {
         self.line_serial += 1;
         self.tags.clear();
         self.bound_fields.clear();
-        let (table, record) = (self.tables.get(table_index), &self.record);
+        let table = self.tables.get(table_index);
+        let record = &self.record;
         for &(name, value) in &record.tags {
             let index = name
                 .column
@@ -157,13 +158,14 @@ impl Parser {
             }
         }
         let limit = options.limits.columns_per_table;
-        match table.map_or(0, |table| table.columns().len()) + new_columns <= limit {
-            true => Ok(()),
-            false => Err(SchemaError::TooManyColumns {
+        if table.map_or(0, |table| table.columns().len()) + new_columns <= limit {
+            Ok(())
+        } else {
+            Err(SchemaError::TooManyColumns {
                 table: name.into(),
                 limit,
             }
-            .into()),
+            .into())
         }
     }
 }

@@ -101,7 +101,8 @@ impl BatchBuilder {
     /// the first.
     #[inline]
     pub(super) fn put(&mut self, slot: usize, cell: Cell<'_>) {
-        let (row, column) = (self.rows(), &mut self.columns[slot]);
+        let row = self.rows();
+        let column = &mut self.columns[slot];
         if column.bits.len() != row {
             column.resize(row);
         }
@@ -154,7 +155,8 @@ impl BatchBuilder {
 
     /// Returns the batch and resets the builder, or `None` if it has no rows.
     pub(super) fn finish(&mut self, table: TableId, schema_version: u32) -> Option<PointBatch> {
-        let (rows, used) = (self.rows(), std::mem::take(&mut self.used));
+        let rows = self.rows();
+        let used = std::mem::take(&mut self.used);
         let finish_column = |column: &mut ColumnBuilder| {
             let finished = column.finish(rows);
             if rows * used > MAX_RETAINED_CELLS {

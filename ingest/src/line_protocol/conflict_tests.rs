@@ -10,7 +10,8 @@ const LINES: LineProtocolDecoder = LineProtocolDecoder::Influx;
 /// Writes `lines` in one body and in a body each, with the same outcome. Returns the final rows and
 /// the reasons of the rejections.
 fn write_both_ways(options: DatabaseOptions, lines: &[&str]) -> (Vec<String>, Vec<String>) {
-    let (mut together, mut apart) = (TestDatabase::default(), TestDatabase::default());
+    let mut together = TestDatabase::default();
+    let mut apart = TestDatabase::default();
     together.set_options(options.clone());
     apart.set_options(options);
     let (rows, rejected) = together.write(&LINES, lines.join("\n"));

@@ -97,7 +97,8 @@ impl ConflictRules {
                 resolution.renames.push((index, generated.clone()));
                 stored_name = Cow::Owned(generated);
             }
-            let (name, requested) = (&*stored_name, value.map(|value| self.type_of(value)));
+            let name = &*stored_name;
+            let requested = value.map(|value| self.type_of(value));
             let alteration = match (existing(name), value) {
                 (None, _) if name == TIME_COLUMN => {
                     let reason =
@@ -186,7 +187,8 @@ impl ConflictRules {
         value: Value,
     ) -> LineError {
         let is_number = |kind: ColumnType| kind.is_integer() || kind == ColumnType::F64;
-        let (name, requested) = (&*column.name, self.type_of(value));
+        let name = &*column.name;
+        let requested = self.type_of(value);
         let detail = match (value.integer(), column.large_value) {
             _ if !is_number(requested) || !is_number(existing) => String::new(),
             _ if self.is_strict => " (the database has strict_schema)".to_owned(),
@@ -195,15 +197,14 @@ impl ConflictRules {
             (None, None) => " (columns are not widened until all nodes are upgraded)".to_owned(),
         };
         let fits_float = self.convert(value, ColumnType::F64).is_some();
-        let remedy = match fits_float && existing.is_integer() {
-            true => format!("ALTER COLUMN {} TYPE DOUBLE", sql_name(name)),
-            false => {
-                let mut unused = format!("{name}_{}", existing.name());
-                while schema.column(&unused).is_some() {
-                    unused.push('_');
-                }
-                format!("RENAME COLUMN {} TO {}", sql_name(name), sql_name(&unused))
+        let remedy = if fits_float && existing.is_integer() {
+            format!("ALTER COLUMN {} TYPE DOUBLE", sql_name(name))
+        } else {
+            let mut unused = format!("{name}_{}", existing.name());
+            while schema.column(&unused).is_some() {
+                unused.push('_');
             }
+            format!("RENAME COLUMN {} TO {}", sql_name(name), sql_name(&unused))
         };
         let table = &*schema.name;
         conflict(format!(
@@ -251,8 +252,9 @@ fn name_collision(name: &str, generated: &str) -> LineError {
 /// Quotes an SQL identifier unless it is a plain lowercase word.
 fn sql_name(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
-    match name.chars().all(is_plain) && !name.starts_with(|c: char| c.is_ascii_digit()) {
-        true => name.to_owned(),
-        false => format!("\"{}\"", name.replace('"', "\"\"")),
+    if name.chars().all(is_plain) && !name.starts_with(|c: char| c.is_ascii_digit()) {
+        name.to_owned()
+    } else {
+        format!("\"{}\"", name.replace('"', "\"\""))
     }
 }

@@ -319,7 +319,8 @@ impl Parser {
         let syntax = Syntax::new(dialect, body);
         let text = std::str::from_utf8(body).ok();
         let fast_path_text = text.filter(|_| !self.general_only && !syntax.has_questdb_escapes);
-        let (mut at, mut line_number) = (0, 1);
+        let mut at = 0;
+        let mut line_number = 1;
         while at < body.len() && self.body_error.is_none() {
             if let Some(text) = fast_path_text
                 && let Some(end) = self.try_fast_path(text, at, line_number, options)
@@ -407,7 +408,8 @@ impl Parser {
         let trimmed = start + blanks..start + raw.len() - trailing;
         let result = if raw.len() > options.limits.line_bytes {
             let limit = options.limits.line_bytes;
-            let (bytes, consumed_note) = (raw.len(), consumed_lines_note(raw));
+            let bytes = raw.len();
+            let consumed_note = consumed_lines_note(raw);
             Err(LineError::limit(format!(
                 "line of {bytes} bytes{consumed_note} is longer than {limit} bytes (setting \
                  max_line_bytes)"

@@ -78,10 +78,8 @@ impl Parser {
         loop {
             self.begin(0, options);
             self.available_cells = MAX_COMBINED_CELLS;
-            let (mut accepted, mut shard_indexes) = (
-                Vec::with_capacity(bodies.len()),
-                Vec::with_capacity(bodies.len()),
-            );
+            let mut accepted = Vec::with_capacity(bodies.len());
+            let mut shard_indexes = Vec::with_capacity(bodies.len());
             for (body, range) in bodies.iter().zip(&mut ranges) {
                 let options = ParseOptions {
                     precision: body.precision,
@@ -165,7 +163,8 @@ impl Parser {
         // string. Hide the later bodies from it.
         let bytes = &text.as_bytes()[..range.end];
         let syntax = Syntax::new(dialect, &bytes[range.start..]);
-        let (mut at, mut line_number) = (range.start, 1);
+        let mut at = range.start;
+        let mut line_number = 1;
         while at < range.end && self.body_error.is_none() {
             self.last_shard_index = None;
             let fast_path_end = if self.general_only || syntax.has_questdb_escapes {
@@ -225,7 +224,8 @@ mod tests {
 
     #[test]
     fn bodies_exceeding_the_combined_cell_limit_are_not_accepted() {
-        let (mut database, mut parser) = (TestDatabase::default(), Parser::new());
+        let mut database = TestDatabase::default();
+        let mut parser = Parser::new();
         let text: String = (0..1_000)
             .map(|line| format!("m f{}=1 1\n", line % 60))
             .collect();

@@ -43,9 +43,10 @@ impl Syntax {
     /// Returns the end of the line that starts at `start`: the offset of its newline, or the end of
     /// the body.
     pub(super) fn line_end(self, body: &[u8], start: usize) -> usize {
-        match self.has_questdb_escapes {
-            true => questdb_line_end(body, start),
-            false => line_end(body, start),
+        if self.has_questdb_escapes {
+            questdb_line_end(body, start)
+        } else {
+            line_end(body, start)
         }
     }
 
@@ -70,7 +71,8 @@ fn questdb_line_end(body: &[u8], start: usize) -> usize {
     if body.get(at) == Some(&b'#') {
         return line_end(body, start);
     }
-    let (mut is_in_fields, mut follows_equals) = (false, false);
+    let mut is_in_fields = false;
+    let mut follows_equals = false;
     while let Some(&byte) = body.get(at) {
         match byte {
             b'\n' => return at,
@@ -435,7 +437,9 @@ impl Record {
             );
         };
         let end = last_quote(bytes, quote).unwrap_or(quote);
-        let (mut copied, mut from, mut at) = (None, start, start);
+        let mut copied = None;
+        let mut from = start;
+        let mut at = start;
         while let Some(offset) = bytes
             .get(at..end)
             .and_then(|rest| memchr::memchr(b'\\', rest))

@@ -62,10 +62,8 @@ mod tests {
     #[test]
     fn pool_prefers_the_parser_last_used_by_this_thread() {
         let parsers = ParserPool::default();
-        let (one, two) = (
-            parsers.acquire(DatabaseId(1)),
-            parsers.acquire(DatabaseId(1)),
-        );
+        let one = parsers.acquire(DatabaseId(1));
+        let two = parsers.acquire(DatabaseId(1));
         let last: *const Parser = &*two;
         parsers.release(DatabaseId(1), one);
         parsers.release(DatabaseId(1), two);

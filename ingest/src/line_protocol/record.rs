@@ -141,7 +141,8 @@ impl Record {
     pub(super) fn remove_overridden_fields(&mut self, source: &str) {
         let mut positions: HashMap<&str, usize> = HashMap::with_capacity(self.fields.len());
         for index in 0..self.fields.len() {
-            let (field, next) = (self.fields[index], positions.len());
+            let field = self.fields[index];
+            let next = positions.len();
             let position = *positions
                 .entry(field.0.text(source, &self.buffer))
                 .or_insert(next);

@@ -164,12 +164,13 @@ impl Parser {
         let bytes: usize = values
             .map(|value| value.len() + memchr::memchr_iter(0, value).count() + 3)
             .sum();
-        match bytes <= MAX_SERIES_KEY_BYTES {
-            true => Ok(()),
-            false => Err(LineError::limit(format!(
+        if bytes <= MAX_SERIES_KEY_BYTES {
+            Ok(())
+        } else {
+            Err(LineError::limit(format!(
                 "series key of {bytes} bytes is longer than {MAX_SERIES_KEY_BYTES} bytes (limit \
                  max_series_key_bytes, fixed)"
-            ))),
+            )))
         }
     }
 

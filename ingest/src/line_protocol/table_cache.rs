@@ -55,7 +55,8 @@ impl FieldMatcher {
     fn new(column: &model::Column, next: u32) -> FieldMatcher {
         // With all-zero masks, these words match no input.
         let mut words = [u64::MAX; 3];
-        let (mut len, mut kind) = (0, ColumnType::F64);
+        let mut len = 0;
+        let mut kind = ColumnType::F64;
         let name = column.name.as_bytes();
         if let ColumnKind::Field(field) = column.kind
             && name.len() < 24
@@ -173,7 +174,9 @@ pub(super) struct CachedTable {
 
 impl CachedTable {
     fn new(schema: Arc<TableSchema>) -> CachedTable {
-        let (columns, matchers, by_name) = (Vec::new(), Vec::new(), HashMap::new());
+        let columns = Vec::new();
+        let matchers = Vec::new();
+        let by_name = HashMap::new();
         let mut table = CachedTable {
             schema,
             columns,
@@ -196,7 +199,8 @@ impl CachedTable {
         self.matchers.clear();
         self.by_name.clear();
         for (i, column) in self.schema.columns().iter().enumerate() {
-            let (id, kind) = (column.id, column.kind);
+            let id = column.id;
+            let kind = column.kind;
             self.by_name.insert(column.name.clone(), i as u32);
             self.matchers.push(FieldMatcher::new(column, i as u32 + 1));
             self.columns.push(CachedColumn {
@@ -216,10 +220,8 @@ impl CachedTable {
     /// Returns the buffer for `shard_index`, if it has been started.
     #[inline]
     pub(super) fn buffer_of(&self, shard_index: u32) -> Option<usize> {
-        let (buffers, last) = (
-            &self.buffers[..self.used],
-            usize::from(self.buffer_hints[shard_index as usize % SHARD_HINT_SLOTS]),
-        );
+        let buffers = &self.buffers[..self.used];
+        let last = usize::from(self.buffer_hints[shard_index as usize % SHARD_HINT_SLOTS]);
         match buffers.get(last) {
             Some(buffer) if buffer.shard_index == shard_index => Some(last),
             _ => buffers
@@ -266,7 +268,8 @@ impl CachedTable {
             return Some(new_columns);
         };
         let builder = &self.buffers[buffer].builder;
-        let (rows, columns) = (builder.rows(), builder.columns());
+        let rows = builder.rows();
+        let columns = builder.columns();
         let max_cells = BASE_CELLS_PER_BATCH + CELLS_PER_VALUE * (builder.values() + values);
         ((rows + 1) * (columns + new_columns) <= max_cells)
             .then_some(columns + new_columns * (rows + 1))
@@ -414,7 +417,8 @@ mod tests {
 
     #[test]
     fn retained_memory_is_bounded_and_favors_the_active_table() {
-        let (mut database, mut parser) = (TestDatabase::default(), Parser::new());
+        let mut database = TestDatabase::default();
+        let mut parser = Parser::new();
         let retained = |table: &CachedTable| {
             table
                 .buffers

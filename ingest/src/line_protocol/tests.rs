@@ -557,7 +557,8 @@ fn irregular_syntax_that_influxdb_1_stores_is_accepted() {
 
 #[test]
 fn questdb_escapes_and_timestamp_fields_apply_to_its_dialect_only() {
-    let (mut database, mut parser) = (TestDatabase::default(), Parser::new());
+    let mut database = TestDatabase::default();
+    let mut parser = Parser::new();
     let mut rows = |dialect: LineProtocolDecoder, body: &str| {
         let parsed = database.decode(&mut parser, &dialect, body.as_bytes());
         assert_eq!(parsed.rejected, []);
@@ -620,7 +621,8 @@ fn byte_order_mark_is_skipped() {
     let body = "\u{feff}m f=1 1\nm f=2 2\n";
     assert_accepted(body, &["m f=1.0 1", "m f=2.0 2"]);
     // The second parse uses the fast path.
-    let (mut database, mut parser) = (TestDatabase::default(), Parser::new());
+    let mut database = TestDatabase::default();
+    let mut parser = Parser::new();
     assert_eq!(
         database.parse(&mut parser, body.as_bytes()),
         database.parse(&mut parser, body.as_bytes())
@@ -834,7 +836,8 @@ fn moderately_sparse_wide_table_stays_one_batch() {
 
 #[test]
 fn body_over_its_cell_budget_fails_entirely() {
-    let (database, mut parser) = (TestDatabase::default(), Parser::new());
+    let database = TestDatabase::default();
+    let mut parser = Parser::new();
     parser.begin(1_000, &database.options());
     assert!(parser.consume_cells(
         UNMETERED_CELLS + 1_000 * CELLS_PER_BYTE,
@@ -1126,7 +1129,8 @@ fn malformed_line_ends_according_to_its_quoting() {
 
 #[test]
 fn reused_builders_leak_nothing_into_later_batches() {
-    let (mut database, mut parser) = (TestDatabase::default(), Parser::new());
+    let mut database = TestDatabase::default();
+    let mut parser = Parser::new();
     let bodies = [
         "m s=\"one\",s=\"two\",f=1 1\nm b=t 2\nm s=\"gone\",b=t,s=\"\",b=f 3\nm i=4i 4",
         "m f=5 5\nm i=6i,b=T,s=\"three\" 6",
@@ -1157,7 +1161,8 @@ fn reused_builders_leak_nothing_into_later_batches() {
 
 #[test]
 fn older_schema_reports_missing_columns_despite_cached_series() {
-    let (mut database, mut parser) = (TestDatabase::default(), Parser::new());
+    let mut database = TestDatabase::default();
+    let mut parser = Parser::new();
     database.parse(&mut parser, b"m,device_id=a f=1 1");
     let old = database.schema.clone();
     let body = b"m,device_id=a,site=x f=1 1";

@@ -207,8 +207,8 @@ impl Ingest {
         let write = |shard_write| {
             let (in_flight, (shard, shard_write)) =
                 self.prepare_shard_write(shard_write, None, arrived_at);
-            let (shard_index, cluster) =
-                (map.position(in_flight.range.start) as u32, &self.cluster);
+            let shard_index = map.position(in_flight.range.start) as u32;
+            let cluster = &self.cluster;
             async move {
                 ShardResponse {
                     shard_index,

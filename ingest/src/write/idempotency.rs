@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn each_range_stores_at_most_one_write_under_the_key() {
-        let (old, new) = (ShardMap::even(2).ranges, ShardMap::even(4).ranges);
+        let old = ShardMap::even(2).ranges;
+        let new = ShardMap::even(4).ranges;
         let mut tracker = tracker(Some("key"));
         let id = tracker.assign(DATABASE, &old[0]);
         assert!(id.is_some());

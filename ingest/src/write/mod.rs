@@ -71,12 +71,11 @@ impl Ingest {
         self.metrics.bytes.inc_by(body.len() as u64);
         let started = Instant::now();
         let arrived_at = (self.options.clock)();
-        let coalesced = match self.can_coalesce(&body, request.idempotency_key) {
-            true => {
-                self.write_coalesced(request, body.clone(), arrived_at, permit)
-                    .await?
-            }
-            false => None,
+        let coalesced = if self.can_coalesce(&body, request.idempotency_key) {
+            self.write_coalesced(request, body.clone(), arrived_at, permit)
+                .await?
+        } else {
+            None
         };
         let summary = match coalesced {
             Some(CoalescedOutcome {
@@ -121,7 +120,8 @@ impl Ingest {
     ) -> Result<WriteSummary, Error> {
         self.ensure_not_draining()?;
         let body = arrow_stream::encode(batch)?;
-        let (bytes, limit) = (body.len() as u64, self.max_body_bytes());
+        let bytes = body.len() as u64;
+        let limit = self.max_body_bytes();
         if bytes > limit {
             return Err(Error::BodyTooLarge {
                 limit,

@@ -64,9 +64,12 @@ impl Ingest {
         database: &Arc<DatabaseSchema>,
         map: &Arc<ShardMap>,
     ) -> Result<ParsedBody, Error> {
-        let (ingest, database, map) = (self.clone(), database.clone(), map.clone());
-        let (precision, body, arrival) =
-            (write.request.precision, write.body.clone(), write.arrival);
+        let ingest = self.clone();
+        let database = database.clone();
+        let map = map.clone();
+        let precision = write.request.precision;
+        let body = write.body.clone();
+        let arrival = write.arrival;
         let decoder = write.request.decoder.clone();
         // Move the permit into the task, so that it is held until parsing ends even if the request
         // is cancelled.

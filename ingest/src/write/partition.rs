@@ -172,7 +172,8 @@ mod tests {
     #[test]
     fn only_rows_in_changed_ranges_are_rerouted() {
         let names = devices(300);
-        let (old, new) = (ShardMap::even(3), ShardMap::even(8));
+        let old = ShardMap::even(3);
+        let new = ShardMap::even(8);
         let changed = old.ranges[1].clone();
         let all = partition_by_shard(parsed(1, &names, &old), &old, DATABASE, &RowFilter::All);
         let rerouted = partition_by_shard(

@@ -194,7 +194,8 @@ mod tests {
     #[test]
     fn rejected_lines_may_be_accepted_once_the_catalog_has_space() {
         let database = |id| {
-            let (name, routing_tag) = (DEFAULT_DATABASE.into(), DEFAULT_ROUTING_TAG.into());
+            let name = DEFAULT_DATABASE.into();
+            let routing_tag = DEFAULT_ROUTING_TAG.into();
             Arc::new(DatabaseSchema {
                 id: DatabaseId(id),
                 name,
@@ -205,7 +206,8 @@ mod tests {
                 tables: BTreeMap::new(),
             })
         };
-        let (old, new) = (database(1), database(2));
+        let old = database(1);
+        let new = database(2);
         let cases = [
             ((&old, true), (&old, false), true),
             ((&old, true), (&old, true), false),

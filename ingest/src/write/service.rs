@@ -118,7 +118,8 @@ impl Ingest {
     /// Returns the recently rejected lines, oldest first. Lines of databases that have since been
     /// dropped are omitted.
     pub fn rejected_lines(&self) -> Vec<RejectedLineRecord> {
-        let (catalog, mut rows) = (self.cluster.catalog(), self.rejected_log.snapshot());
+        let catalog = self.cluster.catalog();
+        let mut rows = self.rejected_log.snapshot();
         rows.retain(|row| {
             row.database_id.is_none_or(|id| {
                 catalog

@@ -105,7 +105,8 @@ impl Bitmap {
             // Copy as many bits as fit in the last word of `self`. They may span two source words.
             let free_bits = 64 - self.len % 64;
             let n = free_bits.min(end - pos);
-            let (word, shift) = (pos / 64, pos % 64);
+            let word = pos / 64;
+            let shift = pos % 64;
             let mut bits = from.words[word] >> shift;
             if shift + n > 64 {
                 bits |= from.words[word + 1] << (64 - shift);
@@ -276,10 +277,8 @@ impl Values {
             }
             (Values::Str(to), Values::Str(from)) if start < end => {
                 let first = if start == 0 { 0 } else { from.ends[start - 1] };
-                let (bytes, ends) = (
-                    &from.bytes[first as usize..from.ends[end - 1] as usize],
-                    &from.ends[start..end],
-                );
+                let bytes = &from.bytes[first as usize..from.ends[end - 1] as usize];
+                let ends = &from.ends[start..end];
                 let base = to.bytes.len() as u32;
                 to.bytes.extend_from_slice(bytes);
                 to.ends.extend(ends.iter().map(|end| end - first + base));

@@ -340,9 +340,10 @@ fn collect_numbers<const WIDTH: usize, T>(bytes: &[u8], convert: impl Fn(u64) ->
         word[..WIDTH].copy_from_slice(chunk);
         convert(u64::from_le_bytes(word))
     });
-    match numbers.len() > Numbers::<T>::new().inline_size() {
-        true => Numbers::from_vec(numbers.collect()),
-        false => numbers.collect(),
+    if numbers.len() > Numbers::<T>::new().inline_size() {
+        Numbers::from_vec(numbers.collect())
+    } else {
+        numbers.collect()
     }
 }
 

@@ -133,12 +133,13 @@ impl PointBatch {
                 Some(ColumnKind::Field(expected)) => actual == expected,
             }
         };
-        match self.columns.iter().all(matches_schema) {
-            true => Ok(()),
-            false => Err(DecodeError {
+        if self.columns.iter().all(matches_schema) {
+            Ok(())
+        } else {
+            Err(DecodeError {
                 element: "column (type does not match the table schema)",
                 offset: 0,
-            }),
+            })
         }
     }
 

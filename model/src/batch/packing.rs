@@ -116,7 +116,8 @@ impl<'a> SplitKeys<'a> {
         // A collision costs only a repeated suffix, so the hash needs no secret. The encoding is
         // then deterministic.
         let slot_count = (4 * series).next_power_of_two().min(MAX_SUFFIX_SLOTS);
-        let (mut slots, mut saved_bytes) = (vec![u32::MAX; slot_count], 0);
+        let mut slots = vec![u32::MAX; slot_count];
+        let mut saved_bytes = 0;
         for i in 0..series {
             let (prefix, suffix) = split_key(batch.key(i));
             let slot = &mut slots[xxh3_64(suffix) as usize & (slot_count - 1)];
@@ -155,7 +156,8 @@ impl<'a> SplitKeys<'a> {
         let suffixes = take_slices(reader, suffix_count)?;
         let prefixes = take_slices(reader, series)?;
         let suffix_indexes = reader.narrow_integers(series, |index| index as usize)?;
-        let (mut keys, mut ends) = (Vec::with_capacity(key_bytes), Vec::with_capacity(series));
+        let mut keys = Vec::with_capacity(key_bytes);
+        let mut ends = Vec::with_capacity(series);
         for (prefix, &index) in prefixes.into_iter().zip(suffix_indexes.iter()) {
             let suffix = (suffixes.get(index).copied())
                 .filter(|suffix| keys.len() + prefix.len() + suffix.len() <= key_bytes)

@@ -61,7 +61,8 @@ fn any_batch() -> impl Strategy<Value = PointBatch> {
                     row_series = (0..rows as u32).collect();
                 }
                 for s in 0..series {
-                    let (device, model) = (format!("device-{s}"), "model".repeat(1 + s % 3));
+                    let device = format!("device-{s}");
+                    let model = "model".repeat(1 + s % 3);
                     let tags = [
                         (s % 7 > 0).then_some(&*device),
                         None,
@@ -91,9 +92,10 @@ fn any_batch() -> impl Strategy<Value = PointBatch> {
 
 fn encoded(batch: &PointBatch, is_packed: bool) -> Vec<u8> {
     let mut bytes = Vec::new();
-    match is_packed {
-        true => batch.encode_packed(&mut bytes),
-        false => batch.encode(&mut bytes),
+    if is_packed {
+        batch.encode_packed(&mut bytes)
+    } else {
+        batch.encode(&mut bytes)
     }
     bytes
 }
@@ -174,8 +176,10 @@ proptest! {
         before in 0usize..70,
         cut in any::<(prop::sample::Index, prop::sample::Index)>(),
     ) {
-        let (a, b) = (cut.0.index(values.len() + 1), cut.1.index(values.len() + 1));
-        let (start, end) = (a.min(b), a.max(b));
+        let a = cut.0.index(values.len() + 1);
+        let b = cut.1.index(values.len() + 1);
+        let start = a.min(b);
+        let end = a.max(b);
         let mut by_range = Values::new(values.kind());
         by_range.extend_empty(before);
         let mut by_row = by_range.clone();

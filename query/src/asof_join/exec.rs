@@ -59,7 +59,8 @@ impl AsOfJoinExec {
     }
 
     fn build_index(&self, context: Arc<TaskContext>) -> SharedIndex {
-        let (right, condition) = (self.right.clone(), self.condition.clone());
+        let right = self.right.clone();
+        let condition = self.condition.clone();
         let memory = MemoryConsumer::new("AsOfJoin").register(context.memory_pool());
         let index = async move {
             let input = right.execute(0, context)?;
@@ -125,7 +126,8 @@ impl ExecutionPlan for AsOfJoinExec {
         self: Arc<Self>,
         mut children: Vec<Arc<dyn ExecutionPlan>>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let (right, left) = (children.swap_remove(1), children.swap_remove(0));
+        let right = children.swap_remove(1);
+        let left = children.swap_remove(0);
         let join = AsOfJoinExec::new(left, right, self.condition.clone(), self.schema());
         Ok(Arc::new(join))
     }
@@ -136,7 +138,8 @@ impl ExecutionPlan for AsOfJoinExec {
         context: Arc<TaskContext>,
     ) -> Result<SendableRecordBatchStream> {
         let index = self.index.get_or_init(|| self.build_index(context.clone()));
-        let (index, schema) = (index.clone(), self.schema());
+        let index = index.clone();
+        let schema = self.schema();
         let left = self.left.execute(partition, context)?;
         let batches = stream::once(async move {
             let index = index.await.map_err(DataFusionError::Shared)?;

@@ -143,7 +143,8 @@ impl RightIndex {
     fn insert(&mut self, batch: &RecordBatch) -> Result<()> {
         let condition = &self.condition;
         let keyed = condition.evaluate(&condition.right, batch, &self.converter)?;
-        let (batch_index, mut added_bytes) = (self.batches.len() as u32, 0);
+        let batch_index = self.batches.len() as u32;
+        let mut added_bytes = 0;
         for (run, key) in keyed.runs.iter().zip(keyed.keys.iter()) {
             let entries = self.entries.entry(key.data().into()).or_insert_with(|| {
                 added_bytes += key.data().len() + size_of::<(Box<[u8]>, Vec<Entry>)>();

@@ -107,7 +107,8 @@ impl AsOfJoin {
                  (a.time >= b.time)"
             );
         };
-        let (mut left_exprs, mut right_exprs) = (vec![left], vec![right]);
+        let mut left_exprs = vec![left];
+        let mut right_exprs = vec![right];
         for key in keys {
             let Some((left, Operator::Eq, right)) = split_comparison(key, join)? else {
                 return plan_err!(
@@ -124,7 +125,8 @@ impl AsOfJoin {
             right_exprs.push(lit(true));
         }
         left_exprs.extend(right_exprs);
-        let (left, right) = (join.left.as_ref().clone(), join.right.as_ref().clone());
+        let left = join.left.as_ref().clone();
+        let right = join.right.as_ref().clone();
         AsOfJoin::try_new(left, right, left_exprs, op).map(Some)
     }
 
@@ -240,7 +242,8 @@ impl ExtensionPlanner for AsOfJoinPlanner {
             op: join.op,
             encoding,
         };
-        let (left_schema, right_schema) = (left.schema(), right.schema());
+        let left_schema = left.schema();
+        let right_schema = right.schema();
         let input_fields = left_schema
             .fields()
             .iter()

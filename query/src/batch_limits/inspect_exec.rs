@@ -93,11 +93,9 @@ impl PartitionExecution<'_> {
         + Send
         + 'static,
     ) -> Result<SendableRecordBatchStream> {
-        let (schema, query_ctx, cancel_ctx) = (
-            self.operator.schema(),
-            self.query_ctx.clone(),
-            self.query_ctx.clone(),
-        );
+        let schema = self.operator.schema();
+        let query_ctx = self.query_ctx.clone();
+        let cancel_ctx = self.query_ctx.clone();
         let batch_stream = self.execute()?.flat_map(move |batch| {
             let result =
                 batch.and_then(|batch| transform(batch).map_err(|e| query_ctx.wrap_error(e)));

@@ -46,14 +46,15 @@ pub(crate) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn
     } else {
         operator
     };
-    match is_join
+    if is_join
         && operator
             .children()
             .into_iter()
             .any(|input| has_copied_columns(&input.schema()))
     {
-        true => inspect_inputs(operator, JoinInputCheck),
-        false => Ok(operator),
+        inspect_inputs(operator, JoinInputCheck)
+    } else {
+        Ok(operator)
     }
 }
 
@@ -80,7 +81,8 @@ struct UnnestInputCheck {
 
 impl BatchInspector for UnnestInputCheck {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
-        let (list_columns, batch_rows) = (self.list_columns.clone(), execution.batch_rows());
+        let list_columns = self.list_columns.clone();
+        let batch_rows = execution.batch_rows();
         execution.execute_with(move |batch| {
             let others = batch
                 .columns()

@@ -123,11 +123,12 @@ fn constant_size(value: &ScalarValue) -> Result<usize> {
 
 /// Returns [`Error::RowTooWide`] if a full batch of rows of this size would exceed the limit.
 fn check_row_size(row_bytes: usize, batch_rows: usize) -> std::result::Result<(), Error> {
-    match row_bytes.saturating_mul(batch_rows) > MAX_BATCH_BYTES {
-        true => Err(Error::RowTooWide {
+    if row_bytes.saturating_mul(batch_rows) > MAX_BATCH_BYTES {
+        Err(Error::RowTooWide {
             row_bytes: row_bytes as u64,
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 

@@ -55,7 +55,8 @@ struct SortInputCheck;
 
 impl BatchInspector for SortInputCheck {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
-        let (query_ctx, batch_rows) = (execution.query_ctx.clone(), execution.batch_rows());
+        let query_ctx = execution.query_ctx.clone();
+        let batch_rows = execution.batch_rows();
         execution.execute_with(move |batch| {
             let batch = compact_batch(batch);
             let bytes = retained_bytes(&batch);

@@ -75,7 +75,8 @@ impl StringBypass {
         execute: impl FnOnce() -> Result<SendableRecordBatchStream>,
     ) -> Result<SendableRecordBatchStream> {
         let _guard = self.start_lock.lock();
-        let (queue, unread) = (StringQueue::default(), self.unread.clone());
+        let queue = StringQueue::default();
+        let unread = self.unread.clone();
         *self.handoff.lock() = Some(queue.clone());
         let rows = execute();
         // If the input comes directly from other nodes, nothing was detached.
@@ -93,7 +94,8 @@ impl StringBypass {
         let Some(queue) = self.handoff.lock().take() else {
             return rows;
         };
-        let (read, unread) = (self.read.clone(), self.unread.clone());
+        let read = self.read.clone();
+        let unread = self.unread.clone();
         map_batches(rows, move |batch| {
             let mut columns = batch.columns().to_vec();
             for &column in &read {
@@ -139,7 +141,8 @@ fn attach_strings(
     unread: &[usize],
     queue: &mut VecDeque<RecordBatch>,
 ) -> Result<RecordBatch> {
-    let (mut chunks, mut remaining) = (Vec::new(), batch.num_rows());
+    let mut chunks = Vec::new();
+    let mut remaining = batch.num_rows();
     while remaining > 0 {
         let Some(chunk) = queue.pop_front() else {
             return internal_err!("window operator emitted more rows than it received");

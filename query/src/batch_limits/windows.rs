@@ -58,10 +58,8 @@ pub(crate) fn limit_operator(
     let Some(window) = operator.downcast_ref::<BoundedWindowAggExec>() else {
         return Ok(operator);
     };
-    let (large_functions, is_sorted) = (
-        LargeWindowFunction::find_all(window.window_expr())?,
-        window.input_order_mode == InputOrderMode::Sorted,
-    );
+    let large_functions = LargeWindowFunction::find_all(window.window_expr())?;
+    let is_sorted = window.input_order_mode == InputOrderMode::Sorted;
     let bypass = StringBypass::for_partitions(window);
     let mut operator = operator;
     if let Some(bypass) = &bypass {
@@ -133,7 +131,8 @@ impl LargeWindowFunction {
     fn find_all(functions: &[Arc<dyn WindowExpr>]) -> Result<Vec<LargeWindowFunction>> {
         let mut large_functions = Vec::new();
         for function in functions {
-            let (result_field, collecting) = (function.field()?, collecting_aggregate(function));
+            let result_field = function.field()?;
+            let collecting = collecting_aggregate(function);
             // String views are handled in `cancellation`, where the functions check for
             // cancellation as they copy.
             if is_copied_type(result_field.data_type()) {
@@ -209,8 +208,10 @@ struct StreamingWindowInput(Arc<[StreamingWindowState]>);
 
 impl BatchInspector for StreamingWindowInput {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
-        let (partition, batch_rows) = (execution.partition, execution.batch_rows());
-        let (states, shared_states) = (self.0.clone(), self.0.clone());
+        let partition = execution.partition;
+        let batch_rows = execution.batch_rows();
+        let states = self.0.clone();
+        let shared_states = self.0.clone();
         let rows = execution.execute_with(move |batch| {
             Ok(slice_batch(
                 &batch,
@@ -232,8 +233,10 @@ struct StreamingWindowOutput(Arc<[StreamingWindowState]>);
 
 impl BatchInspector for StreamingWindowOutput {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
-        let (partition, batch_rows) = (execution.partition, execution.batch_rows());
-        let (states, shared_states) = (self.0.clone(), self.0.clone());
+        let partition = execution.partition;
+        let batch_rows = execution.batch_rows();
+        let states = self.0.clone();
+        let shared_states = self.0.clone();
         let rows = execution.execute_with(move |batch| {
             check_row_size(CopySize::of_batch(&batch).max_row, batch_rows)?;
             states[partition].record_output(&batch);
@@ -389,11 +392,9 @@ struct CurrentPartition {
 
 impl BatchInspector for BufferedWindowInput {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
-        let (inspector, mut last, batch_rows) = (
-            self.clone(),
-            CurrentPartition::default(),
-            execution.batch_rows(),
-        );
+        let inspector = self.clone();
+        let mut last = CurrentPartition::default();
+        let batch_rows = execution.batch_rows();
         execution.execute_with(move |batch| {
             inspector.reserve(&batch, &mut last)?;
             Ok(slice_batch(&batch, batch_rows))
@@ -442,7 +443,8 @@ impl BufferedWindowInput {
         } else {
             partition(&keys)?.ranges()
         };
-        let (mut pairs, mut copies) = (0, 0);
+        let mut pairs = 0;
+        let mut copies = 0;
         for rows in partitions {
             let key = keys
                 .iter()
@@ -469,7 +471,8 @@ struct HoldReservation(Arc<MemoryReservation>);
 
 impl BatchInspector for HoldReservation {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
-        let (reservation, batch_rows) = (self.0.clone(), execution.batch_rows());
+        let reservation = self.0.clone();
+        let batch_rows = execution.batch_rows();
         execution.execute_with(move |batch| {
             tracing::trace!(bytes = reservation.size(), "window evaluation finished");
             Ok(slice_batch(&batch, batch_rows))

@@ -59,11 +59,10 @@ pub(crate) fn make_cancellable(
             || operator.is::<SortMergeJoinExec>()
             || operator.is::<CrossJoinExec>()
             || operator.is::<PiecewiseMergeJoinExec>();
-        Ok(match is_join {
-            true => {
-                Transformed::yes(Arc::new(CooperativeExec::new(operator)) as Arc<dyn ExecutionPlan>)
-            }
-            false => Transformed::no(operator),
+        Ok(if is_join {
+            Transformed::yes(Arc::new(CooperativeExec::new(operator)) as Arc<dyn ExecutionPlan>)
+        } else {
+            Transformed::no(operator)
         })
     })?;
     Ok(plan.data)

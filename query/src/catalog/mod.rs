@@ -129,9 +129,10 @@ impl CatalogProvider for DatabaseCatalog {
         if dialect == Dialect::Postgres && name == PG_CATALOG {
             return Some(Arc::new(PgCatalog(self.query_ctx.clone())));
         }
-        let name = match database_alias(dialect) == Some(name) {
-            true => &*self.query_ctx.database,
-            false => name,
+        let name = if database_alias(dialect) == Some(name) {
+            &*self.query_ctx.database
+        } else {
+            name
         };
         if name == SYSTEM {
             return Some(Arc::new(SystemSchemaProvider {
@@ -173,9 +174,10 @@ impl SchemaProvider for DatabaseSchemaProvider {
     }
 
     async fn table_type(&self, name: &str) -> Result<Option<TableType>> {
-        Ok(match self.0.tables.contains_key(name) {
-            true => Some(TableType::Base),
-            false => self.0.view(name).map(|_| TableType::View),
+        Ok(if self.0.tables.contains_key(name) {
+            Some(TableType::Base)
+        } else {
+            self.0.view(name).map(|_| TableType::View)
         })
     }
 

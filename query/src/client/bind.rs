@@ -33,9 +33,10 @@ pub enum Value {
 impl Value {
     /// Returns the value for any float.
     pub fn float(value: f64) -> Value {
-        match value.is_finite() {
-            true => Value::Plain(Parameter::Float(value)),
-            false => Value::Double(value.to_string()),
+        if value.is_finite() {
+            Value::Plain(Parameter::Float(value))
+        } else {
+            Value::Double(value.to_string())
         }
     }
 }
@@ -179,9 +180,10 @@ fn literal(parameter: &Parameter) -> String {
         // With a point or an exponent, so that it stays a float.
         Parameter::Float(number) => format!("{number:?}"),
     };
-    match number.starts_with('-') {
-        true => format!("({number})"),
-        false => number,
+    if number.starts_with('-') {
+        format!("({number})")
+    } else {
+        number
     }
 }
 
@@ -190,7 +192,8 @@ pub(super) fn with_typed_placeholders(
     statement: &PreparedStatement,
     types: &[Option<DataType>],
 ) -> Bound {
-    let (mut sql, mut copied) = (String::new(), 0);
+    let mut sql = String::new();
+    let mut copied = 0;
     for placeholder in &statement.placeholders {
         sql.push_str(&statement.sql[copied..placeholder.range.start]);
         copied = placeholder.range.end;

@@ -146,11 +146,12 @@ impl Session {
         if !is_readable(&self.engine.catalog(), &self.database) {
             self.engine.executor().cluster.metadata().refresh().await?;
         }
-        match is_readable(&self.engine.catalog(), &self.database) {
-            true => Ok(()),
-            false => Err(Error::DatabaseNotFound {
+        if is_readable(&self.engine.catalog(), &self.database) {
+            Ok(())
+        } else {
+            Err(Error::DatabaseNotFound {
                 name: self.database.clone(),
-            }),
+            })
         }
     }
 
@@ -308,9 +309,10 @@ impl Session {
     async fn run(&self, statement: &Bound, describe_only: bool) -> Result<ResultStream> {
         // Only PostgreSQL's dialect permits queries without data, such as a pool's `SELECT 1`, to a
         // client that cannot read.
-        let dialect = match self.is_allowed(Permission::Read) {
-            true => statement.dialect,
-            false => self.options.dialect,
+        let dialect = if self.is_allowed(Permission::Read) {
+            statement.dialect
+        } else {
+            self.options.dialect
         };
         let options = RunOptions {
             parameters: statement.parameters.clone(),

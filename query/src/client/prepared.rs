@@ -147,7 +147,8 @@ pub(super) fn split(
         bytes: 0,
         characters: 0,
     };
-    let (mut statements, mut parameters) = (Vec::new(), 0);
+    let mut statements = Vec::new();
+    let mut parameters = 0;
     for tokens in tokens.split(|token| token.token == Token::SemiColon) {
         if !tokens.is_empty() {
             let statement = prepare(sql, tokens, dialect, &mut cursor)?;
@@ -200,9 +201,11 @@ fn prepare(
     let start = Some(cursor.characters);
     let (parameter_names, indexes) = number_parameters(tokens)?;
     let mut indexes = indexes.into_iter();
-    let (mut placeholders, mut values_start) = (Vec::new(), None);
+    let mut placeholders = Vec::new();
+    let mut values_start = None;
     let first_row = find_first_row(tokens);
-    let (mut is_in_condition, mut enclosing) = (false, Vec::new());
+    let mut is_in_condition = false;
+    let mut enclosing = Vec::new();
     for (position, token) in tokens.iter().enumerate() {
         if Some(position) == first_row {
             values_start = Some(cursor.advance(token.span.start) - first_byte);
@@ -223,7 +226,8 @@ fn prepare(
                 if sql[bytes.clone()] != **text {
                     return Err(Error::sql(format!("parameter {text} is inside a comment")));
                 }
-                let (before, after) = (&tokens[..position], &tokens[position + 1..]);
+                let before = &tokens[..position];
+                let after = &tokens[position + 1..];
                 let cast_type = cast_type(before, after);
                 placeholders.push(Placeholder {
                     range: bytes.start - first_byte..bytes.end - first_byte,
@@ -242,9 +246,10 @@ fn prepare(
     Ok(PreparedStatement {
         sql: sql[first_byte..end_byte].to_owned(),
         placeholders,
-        dialect: match compat::needs_rewrite(dialect, tokens) {
-            true => dialect,
-            false => Dialect::Native,
+        dialect: if compat::needs_rewrite(dialect, tokens) {
+            dialect
+        } else {
+            Dialect::Native
         },
         values_start,
         kind: kind::classify(tokens),
@@ -297,7 +302,9 @@ fn number_parameters(tokens: &[TokenWithSpan]) -> Result<(Vec<String>, Vec<usize
             indexes,
         ));
     }
-    let (mut names, mut indexes, mut positions) = (Vec::new(), Vec::new(), HashMap::new());
+    let mut names = Vec::new();
+    let mut indexes = Vec::new();
+    let mut positions = HashMap::new();
     for name in &written {
         indexes.push(*positions.entry(name).or_insert_with(|| {
             names.push(name.clone());

@@ -241,9 +241,10 @@ impl QueryContext {
     /// Wraps an error so that it survives DataFusion and, on a remote node, the trip to the
     /// coordinator.
     pub(crate) fn wrap_error(&self, e: Error) -> DataFusionError {
-        match self.is_remote {
-            true => DataFusionError::Execution(WireError::from_error(&e).encode()),
-            false => e.into_datafusion(),
+        if self.is_remote {
+            DataFusionError::Execution(WireError::from_error(&e).encode())
+        } else {
+            e.into_datafusion()
         }
     }
 

@@ -64,11 +64,12 @@ pub(crate) fn ensure_allowed(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
                 .downcast_ref::<MemorySourceConfig>()
                 .is_some()
         });
-        match ALLOWED_OPERATORS.contains(&name) || is_inline_data {
-            true => Ok(TreeNodeRecursion::Continue),
-            false => Err(DataFusionError::Plan(format!(
+        if ALLOWED_OPERATORS.contains(&name) || is_inline_data {
+            Ok(TreeNodeRecursion::Continue)
+        } else {
+            Err(DataFusionError::Plan(format!(
                 "operator {name} is not allowed in a plan from a peer"
-            ))),
+            )))
         }
     })
     .map(|_| ())

@@ -36,7 +36,8 @@ pub(crate) fn fail_on_plan_rejection(
     rows: SendableRecordBatchStream,
     query_ctx: Arc<QueryContext>,
 ) -> SendableRecordBatchStream {
-    let (schema, watched_ctx) = (rows.schema(), query_ctx.clone());
+    let schema = rows.schema();
+    let watched_ctx = query_ctx.clone();
     let rows = rows.take_until(async move { _ = watched_ctx.plan_rejection.wait().await });
     let rejection = stream::once(async move {
         query_ctx
@@ -150,10 +151,8 @@ impl Service<Request<Body>> for PeerChannel {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let this = self.clone();
         Box::pin(async move {
-            let (query_ctx, carries_plan) = (
-                this.query_ctx.clone(),
-                request.uri().path() == COORDINATOR_CHANNEL_PATH,
-            );
+            let query_ctx = this.query_ctx.clone();
+            let carries_plan = request.uri().path() == COORDINATOR_CHANNEL_PATH;
             let response = this.send(request).await;
             if carries_plan
                 && let Some(wire_error) = tonic::Status::from_header_map(response.headers())

@@ -90,7 +90,8 @@ pub(crate) fn with_one_partition_per_node(staged: &Plan, nodes: usize) -> Result
 
 /// Returns whether all shard scans are in one stage that runs once, with one task per node.
 fn has_single_stage(staged: &Plan, nodes: usize) -> Result<bool> {
-    let (mut stages, mut is_eligible) = (0, true);
+    let mut stages = 0;
+    let mut is_eligible = true;
     staged.apply(|operator| {
         // A consumer that stops reading a long response early never receives its scanned-row count.
         is_eligible &= operator.fetch().is_none_or(|rows| rows <= BATCH_ROWS);

@@ -165,7 +165,8 @@ async fn split_into_stages(
             .then(|| Ok(DesiredTaskCountEventResponse::desired(tasks)))
     };
     let pin_scans = {
-        let (nodes, query_ctx) = (nodes.clone(), query_ctx.clone());
+        let nodes = nodes.clone();
+        let query_ctx = query_ctx.clone();
         move |event: ScaleUpLeafNodeEvent<'_>| {
             let scan = event.plan.downcast_ref::<ShardScanExec>()?;
             Some(
@@ -260,9 +261,10 @@ fn merge_before_sending(staged: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn Execut
 /// Returns the input of the plan's `DistributedExec`, which may be below an `EXPLAIN ANALYZE`, or
 /// `None` if the plan is not distributed.
 fn distributed_input(plan: &Arc<dyn ExecutionPlan>) -> Option<&Arc<dyn ExecutionPlan>> {
-    match plan.is::<DistributedExec>() {
-        true => plan.children().into_iter().next(),
-        false => plan.children().into_iter().find_map(distributed_input),
+    if plan.is::<DistributedExec>() {
+        plan.children().into_iter().next()
+    } else {
+        plan.children().into_iter().find_map(distributed_input)
     }
 }
 
@@ -315,11 +317,12 @@ fn ensure_no_ordered_shuffle(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
             Ok(operator.is::<NetworkShuffleExec>()
                 && operator.properties().output_ordering().is_some())
         };
-    match stages.exists(claims_ordering)? {
-        true => Err(DataFusionError::Internal(
+    if stages.exists(claims_ordering)? {
+        Err(DataFusionError::Internal(
             "a shuffle in the plan claims an output ordering".to_owned(),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -336,11 +339,12 @@ fn ensure_no_remote_windows(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
     let has_remote_window = |operator: &Arc<dyn ExecutionPlan>| {
         Ok(operator.is_network_boundary() && operator.exists(is_window)?)
     };
-    match stages.exists(has_remote_window)? {
-        true => Err(DataFusionError::Internal(
+    if stages.exists(has_remote_window)? {
+        Err(DataFusionError::Internal(
             "a remote stage of the plan contains a window function".to_owned(),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -362,13 +366,16 @@ fn pin_scan(
         .copied()
         .filter(|shard| query_ctx.placement().node_of(*shard).is_some())
         .collect();
-    let task_of = |index: usize, shard: ShardId| match tasks == nodes.len() {
-        true => query_ctx
-            .placement()
-            .node_of(shard)
-            .and_then(|node| nodes.iter().position(|n| *n == node))
-            .unwrap_or(0),
-        false => index % tasks,
+    let task_of = |index: usize, shard: ShardId| {
+        if tasks == nodes.len() {
+            query_ctx
+                .placement()
+                .node_of(shard)
+                .and_then(|node| nodes.iter().position(|n| *n == node))
+                .unwrap_or(0)
+        } else {
+            index % tasks
+        }
     };
     let mut shards: Vec<Vec<ShardId>> = vec![Vec::new(); tasks];
     readable
@@ -426,7 +433,8 @@ pub(super) fn new_worker(
 ) -> Worker {
     let pool = env.memory_pool.clone();
     let session = move |mut context: WorkerQueryContext| {
-        let (remote_contexts, sessions) = (remote_contexts.clone(), sessions.clone());
+        let remote_contexts = remote_contexts.clone();
+        let sessions = sessions.clone();
         let pool = pool.clone();
         async move {
             let to_wire_error =
@@ -536,7 +544,8 @@ pub(crate) async fn collect_remote_stats(plan: Arc<dyn ExecutionPlan>, query_ctx
     let Ok(Ok(plan)) = tokio::time::timeout(timeout, with_metrics).await else {
         return;
     };
-    let (mut rows, mut lag) = (0, 0);
+    let mut rows = 0;
+    let mut lag = 0;
     let result = plan.apply(|operator| {
         for metric in operator.metrics().iter().flat_map(MetricsSet::iter) {
             match metric.value() {

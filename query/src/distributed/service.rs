@@ -153,12 +153,12 @@ impl PeerService {
         }
         let this = self.clone();
         let handler = async move {
-            match request.uri().path().starts_with(WORKER_SERVICE_PREFIX) {
-                true => this.handle_stage(request).await,
-                false => this
-                    .dispatch(request)
+            if request.uri().path().starts_with(WORKER_SERVICE_PREFIX) {
+                this.handle_stage(request).await
+            } else {
+                this.dispatch(request)
                     .await
-                    .unwrap_or_else(|e| error_response(&e)),
+                    .unwrap_or_else(|e| error_response(&e))
             }
         };
         // Run the handler on the query runtime, so that the tasks it spawns run there too. It is

@@ -243,7 +243,8 @@ pub enum Error {
 impl Error {
     /// Creates an [`Error::ReplicaTooStale`] for a replica whose staleness `age` exceeds `limit`.
     pub(crate) fn replica_too_stale(shard: ShardId, age: Duration, limit: Duration) -> Error {
-        let (age, limit) = (age.as_secs_f64(), limit.as_secs_f64());
+        let age = age.as_secs_f64();
+        let limit = limit.as_secs_f64();
         let reason = format!(
             "replica of shard {shard} is {age:.1} s behind, more than max_lag={limit}s allows: \
              try again, or raise max_lag"

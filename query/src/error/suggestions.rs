@@ -119,7 +119,8 @@ fn suggest_or_list(name: &str, candidates: &[&str], kind: &str) -> String {
 fn closest_name<'a>(name: &str, candidates: &[&'a str]) -> Option<&'a str> {
     // The edit distance takes time proportional to the product of both lengths.
     const MAX_BYTES: usize = 64;
-    let (lower, max_distance) = (name.to_lowercase(), MAX_EDIT_DISTANCE.min(name.len() / 3));
+    let lower = name.to_lowercase();
+    let max_distance = MAX_EDIT_DISTANCE.min(name.len() / 3);
     let similar = candidates.iter().filter(|candidates| {
         **candidates != name
             && candidates.len() <= MAX_BYTES

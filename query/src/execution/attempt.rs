@@ -154,7 +154,8 @@ impl QueryExecution {
             return Ok(describe_command(&outcome, Vec::new()));
         }
         self.side_effects.set(Progress::Started);
-        let (cluster, registry) = (&self.executor.cluster, &self.executor.registry);
+        let cluster = &self.executor.cluster;
+        let registry = &self.executor.registry;
         let message =
             execute_command(command, &self.database, only_database, cluster, registry).await?;
         Ok(CommandOutcome::Message(message).into())
@@ -209,11 +210,12 @@ impl QueryExecution {
         {
             Box::pin(self.ensure_fresh_catalog(query_ctx)).await?;
         }
-        match is_readable(&query_ctx.catalog, &self.database) {
-            true => Ok(()),
-            false => Err(Error::DatabaseNotFound {
+        if is_readable(&query_ctx.catalog, &self.database) {
+            Ok(())
+        } else {
+            Err(Error::DatabaseNotFound {
                 name: self.database.to_string(),
-            }),
+            })
         }
     }
 
@@ -234,13 +236,14 @@ impl QueryExecution {
             .await
             .map_err(unavailable)?;
         self.has_refreshed.store(true, Ordering::Relaxed);
-        match query_ctx.cluster.catalog().version > query_ctx.catalog.version {
-            true => Err(Error::StaleSchema {
+        if query_ctx.cluster.catalog().version > query_ctx.catalog.version {
+            Err(Error::StaleSchema {
                 message:
                     "the catalog has newer tables or columns than the statement was planned with"
                         .to_owned(),
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 

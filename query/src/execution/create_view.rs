@@ -32,11 +32,12 @@ impl QueryExecution {
         let schema = query_ctx.catalog.database(database);
         if schema.is_some_and(|schema| schema.view(name).is_some()) {
             let message = format!("materialized view {name} already exists");
-            return match create.if_not_exists {
-                true => Ok(CommandOutcome::Message(message).into()),
-                false => Err(Error::sql(format!(
+            return if create.if_not_exists {
+                Ok(CommandOutcome::Message(message).into())
+            } else {
+                Err(Error::sql(format!(
                     "{message}: drop it, or use CREATE MATERIALIZED VIEW IF NOT EXISTS"
-                ))),
+                )))
             };
         }
 

@@ -67,10 +67,8 @@ impl QueryExecution {
         }
         let query_ctx =
             Arc::new(self.new_context(permit, FORWARD_ATTEMPT, &Exclusions::default(), BATCH_ROWS));
-        let (guard, runner) = (
-            ContextGuard(query_ctx.clone()),
-            CancellableRunner(permit.cancellation.clone()),
-        );
+        let guard = ContextGuard(query_ctx.clone());
+        let runner = CancellableRunner(permit.cancellation.clone());
         let forwarded = async {
             let Some(node) = self.predict_node(&guard, &fingerprint, &values).await? else {
                 return Ok(None);

@@ -110,7 +110,8 @@ impl Executor {
     ) -> Result<ResultStream> {
         let started = Instant::now();
         let permit = self.admit(&request)?;
-        let (id, cancellation) = (permit.id, permit.cancellation.clone());
+        let id = permit.id;
+        let cancellation = permit.cancellation.clone();
         let mut killed = permit.killed.clone();
         let abandon_guard = AbandonOnDrop(cancellation.clone());
 

@@ -114,7 +114,9 @@ impl StartedQuery {
         query_ctx: ContextGuard,
         mut output: PlanOutput,
     ) -> Result<StartedQuery> {
-        let (mut buffered, mut buffered_rows, mut buffered_bytes) = (VecDeque::new(), 0, 0);
+        let mut buffered = VecDeque::new();
+        let mut buffered_rows = 0;
+        let mut buffered_bytes = 0;
         let schema = output.stream.schema();
         while buffered.len() < 2
             || (buffered_rows <= BATCH_ROWS && buffered_bytes <= MAX_BUFFERED_BYTES)
@@ -127,7 +129,8 @@ impl StartedQuery {
             buffered_bytes += batch.get_array_memory_size();
             buffered.push_back(batch);
         }
-        let (first, is_complete) = (buffered.pop_front(), buffered.is_empty());
+        let first = buffered.pop_front();
+        let is_complete = buffered.is_empty();
         output.stream = Box::pin(RecordBatchStreamAdapter::new(
             schema,
             stream::iter(buffered).map(Ok).chain(output.stream),
@@ -163,10 +166,8 @@ impl StartedQuery {
             first,
             ..
         } = self;
-        let (runner, mut killed) = (
-            CancellableRunner(permit.cancellation.clone()),
-            permit.killed.clone(),
-        );
+        let runner = CancellableRunner(permit.cancellation.clone());
+        let mut killed = permit.killed.clone();
         if header_sender
             .send(Ok(ResultHeader {
                 schema: output.stream.schema(),
@@ -272,14 +273,15 @@ pub(super) fn with_affected_shards(query_ctx: &QueryContext, e: Error) -> Error 
         .filter(|(_, n)| **n == node)
         .map(|(shard, _)| shard.to_string())
         .collect();
-    match shards.is_empty() {
-        true => Error::NodeLost {
+    if shards.is_empty() {
+        Error::NodeLost {
             node: Some(node),
             reason,
-        },
-        false => Error::NodeLost {
+        }
+    } else {
+        Error::NodeLost {
             node: None,
             reason: format!("could not read shard {}: {reason}", shards.join(", ")),
-        },
+        }
     }
 }

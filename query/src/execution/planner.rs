@@ -219,9 +219,10 @@ impl QueryExecution {
             }
             Ok(TreeNodeRecursion::Continue)
         })?;
-        match reads_data {
-            true => Err(forbidden.into()),
-            false => Ok(()),
+        if reads_data {
+            Err(forbidden.into())
+        } else {
+            Ok(())
         }
     }
 
@@ -291,9 +292,10 @@ impl QueryExecution {
                 results.insert(subquery, value);
             }
         }
-        match results.is_empty() {
-            true => Ok((plan, false)),
-            false => Ok((results.inline_into(plan)?, true)),
+        if results.is_empty() {
+            Ok((plan, false))
+        } else {
+            Ok((results.inline_into(plan)?, true))
         }
     }
 
@@ -355,7 +357,8 @@ impl QueryExecution {
 /// Returns whether the plan or one of its subqueries sorts or groups, and none has a window
 /// function.
 fn benefits_from_scan_order(plan: &LogicalPlan) -> Result<bool> {
-    let (mut sorts_or_groups, mut has_windows) = (false, false);
+    let mut sorts_or_groups = false;
+    let mut has_windows = false;
     plan.apply_with_subqueries(|node| {
         sorts_or_groups |= matches!(
             node,
@@ -411,11 +414,12 @@ fn ensure_no_stray_work_table(plan: &LogicalPlan) -> Result<()> {
             TreeNodeRecursion::Continue
         })
     })?;
-    match found {
-        true => Err(Error::sql(
+    if found {
+        Err(Error::sql(
             "a subquery cannot reference the enclosing WITH RECURSIVE query: use a join instead",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

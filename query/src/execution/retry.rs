@@ -52,7 +52,8 @@ impl QueryExecution {
     ) -> Result<StartedQuery> {
         let runner = CancellableRunner(permit.cancellation.clone());
         let mut exclusions = Exclusions::default();
-        let (mut batch_rows, mut batch_reductions) = (BATCH_ROWS, 0);
+        let mut batch_rows = BATCH_ROWS;
+        let mut batch_reductions = 0;
         let mut stale_replica = None;
         // Count each kind of failure separately, so that a moved shard does not use up the retries
         // for a lost node.
@@ -65,9 +66,10 @@ impl QueryExecution {
                         Arc::new(self.new_context(permit, attempt, &exclusions, batch_rows));
                     let guard = ContextGuard(query_ctx.clone());
                     let start = async {
-                        let rows = match self.sql.len() > LONG_SQL_BYTES {
-                            true => poll_in_place(Box::pin(self.start_attempt(&guard))).await?,
-                            false => self.start_attempt(&guard).await?,
+                        let rows = if self.sql.len() > LONG_SQL_BYTES {
+                            poll_in_place(Box::pin(self.start_attempt(&guard))).await?
+                        } else {
+                            self.start_attempt(&guard).await?
                         };
                         StartedQuery::buffer_first_rows(guard, rows).await
                     };

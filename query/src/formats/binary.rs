@@ -108,9 +108,10 @@ fn mark_role(field: FieldRef, source: Option<&SourceTable>) -> FieldRef {
     let Some(source) = source.filter(|_| is_text) else {
         return field;
     };
-    let role = match source.tags.contains(field.name()) {
-        true => "iox::column_type::tag",
-        false => "iox::column_type::field::string",
+    let role = if source.tags.contains(field.name()) {
+        "iox::column_type::tag"
+    } else {
+        "iox::column_type::field::string"
     };
     let mut metadata = field.metadata().clone();
     metadata.insert("iox::column::type".to_owned(), role.to_owned());

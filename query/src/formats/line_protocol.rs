@@ -84,9 +84,11 @@ impl Encoder for LineEncoder {
                 ArrayFormatter::try_new(array, &options).map_err(|e| encode_error(FORMAT, &e))?;
             columns.push((column, array.logical_nulls(), values));
         }
-        let (mut out, mut cell) = (String::new(), String::new());
+        let mut out = String::new();
+        let mut cell = String::new();
         for row in 0..batch.num_rows() {
-            let (line_start, mut has_fields) = (out.len(), false);
+            let line_start = out.len();
+            let mut has_fields = false;
             out.push_str(&self.table);
             for (column, nulls, values) in &columns {
                 if nulls.as_ref().is_some_and(|nulls| nulls.is_null(row)) {

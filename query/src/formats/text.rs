@@ -273,7 +273,8 @@ pub(super) fn to_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
     if types.iter().all(Option::is_none) {
         return Ok(batch.clone());
     }
-    let (mut fields, mut columns) = (Vec::new(), Vec::new());
+    let mut fields = Vec::new();
+    let mut columns = Vec::new();
     for ((field, column), target_type) in schema.fields().iter().zip(batch.columns()).zip(types) {
         match target_type {
             None => {

@@ -29,7 +29,8 @@ pub(crate) fn register(session: &mut SessionState) {
 
 /// Inserts the checks into an optimized plan.
 pub(crate) fn insert_budget_checks(plan: LogicalPlan) -> Result<LogicalPlan> {
-    let (mut copy_count, mut has_materializing_cast) = (0, false);
+    let mut copy_count = 0;
+    let mut has_materializing_cast = false;
     plan.apply(|plan_node| {
         let schema = merge_schema(&plan_node.inputs());
         plan_node.apply_expressions(|expression| {
@@ -70,10 +71,8 @@ fn wrap_expr(
     check_all: bool,
     is_checked_by_parent: bool,
 ) -> Result<Transformed<Expr>> {
-    let (is_copy, is_materializing) = (
-        copies_large_values(&sub_expr, schema),
-        materializes_views(&sub_expr, schema),
-    );
+    let is_copy = copies_large_values(&sub_expr, schema);
+    let is_materializing = materializes_views(&sub_expr, schema);
     let mut is_first = true;
     let sub_expr = sub_expr.map_children(|child| {
         let child = wrap_expr(

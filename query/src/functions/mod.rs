@@ -219,7 +219,8 @@ impl LimitedUdf {
     /// between.
     fn invoke_in_halves(&self, args: &ScalarFunctionArgs) -> Result<ColumnarValue> {
         let invoke = |rows| self.invoke_with_args(regex::slice_args(args, rows));
-        let (half, num_rows) = (args.number_rows / 2, args.number_rows);
+        let half = args.number_rows / 2;
+        let num_rows = args.number_rows;
         Ok(ColumnarValue::Array(concat(&[
             &invoke(0..half)?.into_array(half)?,
             &invoke(half..num_rows)?.into_array(num_rows - half)?,
@@ -255,7 +256,8 @@ impl LimitedUdf {
         };
         let cost = match (self.cost_model, args.args.as_slice()) {
             (CostModel::Repeat, [text, count, ..]) => {
-                let (texts, counts) = (value_sizes(text, rows)?, non_negative_values(count, rows)?);
+                let texts = value_sizes(text, rows)?;
+                let counts = non_negative_values(count, rows)?;
                 texts
                     .iter()
                     .zip(&counts)
@@ -273,15 +275,11 @@ impl LimitedUdf {
                 .map(|count| count.saturating_mul(CHARACTER_BYTES))
                 .fold(0, u64::saturating_add),
             (CostModel::Replace, [text, pattern, replacement, ..]) => {
-                let (texts, patterns, replacements) = (
-                    text.to_array(rows)?,
-                    pattern.to_array(rows)?,
-                    value_sizes(replacement, rows)?,
-                );
-                let (texts, patterns) = (
-                    cast(&texts, &DataType::LargeUtf8)?,
-                    cast(&patterns, &DataType::LargeUtf8)?,
-                );
+                let texts = text.to_array(rows)?;
+                let patterns = pattern.to_array(rows)?;
+                let replacements = value_sizes(replacement, rows)?;
+                let texts = cast(&texts, &DataType::LargeUtf8)?;
+                let patterns = cast(&patterns, &DataType::LargeUtf8)?;
                 let inputs = || {
                     texts
                         .as_string::<i64>()
@@ -294,19 +292,20 @@ impl LimitedUdf {
                         replaced_size(text, pattern, *replacement, max_occurrences)
                     })
                     .fold(0, u64::saturating_add);
-                match upper_bound <= limit {
-                    true => upper_bound,
-                    false => inputs()
+                if upper_bound <= limit {
+                    upper_bound
+                } else {
+                    inputs()
                         .map(|((text, pattern), replacement)| {
                             replaced_size(text, pattern, *replacement, count_occurrences)
                         })
-                        .fold(0, u64::saturating_add),
+                        .fold(0, u64::saturating_add)
                 }
             }
             (CostModel::RegexReplace, [text, _, replacement, rest @ ..]) => {
                 let is_global = regex::may_be_global(rest.first());
-                let (texts, replacements) =
-                    (value_sizes(text, rows)?, value_sizes(replacement, rows)?);
+                let texts = value_sizes(text, rows)?;
+                let replacements = value_sizes(replacement, rows)?;
                 // A backreference takes at least two characters and expands to at most the match.
                 let has_backreference = !matches!(replacement, ColumnarValue::Scalar(replacement) if !replacement.to_string().contains(['\\', '$']));
                 let row_cost = |(text, replacement): (&u64, &u64)| {
@@ -335,10 +334,8 @@ impl LimitedUdf {
                 let upper_bound = others
                     .iter()
                     .map(|other| Ok(value_sizes(other, rows)?.into_iter().max().unwrap_or(0)));
-                let (list, upper_bound) = (
-                    saturating_sum(value_sizes(list, rows)?),
-                    saturating_sum(upper_bound.collect::<Result<Vec<u64>>>()?),
-                );
+                let list = saturating_sum(value_sizes(list, rows)?);
+                let upper_bound = saturating_sum(upper_bound.collect::<Result<Vec<u64>>>()?);
                 list.saturating_add((list / LIST_SLOT_BYTES).saturating_mul(upper_bound))
             }
             _ => 0,
@@ -412,10 +409,8 @@ fn array_value_sizes(array: &ArrayRef) -> Result<Vec<u64>> {
         DataType::Dictionary(_, data_type) => return array_value_sizes(&cast(array, data_type)?),
         DataType::List(_) => {
             let list = array.as_list::<i32>();
-            let (first, last) = (
-                list.offsets()[0] as usize,
-                list.offsets()[list.len()] as usize,
-            );
+            let first = list.offsets()[0] as usize;
+            let last = list.offsets()[list.len()] as usize;
             vec![list.values().slice(first, last - first)]
         }
         data_type if data_type.is_nested() => array
@@ -520,14 +515,15 @@ impl ScalarUDFImpl for LimitedUdf {
 
     fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
         let field = self.inner.return_field_from_args(args)?;
-        match count_fields(field.data_type(), MAX_FIELDS) > MAX_FIELDS {
-            true => Err(Error::TooLarge {
+        if count_fields(field.data_type(), MAX_FIELDS) > MAX_FIELDS {
+            Err(Error::TooLarge {
                 description: "a value has too many fields".to_owned(),
                 limit: MAX_FIELDS,
                 setting: "",
             }
-            .into_datafusion()),
-            false => Ok(field),
+            .into_datafusion())
+        } else {
+            Ok(field)
         }
     }
 

@@ -155,7 +155,8 @@ fn invoke_chunks(
     let mut results = Vec::with_capacity(chunks.len());
     for chunk in chunks {
         if started.elapsed() > MAX_CALL_DURATION {
-            let (name, seconds) = (function.name(), MAX_CALL_DURATION.as_secs());
+            let name = function.name();
+            let seconds = MAX_CALL_DURATION.as_secs();
             let message = format!(
                 "a call of {name} took longer than {seconds} s; use fewer distinct patterns or a \
                  pattern that does not rescan the string"
@@ -188,7 +189,8 @@ pub(crate) fn slice_args(args: &ScalarFunctionArgs, rows: Range<usize>) -> Scala
 /// Splits rows with the given string lengths into chunks.
 fn split_into_chunks(string_lengths: &[u64], boundaries: &[usize]) -> Vec<Range<usize>> {
     let mut chunks = Vec::new();
-    let (mut first, mut cost) = (0, 0);
+    let mut first = 0;
+    let mut cost = 0;
     for (row, bytes) in string_lengths.iter().enumerate() {
         if row > first
             && (cost + bytes * bytes > MAX_CHUNK_COST || boundaries.binary_search(&row).is_ok())

@@ -209,9 +209,10 @@ impl ScalarUDFImpl for TimeBucket {
         let is_constant = |p: Option<&ExprProperties>| {
             p.is_none_or(|p| p.sort_properties == SortProperties::Singleton)
         };
-        match is_constant(input.first()) && is_constant(input.get(2)) {
-            true => Ok(input[1].sort_properties),
-            false => Ok(SortProperties::Unordered),
+        if is_constant(input.first()) && is_constant(input.get(2)) {
+            Ok(input[1].sort_properties)
+        } else {
+            Ok(SortProperties::Unordered)
         }
     }
 }
@@ -252,9 +253,10 @@ pub(crate) fn compute_buckets(
     let mut starts = vec![0_i64; times.len()];
     for (output, time) in starts.iter_mut().zip(times.values().iter()) {
         if !bucket.contains(time) {
-            let start = match (bucket.end..bucket.end.saturating_add(width)).contains(time) {
-                true => bucket.end,
-                false => time.checked_sub(time.checked_sub(origin)?.rem_euclid(width))?,
+            let start = if (bucket.end..bucket.end.saturating_add(width)).contains(time) {
+                bucket.end
+            } else {
+                time.checked_sub(time.checked_sub(origin)?.rem_euclid(width))?
             };
             bucket = start..start.checked_add(width)?;
             start

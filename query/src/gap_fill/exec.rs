@@ -128,7 +128,8 @@ impl ExecutionPlan for GapFillExec {
     ) -> Result<SendableRecordBatchStream> {
         let memory = MemoryConsumer::new("GapFill").register(context.memory_pool());
         let batch_rows = context.session_config().batch_size();
-        let (input, config) = (self.input.execute(0, context)?, self.config.clone());
+        let input = self.input.execute(0, context)?;
+        let config = self.config.clone();
         let batches = stream::once(async move {
             let groups = SortedGroups::collect(input, config, memory).await?;
             let rows = groups.output_rows();
@@ -175,7 +176,8 @@ impl SortedGroups {
         config: Arc<GapFillConfig>,
         memory: MemoryReservation,
     ) -> Result<SortedGroups> {
-        let (mut batches, mut counter) = (Vec::new(), RecordBatchMemoryCounter::new());
+        let mut batches = Vec::new();
+        let mut counter = RecordBatchMemoryCounter::new();
         while let Some(batch) = input.try_next().await? {
             // Concatenating and sorting each need a second copy.
             memory.try_grow(2 * counter.count_batch(&batch))?;
@@ -231,7 +233,8 @@ impl SortedGroups {
 
     fn output_column(&self, column: usize, slots: &[Slot<'_>]) -> Result<ArrayRef> {
         let (index, fill) = self.config.columns[column];
-        let (values, non_null_rows) = (self.rows.column(index), &self.non_null_rows[column]);
+        let values = self.rows.column(index);
+        let non_null_rows = &self.non_null_rows[column];
         let take_rows = |source_row: &dyn Fn(&Slot<'_>) -> Option<usize>| -> Result<ArrayRef> {
             let rows: UInt64Array = slots
                 .iter()

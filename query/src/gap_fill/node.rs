@@ -115,7 +115,8 @@ impl GapFillPlanner {
     /// Returns the start of each bucket in the range. `constants` are the node's, evaluated.
     fn bucket_starts(&self, operators: &[Operator], constants: &[ScalarValue]) -> Result<Vec<i64>> {
         let (bounds, arguments) = constants.split_at(operators.len());
-        let (mut first, mut last) = (i64::MIN, i64::MAX);
+        let mut first = i64::MIN;
+        let mut last = i64::MAX;
         for (op, bound) in operators.iter().zip(bounds) {
             // No row passes a comparison with NULL.
             let ScalarValue::TimestampNanosecond(Some(time), _) = *bound else {
@@ -175,9 +176,11 @@ impl ExtensionPlanner for GapFillPlanner {
             };
             constants.push(value);
         }
-        let (spec, input_schema) = (&node.spec, input.schema());
+        let spec = &node.spec;
+        let input_schema = input.schema();
         let index_of = |column: &Column| node.input.schema().index_of_column(column);
-        let (mut columns, mut fields) = (Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut fields = Vec::new();
         for (column, fill) in &spec.columns {
             let index = index_of(column)?;
             let field = input_schema.field(index).clone();

@@ -49,9 +49,10 @@ impl AnalyzerRule for PlanGapFill {
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         let plan = plan.transform_down_with_subqueries(|node| {
             let is_filled = matches!(node.inputs()[..], [input] if is_gap_filled(input));
-            let node = match is_filled {
-                true => rewrite_select(node, Vec::new())?,
-                false => node,
+            let node = if is_filled {
+                rewrite_select(node, Vec::new())?
+            } else {
+                node
             };
             if let Some((marker, _)) = marker_calls(&node)?.first().and_then(Marker::of_call) {
                 return marker.misplaced();
@@ -125,9 +126,10 @@ fn rewrite_select(node: LogicalPlan, mut calls: Vec<Expr>) -> Result<LogicalPlan
     }
     let node = rewrite_node_exprs(node, |expression| {
         expression.transform_down(|expr| {
-            Ok(match Marker::of_call(&expr).is_some() {
-                true => Transformed::yes(Expr::Column(result_column(&expr))),
-                false => Transformed::no(expr),
+            Ok(if Marker::of_call(&expr).is_some() {
+                Transformed::yes(Expr::Column(result_column(&expr)))
+            } else {
+                Transformed::no(expr)
             })
         })
     })?;
@@ -157,10 +159,14 @@ fn plan_aggregate(aggregate: Aggregate, calls: &[Expr]) -> Result<LogicalPlan> {
     let Some((bucket, mut arguments)) = find_bucket_key(&aggregate) else {
         return Marker::Bucket.misplaced();
     };
-    let role = |position: usize| match position < aggregate.group_expr.len() {
-        true if position == bucket => Fill::Bucket,
-        true => Fill::Key,
-        false => Fill::Null,
+    let role = |position: usize| {
+        if position >= aggregate.group_expr.len() {
+            Fill::Null
+        } else if position == bucket {
+            Fill::Bucket
+        } else {
+            Fill::Key
+        }
     };
     let roles = (0..).map(role);
     let mut columns: Vec<(Column, Fill)> =
@@ -170,7 +176,8 @@ fn plan_aggregate(aggregate: Aggregate, calls: &[Expr]) -> Result<LogicalPlan> {
         .map(|(column, _)| Expr::Column(column.clone()))
         .collect();
     for call in calls {
-        let ((value, fill), column) = (parse_fill(call)?, result_column(call));
+        let (value, fill) = parse_fill(call)?;
+        let column = result_column(call);
         projection.push(value.alias(column.name.clone()));
         columns.push((column, fill));
     }

@@ -78,9 +78,10 @@ pub(super) fn quote_time(time: i64) -> String {
 fn conjunct(table: &TableSchema, expr: &Expr) -> Result<String> {
     let sql = predicate(table, expr)?;
     let is_disjunction = matches!(expr, Expr::Binary(Operator::Or, ..));
-    Ok(match is_disjunction && sql != TRUE && sql != FALSE {
-        true => format!("({sql})"),
-        false => sql,
+    Ok(if is_disjunction && sql != TRUE && sql != FALSE {
+        format!("({sql})")
+    } else {
+        sql
     })
 }
 
@@ -236,12 +237,14 @@ fn regex_match(operand: Operand, pattern: &Pattern, is_negated: bool) -> String 
 }
 
 fn string_test(column: &str, test: &str, is_negated: bool, accepts_null: bool) -> String {
-    let test = match is_negated {
-        true => format!("NOT ({column} {test})"),
-        false => format!("{column} {test}"),
+    let test = if is_negated {
+        format!("NOT ({column} {test})")
+    } else {
+        format!("{column} {test}")
     };
-    match accepts_null {
-        true => format!("({test} OR {column} IS NULL)"),
-        false => test,
+    if accepts_null {
+        format!("({test} OR {column} IS NULL)")
+    } else {
+        test
     }
 }

@@ -75,16 +75,18 @@ impl Encoder {
 
     /// Writes a MessagePack length, within the `short` marker or after the `long` one.
     fn message_pack_length(&mut self, short: u8, long: u8, len: usize) {
-        match len < 16 {
-            true => self.message_pack(short | len as u8, &[]),
-            false => self.message_pack(long, &(len as u32).to_be_bytes()),
+        if len < 16 {
+            self.message_pack(short | len as u8, &[])
+        } else {
+            self.message_pack(long, &(len as u32).to_be_bytes())
         }
     }
 
     pub(super) fn open_map(&mut self, len: usize) {
-        match self.is_json() {
-            true => self.json("{"),
-            false => self.message_pack_length(0x80, 0xdf, len),
+        if self.is_json() {
+            self.json("{")
+        } else {
+            self.message_pack_length(0x80, 0xdf, len)
         }
     }
 
@@ -98,9 +100,10 @@ impl Encoder {
     }
 
     pub(super) fn open_array(&mut self, len: usize) {
-        match self.is_json() {
-            true => self.json("["),
-            false => self.message_pack_length(0x90, 0xdd, len),
+        if self.is_json() {
+            self.json("[")
+        } else {
+            self.message_pack_length(0x90, 0xdd, len)
         }
     }
 
@@ -140,9 +143,10 @@ impl Encoder {
             (Encoding::Json, Value::Unsigned(value)) => self.json(&value.to_string()),
             // Like Go, write whole numbers without a fraction and extreme ones with an exponent.
             (Encoding::Json, Value::Float(value)) => {
-                match *value == 0.0 || (1e-6..1e21).contains(&value.abs()) {
-                    true => self.json(&value.to_string()),
-                    false => self.json(&format!("{value:e}")),
+                if *value == 0.0 || (1e-6..1e21).contains(&value.abs()) {
+                    self.json(&value.to_string())
+                } else {
+                    self.json(&format!("{value:e}"))
                 }
             }
             (Encoding::MessagePack, Value::Null) => self.message_pack(0xc0, &[]),

@@ -197,7 +197,8 @@ pub(super) async fn start(
 /// A write that another node has acknowledged may have added a name that this catalog lacks. The
 /// catalog is refreshed only if that could change the plan.
 async fn plan_select(context: &Context, select: &Select) -> Result<Plan> {
-    let (cluster, now) = (context.cluster(), context.now());
+    let cluster = context.cluster();
+    let now = context.now();
     let catalog = cluster.catalog();
     let mut planner = Planner::new(&catalog, &context.scope, now);
     let plan = planner.plan(select);
@@ -206,9 +207,10 @@ async fn plan_select(context: &Context, select: &Select) -> Result<Plan> {
     }
     context.refresh_catalog().await?;
     let latest = cluster.catalog();
-    match latest.version == catalog.version {
-        true => plan,
-        false => Planner::new(&latest, &context.scope, now).plan(select),
+    if latest.version == catalog.version {
+        plan
+    } else {
+        Planner::new(&latest, &context.scope, now).plan(select)
     }
 }
 

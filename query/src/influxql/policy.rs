@@ -76,7 +76,8 @@ pub(super) fn authorize(context: &Context, policy: &RetentionPolicy) -> Result<(
 
 /// Creates or alters a retention policy. The errors start with InfluxDB's words.
 pub(super) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result<()> {
-    let (cluster, name) = (context.cluster(), &policy.name);
+    let cluster = context.cluster();
+    let name = &policy.name;
     // Even a stale request needs the latest retention periods for the comparisons below.
     cluster.metadata().refresh().await?;
     let Some(default_retention) = retention_of(cluster, &policy.database) else {

@@ -223,8 +223,10 @@ impl ResponseWriter {
 
     fn end_series(&mut self, is_partial: bool) {
         let Some(key) = &self.key else { return };
-        let (shape, encoder) = (&self.shape, self.series.add());
-        let (has_name, has_tags) = (!key.measurement.is_empty(), !key.tags.is_empty());
+        let shape = &self.shape;
+        let encoder = self.series.add();
+        let has_name = !key.measurement.is_empty();
+        let has_tags = !key.tags.is_empty();
         encoder
             .open_map(2 + usize::from(has_name) + usize::from(has_tags) + usize::from(is_partial));
         if has_name {
@@ -278,7 +280,8 @@ impl ResponseWriter {
     }
 
     fn end_result(&mut self, error: Option<&str>, is_partial: bool) {
-        let (has_series, encoder) = (self.series.len > 0, self.results.add());
+        let has_series = self.series.len > 0;
+        let encoder = self.results.add();
         encoder.open_map(
             1 + usize::from(has_series) + usize::from(error.is_some()) + usize::from(is_partial),
         );

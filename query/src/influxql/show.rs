@@ -194,7 +194,8 @@ impl<'a> ShowExecutor<'a> {
             if rows.len() >= max_rows {
                 break;
             }
-            let (key, quoted) = (Value::string(&column.name), quote_identifier(&column.name));
+            let key = Value::string(&column.name);
+            let quoted = quote_identifier(&column.name);
             let with_tag = [filters, &[format!("{quoted} IS NOT NULL")]].concat();
             match &show.kind {
                 ShowKind::FieldKeys => rows.push(vec![key, Value::string(column.kind.name())]),

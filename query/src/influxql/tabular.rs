@@ -165,7 +165,8 @@ impl TableCursor {
     async fn open(context: &Context, statement: &Statement) -> Result<TableCursor> {
         let mut shows = ShowExecutor::new(context);
         let result = start(context, statement, &mut shows).await?;
-        let (mut fields, mut origins) = (Vec::new(), Vec::new());
+        let mut fields = Vec::new();
+        let mut origins = Vec::new();
         let mut add = |name: &str, data_type: DataType, origin: Origin| {
             fields.push(Field::new(name, data_type, true));
             origins.push(origin);
@@ -204,7 +205,8 @@ impl TableCursor {
     /// Returns the next batch. It is empty only at the end of the result.
     async fn next_batch(&mut self, context: &Context) -> Result<RecordBatch> {
         let mut columns: Vec<Vec<Value>> = vec![Vec::new(); self.origins.len()];
-        let (mut row_count, mut string_bytes) = (0, 0);
+        let mut row_count = 0;
+        let mut string_bytes = 0;
         while row_count < BATCH_ROWS && string_bytes < MAX_BATCH_STRING_BYTES {
             if let Some((key, rows)) = &mut self.current
                 && let Some(row) = rows.next()

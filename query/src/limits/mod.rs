@@ -144,7 +144,9 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
     let mut levels = vec![NestingLevel::new(0)];
     let mut opened_at = vec![0; tokens.len()];
     let mut cte_sizes: HashMap<String, usize> = HashMap::new();
-    let (mut relations, mut words, mut types) = (0, 0, 0);
+    let mut relations = 0;
+    let mut words = 0;
+    let mut types = 0;
     for (index, token) in tokens.iter().enumerate() {
         let outermost = levels.len() == 1;
         let level = levels
@@ -172,12 +174,10 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
             }
             Token::RParen | Token::RBracket | Token::RBrace if !outermost => {
                 level.end_chain();
-                let (start, cte_references, longest, operators) = (
-                    level.open,
-                    level.cte_references,
-                    level.longest,
-                    level.operators,
-                );
+                let start = level.open;
+                let cte_references = level.cte_references;
+                let longest = level.longest;
+                let operators = level.operators;
                 let sets = grouping_sets(&tokens[..start], level);
                 levels.pop();
                 opened_at[index] = start;
@@ -321,13 +321,14 @@ fn grouping_sets(before: &[TokenWithSpan], level: &NestingLevel) -> usize {
 
 /// Rejects a statement with more than [`MAX_RELATIONS`] joined, unioned or listed relations.
 pub(crate) fn check_relations(relations: usize) -> Result<()> {
-    match relations > MAX_RELATIONS {
-        true => Err(too_large(
+    if relations > MAX_RELATIONS {
+        Err(too_large(
             "too many tables in joins and unions",
             MAX_RELATIONS,
             "",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -513,9 +514,10 @@ pub(crate) fn check_plan(plan: &LogicalPlan) -> Result<()> {
             TreeNodeRecursion::Continue
         })
     })?;
-    match nodes > MAX_PLAN_NODES {
-        true => Err(too_large("the plan has too many nodes", MAX_PLAN_NODES, "")),
-        false => pushdown_expansion::check(plan),
+    if nodes > MAX_PLAN_NODES {
+        Err(too_large("the plan has too many nodes", MAX_PLAN_NODES, ""))
+    } else {
+        pushdown_expansion::check(plan)
     }
 }
 

@@ -100,7 +100,8 @@ impl Visitor for AliasCollector {
         if let GroupByExpr::Expressions(keys, _) = &select.group_by {
             self.count_ordinals(keys.iter());
         }
-        let (mut wildcards, mut plain_wildcards) = (0, 0);
+        let mut wildcards = 0;
+        let mut plain_wildcards = 0;
         for item in &select.projection {
             match item {
                 SelectItem::ExprWithAlias { alias, .. } => {
@@ -145,13 +146,14 @@ fn check_columns(table: &TableAlias) -> ControlFlow<Error> {
 }
 
 fn check_name(bytes: usize) -> ControlFlow<Error> {
-    match bytes > MAX_NAME_BYTES {
-        true => ControlFlow::Break(too_large(
+    if bytes > MAX_NAME_BYTES {
+        ControlFlow::Break(too_large(
             "a table name or column alias has too many bytes",
             MAX_NAME_BYTES,
             "",
-        )),
-        false => ControlFlow::Continue(()),
+        ))
+    } else {
+        ControlFlow::Continue(())
     }
 }
 
@@ -170,17 +172,16 @@ impl Visitor for ColumnSizeCheck {
             (item.to_string().len() + own.nodes * EXPR_NODE_BYTES)
                 .saturating_mul(self.references - own.references)
         };
-        match select
+        if select
             .projection
             .iter()
             .any(|item| copied_bytes(item) > MAX_COPIED_BYTES)
         {
-            true => {
-                let description = "a long SELECT expression may be copied for each use of a column alias or \
+            let description = "a long SELECT expression may be copied for each use of a column alias or \
                      ordinal (join with VALUES instead): too many bytes";
-                ControlFlow::Break(too_large(description, MAX_COPIED_BYTES, ""))
-            }
-            false => ControlFlow::Continue(()),
+            ControlFlow::Break(too_large(description, MAX_COPIED_BYTES, ""))
+        } else {
+            ControlFlow::Continue(())
         }
     }
 }

@@ -114,7 +114,8 @@ fn classify_outputs(
     aggregate: &Aggregate,
     table: &TableSchema,
 ) -> Result<(BucketKey, Vec<ViewOutput>)> {
-    let (mut bucket, mut outputs) = (None, Vec::new());
+    let mut bucket = None;
+    let mut outputs = Vec::new();
     for key in aggregate.group_expr.iter().map(unaliased) {
         let tag = as_column(key, table).filter(|c| matches!(c.kind, ColumnKind::Tag { .. }));
         if let Some(tag) = tag {
@@ -200,18 +201,21 @@ fn format_seconds(seconds: i128) -> String {
 pub(crate) fn view_query(source: &TableSchema, definition: &ViewDefinition) -> String {
     let quote = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
     let name_of = |id: ColumnId| source.column_by_id(id).map(|column| quote(&column.name));
-    let (mut items, mut keys) = (Vec::new(), Vec::new());
+    let mut items = Vec::new();
+    let mut keys = Vec::new();
     for (name, output) in &definition.columns {
         let value = match *output {
             ViewOutput::Bucket => {
                 let zone = definition.zone.as_ref().map(|zone| format!(", '{zone}'"));
-                let (interval, zone) = (&definition.interval, zone.unwrap_or_default());
+                let interval = &definition.interval;
+                let zone = zone.unwrap_or_default();
                 format!("time_bucket('{interval}', {TIME_COLUMN}{zone})")
             }
             ViewOutput::Tag(id) => name_of(id).unwrap_or_default(),
             ViewOutput::Aggregate(aggregate) => {
                 let field = aggregate.field.and_then(name_of);
-                let (function, field) = (aggregate.kind.name(), field.as_deref().unwrap_or("*"));
+                let function = aggregate.kind.name();
+                let field = field.as_deref().unwrap_or("*");
                 match aggregate.kind {
                     AggregateKind::First | AggregateKind::Last => {
                         format!("{function}({field}, {TIME_COLUMN})")
@@ -225,6 +229,8 @@ pub(crate) fn view_query(source: &TableSchema, definition: &ViewDefinition) -> S
             keys.push(items.len().to_string());
         }
     }
-    let (items, table, keys) = (items.join(", "), quote(&source.name), keys.join(", "));
+    let items = items.join(", ");
+    let table = quote(&source.name);
+    let keys = keys.join(", ");
     format!("SELECT {items} FROM {table} GROUP BY {keys}")
 }

@@ -66,7 +66,8 @@ impl<'a> StateMerge<'a> {
     /// Returns the expression that computes `aggregate` from the output of
     /// [`group_by`](StateMerge::group_by).
     pub(super) fn result(&mut self, aggregate: FieldAggregate) -> Result<Expr> {
-        let (name, field) = (aggregate.kind.name(), aggregate.field);
+        let name = aggregate.kind.name();
+        let field = aggregate.field;
         match aggregate.kind {
             AggregateKind::Count => {
                 // Without `GROUP BY`, there is a result even if there are no rows.
@@ -160,7 +161,8 @@ impl<'a> StateMerge<'a> {
     }
 
     fn state(&self, kind: StateKind, field: Option<ColumnId>) -> Result<&'a model::Column> {
-        let (table, id) = (self.state_table, self.view.state(kind, field));
+        let table = self.state_table;
+        let id = self.view.state(kind, field);
         id.and_then(|id| table.column_by_id(id)).ok_or_else(|| {
             plan_datafusion_err!("materialized view {} lacks the state {kind:?}", table.name)
         })

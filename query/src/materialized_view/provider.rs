@@ -38,9 +38,11 @@ pub(crate) fn view_provider(
     source: &Arc<TableSchema>,
     view: &MaterializedView,
 ) -> Result<Arc<dyn TableProvider>> {
-    let (definition, state_table) = (&view.definition, view.state_table(source));
+    let definition = &view.definition;
+    let state_table = view.state_table(source);
     let mut merge = StateMerge::new(view, &state_table);
-    let (mut keys, mut outputs): (Vec<Expr>, Vec<Output>) = (Vec::new(), Vec::new());
+    let mut keys: Vec<Expr> = Vec::new();
+    let mut outputs: Vec<Output> = Vec::new();
     for (_, output) in &definition.columns {
         let key = match *output {
             ViewOutput::Bucket => bucket_key(definition)?,

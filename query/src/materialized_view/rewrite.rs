@@ -73,7 +73,8 @@ struct AggregateQuery<'a> {
 
 impl<'a> AggregateQuery<'a> {
     fn of(aggregate: &'a Aggregate) -> Option<AggregateQuery<'a>> {
-        let (mut input, mut filters) = (aggregate.input.as_ref(), Vec::new());
+        let mut input = aggregate.input.as_ref();
+        let mut filters = Vec::new();
         let (database, table) = loop {
             input = match input {
                 LogicalPlan::TableScan(scan) => {
@@ -94,7 +95,8 @@ impl<'a> AggregateQuery<'a> {
         }
         let calls = aggregate.aggr_expr.iter();
         let calls: Option<Vec<_>> = calls.map(|call| as_aggregate(call, &table)).collect();
-        let (mut first, mut last) = (i64::MIN, i64::MAX);
+        let mut first = i64::MIN;
+        let mut last = i64::MAX;
         filters.retain(|filter| match exact_time_range(filter, &table) {
             Some(times) => {
                 (first, last) = (first.max(*times.start()), last.min(*times.end()));
@@ -149,9 +151,10 @@ impl<'a> AggregateQuery<'a> {
                 | Expr::ScalarSubquery(_) => false,
                 _ => !node.is_volatile_node(),
             };
-            Ok(match is_constant {
-                true => TreeNodeRecursion::Continue,
-                false => TreeNodeRecursion::Stop,
+            Ok(if is_constant {
+                TreeNodeRecursion::Continue
+            } else {
+                TreeNodeRecursion::Stop
             })
         });
         matches!(
@@ -196,7 +199,8 @@ impl<'a> AggregateQuery<'a> {
                 self.filter_states(states, std::slice::from_ref(&filter.predicate))
             }
             LogicalPlan::TableScan(scan) => {
-                let (database, times) = (self.database.clone(), self.times.clone());
+                let database = self.database.clone();
+                let times = self.times.clone();
                 let provider = ShardedTable::summarizing(database, state_table.clone(), times);
                 let source = provider_as_source(Arc::new(provider));
                 let states = LogicalPlanBuilder::scan(scan.table_name.clone(), source, None)?;

@@ -76,7 +76,8 @@ fn input_by_device(operator: &Plan) -> Result<Option<Plan>> {
     let Some(sort) = operator.downcast_ref::<SortExec>() else {
         return Ok(None);
     };
-    let (input, key) = (sort.input(), sort.expr().first());
+    let input = sort.input();
+    let key = sort.expr().first();
     let constant = input.equivalence_properties().is_expr_constant(&key.expr);
     if sort.fetch().is_some()
         || key.options.descending
@@ -228,12 +229,14 @@ impl DeviceSorter {
 
     /// Buffers the rows of the last device of `batch`, and returns those of the devices before it.
     fn push(&mut self, batch: RecordBatch) -> Result<Vec<RecordBatch>> {
-        let (key, rows) = (self.order.first(), batch.num_rows());
+        let key = self.order.first();
+        let rows = batch.num_rows();
         let devices = key.expr.evaluate(&batch)?.into_array(rows)?;
         let devices = devices.as_string_view();
-        let start = match key.options.nulls_first {
-            true => 0,
-            false => devices.null_count(),
+        let start = if key.options.nulls_first {
+            0
+        } else {
+            devices.null_count()
         };
         if start > 0 {
             self.deferred.push(batch.slice(0, start));

@@ -78,9 +78,10 @@ fn scan_kind(operator: &Arc<dyn ExecutionPlan>) -> Option<ScanKind> {
                 && Optimizations::On.enables("bounded_latest")
         }
     };
-    is_eligible.then_some(match analysis.skips_nulls {
-        true => ScanKind::LatestIfComplete,
-        false => ScanKind::LatestIfCached,
+    is_eligible.then_some(if analysis.skips_nulls {
+        ScanKind::LatestIfComplete
+    } else {
+        ScanKind::LatestIfCached
     })
 }
 

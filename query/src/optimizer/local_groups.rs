@@ -93,7 +93,8 @@ fn rewrite(operator: &Plan) -> Result<(Plan, Option<DeviceColumn>)> {
 }
 
 fn device_column_of_scan(scan: &ShardScanExec) -> Option<DeviceColumn> {
-    let (config, request) = (scan.config(), &scan.config().request);
+    let config = scan.config();
+    let request = &scan.config().request;
     if config.local_decoders.is_none()
         || config.summary.is_some()
         || matches!(config.kind, ScanKind::Buckets(_))
@@ -238,9 +239,10 @@ impl RepartitionBypass {
 
 impl Algorithm for RepartitionBypass {
     fn label(&self) -> &'static str {
-        match self.needs_check {
-            true => "skipped if all rows have the routing tag",
-            false => "skipped",
+        if self.needs_check {
+            "skipped if all rows have the routing tag"
+        } else {
+            "skipped"
         }
     }
 

@@ -76,7 +76,8 @@ fn summary_scan(aggregate: &AggregateExec) -> Option<ShardScanExec> {
         return None;
     }
     let summary = scan.with_summary(statistics)?;
-    let (states, columns) = (aggregate.schema(), summary.schema());
+    let states = aggregate.schema();
+    let columns = summary.schema();
     let state_types = states.fields().iter().map(|field| field.data_type());
     let has_same_types = state_types.eq(columns.fields().iter().map(|field| field.data_type()));
     has_same_types.then_some(summary)

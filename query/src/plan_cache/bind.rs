@@ -49,7 +49,8 @@ pub(super) fn bind_literals(
 /// Equal literals may have been merged by simplification, and a time range of at most one timestamp
 /// lets the planner remove a sort.
 pub(super) fn are_distinguishable(values: &LiteralValues) -> bool {
-    let (mut first, mut last) = (i64::MIN, i64::MAX);
+    let mut first = i64::MIN;
+    let mut last = i64::MAX;
     for value in values {
         match value {
             LiteralValue::Time {
@@ -98,9 +99,10 @@ impl LiteralBinder<'_> {
             })?;
             Ok(TreeNodeRecursion::Continue)
         })?;
-        match found {
-            true => Err(bind_error()),
-            false => Ok(Transformed::no(operator)),
+        if found {
+            Err(bind_error())
+        } else {
+            Ok(Transformed::no(operator))
         }
     }
 

@@ -43,7 +43,8 @@ const RESETTABLE_OPERATORS: [&str; 12] = [
 /// Returns whether the plan reads only user tables and calls only immutable functions, apart from
 /// the `now()` calls that `values` account for.
 pub(super) fn is_deterministic(plan: &LogicalPlan, values: &LiteralValues) -> bool {
-    let (mut deterministic, mut now_calls) = (true, 0);
+    let mut deterministic = true;
+    let mut now_calls = 0;
     let result = plan.apply_with_subqueries(|node| {
         deterministic &= match node {
             LogicalPlan::TableScan(scan) => source_as_provider(&scan.source)
@@ -86,7 +87,8 @@ pub(super) fn is_deterministic(plan: &LogicalPlan, values: &LiteralValues) -> bo
 /// the filter. Plain column references in projections and sorts do not count, nor do expressions
 /// over the time above the filter.
 pub(super) fn are_compared_once(plan: &LogicalPlan, values: &[&LiteralValue]) -> bool {
-    let (mut filters, mut scans) = (0, 0);
+    let mut filters = 0;
+    let mut scans = 0;
     let mut compared = Vec::new();
     let mut usage_counts: HashMap<String, usize> = HashMap::new();
     let result = plan.apply_with_subqueries(|node| {

@@ -201,13 +201,14 @@ impl CachedPlan {
             &compared.map(|(value, _)| value).collect::<Vec<_>>(),
         ) && bind_literals(query_ctx, self.plan.clone(), &self.values, values)
             .is_some_and(|rebound| display_plan(&rebound) == display_plan(plan));
-        match is_same {
-            true => changed
+        if is_same {
+            changed
                 .iter()
                 .zip(&self.verified)
                 .map(|(is_changed, verified)| *is_changed || *verified)
-                .collect(),
-            false => vec![false; values.len()],
+                .collect()
+        } else {
+            vec![false; values.len()]
         }
     }
 }

@@ -87,7 +87,8 @@ pub(crate) async fn response_body(
     final_stats: impl FnOnce() -> StreamStats + Send + 'static,
 ) -> Result<PeerBody> {
     let mut rows = rows.map_ok(compact_batch).fuse();
-    let (mut buffered, mut bytes) = (Vec::new(), 0);
+    let mut buffered = Vec::new();
+    let mut bytes = 0;
     let is_small = loop {
         let Some(batch) = rows.next().await else {
             break true;

@@ -153,16 +153,17 @@ impl QueryHeaders {
             catalog_version: number(&CATALOG)?.unsigned_abs(),
             now: Timestamp(number(&NOW)?),
             batch_rows: number(&BATCH_ROWS)?.max(1) as usize,
-            pinned_nodes: match headers.contains_key(&PINNED_NODES) {
-                true => text(&PINNED_NODES)?
+            pinned_nodes: if headers.contains_key(&PINNED_NODES) {
+                text(&PINNED_NODES)?
                     .split('.')
                     .map(|node| {
                         node.parse()
                             .map(NodeId)
                             .map_err(|_| invalid_header(&PINNED_NODES))
                     })
-                    .collect::<Result<_>>()?,
-                false => Vec::new(),
+                    .collect::<Result<_>>()?
+            } else {
+                Vec::new()
             },
         })
     }

@@ -127,14 +127,14 @@ impl PanicGuard {
             .query
             .as_ref()
             .is_some_and(|query| PANICKED_QUERIES.lock().contains(query));
-        match has_panicked || UNATTRIBUTED_PANICS.load(Ordering::SeqCst) != self.unattributed_panics
-        {
-            false => Ok(()),
-            true => Err(Error::Internal {
+        if has_panicked || UNATTRIBUTED_PANICS.load(Ordering::SeqCst) != self.unattributed_panics {
+            Err(Error::Internal {
                 message:
                     "a query operator panicked and the result may be incomplete: see the server log"
                         .to_owned(),
-            }),
+            })
+        } else {
+            Ok(())
         }
     }
 }

@@ -117,7 +117,8 @@ impl ShardScanExec {
         shards: Vec<ShardId>,
     ) -> Result<ShardScanExec> {
         let versions = query_ctx.range_versions(&shards);
-        let (mut row_estimates, mut decoders) = (Vec::with_capacity(shards.len()), 0);
+        let mut row_estimates = Vec::with_capacity(shards.len());
+        let mut decoders = 0;
         for &shard in &shards {
             let is_local =
                 query_ctx.placement().node_of(shard) == Some(query_ctx.placement().local_node());
@@ -167,15 +168,16 @@ impl ShardScanExec {
         let is_worth_merging = decoders <= MAX_DECODERS_FOR_SORT
             && (is_sorted_by_tag || !query_ctx.optimizations.enables("unordered_groups"));
         // An ordered scan merges all sources at once; an unordered one reads them one at a time.
-        Ok(match !is_worth_merging && !scan.can_read_by_day() {
-            true => ShardScanExec::new(
+        Ok(if !is_worth_merging && !scan.can_read_by_day() {
+            ShardScanExec::new(
                 ScanConfig {
                     ordered: false,
                     ..scan.config
                 },
                 scan.cluster,
-            ),
-            false => scan,
+            )
+        } else {
+            scan
         })
     }
 
@@ -185,12 +187,13 @@ impl ShardScanExec {
             config.shards.len() <= config.partitions,
             "each shard has a partition"
         );
-        let mut equivalence = match config.ordered && config.time_order.is_none() {
-            true => EquivalenceProperties::new_with_orderings(
+        let mut equivalence = if config.ordered && config.time_order.is_none() {
+            EquivalenceProperties::new_with_orderings(
                 config.schema.clone(),
                 storage_ordering(&config.request, &config.schema),
-            ),
-            false => EquivalenceProperties::new(config.schema.clone()),
+            )
+        } else {
+            EquivalenceProperties::new(config.schema.clone())
         };
         equivalence
             .add_constants(constant_tags(&config))
@@ -248,9 +251,10 @@ impl ShardScanExec {
             && *self.config.request.times.end() == i64::MAX;
         Some(ShardScanExec::new(
             ScanConfig {
-                kind: match is_settled_by_cache {
-                    true => ScanKind::LatestIfCached,
-                    false => ScanKind::All,
+                kind: if is_settled_by_cache {
+                    ScanKind::LatestIfCached
+                } else {
+                    ScanKind::All
                 },
                 time_order: Some(direction),
                 ..self.config.clone()
@@ -310,7 +314,8 @@ impl ShardScanExec {
     /// Returns the direction, the index of the time column and the dynamic filter, if the scan is
     /// time-ordered.
     fn time_ordered_params(&self) -> Option<(ScanDirection, usize, DynamicTimeFilter)> {
-        let (direction, time) = (self.config.time_order?, self.time_column()?);
+        let direction = self.config.time_order?;
+        let time = self.time_column()?;
         self.config
             .time_filter
             .references_column(time)
@@ -350,9 +355,10 @@ impl ShardScanExec {
         }
         let is_parallel = self.config.limit.is_none() && optimizations.enables("parallel_scan");
         ReadOrder::Any(ParallelScan {
-            max_streams: match is_parallel {
-                true => threads.div_ceil(self.config.shards.len()),
-                false => 1,
+            max_streams: if is_parallel {
+                threads.div_ceil(self.config.shards.len())
+            } else {
+                1
             },
             skips_sorting: optimizations.enables("unsorted_memtables"),
         })
@@ -591,8 +597,8 @@ impl ExecutionPlan for ShardScanExec {
                 let lag = MetricBuilder::new(&self.metrics).gauge(LAG_MS, partition);
                 let version = self.config.versions.get(&shard).copied();
                 let resources = context.session_config().get_extension::<ScanResources>();
-                let (resources, optimizations) =
-                    (resources.unwrap_or_default(), query_ctx.optimizations);
+                let resources = resources.unwrap_or_default();
+                let optimizations = query_ctx.optimizations;
                 let page_cache = resources.page_cache.clone();
                 let read = LocalScan {
                     query_ctx,
@@ -673,9 +679,10 @@ impl OutputLimiter {
     pub(super) fn emit(&mut self, batch: RecordBatch) -> RecordBatch {
         self.query_ctx.stats.add_rows_scanned(batch.num_rows());
         self.scanned.add(batch.num_rows());
-        let batch = match batch.num_rows() > self.remaining {
-            true => batch.slice(0, self.remaining),
-            false => batch,
+        let batch = if batch.num_rows() > self.remaining {
+            batch.slice(0, self.remaining)
+        } else {
+            batch
         };
         self.remaining -= batch.num_rows();
         self.baseline.record_output(batch.num_rows());
@@ -708,10 +715,8 @@ impl DisplayAs for ShardScanExec {
             self.describe_placement()
         )?;
         write!(f, ", columns=[{}]", names.join(", "))?;
-        let (start, last) = (
-            *self.config.request.times.start(),
-            *self.config.request.times.end(),
-        );
+        let start = *self.config.request.times.start();
+        let last = *self.config.request.times.end();
         if (start, last) != (i64::MIN, i64::MAX) {
             write!(
                 f,

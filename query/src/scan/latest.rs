@@ -121,14 +121,15 @@ impl LastRowPerSeries {
         };
         let key: Vec<ArrayRef> = self.key.iter().map(|&i| batch.column(i).clone()).collect();
         // A table without tags is a single series.
-        let mut last_rows: Vec<u32> = match key.is_empty() {
-            true => vec![batch.num_rows() as u32 - 1],
-            false => partition(&key)
+        let mut last_rows: Vec<u32> = if key.is_empty() {
+            vec![batch.num_rows() as u32 - 1]
+        } else {
+            partition(&key)
                 .expect("tags are comparable")
                 .ranges()
                 .iter()
                 .map(|r| r.end as u32 - 1)
-                .collect(),
+                .collect()
         };
         let pending_index = last_rows.pop().expect("the batch has a row");
         let pending = take_record_batch(&batch, &UInt32Array::from(vec![pending_index]))

@@ -94,18 +94,16 @@ impl LocalScan {
         self.reserve(iterator_bytes).await?;
         let first_pull = shard_read.as_ref().map(|shard_read| {
             let view = shard_read.view.clone();
-            let (kind, order, optimizations, stopped) = (
-                self.kind,
-                self.order,
-                self.query_ctx.optimizations,
-                stopped.clone(),
-            );
+            let kind = self.kind;
+            let order = self.order;
+            let optimizations = self.query_ctx.optimizations;
+            let stopped = stopped.clone();
             let request = ScanRequest {
                 cancelled: stopped.clone(),
                 ..self.request.clone()
             };
-            let (time_order, short_batch_rows) =
-                (self.time_order.clone(), self.short_batch_threshold());
+            let time_order = self.time_order.clone();
+            let short_batch_rows = self.short_batch_threshold();
             let summary = self.summary.clone();
             on_blocking_thread(move || {
                 let opened = match &summary {
@@ -232,12 +230,13 @@ fn scan_time_ranges(
             .current_range(time)
             .unwrap_or(i64::MIN..=i64::MAX);
         let times = *range.start().max(bounds.start())..=*range.end().min(bounds.end());
-        match times.is_empty() {
-            true => Ok(Box::new(std::iter::empty()) as BatchIter),
-            false => view.scan_by_time(&ScanRequest {
+        if times.is_empty() {
+            Ok(Box::new(std::iter::empty()) as BatchIter)
+        } else {
+            view.scan_by_time(&ScanRequest {
                 times,
                 ..request.clone()
-            }),
+            })
         }
     };
     Ok(Box::new(ranges.into_iter().flat_map(move |range| {
@@ -404,7 +403,8 @@ impl LocalScanState {
     }
 
     fn start_pull(&mut self, rows: BatchIter, n: usize) {
-        let (stopped, short_batch_rows) = (self.stopped.clone(), self.scan.short_batch_threshold());
+        let stopped = self.stopped.clone();
+        let short_batch_rows = self.scan.short_batch_threshold();
         self.pending_pulls.push(on_blocking_thread(move || {
             pull_batches(rows, n, short_batch_rows, &stopped)
         }));

@@ -191,10 +191,12 @@ pub(crate) fn exact_time_range(filter: &Expr, table: &TableSchema) -> Option<Ran
     let Expr::BinaryExpr(BinaryExpr { left, op, right }) = filter else {
         return None;
     };
-    let bounds = match is_time(left) {
-        true => comparison_bounds(left, *op, right, table)?,
-        false if is_time(right) => comparison_bounds(right, op.swap()?, left, table)?,
-        false => return None,
+    let bounds = if is_time(left) {
+        comparison_bounds(left, *op, right, table)?
+    } else if is_time(right) {
+        comparison_bounds(right, op.swap()?, left, table)?
+    } else {
+        return None;
     };
     // A range beyond all timestamps would be clamped to the first or the last one.
     let bounds = bounds.and(ScanBounds::unbounded());
@@ -282,7 +284,8 @@ fn comparison_bounds(
     let timestamp = timestamp_ns(value)?;
     // At a coarser precision, a value stands for timestamps up to one unit away, in either
     // direction because of rounding before 1970.
-    let (first, last) = (timestamp - precision, timestamp + precision);
+    let first = timestamp - precision;
+    let last = timestamp + precision;
     Some(match op {
         Operator::Eq => ScanBounds::from_time_range(first, last),
         Operator::Gt if precision == 0 => ScanBounds::from_time_range(last + 1, i64::MAX.into()),
@@ -430,7 +433,8 @@ mod tests {
 
     #[test]
     fn time_comparisons_give_exact_bounds() {
-        let (min, max) = (i64::MIN, i64::MAX);
+        let min = i64::MIN;
+        let max = i64::MAX;
         for (filter, range) in [
             (col("time").eq(at(5)), 5..=5),
             (col("time").gt(at(5)), 6..=max),

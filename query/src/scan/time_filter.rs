@@ -72,7 +72,8 @@ fn filter_bounds(filter: &Arc<dyn PhysicalExpr>, column: usize) -> TimeBounds {
             .is_some_and(|c| c.index() == column)
     };
     if let Some(binary) = filter.downcast_ref::<BinaryExpr>() {
-        let (left, right) = (binary.left(), binary.right());
+        let left = binary.left();
+        let right = binary.right();
         return match binary.op() {
             Operator::And => intersect(filter_bounds(left, column), filter_bounds(right, column)),
             Operator::Or => hull(filter_bounds(left, column), filter_bounds(right, column)),

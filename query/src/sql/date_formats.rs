@@ -79,7 +79,9 @@ fn literal_format(expr: &mut Expr) -> Option<&mut String> {
 }
 
 fn translate(format: &str) -> Result<String> {
-    let (mut output, mut rest, mut is_quoted) = (String::new(), format, false);
+    let mut output = String::new();
+    let mut rest = format;
+    let mut is_quoted = false;
     while let Some(first) = rest.chars().next() {
         let mut length = first.len_utf8();
         if first == '"' {

@@ -83,7 +83,8 @@ impl Dialect for AlluviumDialect {
         };
         let right = parser.parse_subexpr(self.prec_value(Precedence::Is));
         Some(right.map(|right| {
-            let (left, right) = (Box::new(left.clone()), Box::new(right));
+            let left = Box::new(left.clone());
+            let right = Box::new(right);
             if negated {
                 Expr::IsNotDistinctFrom(left, right)
             } else {

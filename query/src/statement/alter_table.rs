@@ -90,11 +90,10 @@ fn parse_retention(cursor: &mut TokenCursor<'_>) -> Result<Option<TableRetention
     if !consume_name(cursor, "retention")? {
         return Err(cursor.expected_error("retention"));
     }
-    let retention = match cursor.consume_keyword("DEFAULT") {
-        true => None,
-        false => {
-            Some(parse_limit(cursor)?.map_or(TableRetention::Unlimited, TableRetention::Period))
-        }
+    let retention = if cursor.consume_keyword("DEFAULT") {
+        None
+    } else {
+        Some(parse_limit(cursor)?.map_or(TableRetention::Unlimited, TableRetention::Period))
     };
     if is_parenthesized {
         cursor.expect_token(&Token::RParen)?;

@@ -106,10 +106,11 @@ pub(crate) fn validate(columns: &[ColumnDef]) -> Result<()> {
             "missing column 'time': every row needs a timestamp of that name, such as now()",
         ));
     }
-    match columns.iter().any(ColumnDef::is_field) {
-        true => Ok(()),
-        false => Err(Error::sql(
+    if columns.iter().any(ColumnDef::is_field) {
+        Ok(())
+    } else {
+        Err(Error::sql(
             "missing field: every row needs at least one column besides time and the tags",
-        )),
+        ))
     }
 }

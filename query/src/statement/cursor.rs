@@ -68,16 +68,18 @@ impl TokenCursor<'_> {
     }
 
     pub(super) fn expect_keyword(&mut self, word: &str) -> Result<bool> {
-        match self.consume_keyword(word) {
-            true => Ok(true),
-            false => Err(self.expected_error(word)),
+        if self.consume_keyword(word) {
+            Ok(true)
+        } else {
+            Err(self.expected_error(word))
         }
     }
 
     pub(super) fn expect_token(&mut self, token: &Token) -> Result<()> {
-        match self.consume_token(token) {
-            true => Ok(()),
-            false => Err(self.expected_error(&token.to_string())),
+        if self.consume_token(token) {
+            Ok(())
+        } else {
+            Err(self.expected_error(&token.to_string()))
         }
     }
 
@@ -95,22 +97,24 @@ impl TokenCursor<'_> {
 
     pub(super) fn parse_table_name(&mut self) -> Result<TableName> {
         let first = self.parse_identifier("a table name")?;
-        match self.consume_token(&Token::Period) {
-            true => Ok(TableName {
+        if self.consume_token(&Token::Period) {
+            Ok(TableName {
                 database: Some(first).filter(|name| Some(name.as_str()) != self.database_alias),
                 table: self.parse_identifier("a table name")?,
-            }),
-            false => Ok(TableName {
+            })
+        } else {
+            Ok(TableName {
                 database: None,
                 table: first,
-            }),
+            })
         }
     }
 
     pub(super) fn parse_optional_table(&mut self) -> Result<Option<TableName>> {
-        match self.consume_keyword("TABLE") {
-            true => self.parse_table_name().map(Some),
-            false => Ok(None),
+        if self.consume_keyword("TABLE") {
+            self.parse_table_name().map(Some)
+        } else {
+            Ok(None)
         }
     }
 

@@ -43,9 +43,10 @@ pub(super) fn parse_settings(
             let age_ns = parse_limit(cursor)?;
             settings.options.push(DatabaseOption::TierAfter(age_ns));
         } else {
-            return Err(cursor.expected_error(match is_new {
-                true => "routing_tag, retention, strict_schema, future_limit or tier_after",
-                false => "retention, strict_schema, future_limit or tier_after",
+            return Err(cursor.expected_error(if is_new {
+                "routing_tag, retention, strict_schema, future_limit or tier_after"
+            } else {
+                "retention, strict_schema, future_limit or tier_after"
             }));
         }
         Ok(())

@@ -50,12 +50,13 @@ pub(crate) async fn execute_command(
                 cluster.metadata().refresh().await?;
             }
             if cluster.catalog().database(&name).is_some() {
-                return match if_not_exists {
-                    true => Ok(format!("database {name} already exists")),
-                    false => Err(Error::sql(format!(
+                return if if_not_exists {
+                    Ok(format!("database {name} already exists"))
+                } else {
+                    Err(Error::sql(format!(
                         "database {name} already exists: use CREATE DATABASE IF NOT EXISTS to \
                          ignore this"
-                    ))),
+                    )))
                 };
             }
             match cluster
@@ -81,10 +82,12 @@ pub(crate) async fn execute_command(
             columns,
         } => {
             let database = name.database.as_deref().unwrap_or(database);
-            match create_table(cluster, database, &name.table, columns).await? {
-                true => Ok(format!("created table {}", name.table)),
-                false if if_not_exists => Ok(format!("table {} already exists", name.table)),
-                false => Err(Error::table_exists(&name.table)),
+            if create_table(cluster, database, &name.table, columns).await? {
+                Ok(format!("created table {}", name.table))
+            } else if if_not_exists {
+                Ok(format!("table {} already exists", name.table))
+            } else {
+                Err(Error::table_exists(&name.table))
             }
         }
         Command::DropDatabase { name, if_exists } => {
@@ -132,9 +135,10 @@ pub(crate) async fn execute_command(
                 catalog.set_retention(&database, retention_ns).await?;
                 materialize(cluster, &database, |_, _| true).await;
             }
-            Ok(match options.is_empty() {
-                true => format!("set retention of database {database}"),
-                false => format!("altered database {database}"),
+            Ok(if options.is_empty() {
+                format!("set retention of database {database}")
+            } else {
+                format!("altered database {database}")
             })
         }
         Command::DropView { name, if_exists } => {
@@ -145,11 +149,12 @@ pub(crate) async fn execute_command(
             let view = catalog.database(database).and_then(|d| d.view(&name.table));
             let Some(id) = view.map(|(_, view)| view.id) else {
                 let message = format!("materialized view {} does not exist", name.table);
-                return match if_exists {
-                    true => Ok(message),
-                    false => Err(Error::sql(format!(
+                return if if_exists {
+                    Ok(message)
+                } else {
+                    Err(Error::sql(format!(
                         "{message}: see system.materialized_views"
-                    ))),
+                    )))
                 };
             };
             cluster.catalog_service().drop_view(id).await?;
@@ -218,7 +223,8 @@ pub(crate) async fn create_table(
         }
         lookup => lookup?,
     };
-    let (mut stored, mut time_position) = (Vec::new(), 0);
+    let mut stored = Vec::new();
+    let mut time_position = 0;
     for column in columns::declare(columns, &schema.routing_tag)? {
         let field = match column.role {
             Role::Time => {

@@ -118,11 +118,12 @@ impl ShowTarget {
         {
             return Err(Error::table_not_found(database, table));
         }
-        match is_readable(catalog, database) {
-            true => Ok(()),
-            false => Err(Error::DatabaseNotFound {
+        if is_readable(catalog, database) {
+            Ok(())
+        } else {
+            Err(Error::DatabaseNotFound {
                 name: database.clone(),
-            }),
+            })
         }
     }
 }
@@ -248,9 +249,10 @@ pub(crate) fn parse(
         "CREATE" if cursor.consume_keyword("DATABASE") => {
             let if_not_exists = cursor.parse_if_not_exists()?;
             let name = cursor.parse_identifier("a database name")?;
-            let settings = match cursor.consume_keyword("WITH") {
-                true => parse_settings(&mut cursor, true)?,
-                false => DatabaseSettings::default(),
+            let settings = if cursor.consume_keyword("WITH") {
+                parse_settings(&mut cursor, true)?
+            } else {
+                DatabaseSettings::default()
             };
             Command::CreateDatabase {
                 name,
@@ -736,7 +738,8 @@ mod tests {
                 .wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) as usize % n
         };
-        let (mut commands, mut rejected) = (0, 0);
+        let mut commands = 0;
+        let mut rejected = 0;
         for _ in 0..50_000 {
             let fragments: Vec<&str> = (0..1 + random_below(9))
                 .map(|_| FRAGMENTS[random_below(FRAGMENTS.len())])

@@ -43,7 +43,8 @@ impl Insert {
 /// their original positions.
 pub(crate) fn text_from(sql: &str, start: Location) -> String {
     let mut text = String::with_capacity(sql.len());
-    let (mut rest, mut location) = (sql.chars(), (1, 1));
+    let mut rest = sql.chars();
+    let mut location = (1, 1);
     while location < (start.line, start.column)
         && let Some(character) = rest.next()
     {

@@ -192,7 +192,8 @@ fn push_down_unless_aggregate(
         return rule.rewrite(plan, config);
     };
     // The rule merges stacked filters, so consider all of them.
-    let (mut below, mut predicates) = (filter.input.as_ref(), vec![&filter.predicate]);
+    let mut below = filter.input.as_ref();
+    let mut predicates = vec![&filter.predicate];
     while let LogicalPlan::Filter(lower) = below {
         below = lower.input.as_ref();
         predicates.push(&lower.predicate);
@@ -305,11 +306,11 @@ impl PhysicalOptimizerRule for SafeProjectionPushdown {
             let filter = operator
                 .downcast_ref::<NestedLoopJoinExec>()
                 .and_then(NestedLoopJoinExec::filter);
-            match filter.is_some_and(|filter| !has_cross_side_case(filter)) {
-                true => self
-                    .optimize_join_only(operator, config)
-                    .map(Transformed::yes),
-                false => Ok(Transformed::no(operator)),
+            if filter.is_some_and(|filter| !has_cross_side_case(filter)) {
+                self.optimize_join_only(operator, config)
+                    .map(Transformed::yes)
+            } else {
+                Ok(Transformed::no(operator))
             }
         })?;
         Ok(plan.data.transform_down(push_down_projection)?.data)
@@ -335,13 +336,14 @@ impl SafeProjectionPushdown {
         )?;
         let mut inputs = inputs.into_iter();
         let restored = self.rule.optimize(join, config)?.transform_up(|operator| {
-            Ok(match operator.is::<EmptyExec>() {
-                true => Transformed::yes(
+            Ok(if operator.is::<EmptyExec>() {
+                Transformed::yes(
                     inputs
                         .next()
                         .expect("the rule preserves the number of join inputs"),
-                ),
-                false => Transformed::no(operator),
+                )
+            } else {
+                Transformed::no(operator)
             })
         })?;
         Ok(restored.data)

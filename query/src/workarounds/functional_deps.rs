@@ -207,9 +207,10 @@ fn project_opaque_keys(relation: Arc<LogicalPlan>) -> Result<LogicalPlan> {
         .enumerate()
         .map(|(index, (table, field))| {
             let column = Expr::Column(Column::new(table.cloned(), field.name()));
-            match keys.iter().any(|key| key.source_indices.contains(&index)) {
-                true => make_opaque(column).alias_qualified(table.cloned(), field.name()),
-                false => column,
+            if keys.iter().any(|key| key.source_indices.contains(&index)) {
+                make_opaque(column).alias_qualified(table.cloned(), field.name())
+            } else {
+                column
             }
         });
     Ok(LogicalPlan::Projection(Projection::try_new(

@@ -151,12 +151,13 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 item.span(),
             );
         }
-        match select.connect_by.is_empty() {
-            true => ControlFlow::Continue(()),
-            false => reject(
+        if select.connect_by.is_empty() {
+            ControlFlow::Continue(())
+        } else {
+            reject(
                 "CONNECT BY is not supported; use WITH RECURSIVE".to_owned(),
                 select.span(),
-            ),
+            )
         }
     }
 

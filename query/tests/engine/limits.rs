@@ -143,15 +143,14 @@ async fn cpu_bound_query_can_be_killed_or_dropped() {
             }
         };
         let cancelled_at = Instant::now();
-        match kill {
-            true => {
-                node.query(&format!("KILL QUERY {id}")).await;
-                assert!(matches!(
-                    query_task.await.unwrap(),
-                    Err(Error::Killed { .. })
-                ));
-            }
-            false => query_task.abort(),
+        if kill {
+            node.query(&format!("KILL QUERY {id}")).await;
+            assert!(matches!(
+                query_task.await.unwrap(),
+                Err(Error::Killed { .. })
+            ));
+        } else {
+            query_task.abort()
         }
         while in_flight().await != "query_id\n" {
             assert!(
@@ -172,7 +171,8 @@ async fn slow_planning_does_not_block_other_queries() {
         "+1".repeat(400)
     );
     let tasks = [(); 3].map(|()| {
-        let (node, long) = (node.clone(), long.clone());
+        let node = node.clone();
+        let long = long.clone();
         tokio::spawn(async move { node.query(&long).await })
     });
     let running = "SELECT count(*) AS n FROM system.queries WHERE state = 'running' AND sql LIKE 'SELECT \

@@ -27,7 +27,8 @@ fn points(hours: &[i64]) -> String {
     let mut lines = String::new();
     for hour in hours {
         for device in 0..12 {
-            let (os, n) = (["a", "b"][device as usize % 2], hour * 3 + device - 5);
+            let os = ["a", "b"][device as usize % 2];
+            let n = hour * 3 + device - 5;
             let u = i64::MAX as u64 - 10 + (hour * device) as u64;
             lines += &format!(
                 "phone,device_id=p{device},os={os} v={n},n={n}i,u={u}u,charging={} {}\n",

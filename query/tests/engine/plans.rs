@@ -386,7 +386,8 @@ async fn two_scans_of_one_query_agree_during_writes() {
     let node = Arc::new(populated_node().await);
     let done = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
-        let (node, done) = (node.clone(), done.clone());
+        let node = node.clone();
+        let done = done.clone();
         async move {
             let mut i = 0;
             while !done.load(Ordering::Relaxed) {

@@ -94,7 +94,8 @@ const LATEST_IN_SQL: &str = "SELECT time, device_id, os, v, n, s FROM (SELECT *,
 async fn optimized_and_unoptimized_plans_agree_after_every_step() {
     for seed in [1, 2] {
         let node = TestNode::start().await;
-        let (mut rng, mut param_rng) = (TestRng(seed), TestRng(seed + 2));
+        let mut rng = TestRng(seed);
+        let mut param_rng = TestRng(seed + 2);
         node.write("phone,device_id=p0,os=a v=0,n=0i,s=\"x\" 0")
             .await;
         for step in 0..6 {
@@ -121,10 +122,8 @@ async fn optimized_and_unoptimized_plans_agree_after_every_step() {
                     optimizations: Optimizations::Off,
                     ..RunOptions::default()
                 };
-                let (optimized, unoptimized) = (
-                    node.query(sql).await,
-                    node.try_query(sql, unoptimized).await.unwrap(),
-                );
+                let optimized = node.query(sql).await;
+                let unoptimized = node.try_query(sql, unoptimized).await.unwrap();
                 assert_eq!(optimized, unoptimized, "seed {seed}, step {step}: {sql}");
             }
             assert_eq!(

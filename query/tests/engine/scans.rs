@@ -27,7 +27,8 @@ async fn write_ticks(node: &TestNode, ticks: Range<i64>, seed: i64) {
             for device in 0..70 {
                 let row = tick * 70 + device + seed;
                 let n = (row * row).wrapping_mul(0x2545_f491_4f6c_dd1d) >> 12;
-                let (model, time) = (device % 3, tick * 10 * SECOND);
+                let model = device % 3;
+                let time = tick * 10 * SECOND;
                 lines.push(format!(
                     "phone,device_id=p{device},model=a-model-with-a-long-name-{model} n={n}i {time}"
                 ));

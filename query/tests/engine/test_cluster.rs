@@ -66,7 +66,8 @@ impl TestCluster {
             .map(|l| l.local_addr().unwrap().to_string())
             .collect();
         let voters = roles.iter().filter(|r| r.storage).count() as u32;
-        let (mut shutdown_senders, mut starting) = (Vec::new(), Vec::new());
+        let mut shutdown_senders = Vec::new();
+        let mut starting = Vec::new();
         let interceptor = Arc::<RequestInterceptor>::default();
         for (i, (listener, roles)) in listeners.into_iter().zip(roles).enumerate() {
             let peer_server = PeerServer::new(PeerSecurity {
@@ -75,11 +76,13 @@ impl TestCluster {
             });
             let service: Arc<OnceLock<PeerService>> = Arc::default();
             let handler = {
-                let (peer_server, service, interceptor) =
-                    (peer_server.clone(), service.clone(), interceptor.clone());
+                let peer_server = peer_server.clone();
+                let service = service.clone();
+                let interceptor = interceptor.clone();
                 move |request: http::Request<hyper::body::Incoming>| {
-                    let (peer_server, service, interceptor) =
-                        (peer_server.clone(), service.clone(), interceptor.clone());
+                    let peer_server = peer_server.clone();
+                    let service = service.clone();
+                    let interceptor = interceptor.clone();
                     async move {
                         match service
                             .get()

@@ -244,12 +244,12 @@ fn lines() -> String {
     const START: i64 = 1_767_225_600_000_000_000;
     let mut lines = Vec::new();
     for i in 0..1_440_i64 {
-        let (host, timestamp) = (i % 12, START + i / 12 * MINUTE + i % 12);
-        let (region, os) = (
-            ["eu-1", "us-1", "us-2"][(host % 3) as usize],
-            ["ubuntu", "debian"][(host % 2) as usize],
-        );
-        let (user, system) = ((i * 37) % 397, (i * 11) % 199);
+        let host = i % 12;
+        let timestamp = START + i / 12 * MINUTE + i % 12;
+        let region = ["eu-1", "us-1", "us-2"][(host % 3) as usize];
+        let os = ["ubuntu", "debian"][(host % 2) as usize];
+        let user = (i * 37) % 397;
+        let system = (i * 11) % 199;
         lines.push(format!(
             "cpu,hostname=host_{host},region={region},os={os} \
              usage_user={},usage_system={},usage_idle={},n={}i {timestamp}",
@@ -260,7 +260,8 @@ fn lines() -> String {
         ));
     }
     for i in 0..900_i64 {
-        let (truck, minute) = (i % 9, i / 9);
+        let truck = i % 9;
+        let minute = i / 9;
         // One truck stops reporting for a while.
         if truck == 4 && (20..40).contains(&minute) {
             continue;

@@ -210,12 +210,13 @@ impl ClusterStatus {
 
     fn storage_node(&self, name: &str) -> Result<&NodeStatus, String> {
         let node = self.node(name)?;
-        match node.is_storage() {
-            true => Ok(node),
-            false => Err(format!(
+        if node.is_storage() {
+            Ok(node)
+        } else {
+            Err(format!(
                 "node '{name}' is not a storage node: its roles are {}",
                 node.roles
-            )),
+            ))
         }
     }
 
@@ -284,17 +285,20 @@ impl ClusterStatus {
         let index = placement
             .iter()
             .position(|name| name == source)
-            .ok_or_else(|| match shard.replicas.iter().any(|name| name == source) {
-                true => format!(
-                    "shard {} is already leaving '{source}': it is moving to {}",
-                    shard.shard,
-                    placement.join(" ")
-                ),
-                false => format!(
-                    "shard {} is not on '{source}': its replicas are on {}",
-                    shard.shard,
-                    placement.join(" ")
-                ),
+            .ok_or_else(|| {
+                if shard.replicas.iter().any(|name| name == source) {
+                    format!(
+                        "shard {} is already leaving '{source}': it is moving to {}",
+                        shard.shard,
+                        placement.join(" ")
+                    )
+                } else {
+                    format!(
+                        "shard {} is not on '{source}': its replicas are on {}",
+                        shard.shard,
+                        placement.join(" ")
+                    )
+                }
             })?;
         placement[index] = to.to_owned();
         Ok(placement)
@@ -330,12 +334,13 @@ impl ClusterStatus {
         } else {
             max_replicas.min(1)
         };
-        match others >= required {
-            true => Ok(()),
-            false => Err(format!(
+        if others >= required {
+            Ok(())
+        } else {
+            Err(format!(
                 "draining '{name}' would leave {others} storage nodes for shards with \
                  {max_replicas} replicas; start another node first"
-            )),
+            ))
         }
     }
 
@@ -367,7 +372,9 @@ mod tests {
     use super::*;
 
     fn node(name: &str, roles: &str, state: &str) -> NodeStatus {
-        let (name, roles, state) = (name.to_owned(), roles.to_owned(), state.to_owned());
+        let name = name.to_owned();
+        let roles = roles.to_owned();
+        let state = state.to_owned();
         let address = String::new();
         NodeStatus {
             id: name.clone(),

@@ -102,10 +102,8 @@ pub fn generate_secret() -> String {
 /// Fails if the file is unreadable, the token is invalid, or both settings have the same precedence
 /// and differ.
 pub fn load_admin_token(config: &LoadedConfig, now: Timestamp) -> Result<Option<Token>, Error> {
-    let (token_source, file_source) = (
-        config.source("admin_token"),
-        config.source("admin_token_file"),
-    );
+    let token_source = config.source("admin_token");
+    let file_source = config.source("admin_token_file");
     let inline_secret =
         Some(config.settings.admin_token.trim()).filter(|secret| !secret.is_empty());
     let file = config
@@ -317,7 +315,8 @@ mod tests {
 
     #[test]
     fn generated_secrets_are_unique_and_full_length() {
-        let (a, b) = (generate_secret(), generate_secret());
+        let a = generate_secret();
+        let b = generate_secret();
         assert_ne!(a, b);
         assert_eq!(a.len(), "alluvium_".len() + 64);
     }
@@ -346,7 +345,8 @@ mod tests {
     fn admin_token_source_with_higher_precedence_wins() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
-        let (inline, from_file) = ("of-the-setting-itself", "of-the-file-that-is-named");
+        let inline = "of-the-setting-itself";
+        let from_file = "of-the-file-that-is-named";
         std::fs::write(&path, format!("{from_file}\n")).unwrap();
         let file = || SettingSource::File("alluvium.toml".into());
         for (token_source, file_source, expected) in [

@@ -681,11 +681,12 @@ fn default_page_cache_bytes() -> ByteCount {
 }
 
 fn parse_node_name(text: &str) -> Result<String, String> {
-    match text.is_empty() || text.contains(|c: char| c.is_control() || c.is_whitespace()) {
-        true => Err(
+    if text.is_empty() || text.contains(|c: char| c.is_control() || c.is_whitespace()) {
+        Err(
             "node name must be non-empty and contain no whitespace or control characters"
                 .to_owned(),
-        ),
-        false => Ok(text.to_owned()),
+        )
+    } else {
+        Ok(text.to_owned())
     }
 }

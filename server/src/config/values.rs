@@ -68,9 +68,10 @@ fn parse_positive(text: &str) -> Result<NonZeroU32, String> {
 }
 
 pub(super) fn parse_address(text: &str) -> Result<String, String> {
-    match is_address(text) {
-        true => Ok(text.to_owned()),
-        false => Err("expected HOST:PORT, such as 127.0.0.1:2558".to_owned()),
+    if is_address(text) {
+        Ok(text.to_owned())
+    } else {
+        Err("expected HOST:PORT, such as 127.0.0.1:2558".to_owned())
     }
 }
 
@@ -93,12 +94,13 @@ pub(super) fn parse_body_bytes(text: &str) -> Result<ByteCount, String> {
 
 fn parse_bytes_up_to(max: u64, label: &str, text: &str) -> Result<ByteCount, String> {
     let bytes: ByteCount = text.parse()?;
-    match (1..=max).contains(&bytes.0) {
-        true => Ok(bytes),
-        false => Err(format!(
+    if (1..=max).contains(&bytes.0) {
+        Ok(bytes)
+    } else {
+        Err(format!(
             "{label} must be between 1 byte and {}",
             ByteCount(max)
-        )),
+        ))
     }
 }
 
@@ -151,7 +153,8 @@ impl FromStr for ByteCount {
     fn from_str(text: &str) -> Result<ByteCount, String> {
         let text = text.trim();
         let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-        let (number, unit) = (&text[..digits], text[digits..].trim());
+        let number = &text[..digits];
+        let unit = text[digits..].trim();
         let factor = if unit.is_empty() {
             Some(1)
         } else {

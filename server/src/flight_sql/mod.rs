@@ -163,7 +163,8 @@ impl FlightService for Flight {
         &self,
         request: Request<FlightDescriptor>,
     ) -> Result<Response<FlightInfo>> {
-        let (caller, descriptor) = (self.caller(&request)?, request.into_inner());
+        let caller = self.caller(&request)?;
+        let descriptor = request.into_inner();
         let (schema, ticket) = match decode_request(&descriptor.cmd, &caller)? {
             Ok(statement) => {
                 let statement = statement.run_if_command(&caller).await?;
@@ -186,7 +187,8 @@ impl FlightService for Flight {
         &self,
         request: Request<FlightDescriptor>,
     ) -> Result<Response<SchemaResult>> {
-        let (caller, descriptor) = (self.caller(&request)?, request.into_inner());
+        let caller = self.caller(&request)?;
+        let descriptor = request.into_inner();
         let schema = match decode_request(&descriptor.cmd, &caller)? {
             Ok(statement) => statement.columns(&caller).await?,
             Err(command) => metadata::fetch(&caller, command).await?.schema(),
@@ -197,7 +199,8 @@ impl FlightService for Flight {
     }
 
     async fn do_get(&self, request: Request<Ticket>) -> Result<Response<Self::DoGetStream>> {
-        let (caller, ticket) = (self.caller(&request)?, request.into_inner().ticket);
+        let caller = self.caller(&request)?;
+        let ticket = request.into_inner().ticket;
         Ok(Response::new(match decode_request(&ticket, &caller)? {
             Ok(statement) => statement.fetch(&caller).await?,
             Err(command) => {
@@ -246,7 +249,8 @@ impl FlightService for Flight {
     }
 
     async fn do_action(&self, request: Request<Action>) -> Result<Response<Self::DoActionStream>> {
-        let (caller, action) = (self.caller(&request)?, request.into_inner());
+        let caller = self.caller(&request)?;
+        let action = request.into_inner();
         match action.r#type.as_str() {
             CREATE_PREPARED_STATEMENT => {}
             CLOSE_PREPARED_STATEMENT => return Ok(respond_with(Vec::new())),

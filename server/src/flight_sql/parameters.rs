@@ -36,7 +36,8 @@ pub(super) async fn receive(
             "invalid parameters: send plain Arrow batches, without compression or dictionaries",
         )
     };
-    let (mut messages, mut bytes) = (vec![first], 0);
+    let mut messages = vec![first];
+    let mut bytes = 0;
     while let Some(message) = rest.message().await? {
         bytes += size_of::<FlightData>() + message.encoded_len();
         if bytes > MAX_CALL_BYTES {
@@ -79,9 +80,10 @@ pub(super) fn single_row(batches: &[RecordBatch]) -> Result<Vec<Value>> {
 /// Returns the number of rows of `batch` to convert at a time. A list may have many values.
 pub(super) fn chunk_rows(batch: &RecordBatch) -> usize {
     let is_nested = |column: &ArrayRef| column.data_type().is_nested();
-    match batch.columns().iter().any(is_nested) {
-        true => 1,
-        false => CHUNK_VALUES.div_ceil(batch.num_columns()),
+    if batch.columns().iter().any(is_nested) {
+        1
+    } else {
+        CHUNK_VALUES.div_ceil(batch.num_columns())
     }
 }
 
@@ -172,8 +174,9 @@ fn to_values(column: &ArrayRef, used_bytes: &mut usize) -> Result<Vec<Value>, Ar
             let intervals = cast_column(column, &DataType::Interval(IntervalUnit::MonthDayNano))?;
             for interval in intervals.as_primitive::<IntervalMonthDayNanoType>() {
                 values.push(interval.map_or_else(null, |interval| {
-                    let (months, days, nanos) =
-                        (interval.months, interval.days, interval.nanoseconds);
+                    let months = interval.months;
+                    let days = interval.days;
+                    let nanos = interval.nanoseconds;
                     Value::Interval(format!("{months} months {days} days {nanos} nanoseconds"))
                 }));
             }

@@ -70,11 +70,12 @@ fn is_command(statement: &PreparedStatement) -> bool {
 
 fn check_value_count(statement: &PreparedStatement, given: usize) -> Result<()> {
     let expected = statement.parameter_names().len();
-    match given > expected {
-        true => Err(Status::invalid_argument(format!(
+    if given > expected {
+        Err(Status::invalid_argument(format!(
             "{given} values are bound, but the statement has {expected} parameters"
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 
@@ -138,9 +139,10 @@ impl Statement {
                 Field::new(format!("${name}"), parameter_type(data_type), true)
             })
             .collect();
-        let columns = match is_command(&prepared) {
-            true => Arc::new(Schema::empty()),
-            false => wire_schema(&description.columns),
+        let columns = if is_command(&prepared) {
+            Arc::new(Schema::empty())
+        } else {
+            wire_schema(&description.columns)
         };
         Ok((Schema::new(parameters), columns))
     }
@@ -176,13 +178,12 @@ impl Statement {
 
     /// Returns the columns that [`Statement::fetch`] returns.
     pub(super) async fn columns(&self, caller: &Caller) -> Result<SchemaRef> {
-        let schema = match self.is_influxql() || self.outcome.is_some() {
-            true => self.start(caller).await?.0,
-            false => {
-                let session = caller.session(self.database(caller));
-                let bound = self.bind(&session)?;
-                session.describe_bound(&bound).await.map_err(query_status)?
-            }
+        let schema = if self.is_influxql() || self.outcome.is_some() {
+            self.start(caller).await?.0
+        } else {
+            let session = caller.session(self.database(caller));
+            let bound = self.bind(&session)?;
+            session.describe_bound(&bound).await.map_err(query_status)?
         };
         Ok(wire_schema(&schema))
     }
@@ -214,7 +215,8 @@ impl Statement {
         let mut affected = 0;
         for batch in batches {
             check_value_count(&prepared, batch.num_columns())?;
-            let (total, step) = (batch.num_rows(), parameters::chunk_rows(batch));
+            let total = batch.num_rows();
+            let step = parameters::chunk_rows(batch);
             for start in (0..total).step_by(step) {
                 let rows = parameters::to_rows(&batch.slice(start, step.min(total - start)))?;
                 let executed = session.execute_many(&prepared, &rows, affected).await;
@@ -255,14 +257,16 @@ impl Statement {
 
     fn bind(&self, session: &Session) -> Result<Bound> {
         let prepared = session.prepare(&self.sql_query).map_err(query_status)?;
-        let (names, mut named) = (prepared.parameter_names(), self.named_values()?);
+        let names = prepared.parameter_names();
+        let mut named = self.named_values()?;
         check_value_count(&prepared, self.values.len())?;
-        let values: Vec<Value> = match self.values.is_empty() {
-            true => names
+        let values: Vec<Value> = if self.values.is_empty() {
+            names
                 .iter()
                 .map_while(|name| named.remove(name).map(Value::Plain))
-                .collect(),
-            false => self.values.clone(),
+                .collect()
+        } else {
+            self.values.clone()
         };
         session.bind(&prepared, &values).map_err(query_status)
     }

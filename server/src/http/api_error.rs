@@ -239,7 +239,8 @@ mod tests {
 
     #[test]
     fn persistent_conditions_are_logged_at_debug_level() {
-        let (subject, reason) = ("shard 1".to_owned(), "disk full".to_owned());
+        let subject = "shard 1".to_owned();
+        let reason = "disk full".to_owned();
         let cluster = |error: cluster::Error| ApiError::from(error);
         for (error, overload, level) in [
             (Error::Overloaded { limit: 1 }.into(), true, Level::DEBUG),

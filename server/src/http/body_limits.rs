@@ -329,7 +329,8 @@ impl HttpBody for TrackedResponseBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let (hint, remainder) = (self.body.size_hint(), self.remainder.len() as u64);
+        let hint = self.body.size_hint();
+        let remainder = self.remainder.len() as u64;
         let mut total = SizeHint::new();
         total.set_lower(hint.lower() + remainder);
         if let Some(upper) = hint.upper() {

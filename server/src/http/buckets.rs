@@ -168,7 +168,8 @@ pub(super) async fn get_or_update_bucket(
             return Err(ApiError::invalid_parameter("name", name, hint));
         }
         if bucket.retention_rules.is_some() {
-            let (service, retention_ns) = (api.cluster.catalog_service(), bucket.retention_ns()?);
+            let service = api.cluster.catalog_service();
+            let retention_ns = bucket.retention_ns()?;
             service.set_retention(&database.name, retention_ns).await?;
         }
         let catalog = api.cluster.catalog();

@@ -39,7 +39,8 @@ impl HttpServices {
         guard: RequestGuard,
     ) -> Response<TrackedResponseBody> {
         let uri = request.uri().clone();
-        let (is_http2, is_head) = (request_is_http2(&request), request.method() == Method::HEAD);
+        let is_http2 = request_is_http2(&request);
+        let is_head = request.method() == Method::HEAD;
         let expects_continue = request.headers().contains_key(header::EXPECT);
         let is_http10 = request.version() == Version::HTTP_10;
         let is_write = write::is_write(request.method(), uri.path());
@@ -110,9 +111,10 @@ impl HttpServices {
         };
         match auth_result {
             Err(rejection) => {
-                let response = match grpc::is_grpc(request.headers()) {
-                    true => grpc::rejection_response(&rejection),
-                    false => rejection_response(request.uri(), &rejection, id),
+                let response = if grpc::is_grpc(request.headers()) {
+                    grpc::rejection_response(&rejection)
+                } else {
+                    rejection_response(request.uri(), &rejection, id)
                 };
                 let (parts, body) = request.into_parts();
                 if !body.is_end_stream() {
@@ -125,7 +127,8 @@ impl HttpServices {
                 response
             }
             Ok(access) => {
-                let (credential, uri) = (Credential::from_access(&access), request.uri().clone());
+                let credential = Credential::from_access(&access);
+                let uri = request.uri().clone();
                 let request = request.map(|body| {
                     RateCheckedBody::new(body, body_timeouts, guard)
                         .with_revalidation(&self.authenticator, credential.clone())
@@ -187,7 +190,8 @@ pub(super) fn request_span<B>(
     is_write: bool,
     id: RequestId,
 ) -> (Span, Option<HeaderValue>) {
-    let (method, path) = (request.method(), request.uri().path());
+    let method = request.method();
+    let path = request.uri().path();
     let client_traceparent = request
         .headers()
         .get(trace::TRACEPARENT)
@@ -216,9 +220,12 @@ pub(super) fn is_sampled<B>(request: &Request<B>) -> bool {
 
 /// Logs the completion of a request. A span appears in the log only if it contains an event.
 pub(super) fn log_completion(span: &Span, is_sampled: bool, status: u16) {
-    span.in_scope(|| match is_sampled {
-        true => tracing::info!(status, "request completed"),
-        false => tracing::debug!(status, "request completed"),
+    span.in_scope(|| {
+        if is_sampled {
+            tracing::info!(status, "request completed")
+        } else {
+            tracing::debug!(status, "request completed")
+        }
     });
 }
 

@@ -204,7 +204,8 @@ fn influx_v1_error(summary: &WriteSummary, first: &RejectedLine) -> String {
     } else {
         "partial write: "
     };
-    let (reason, dropped) = (&first.reason, summary.rejected_count);
+    let reason = &first.reason;
+    let dropped = summary.rejected_count;
     match first.kind {
         // The reason starts with "field type conflict".
         RejectionKind::TypeConflict => format!("{prefix}{reason} dropped={dropped}"),

@@ -79,7 +79,8 @@ impl HostAllowlist {
     /// foreign page.
     fn check_fetch_site(&self, headers: &HeaderMap) -> Result<(), ForeignOriginError> {
         let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
-        let (site, referer) = (text(SEC_FETCH_SITE), text(header::REFERER));
+        let site = text(SEC_FETCH_SITE);
+        let referer = text(header::REFERER);
         let referer_host =
             referer.and_then(|referer| referer.split_once("://")?.1.split(['/', '?', '#']).next());
         match site {
@@ -193,7 +194,8 @@ mod tests {
 
     #[test]
     fn cross_site_embeds_and_links_are_rejected() {
-        let (site, referer) = ("sec-fetch-site", "referer");
+        let site = "sec-fetch-site";
+        let referer = "referer";
         for (headers, rejected_by) in [
             (&[(site, "cross-site")][..], Some("Sec-Fetch-Site")),
             (

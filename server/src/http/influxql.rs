@@ -77,9 +77,10 @@ async fn read_form(ingest: &Ingest, parts: &Parts, mut body: Body) -> Result<Byt
     let is_form = header_str(&parts.headers, &header::CONTENT_TYPE)
         .to_ascii_lowercase()
         .starts_with("application/x-www-form-urlencoded");
-    let form = match is_form {
-        true => read_small(&mut body, ingest.admission()).await?,
-        false => Bytes::new(),
+    let form = if is_form {
+        read_small(&mut body, ingest.admission()).await?
+    } else {
+        Bytes::new()
     };
     check_encoding(parts.uri.query().unwrap_or_default().as_bytes())?;
     check_encoding(&form)?;
@@ -111,8 +112,10 @@ async fn run_query(
 
 /// Parses the parameters that only `/query` has. Returns the retention policy and the format.
 fn influx_v1_params(sources: [&[u8]; 2], encoding: Encoding) -> (String, ResponseFormat) {
-    let (mut policy, mut epoch_ns) = (String::new(), None);
-    let (mut is_chunked, mut chunk_rows) = (false, None);
+    let mut policy = String::new();
+    let mut epoch_ns = None;
+    let mut is_chunked = false;
+    let mut chunk_rows = None;
     let pairs = sources.into_iter().flat_map(form_urlencoded::parse);
     for (name, value) in pairs.filter(|(_, value)| !value.is_empty()) {
         match &*name {

@@ -88,7 +88,8 @@ pub async fn serve(
         .max_send_buf_size(HTTP2_SEND_BUFFER_BYTES)
         .max_header_list_size(HTTP2_MAX_HEADER_BYTES)
         .keep_alive_interval(HTTP2_PING_INTERVAL);
-    let (builder, handshakes) = (Arc::new(builder), Arc::new(HandshakeLimiter::new()));
+    let builder = Arc::new(builder);
+    let handshakes = Arc::new(HandshakeLimiter::new());
     let slots = Arc::new(Semaphore::new(limits.connections as usize));
     // At the connection limit, shorten the idle timeout to free up slots.
     let limits_when_full = ConnectionLimits {
@@ -279,7 +280,8 @@ impl Connection {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (mut builder, drain_permit) = (Cow::Borrowed(&*self.builder), Mutex::new(None));
+        let mut builder = Cow::Borrowed(&*self.builder);
+        let drain_permit = Mutex::new(None);
         if self.exceeded_limit.is_none() {
             let Some(unprocessed) =
                 serve_fast_path(&mut TokioIo::new(&mut socket), &self.services, &self.state)
@@ -300,24 +302,20 @@ impl Connection {
             if let Some(drain_permit) = drain_permit.lock().take() {
                 request.extensions_mut().insert(drain_permit);
             }
-            let (services, guard) = (
-                self.services.clone(),
-                self.state.begin_request(request_is_http2(&request)),
-            );
+            let services = self.services.clone();
+            let guard = self.state.begin_request(request_is_http2(&request));
             let ConnectionLimits {
                 min_body_bytes: bytes,
                 body_window: window,
                 body_timeout: total,
                 ..
             } = self.limits;
-            let (body_timeouts, exceeded_limit) = (
-                BodyTimeouts {
-                    min_bytes: bytes,
-                    window,
-                    total,
-                },
-                self.exceeded_limit,
-            );
+            let body_timeouts = BodyTimeouts {
+                min_bytes: bytes,
+                window,
+                total,
+            };
+            let exceeded_limit = self.exceeded_limit;
             async move {
                 Ok::<_, Infallible>(
                     services

@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn next_logged_message_reports_suppressed_count() {
-        let (limiter, now) = (LogLimiter::new(), Instant::now());
+        let limiter = LogLimiter::new();
+        let now = Instant::now();
         assert_eq!(
             (0..1_000)
                 .filter_map(|_| limiter.try_acquire(now))

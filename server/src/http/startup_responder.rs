@@ -42,7 +42,8 @@ pub(crate) async fn respond_unavailable(
     ids: RequestIdGenerator,
 ) -> Infallible {
     tokio::time::sleep(INITIAL_DELAY).await;
-    let (slots, ids) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), Arc::new(ids));
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let ids = Arc::new(ids);
     loop {
         let permit = slots
             .clone()
@@ -51,7 +52,8 @@ pub(crate) async fn respond_unavailable(
             .expect("the semaphore is never closed");
         match listener.accept().await {
             Ok((stream, _)) => {
-                let (tls, ids) = (tls.cloned(), ids.clone());
+                let tls = tls.cloned();
+                let ids = ids.clone();
                 tokio::spawn(async move {
                     // Slow clients are disconnected without a response.
                     let _ = tokio::time::timeout(CONNECTION_TIMEOUT, serve(stream, tls, ids)).await;

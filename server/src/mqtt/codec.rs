@@ -153,17 +153,19 @@ impl Codec {
             return Err(MqttError::new(Reason::ProtocolError, message));
         }
         let Some(last) = rest.iter().take(4).position(|byte| byte & 0x80 == 0) else {
-            return match rest.len() < 4 {
-                true => Ok(None),
-                false => Err(DecodeError::InvalidLength.into()),
+            return if rest.len() < 4 {
+                Ok(None)
+            } else {
+                Err(DecodeError::InvalidLength.into())
             };
         };
         let digits = rest[..=last].iter().rev();
         let body_bytes = digits.fold(0, |sum, byte| (sum << 7) | usize::from(byte & 0x7f));
         let size = 2 + last + body_bytes;
-        let (limit, name) = match self.is_accepted {
-            true => (self.max_packet_bytes, "setting max_body_bytes"),
-            false => (MAX_CONNECT_BYTES, "fixed"),
+        let (limit, name) = if self.is_accepted {
+            (self.max_packet_bytes, "setting max_body_bytes")
+        } else {
+            (MAX_CONNECT_BYTES, "fixed")
         };
         if size > limit {
             let message = format!(
@@ -214,7 +216,8 @@ impl Codec {
         output: &mut BytesMut,
     ) -> Result<(), EncodeError> {
         self.is_accepted |= matches!(response, Response::Accept { .. });
-        let (is_accepted, has_room) = (self.is_accepted, self.has_room_for_text);
+        let is_accepted = self.is_accepted;
+        let has_room = self.has_room_for_text;
         match &mut self.inner {
             VersionedCodec::V3(codec) => match to_v3(response, is_accepted) {
                 Some(packet) => codec.encode(packet, output),

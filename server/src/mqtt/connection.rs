@@ -214,8 +214,11 @@ impl Connection<'_> {
             return Ok(());
         }
         record_request();
-        let (services, client_id, id) = (self.services, self.client_id.as_str(), self.id);
-        let (receipts, metrics) = (&services.receipts, &services.options.metrics);
+        let services = self.services;
+        let client_id = self.client_id.as_str();
+        let id = self.id;
+        let receipts = &services.receipts;
+        let metrics = &services.options.metrics;
         metrics.messages.inc_by(batch.len() as u64);
         let writer = message_writer(services, &self.credential, client_id).inspect_err(|_| {
             metrics.rejected_messages.inc_by(batch.len() as u64);
@@ -230,9 +233,10 @@ impl Connection<'_> {
         let mut outcomes = writer.write_all(&new_messages).await.into_iter();
         let mut result = Ok(());
         for (message, is_new) in batch.iter().zip(is_new) {
-            let outcome = match is_new {
-                true => outcomes.next().expect("each message has an outcome"),
-                false => Outcome::Stored,
+            let outcome = if is_new {
+                outcomes.next().expect("each message has an outcome")
+            } else {
+                Outcome::Stored
             };
             match outcome {
                 Outcome::Stored => receipts.insert(client_id, id, message),

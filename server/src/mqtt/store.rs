@@ -108,7 +108,8 @@ impl MessageWriter<'_> {
                     describe_rejected_records(&summary)
                 }
                 Err(error) => {
-                    let (reason, origin) = (error.to_string(), self.origin(topic));
+                    let reason = error.to_string();
+                    let origin = self.origin(topic);
                     ingest.record_rejected_body(route.database, &body, &reason, &origin);
                     reason
                 }
@@ -210,7 +211,8 @@ impl MessageWriter<'_> {
 
     /// Returns the `request_id` of a message in `system.rejected_lines`.
     fn origin(&self, topic: &str) -> String {
-        let (client_id, topic) = (truncate(self.client_id), truncate(topic));
+        let client_id = truncate(self.client_id);
+        let topic = truncate(topic);
         format!("mqtt client={client_id} topic={topic}")
     }
 }

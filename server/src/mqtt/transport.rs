@@ -60,7 +60,8 @@ impl Transport {
 
     /// Reads until a request is complete. Returns `false` if the client has closed the connection.
     pub(super) async fn wait_for_request(&mut self, ingest: &Ingest) -> Result<bool, MqttError> {
-        let (mut packet_deadline, mut permit) = (None, None);
+        let mut packet_deadline = None;
+        let mut permit = None;
         loop {
             match self.codec.packet_size(&self.input)? {
                 Some(size) if size <= self.input.len() => return Ok(true),

@@ -470,10 +470,8 @@ mod tests {
     fn http2_client_is_aborted_only_while_a_chunk_is_pending() {
         let state = Arc::new(ConnectionState::new(Instant::now()));
         let request = state.begin_request(true);
-        let (mut first, mut second) = (
-            request.chunk_tracker().unwrap(),
-            request.chunk_tracker().unwrap(),
-        );
+        let mut first = request.chunk_tracker().unwrap();
+        let mut second = request.chunk_tracker().unwrap();
         assert!(matches!(
             action_at(&state, 1_000),
             ConnectionAction::CheckAt(_)

@@ -107,10 +107,8 @@ fn find_home_core() -> io::Result<Option<WorkerAffinity>> {
     if !(2..=MAX_CORES_FOR_PINNING).contains(&threads) {
         return Ok(None);
     }
-    let (allowed, home) = (
-        CpuSet::for_process()?,
-        HOME_CORES.lock().core_for(thread::current().id(), threads),
-    );
+    let allowed = CpuSet::for_process()?;
+    let home = HOME_CORES.lock().core_for(thread::current().id(), threads);
     // A container with a CPU quota spread over many cores has no dedicated cores.
     if let Some(home) = allowed.nth(home).filter(|_| allowed.count() == threads) {
         return Ok(Some(WorkerAffinity {

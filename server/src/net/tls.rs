@@ -127,10 +127,8 @@ impl ReloadableTls {
         if *self.file_stamps.lock() == current_stamps {
             return Ok(false);
         }
-        let (server, client) = (
-            build_server_config(&self.files)?,
-            build_peer_client_config(&self.files)?,
-        );
+        let server = build_server_config(&self.files)?;
+        let client = build_peer_client_config(&self.files)?;
         *self.current_cert.lock() = load_certificates(&self.files.cert)?.swap_remove(0);
         self.server.store(server);
         if let (Some(current), Some(client)) = (&self.client, client) {
@@ -143,7 +141,8 @@ impl ReloadableTls {
     /// Polls the files for changes forever. Each distinct problem is logged once.
     pub async fn run_reload_loop(self: Arc<ReloadableTls>, clock: Clock) {
         let cert = self.files.cert.display();
-        let (mut last_error, mut last_validity_error) = (String::new(), None);
+        let mut last_error = String::new();
+        let mut last_validity_error = None;
         loop {
             match self.reload_if_changed() {
                 Ok(true) => {
@@ -243,13 +242,14 @@ fn load_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
 fn load_root_store(path: &Path) -> Result<Arc<RootCertStore>, Error> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(load_certificates(path)?);
-    match roots.is_empty() {
-        true => Err(Error::File {
+    if roots.is_empty() {
+        Err(Error::File {
             expected: "CA certificates",
             path: path.to_owned(),
             reason: "the file contains no valid CA certificates".to_owned(),
-        }),
-        false => Ok(Arc::new(roots)),
+        })
+    } else {
+        Ok(Arc::new(roots))
     }
 }
 

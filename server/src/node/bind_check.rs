@@ -20,12 +20,13 @@ pub(super) fn check_client_address(
     address: SocketAddr,
     has_token: bool,
 ) -> Result<(), Error> {
-    match is_exposed(address, has_token) {
-        true => Err(Error::UnauthenticatedListener {
+    if is_exposed(address, has_token) {
+        Err(Error::UnauthenticatedListener {
             listen: settings.listen.clone(),
             port: address.port(),
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 
@@ -51,11 +52,12 @@ pub(super) fn check_peer_address(
     address: SocketAddr,
     is_secured: bool,
 ) -> Result<(), Error> {
-    match is_exposed(address, is_secured) {
-        true => Err(Error::UnauthenticatedPeerListener {
+    if is_exposed(address, is_secured) {
+        Err(Error::UnauthenticatedPeerListener {
             listen: settings.rpc_listen.clone(),
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 

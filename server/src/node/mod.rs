@@ -154,14 +154,13 @@ impl Node {
         let (listener, http) = ports::bind_client_port("listen", &settings.listen, address).await?;
         let (pg_listener, postgres) = pg_port.bind().await?.unzip();
         let (mqtt_listener, mqtt) = mqtt_port.bind().await?.unzip();
-        let (peers, peer_options) = match has_peers {
-            false => (None, None),
-            true => {
-                let (port, peer_server) =
-                    ports::start_peer_listener(settings, connections.unauthenticated_peers).await?;
-                let peer_options = ports::peer_options(settings, http, port.address(), peer_server);
-                (Some(port), Some(peer_options))
-            }
+        let (peers, peer_options) = if has_peers {
+            let (port, peer_server) =
+                ports::start_peer_listener(settings, connections.unauthenticated_peers).await?;
+            let peer_options = ports::peer_options(settings, http, port.address(), peer_server);
+            (Some(port), Some(peer_options))
+        } else {
+            (None, None)
         };
         let rpc = peer_options
             .as_ref()

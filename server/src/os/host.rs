@@ -27,10 +27,8 @@ pub fn memory_bytes() -> u64 {
 
 /// Implements [`memory_bytes`] on top of `read`, which returns an empty string for a missing file.
 fn memory_bytes_with(read: impl Fn(&Path) -> String) -> u64 {
-    let (meminfo, groups) = (
-        read(Path::new("/proc/meminfo")),
-        read(Path::new("/proc/self/cgroup")),
-    );
+    let meminfo = read(Path::new("/proc/meminfo"));
+    let groups = read(Path::new("/proc/self/cgroup"));
     let total = meminfo.lines().find_map(|line| {
         line.strip_prefix("MemTotal:")?
             .strip_suffix("kB")?

@@ -84,7 +84,8 @@ impl Connection {
         self.send_ready().await?;
         let cancel_handle = self.session.cancel_handle();
         // After an error in the extended protocol, messages are ignored up to the next Sync.
-        let (mut is_idle, mut is_skipping) = (true, false);
+        let mut is_idle = true;
+        let mut is_skipping = false;
         loop {
             let request = tokio::select! {
                 biased;

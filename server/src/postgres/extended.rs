@@ -148,7 +148,8 @@ impl Connection {
                 format!("too many open portals, the limit is {MAX_PORTALS}: close some"),
             ));
         }
-        let (given, expected) = (bind.parameters.len(), statement.declared_types.len());
+        let given = bind.parameters.len();
+        let expected = statement.declared_types.len();
         if given != expected {
             return Err(PgError::protocol(format!(
                 "Bind message has {given} parameters, but the statement has {expected}"
@@ -169,10 +170,8 @@ impl Connection {
                 Err(error) => return Err(error.into()),
             }
         }
-        let (types, is_binary) = (
-            statement.resolve_types(&inferred),
-            bind.parameter_formats.expand(given)?,
-        );
+        let types = statement.resolve_types(&inferred);
+        let is_binary = bind.parameter_formats.expand(given)?;
         let mut values = Vec::with_capacity(given);
         for (position, bytes) in bind.parameters.into_iter().enumerate() {
             values.push(parameters::decode(
@@ -203,9 +202,10 @@ impl Connection {
 
     async fn describe_statement(&mut self, name: &str) -> Result<()> {
         let statement = self.find_statement(name)?;
-        let description = match statement.needs_description() {
-            true => Some(statement.describe(&self.session).await),
-            false => None,
+        let description = if statement.needs_description() {
+            Some(statement.describe(&self.session).await)
+        } else {
+            None
         };
         let description = description
             .transpose()
@@ -316,7 +316,8 @@ impl Portal {
 fn can_send_as(actual: &Schema, expected: &Schema, has_parameters: bool) -> bool {
     let is_expression = |name: &str| name.contains(['(', '$']) || name.contains("NULL");
     let is_compatible = |(actual, expected): (&FieldRef, &FieldRef)| {
-        let (from, to) = (actual.data_type(), expected.data_type());
+        let from = actual.data_type();
+        let to = expected.data_type();
         let names = [actual.name(), expected.name()];
         let has_same_name = names[0] == names[1]
             || (has_parameters && names.iter().all(|name| is_expression(name)));
@@ -324,7 +325,8 @@ fn can_send_as(actual: &Schema, expected: &Schema, has_parameters: bool) -> bool
             || (has_parameters && is_lossless(from, to));
         has_same_name && has_same_type
     };
-    let (actual, expected) = (actual.fields(), expected.fields());
+    let actual = actual.fields();
+    let expected = expected.fields();
     actual.len() == expected.len() && actual.iter().zip(expected).all(is_compatible)
 }
 

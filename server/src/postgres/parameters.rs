@@ -22,9 +22,10 @@ const DATE_CHARS: usize = 10;
 
 /// Returns the type to report for a parameter that was inferred as `data_type`.
 pub(super) fn pg_type(data_type: &DataType) -> Type {
-    match data_type.is_integer() {
-        true => Type::INT8,
-        false => into_pg_type(&wire_type(data_type)).unwrap_or(Type::TEXT),
+    if data_type.is_integer() {
+        Type::INT8
+    } else {
+        into_pg_type(&wire_type(data_type)).unwrap_or(Type::TEXT)
     }
 }
 
@@ -143,7 +144,9 @@ fn split_array(text: &str) -> Option<Vec<Option<String>>> {
     if inner.trim().is_empty() {
         return Some(elements);
     }
-    let (mut element, mut in_quotes, mut was_quoted) = (String::new(), false, false);
+    let mut element = String::new();
+    let mut in_quotes = false;
+    let mut was_quoted = false;
     let mut characters = inner.chars().chain([',']);
     while let Some(character) = characters.next() {
         match character {
@@ -185,7 +188,8 @@ fn from_binary(mut bytes: Bytes, pg_type: &Type) -> Option<Value> {
         "date" => timestamp(i64::from(bytes.try_get_i32().ok()?).checked_mul(DAY_MICROS)?)?,
         "interval" => {
             let micros = bytes.try_get_i64().ok()?;
-            let (days, months) = (bytes.try_get_i32().ok()?, bytes.try_get_i32().ok()?);
+            let days = bytes.try_get_i32().ok()?;
+            let months = bytes.try_get_i32().ok()?;
             Value::Interval(format!("{months} months {days} days {micros} microseconds"))
         }
         "uuid" => {
@@ -227,7 +231,8 @@ fn binary_array(bytes: &mut Bytes, element: &Type) -> Option<Value> {
 
 /// Layout: number of digits, weight of the first, sign, display scale; digits in base 10,000.
 fn binary_numeric(bytes: &mut Bytes) -> Option<Value> {
-    let (count, weight) = (bytes.try_get_u16().ok()?, bytes.try_get_i16().ok()?);
+    let count = bytes.try_get_u16().ok()?;
+    let weight = bytes.try_get_i16().ok()?;
     let mut text = match bytes.try_get_u16().ok()? {
         0 => "0".to_owned(),
         0x4000 => "-0".to_owned(),

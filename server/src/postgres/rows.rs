@@ -65,10 +65,8 @@ fn field_infos(schema: &Schema, formats: &Formats) -> Result<Vec<FieldInfo>> {
         } else {
             FieldFormat::Text
         };
-        let (name, pg_type) = (
-            field.name().replace('\0', ""),
-            into_pg_type(field.data_type())?,
-        );
+        let name = field.name().replace('\0', "");
+        let pg_type = into_pg_type(field.data_type())?;
         infos.push(FieldInfo::new(name, None, None, pg_type, format).with_type_size(-1));
     }
     Ok(infos)

@@ -236,17 +236,16 @@ async fn log_in<'a>(
             "this server requires TLS: connect with sslmode=require or stricter",
         ));
     }
-    let credential = match services.options.verifier.is_auth_disabled() {
-        true => Credential::Anonymous,
-        false => {
-            writer.send(Authentication::CleartextPassword)?;
-            writer.flush().await?;
-            match reader.next().await? {
-                Request::Password(secret) => Credential::Token(TokenHash::from_secret(&secret)),
-                // psql disconnects to prompt for the password.
-                Request::Terminate => return Ok(None),
-                _ => return Err(PgError::protocol("expected a password message")),
-            }
+    let credential = if services.options.verifier.is_auth_disabled() {
+        Credential::Anonymous
+    } else {
+        writer.send(Authentication::CleartextPassword)?;
+        writer.flush().await?;
+        match reader.next().await? {
+            Request::Password(secret) => Credential::Token(TokenHash::from_secret(&secret)),
+            // psql disconnects to prompt for the password.
+            Request::Terminate => return Ok(None),
+            _ => return Err(PgError::protocol("expected a password message")),
         }
     };
     let session = open_session(services, &credential, &parameters).await?;
@@ -264,13 +263,15 @@ fn read_parameters(
     writer: &mut Writer,
 ) -> Result<BTreeMap<String, String>> {
     if version >> 16 != PROTOCOL_3_0 >> 16 {
-        let (major, minor) = (version >> 16, version & 0xffff);
+        let major = version >> 16;
+        let minor = version & 0xffff;
         return Err(PgError::new(
             FEATURE_NOT_SUPPORTED,
             format!("unsupported protocol version {major}.{minor}: use 3.0"),
         ));
     }
-    let (mut parameters, mut extensions) = (BTreeMap::new(), Vec::new());
+    let mut parameters = BTreeMap::new();
+    let mut extensions = Vec::new();
     loop {
         let name = get_string(&mut packet)?;
         if name.is_empty() {

@@ -182,11 +182,12 @@ fn decode(kind: u8, body: &mut Bytes) -> Result<Request> {
             ));
         }
     };
-    match body.is_empty() {
-        true => Ok(request),
-        false => Err(PgError::protocol(
+    if body.is_empty() {
+        Ok(request)
+    } else {
+        Err(PgError::protocol(
             "malformed message: it has bytes after its last value",
-        )),
+        ))
     }
 }
 

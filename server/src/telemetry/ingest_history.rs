@@ -34,7 +34,8 @@ impl IngestHistory {
     pub(crate) async fn record<T>(self, ingest: Arc<Ingest>, mut shutdown: watch::Receiver<T>) {
         let mut registry = Registry::default();
         ingest.metrics().register(&mut registry);
-        let (mut previous, mut previous_at) = (Totals::read(&registry), Instant::now());
+        let mut previous = Totals::read(&registry);
+        let mut previous_at = Instant::now();
         let mut time = 0;
         loop {
             // Rounding to the nearest multiple tolerates a timer that fires slightly early.
@@ -125,7 +126,8 @@ impl Totals {
 /// Prometheus's `histogram_quantile`. Returns `None` if the histogram is empty.
 fn quantile(buckets: &[(f64, f64)], q: f64) -> Option<f64> {
     let rank = q * buckets.last().filter(|(_, total)| *total > 0.0)?.1;
-    let (mut lower, mut below) = (0.0, 0.0);
+    let mut lower = 0.0;
+    let mut below = 0.0;
     for &(upper, count) in buckets.iter().filter(|(upper, _)| upper.is_finite()) {
         if count >= rank {
             return Some(lower + (upper - lower) * (rank - below) / (count - below));

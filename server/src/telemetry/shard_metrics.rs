@@ -42,18 +42,20 @@ fn encode_gauges(
     }
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
     for (labels, value) in samples {
-        match labels.is_empty() {
-            true => encode_value(&mut family, value)?,
-            false => encode_value(&mut family.encode_family(&labels)?, value)?,
+        if labels.is_empty() {
+            encode_value(&mut family, value)?
+        } else {
+            encode_value(&mut family.encode_family(&labels)?, value)?
         }
     }
     Ok(())
 }
 
 fn encode_value(sample: &mut MetricEncoder<'_>, value: f64) -> std::fmt::Result {
-    match value.fract() == 0.0 {
-        true => sample.encode_gauge(&(value as i64)),
-        false => sample.encode_gauge(&value),
+    if value.fract() == 0.0 {
+        sample.encode_gauge(&(value as i64))
+    } else {
+        sample.encode_gauge(&value)
     }
 }
 

@@ -71,7 +71,9 @@ fn can_join(payloads: &[Bytes]) -> bool {
 /// Returns whether `payload` certainly ends outside any string or bracket, both as JSON and as line
 /// protocol.
 fn ends_between_records(payload: &[u8]) -> bool {
-    let (mut depth, mut is_in_string, mut is_escaped) = (0_isize, false, false);
+    let mut depth = 0_isize;
+    let mut is_in_string = false;
+    let mut is_escaped = false;
     // Names in line protocol may contain quotes, so counting is not enough. But if it ends in a
     // string, its last quote follows `=`.
     let mut may_open_field = false;
@@ -119,9 +121,10 @@ mod tests {
         let mut bodies = Bodies::new(["a", "b", "!", "c", "d"].map(Bytes::from).to_vec());
         let mut written = Vec::new();
         while let Some((messages, body)) = bodies.next_body() {
-            match messages.len() > 1 && body.contains(&b'!') {
-                true => bodies.split(messages),
-                false => written.push(body),
+            if messages.len() > 1 && body.contains(&b'!') {
+                bodies.split(messages)
+            } else {
+                written.push(body)
             }
         }
         assert_eq!(written, ["a\nb", "!", "c\nd"].map(Bytes::from));

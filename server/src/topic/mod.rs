@@ -27,7 +27,8 @@ pub struct TopicTemplate {
 impl TopicTemplate {
     /// Returns the tags of `topic` as (name, value), or `None` if the topic does not match.
     pub fn extract_tags(&self, topic: &str) -> Option<Vec<(String, String)>> {
-        let (mut levels, mut tags) = (topic.split('/'), Vec::new());
+        let mut levels = topic.split('/');
+        let mut tags = Vec::new();
         for pattern in self.pattern.split('/') {
             if pattern == "#" {
                 return Some(tags);

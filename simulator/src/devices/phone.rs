@@ -112,9 +112,10 @@ impl DeviceBehavior for Phone {
         } else {
             rng.random_bool(0.01)
         };
-        self.charging = match self.charging {
-            true => self.battery < 10_000.0 || now.is_night(),
-            false => self.battery < 1_500.0 || (now.is_night() && rng.random_bool(0.02)),
+        self.charging = if self.charging {
+            self.battery < 10_000.0 || now.is_night()
+        } else {
+            self.battery < 1_500.0 || (now.is_night() && rng.random_bool(0.02))
         };
         let drain = if self.screen { 0.3 } else { 0.05 } * now.elapsed_s;
         let gain = 0.9 * now.elapsed_s;

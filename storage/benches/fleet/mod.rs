@@ -168,7 +168,8 @@ impl FileFixture {
 
     pub(crate) fn write(&self, fleet: &Fleet, profile: EncodingProfile) -> FileMeta {
         let part = fleet.part as u64;
-        let (from, to) = (LogIndex(part * 10), LogIndex(part * 10 + 9));
+        let from = LogIndex(part * 10);
+        let to = LogIndex(part * 10 + 9);
         let new = FileSpec {
             database: "default".into(),
             table: table(),

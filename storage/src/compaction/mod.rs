@@ -90,7 +90,8 @@ pub fn compact(
     let (rows, bytes) = outputs
         .iter()
         .fold((0, 0), |(rows, bytes), f| (rows + f.rows, bytes + f.bytes));
-    let (inputs, elapsed) = (plan.inputs.len(), start.elapsed());
+    let inputs = plan.inputs.len();
+    let elapsed = start.elapsed();
     tracing::info!(
         table = %plan.table,
         inputs,
@@ -136,7 +137,8 @@ fn write_outputs(
         &plan.inputs[..]
     };
     let table = &file_schema_for(table, &files.columns(inputs_to_read)?);
-    let ((from, to), range_version) = (plan.log_range(), criteria.range.version);
+    let (from, to) = plan.log_range();
+    let range_version = criteria.range.version;
     let new_file = FileSpec {
         database,
         table: table.clone(),
@@ -226,8 +228,10 @@ fn merge_into(
     criteria: DropCriteria<'_>,
     outputs: &mut Vec<FileMeta>,
 ) -> Result<()> {
-    let (cutoff, range) = (criteria.cutoff, criteria.range);
-    let (first, last) = (i64::from(days[0]), i64::from(days[days.len() - 1]));
+    let cutoff = criteria.cutoff;
+    let range = criteria.range;
+    let first = i64::from(days[0]);
+    let last = i64::from(days[days.len() - 1]);
     let start = first.saturating_mul(Timestamp::DAY);
     let end = last
         .saturating_mul(Timestamp::DAY)

@@ -777,7 +777,8 @@ mod tests {
     fn synced_file_in_synced_directory_survives_power_loss() {
         for seed in 0..200 {
             let fs = FaultInjectionFileSystem::new(seed);
-            let (tmp, path) = (Path::new("dir/file.tmp"), Path::new("dir/file"));
+            let tmp = Path::new("dir/file.tmp");
+            let path = Path::new("dir/file");
             let mut file = fs.create(tmp).unwrap();
             file.write_all(&[7; 3000]).unwrap();
             file.sync().unwrap();
@@ -791,7 +792,10 @@ mod tests {
 
     #[test]
     fn unsynced_blocks_and_names_may_or_may_not_survive_power_loss() {
-        let (mut persisted, mut lost, mut named, mut unnamed) = (0, 0, 0, 0);
+        let mut persisted = 0;
+        let mut lost = 0;
+        let mut named = 0;
+        let mut unnamed = 0;
         for seed in 0..200 {
             let fs = FaultInjectionFileSystem::new(seed);
             let segment = fs.open_segment(Path::new("dir/segment"), 8192).unwrap();

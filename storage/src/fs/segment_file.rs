@@ -222,9 +222,10 @@ impl Mapping {
                 _ => return Err(error),
             }
         }
-        self.resident = match self.resident.is_empty() {
-            true => pages.clone(),
-            false => self.resident.start.min(pages.start)..self.resident.end.max(pages.end),
+        self.resident = if self.resident.is_empty() {
+            pages.clone()
+        } else {
+            self.resident.start.min(pages.start)..self.resident.end.max(pages.end)
         };
         self.writable = pages;
         Ok(())
@@ -305,7 +306,8 @@ mod tests {
     #[test]
     fn stores_syncs_and_reads_run_concurrently() {
         let bytes: Vec<u8> = (0..1usize << 20).map(|i| (i % 251) as u8 + 1).collect();
-        let ((segment, file), stored) = (segment(bytes.len()), AtomicUsize::new(0));
+        let (segment, file) = segment(bytes.len());
+        let stored = AtomicUsize::new(0);
         let ends = || {
             std::iter::repeat_with(|| stored.load(Ordering::Acquire))
                 .take_while(|end| *end < bytes.len())

@@ -90,7 +90,8 @@ mod tests {
     proptest! {
         #[test]
         fn both_variants_agree(steps in prop::collection::vec((any::<bool>(), 0u128..3, 0u64..12, 0u32..9), 0..80)) {
-            let (mut ordered, mut hashed) = (DedupIndex::Ordered(HashMap::new()), DedupIndex::Hashed(HashMap::new()));
+            let mut ordered = DedupIndex::Ordered(HashMap::new());
+            let mut hashed = DedupIndex::Hashed(HashMap::new());
             for (add, producer_id, sequence, rows) in steps {
                 if add {
                     prop_assert_eq!(ordered.insert(producer_id, sequence, rows), hashed.insert(producer_id, sequence, rows));

@@ -507,7 +507,8 @@ mod tests {
         };
         let full = RECENT_MAX_COUNT as u64;
         store(&mut table, 0..full - 5);
-        let (captured, saved) = (table.snapshot(), table.snapshot().encode());
+        let captured = table.snapshot();
+        let saved = table.snapshot().encode();
         // The last of these evict the oldest records of the snapshot.
         store(&mut table, full - 5..full + 5);
         assert!(table.lookup(&write(1, 0, 0, RetryWindow::Recent)).is_none());
@@ -523,7 +524,8 @@ mod tests {
                 .lookup(&write(1, full - 5, 0, RetryWindow::Recent))
                 .is_none()
         );
-        let (previous, now) = (&captured.windows[0].1.blocks, &table.recent.records.blocks);
+        let previous = &captured.windows[0].1.blocks;
+        let now = &table.recent.records.blocks;
         let copied = previous
             .iter()
             .zip(now)

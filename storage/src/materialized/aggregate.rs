@@ -113,7 +113,8 @@ impl BucketAggregator {
     fn convert_rows(&self, rows: &RecordBatch) -> RecordBatch {
         let times = rows.column(0).as_primitive::<TimestampNanosecondType>();
         // Divide only when a row leaves the bucket of the previous one.
-        let (mut start, mut previous) = (i64::MAX, i64::MAX);
+        let mut start = i64::MAX;
+        let mut previous = i64::MAX;
         let starts = times.values().iter().map(|&time| {
             if time <= previous || time.abs_diff(start) >= self.width.unsigned_abs() {
                 start = bucket_start(time, self.width);
@@ -134,7 +135,8 @@ impl BucketAggregator {
     fn combine_runs(&self, rows: &RecordBatch) -> RecordBatch {
         let starts = rows.column(0).as_primitive::<TimestampNanosecondType>();
         let series = SeriesRuns::new(rows, self.tags);
-        let (mut runs, mut first): (Vec<Range<usize>>, usize) = (Vec::new(), 0);
+        let mut runs: Vec<Range<usize>> = Vec::new();
+        let mut first: usize = 0;
         for i in 0..series.len() {
             for bucket in starts.values()[series.start(i)..series.end(i)].chunk_by(i64::eq) {
                 runs.push(first..first + bucket.len());

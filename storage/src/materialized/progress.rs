@@ -165,7 +165,8 @@ impl ViewProgress {
 
     /// Removes `times` from the ranges that became dirty in `version` or earlier.
     fn mark_clean(&mut self, times: &RangeInclusive<i64>, version: u64) {
-        let (start, end) = (*times.start(), *times.end());
+        let start = *times.start();
+        let end = *times.end();
         for dirty in std::mem::take(&mut self.dirty) {
             if dirty.version > version || dirty.last < start || dirty.first > end {
                 self.dirty.push(dirty);
@@ -215,7 +216,8 @@ impl Views {
     pub(crate) fn removal_cutoffs(&self, cutoffs: &Arc<Cutoffs>) -> Arc<Cutoffs> {
         let mut removal = cutoffs.clone();
         for view in self.0.values() {
-            let (removal, spec) = (Arc::make_mut(&mut removal), view.spec);
+            let removal = Arc::make_mut(&mut removal);
+            let spec = view.spec;
             let source = removal.of(spec.database, spec.source);
             let source = source.min(Timestamp(view.frozen_before));
             removal.replace(spec.database, spec.source, source);

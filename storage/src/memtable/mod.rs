@@ -87,8 +87,8 @@ impl Memtable {
         });
         self.existing_ids.clear();
         series_index::lookup_many(lookups, &mut self.existing_ids);
-        let (tables, mut existing_ids) =
-            (Arc::make_mut(&mut self.tables), self.existing_ids.iter());
+        let tables = Arc::make_mut(&mut self.tables);
+        let mut existing_ids = self.existing_ids.iter();
         for batch in batches {
             let table = tables.entry(batch.table).or_insert_with(|| {
                 self.bytes += TABLE_OVERHEAD_BYTES;
@@ -292,10 +292,12 @@ impl TableRows {
             (*min, *max) = (time.min(*min), time.max(*max));
         };
         for chunk in &self.chunks {
-            let (min, max) = (chunk.min_time(), chunk.max_time());
-            match Timestamp(min).day() == Timestamp(max).day() {
-                true => [min, max].into_iter().for_each(&mut include),
-                false => chunk.times().iter().copied().for_each(&mut include),
+            let min = chunk.min_time();
+            let max = chunk.max_time();
+            if Timestamp(min).day() == Timestamp(max).day() {
+                [min, max].into_iter().for_each(&mut include)
+            } else {
+                chunk.times().iter().copied().for_each(&mut include)
             }
         }
         days.into_values().map(|(min, max)| min..=max).collect()

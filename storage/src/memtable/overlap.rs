@@ -40,7 +40,8 @@ impl TableRows {
         }
         check.newest.resize(self.series, i64::MIN);
         // The time range of the rows that arrived out of order. Only they can repeat another row.
-        let (mut first, mut last) = (i64::MAX, i64::MIN);
+        let mut first = i64::MAX;
+        let mut last = i64::MIN;
         for (series, times) in self.row_keys_from(check.checked_rows) {
             let newest_times = &mut check.newest[..];
             for (&series, &time) in series.iter().zip(times) {

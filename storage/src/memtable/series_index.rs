@@ -67,7 +67,8 @@ impl SeriesIndex {
         series: impl Iterator<Item = (&'a [u8], LookupResult)>,
         ids: &mut Vec<u32>,
     ) -> Vec<&'a [u8]> {
-        let (first_new_id, mut new_keys) = (self.slots.len(), Vec::new());
+        let first_new_id = self.slots.len();
+        let mut new_keys = Vec::new();
         for (bytes, (hash, found)) in series {
             let key_of = |id: u32| match (id as usize).checked_sub(first_new_id) {
                 Some(position) => new_keys[position],

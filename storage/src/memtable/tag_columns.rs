@@ -45,9 +45,11 @@ pub(super) fn tag_columns(
 fn append_plain_tags(key: &str, positions: &[u16], columns: &mut [StringViewBuilder]) {
     let bytes = key.as_bytes();
     // The offset and position of the next component.
-    let (mut at, mut next) = (0, 0);
+    let mut at = 0;
+    let mut next = 0;
     for (column, &position) in columns.iter_mut().zip(positions) {
-        let (position, mut value) = (usize::from(position), None);
+        let position = usize::from(position);
+        let mut value = None;
         while next <= position && at < bytes.len() {
             if bytes[at] == 0 {
                 at += 1;
@@ -64,7 +66,8 @@ fn append_plain_tags(key: &str, positions: &[u16], columns: &mut [StringViewBuil
 
 #[cold]
 fn append_escaped_tags(key: &[u8], positions: &[u16], columns: &mut [StringViewBuilder]) {
-    let (mut tags, mut next) = (KeyTags::new(key), 0);
+    let mut tags = KeyTags::new(key);
+    let mut next = 0;
     for (column, &position) in columns.iter_mut().zip(positions) {
         let tag = tags.nth(usize::from(position) - next);
         column.append_option(tag.and_then(|tag| tag.expect("series keys are well formed")));
@@ -106,7 +109,8 @@ mod tests {
             series in prop::collection::vec(any_tags(), 0..2 * FETCH_KEYS),
             positions in prop::collection::btree_set(0..6u16, 0..4),
         ) {
-            let (mut index, mut blocks) = (SeriesIndex::default(), Vec::new());
+            let mut index = SeriesIndex::default();
+            let mut blocks = Vec::new();
             let mut ids = Vec::new();
             let keys: Vec<SeriesKey> = (series.iter())
                 .map(|tags| SeriesKey::new(tags.iter().map(|tag| tag.as_deref())))

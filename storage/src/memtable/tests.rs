@@ -266,10 +266,8 @@ fn read(batches: BatchIter) -> Vec<Row> {
     let mut rows = Vec::new();
     for batch in batches {
         let batch = batch.unwrap();
-        let (times, devices) = (
-            batch.column(0).as_primitive::<TimestampNanosecondType>(),
-            batch.column(1).as_string_view(),
-        );
+        let times = batch.column(0).as_primitive::<TimestampNanosecondType>();
+        let devices = batch.column(1).as_string_view();
         let fields = [2, 3].map(|column| batch.column(column).as_primitive::<Int64Type>());
         let row = |row| {
             (
@@ -345,7 +343,8 @@ proptest! {
             memtable.insert(&[&batch]);
             snapshots.push(memtable.snapshot());
         }
-        let (snapshot, request) = (memtable.snapshot(), request(batch_rows));
+        let snapshot = memtable.snapshot();
+        let request = request(batch_rows);
         let sorted = || snapshot[&TableId(1)].sorted(&request);
         prop_assert_eq!(read(sorted().read_in_windows(&request, window_rows)), read(sorted().read(&request)));
     }

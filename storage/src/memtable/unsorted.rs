@@ -159,13 +159,13 @@ impl UnsortedScan {
         rows: Range<usize>,
         series: &SeriesColumns,
     ) -> BooleanBuffer {
-        let (first, last) = (*self.request.times.start(), *self.request.times.end());
+        let first = *self.request.times.start();
+        let last = *self.request.times.end();
         let times = &chunk.times()[rows.clone()];
-        let mut passes = match first <= chunk.min_time() && chunk.max_time() <= last {
-            true => BooleanBuffer::new_set(times.len()),
-            false => BooleanBuffer::collect_bool(times.len(), |i| {
-                (first <= times[i]) & (times[i] <= last)
-            }),
+        let mut passes = if first <= chunk.min_time() && chunk.max_time() <= last {
+            BooleanBuffer::new_set(times.len())
+        } else {
+            BooleanBuffer::collect_bool(times.len(), |i| (first <= times[i]) & (times[i] <= last))
         };
         if let Some(is_selected) = &series.is_selected {
             let ids = &chunk.series()[rows.clone()];
@@ -187,7 +187,8 @@ fn field_array(chunk: &Chunk, id: ColumnId, rows: Range<usize>, data_type: &Data
         return new_null_array(data_type, rows.len());
     };
     // The rows after the end of the column are null.
-    let (len, stored) = (rows.len(), rows.start..rows.end.min(column.values.len()));
+    let len = rows.len();
+    let stored = rows.start..rows.end.min(column.values.len());
     let nulls = match &column.valid {
         Some(valid) => Some(copy_bits(valid, stored.clone(), len)),
         None if stored.len() < len => Some(BooleanBuffer::collect_bool(len, |i| i < stored.len())),

@@ -265,8 +265,10 @@ impl MergeIterator {
         loop {
             // Find the earliest timestamp, the first cursor that has it, and the next later
             // timestamp.
-            let (mut earliest, mut first, mut ties, mut bound) =
-                (i64::MAX, usize::MAX, 0, None::<i64>);
+            let mut earliest = i64::MAX;
+            let mut first = usize::MAX;
+            let mut ties = 0;
+            let mut bound = None::<i64>;
             for &i in &self.active {
                 let current = self.cursors[i]
                     .current

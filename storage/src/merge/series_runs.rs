@@ -86,7 +86,8 @@ impl SeriesRuns {
         while from + step < self.len() && self.key(from + step) < bound {
             step *= 2;
         }
-        let (mut low, mut high) = (from + step / 2, (from + step).min(self.len()));
+        let mut low = from + step / 2;
+        let mut high = (from + step).min(self.len());
         while low + 1 < high {
             let middle = low + (high - low) / 2;
             if self.key(middle) < bound {
@@ -103,10 +104,12 @@ impl SeriesRuns {
 ///
 /// A scan repeats the view of a tag over a run, so the strings themselves are rarely compared.
 pub fn string_changes(strings: &StringViewArray) -> BooleanBuffer {
-    let (views, pairs) = (strings.views(), strings.len().saturating_sub(1));
+    let views = strings.views();
+    let pairs = strings.len().saturating_sub(1);
     let differs = |row: usize| {
         // The lower half of a view has the length and the first four bytes.
-        let (view, next) = (views[row], views[row + 1]);
+        let view = views[row];
+        let next = views[row + 1];
         view != next
             && (view as u64 != next as u64
                 || view as u32 <= MAX_INLINE_BYTES
@@ -125,7 +128,8 @@ pub fn string_changes(strings: &StringViewArray) -> BooleanBuffer {
     let Some(nulls) = strings.nulls().filter(|_| pairs > 0) else {
         return changes;
     };
-    let (is_valid, is_next_valid) = (nulls.inner().slice(0, pairs), nulls.inner().slice(1, pairs));
+    let is_valid = nulls.inner().slice(0, pairs);
+    let is_next_valid = nulls.inner().slice(1, pairs);
     &(&changes & &is_valid) | &(&is_valid ^ &is_next_valid)
 }
 

@@ -33,7 +33,8 @@ fn table() -> TableSchema {
 
 /// Merges sources that have all columns of the table, projecting all of them.
 fn merge_all_columns(sources: Vec<BatchIter>, batch_rows: usize) -> BatchIter {
-    let (table, layout) = (table(), full_layout(&table()));
+    let table = table();
+    let layout = full_layout(&table);
     merge(&table, &layout, &layout, sources, batch_rows)
 }
 

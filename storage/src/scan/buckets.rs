@@ -83,16 +83,15 @@ impl ReadView {
             let requests = times.ranges().iter().cloned().map(request);
             requests.map(|r| plan.view.estimate_scan_bytes(&r)).max()
         };
-        let (stored, computed) = (
-            bytes(&plan.state, &plan.stored),
-            bytes(&plan.source, &plan.computed),
-        );
+        let stored = bytes(&plan.state, &plan.stored);
+        let computed = bytes(&plan.source, &plan.computed);
         stored.max(computed).unwrap_or(0)
     }
 
     fn plan_buckets(&self, request: &ScanRequest, scope: BucketScope) -> Result<BucketPlan> {
         let (source, view) = definition_of(request)?;
-        let (state, width) = (merge_request(request), view.definition.width_ns);
+        let state = merge_request(request);
+        let width = view.definition.width_ns;
         let source_rows = source_request(&state, source, view);
         self.prepare_request(&state)?;
         self.prepare_request(&source_rows)?;
@@ -166,7 +165,8 @@ impl ReadView {
         for times in all.without(&TimeSet::from_iter([outdated])).ranges() {
             parts.push(self.scan(&with_times(request, times.clone()))?);
         }
-        let (layout, rows) = (&request.projection, request.batch_rows);
+        let layout = &request.projection;
+        let rows = request.batch_rows;
         let merged = merge(&request.table, layout, layout, parts, rows);
         Ok(coalesce_batches(merged, rows))
     }

@@ -148,15 +148,18 @@ impl ReadView {
     ) -> Result<Option<PreviousTimes>> {
         let mut source = self.file_source(stored, keys);
         let deletes = std::mem::take(&mut source.tombstones);
-        let (mut series, mut bytes) = (PreviousTimes::new(), 0);
+        let mut series = PreviousTimes::new();
+        let mut bytes = 0;
         if deletes.is_empty() {
             return Ok(Some(series));
         }
-        let (tags, start) = (KeyColumns::for_table(&keys.table), *keys.times.start());
+        let tags = KeyColumns::for_table(&keys.table);
+        let start = *keys.times.start();
         for batch in source.read(&self.parquet, keys)? {
             let batch = batch?;
             for row in deletes.deleted_rows(&batch, tags).into_iter().flatten() {
-                let (key, time) = (tags.key(&batch, row), times_of(&batch)[row]);
+                let key = tags.key(&batch, row);
+                let time = times_of(&batch)[row];
                 if !deletes.deleted_times(&key).covers(&(start..=time)) {
                     bytes += key.len() + SEARCH_ENTRY_BYTES;
                     series.insert(key, None);
@@ -184,7 +187,8 @@ impl ReadView {
         let files = self.matching_files(&keys).filter(|file| file.to <= covered);
         let mut files: Vec<(usize, &Arc<FileMeta>)> = files.enumerate().collect();
         files.sort_by_key(|(_, file)| Reverse(file.max_time));
-        let (tags, mut found) = (KeyColumns::for_table(&keys.table), Vec::new());
+        let tags = KeyColumns::for_table(&keys.table);
+        let mut found = Vec::new();
         for (order, file) in files {
             series.retain(|_, latest| *latest <= Some(file.max_time));
             if series.is_empty() {

@@ -140,7 +140,8 @@ impl BackwardSearch {
 
     /// Returns the request for the next window, or `None` if the search has ended.
     fn next_window(&mut self) -> Option<ScanRequest> {
-        let (first, end) = (*self.request.times.start(), self.window_end?);
+        let first = *self.request.times.start();
+        let end = self.window_end?;
         if self.unsettled.is_empty() || end < first {
             return None;
         }

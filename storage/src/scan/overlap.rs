@@ -71,7 +71,9 @@ impl ReadView {
         if request.times.is_empty() {
             return Vec::new();
         }
-        let (table, start, end) = (&request.table, *request.times.start(), *request.times.end());
+        let table = &request.table;
+        let start = *request.times.start();
+        let end = *request.times.end();
         let mut sources = Vec::new();
         let mut spans = Vec::new();
         for file in self.matching_files(request) {
@@ -114,7 +116,8 @@ impl ReadView {
         group: &SourceGroup,
         request: &ScanRequest,
     ) -> Result<BatchIter> {
-        let (mut files, mut memtables) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut memtables = Vec::new();
         for source in &group.sources {
             match source {
                 SourceRef::File(file) => files.push(file.clone()),
@@ -238,9 +241,12 @@ impl ReadView {
     /// Returns whether the files of a lookup for `rows` are local and small enough.
     fn is_lookup_affordable(&self, request: &ScanRequest, rows: &TableRows) -> bool {
         let devices = request.estimate_matching_series(usize::MAX) as u64;
-        let cost = |file: &Arc<FileMeta>| match file.is_tiered() {
-            true => u64::MAX,
-            false => file.rows.min(devices.saturating_mul(ROWS_PER_DEVICE)),
+        let cost = |file: &Arc<FileMeta>| {
+            if file.is_tiered() {
+                u64::MAX
+            } else {
+                file.rows.min(devices.saturating_mul(ROWS_PER_DEVICE))
+            }
         };
         let costs = self.matching_files(request).map(cost);
         costs.fold(0, u64::saturating_add)
@@ -265,7 +271,8 @@ impl ReadView {
             .older_memtable_rows(index, request.table.id)
             .filter(|rows| rows.may_match(request))
             .map(|rows| Ok(rows.sorted(request).read(request)));
-        let (tags, mut overlap) = (KeyColumns::for_table(&request.table), Overlap::Disjoint);
+        let tags = KeyColumns::for_table(&request.table);
+        let mut overlap = Overlap::Disjoint;
         for source in files.chain(memtables) {
             for batch in source? {
                 let batch = batch?;
@@ -320,8 +327,10 @@ fn label_groups(spans: &[(i64, i64)], overlap_of: impl Fn(usize) -> Overlap) -> 
     for (position, &a) in by_start.iter().enumerate() {
         let following = by_start[position + 1..].iter();
         for &b in following.take_while(|&&b| spans[b].0 <= spans[a].1) {
-            let (first, last) = (spans[b].0, spans[a].1.min(spans[b].1));
-            let (kept, replaced) = (labels[a].min(labels[b]), labels[a].max(labels[b]));
+            let first = spans[b].0;
+            let last = spans[a].1.min(spans[b].1);
+            let kept = labels[a].min(labels[b]);
+            let replaced = labels[a].max(labels[b]);
             if kept != replaced
                 && let Some(shared) = overlap_of(a.max(b)).times()
                 && first.max(*shared.start()) <= last.min(*shared.end())

@@ -48,13 +48,15 @@ impl ReadView {
         if request.selects_devices() {
             return Ok(vec![self.scan_by_time(request)?]);
         }
-        let (view, request) = (Arc::new(self.clone()), self.prepare_request(request)?);
+        let view = Arc::new(self.clone());
+        let request = self.prepare_request(request)?;
         let streams = tasks_for(self.estimate_rows(&request), &request, options.max_streams);
         let options = ParallelScan {
             max_streams: streams,
             ..options
         };
-        let (request, mut tasks) = (Arc::new(request), VecDeque::new());
+        let request = Arc::new(request);
+        let mut tasks = VecDeque::new();
         for group in self.independent_groups(&request) {
             tasks.extend(divide_group(&view, group, &request, options)?);
         }
@@ -119,7 +121,9 @@ fn divide_group(
     if let [SourceRef::File(file)] = &group.sources[..] {
         let count = tasks_for(file.rows, request, max_tasks);
         for index in 0..count {
-            let (view, request, file) = (view.clone(), request.clone(), file.clone());
+            let view = view.clone();
+            let request = request.clone();
+            let file = file.clone();
             let part = FilePart {
                 index,
                 count,
@@ -140,7 +144,8 @@ fn divide_group(
             tasks.push(Box::new(move || Ok(scan.read_part(index, count))));
         }
     } else {
-        let (view, request) = (view.clone(), request.clone());
+        let view = view.clone();
+        let request = request.clone();
         tasks.push(Box::new(move || view.read_source_group(&group, &request)));
     }
     Ok(tasks)

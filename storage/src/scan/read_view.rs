@@ -142,7 +142,8 @@ impl ReadView {
     /// series are in time order.
     pub fn scan_by_time(&self, request: &ScanRequest) -> Result<BatchIter> {
         let request = self.prepare_request(request)?;
-        let (ranges, batch_rows) = (self.split_by_file_count(&request), request.batch_rows);
+        let ranges = self.split_by_file_count(&request);
+        let batch_rows = request.batch_rows;
         if ranges.len() == 1 {
             return Ok(coalesce_batches(
                 self.scan_range_by_time(request),
@@ -174,7 +175,9 @@ impl ReadView {
             .map(|file| file.first_day().max(first_day))
             .collect();
         days.sort_unstable();
-        let (mut ranges, mut start, mut files) = (Vec::new(), *request.times.start(), 0);
+        let mut ranges = Vec::new();
+        let mut start = *request.times.start();
+        let mut files = 0;
         for same_day in days.chunk_by(i32::eq) {
             if files > 0 && files + same_day.len() > limit {
                 // This is not the first day, so its midnight does not overflow.
@@ -256,9 +259,10 @@ impl ReadView {
             {
                 let tombstones = self.memtable_tombstones(memtable.sealed_at, &request);
                 // If the last row of a series is deleted, any earlier one may take its place.
-                let candidates = match tombstones.is_empty() {
-                    true => rows.last_rows(&input_request),
-                    false => rows.sorted(&input_request),
+                let candidates = if tombstones.is_empty() {
+                    rows.last_rows(&input_request)
+                } else {
+                    rows.sorted(&input_request)
                 };
                 let source = ScanSource {
                     data: SourceData::Memory(candidates),
@@ -277,18 +281,19 @@ impl ReadView {
         );
         let column_indices = projection_indices(&input_request.projection, &request.projection);
         let newest = last_cache::last_row_per_series(&input_request.table, merged);
-        let batches = newest.map(
-            move |batch| match request.cancelled.load(Ordering::Relaxed) {
-                true => Err(Error::Closed {
+        let batches = newest.map(move |batch| {
+            if request.cancelled.load(Ordering::Relaxed) {
+                Err(Error::Closed {
                     resource: format!("the latest-row lookup in {}", request.table.name),
-                }),
-                false => Ok(compact_batch(
+                })
+            } else {
+                Ok(compact_batch(
                     batch?
                         .project(&column_indices)
                         .expect("column indices are in range"),
-                )),
-            },
-        );
+                ))
+            }
+        });
         Ok(Some(Box::new(batches)))
     }
 
@@ -358,7 +363,8 @@ impl ReadView {
         let width = row_bytes(&merge_request(&request));
         let mut files: Vec<&Arc<FileMeta>> = self.matching_files(&request).collect();
         files.sort_by(|a, b| a.min_key.cmp(&b.min_key));
-        let (mut group, mut group_end): (Vec<usize>, &[u8]) = (Vec::new(), &[]);
+        let mut group: Vec<usize> = Vec::new();
+        let mut group_end: &[u8] = &[];
         let merge_bytes = |group: &[usize]| {
             // `scan_by_time` may merge fewer sources at once, in larger batches.
             let limit = merge_input_rows(request.batch_rows, group.len())
@@ -399,14 +405,13 @@ impl ReadView {
             .map_or(0, |cached| cached.len());
         let row_bytes = row_bytes(&merge_request(request));
         let has_unflushed_delete = self.tombstones.last().map(|last| last.index) > self.flushed;
-        let in_memory =
-            self.memtable_rows(request.table.id)
-                .map(|rows| match has_unflushed_delete {
-                    true => {
-                        rows.last_rows_bytes(request, row_bytes) + rows.sort_index_bytes(request)
-                    }
-                    false => rows.last_rows_bytes(request, row_bytes),
-                });
+        let in_memory = self.memtable_rows(request.table.id).map(|rows| {
+            if has_unflushed_delete {
+                rows.last_rows_bytes(request, row_bytes) + rows.sort_index_bytes(request)
+            } else {
+                rows.last_rows_bytes(request, row_bytes)
+            }
+        });
         request.estimate_matching_series(cached) * row_bytes + in_memory.sum::<usize>()
     }
 

@@ -80,9 +80,10 @@ impl ScanSource {
         request: &ScanRequest,
         part: FilePart,
     ) -> Result<BatchIter> {
-        let (by_position, by_key) = match self.uses_deletion_vector(request) {
-            true => (self.tombstones, TombstoneFilter::default()),
-            false => (TombstoneFilter::default(), self.tombstones),
+        let (by_position, by_key) = if self.uses_deletion_vector(request) {
+            (self.tombstones, TombstoneFilter::default())
+        } else {
+            (TombstoneFilter::default(), self.tombstones)
         };
         let rows: BatchIter = match self.data {
             SourceData::File(file) => {
@@ -166,7 +167,8 @@ pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter 
             Ok(first) if first.num_rows() < batch_rows / 2 => first,
             other => return Some(other),
         };
-        let (mut count, mut bytes) = (first.num_rows(), estimate_batch_bytes(&first));
+        let mut count = first.num_rows();
+        let mut bytes = estimate_batch_bytes(&first);
         let mut batches = vec![first];
         while count < batch_rows / 2
             && let Some(Ok(next)) = rows.next_if(|next| {

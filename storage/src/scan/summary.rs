@@ -43,7 +43,8 @@ impl ReadView {
                 request.projection.push(statistic.column());
             }
         }
-        let (view, statistics) = (self.clone(), statistics.clone());
+        let view = self.clone();
+        let statistics = statistics.clone();
         let groups = self.independent_groups(&request).into_iter();
         let parts = groups.map(move |group| view.summarize_group(&group, &request, &statistics));
         Ok(coalesce_batches(chain_streams(parts), PARTS_PER_BATCH))
@@ -63,7 +64,8 @@ impl ReadView {
         if let Some(values) = values {
             return Ok(Box::new(std::iter::once(Ok(to_batch(values)))));
         }
-        let (statistics, projection) = (statistics.clone(), request.projection.clone());
+        let statistics = statistics.clone();
+        let projection = request.projection.clone();
         let summarize = move |rows: RecordBatch| {
             let value = |statistic: &Statistic| match projection
                 .iter()
@@ -96,9 +98,10 @@ impl ReadView {
                 let is_whole = is_covered(file.min_time, file.max_time)
                     && !self.range.is_narrower_than(file.range_version)
                     && TombstoneFilter::for_file(&self.tombstones, file).is_empty();
-                match is_whole {
-                    true => self.parquet.summarize(file, statistics, schema),
-                    false => Ok(None),
+                if is_whole {
+                    self.parquet.summarize(file, statistics, schema)
+                } else {
+                    Ok(None)
                 }
             }
             SourceRef::Memtable(index) => {

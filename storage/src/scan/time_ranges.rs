@@ -70,7 +70,8 @@ fn split_time_range(
     direction: ScanDirection,
 ) -> Vec<RangeInclusive<i64>> {
     let mut ranges = Vec::new();
-    let (mut first, mut last) = (*times.start(), *times.end());
+    let mut first = *times.start();
+    let mut last = *times.end();
     while first <= last {
         let overlapping = sources
             .iter()

@@ -96,13 +96,14 @@ impl ScanRequest {
                 matches!(kind, Some(ColumnKind::Field(kind)) if kind.is_integer()) && has_floats(id)
             }
         };
-        match self.projection.iter().any(is_widened) {
-            false => Ok(()),
-            true => Err(Error::StaleSchema {
+        if self.projection.iter().any(is_widened) {
+            Err(Error::StaleSchema {
                 table: self.table.name.clone(),
                 planned: self.table.version,
                 newest: Some(self.table.version + 1),
-            }),
+            })
+        } else {
+            Ok(())
         }
     }
 
@@ -164,9 +165,10 @@ pub(crate) fn chain_streams(
 
 /// Converts `stored` to floats if it was written before its column was widened.
 pub(crate) fn widen_to(stored: ArrayRef, requested: &DataType) -> ArrayRef {
-    match stored.data_type().is_integer() && *requested == DataType::Float64 {
-        true => cast(&stored, requested).expect("integers can be cast to floats"),
-        false => stored,
+    if stored.data_type().is_integer() && *requested == DataType::Float64 {
+        cast(&stored, requested).expect("integers can be cast to floats")
+    } else {
+        stored
     }
 }
 

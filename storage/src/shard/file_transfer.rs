@@ -73,7 +73,8 @@ impl Shard {
                 }
             }
         }
-        let (corrupt, state) = (self.parquet.corruption().paths(), self.state.lock());
+        let corrupt = self.parquet.corruption().paths();
+        let state = self.state.lock();
         let mut missing = state.missing(files);
         missing.extend(
             files
@@ -93,7 +94,8 @@ impl Shard {
                 reason: "the path is outside the shard directory".to_owned(),
             });
         }
-        let (fs, incoming_dir) = (&self.options.fs, self.options.dir.join(INCOMING_DIR));
+        let fs = &self.options.fs;
+        let incoming_dir = self.options.dir.join(INCOMING_DIR);
         fs.create_dir_all(&incoming_dir)
             .map_err(|e| Error::io("create", &incoming_dir, e))?;
         let nonce = fs
@@ -177,10 +179,8 @@ impl Shard {
             if !confirmed {
                 match self.parquet.confirm_corruption(&file) {
                     Err(error @ Error::Corrupt { .. }) => {
-                        let (from, to) = (
-                            Timestamp(file.min_time).to_rfc3339(),
-                            Timestamp(file.max_time).to_rfc3339(),
-                        );
+                        let from = Timestamp(file.min_time).to_rfc3339();
+                        let to = Timestamp(file.max_time).to_rfc3339();
                         tracing::error!(
                             shard = %self.options.shard,
                             %error,

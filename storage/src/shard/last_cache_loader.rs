@@ -107,7 +107,8 @@ impl Shard {
         let Some(sources) = view.flushed_latest_sources(&request)? else {
             return Ok(None);
         };
-        let (table, columns) = (&request.table, &request.projection);
+        let table = &request.table;
+        let columns = &request.projection;
         let merged = merge(table, columns, columns, sources, MAINTENANCE_BATCH_ROWS);
         TableLastCache::from_sorted_rows(table, merged, self.options.last_cache_bytes)
     }
@@ -150,7 +151,8 @@ impl Shard {
                 .max()
         };
         let rows_read = Arc::new(AtomicU64::new(0));
-        let (mut next, mut length) = (newest_until(i64::MAX), FIRST_RANGE_NS);
+        let mut next = newest_until(i64::MAX);
+        let mut length = FIRST_RANGE_NS;
         while let Some(end) = next.filter(|_| self.state.lock().has_same_flushed_state(view)) {
             let start = end.saturating_sub(length);
             let range_request = ScanRequest {
@@ -164,16 +166,14 @@ impl Shard {
                     length = FIRST_RANGE_NS;
                     continue;
                 }
-                let (rows, counter) = (
-                    self.scan_until_stale(
-                        view,
-                        &ScanRequest {
-                            tags,
-                            ..range_request
-                        },
-                    )?,
-                    rows_read.clone(),
-                );
+                let rows = self.scan_until_stale(
+                    view,
+                    &ScanRequest {
+                        tags,
+                        ..range_request
+                    },
+                )?;
+                let counter = rows_read.clone();
                 let rows: BatchIter = Box::new(rows.take_while(move |batch| {
                     let rows = batch.as_ref().map_or(0, |batch| batch.num_rows() as u64);
                     counter.fetch_add(rows, Ordering::Relaxed) + rows <= max_rows
@@ -210,7 +210,8 @@ impl Shard {
             },
         )? {
             let batch = batch?;
-            let (columns, runs) = (tags.tag_arrays(&batch), SeriesRuns::with_keys(&batch, tags));
+            let columns = tags.tag_arrays(&batch);
+            let runs = SeriesRuns::with_keys(&batch, tags);
             for run in (0..runs.len()).filter(|&run| !cached.contains(runs.key(run))) {
                 let row = runs.start(run);
                 // The only series of a table without tags has no device.
@@ -240,7 +241,8 @@ impl Shard {
 
     /// Scans a view, but stops once a flush, split or delete has made the result obsolete.
     fn scan_until_stale(&self, view: &ReadView, request: &ScanRequest) -> Result<BatchIter> {
-        let (state, captured) = (self.state.clone(), view.clone());
+        let state = self.state.clone();
+        let captured = view.clone();
         Ok(Box::new(view.scan(request)?.take_while(move |_| {
             state.lock().has_same_flushed_state(&captured)
         })))
@@ -254,7 +256,8 @@ impl Shard {
         sealed: &SealedMemtable,
         catalog: &Catalog,
     ) -> Result<HashMap<TableId, Option<Arc<TableLastCache>>>> {
-        let (mut caches, mut remaining_bytes) = (HashMap::new(), self.options.last_cache_bytes);
+        let mut caches = HashMap::new();
+        let mut remaining_bytes = self.options.last_cache_bytes;
         for (&id, rows) in sealed.tables.iter() {
             let Some((_, schema)) = catalog.table(id) else {
                 continue;

@@ -169,7 +169,8 @@ impl Shard {
     /// Opens the shard directory, creating it if needed. The state is that of the flushed index,
     /// and the caller must replay the log from there.
     pub fn open(options: ShardOptions) -> Result<Shard> {
-        let (fs, dir) = (&options.fs, &options.dir);
+        let fs = &options.fs;
+        let dir = &options.dir;
         fs.create_dir_all(dir)
             .map_err(|e| Error::io("create", dir, e))?;
         let (manifest, manifest_log) = ManifestLog::open(&**fs, dir)?;
@@ -606,7 +607,8 @@ impl Shard {
         self.reuse_orphans(snapshot.files());
         let missing = {
             let state = self.state.lock();
-            let (applied, flushed) = (state.stats().applied, state.local_manifest().flushed);
+            let applied = state.stats().applied;
+            let flushed = state.local_manifest().flushed;
             let snapshot_index = snapshot.flushed().map(|(_, index)| index);
             if snapshot_index > applied {
                 return Err(snapshot_rejected(format!(
@@ -654,10 +656,8 @@ impl Shard {
         let mut manifest_log = self.save_lock.lock();
         let (manifest, idempotency, _pins) = {
             let state = self.state.lock();
-            let (applied, snapshot_index) = (
-                state.stats().applied,
-                snapshot.flushed().map(|(_, index)| index),
-            );
+            let applied = state.stats().applied;
+            let snapshot_index = snapshot.flushed().map(|(_, index)| index);
             if snapshot_index < applied {
                 return Err(snapshot_rejected(format!(
                     "its index {snapshot_index:?} is before the applied index {applied:?}; use \

@@ -35,7 +35,8 @@ impl RebuildExtent {
     /// Returns the extent of the lost files, expanded until no file or memtable straddles its
     /// boundary.
     fn covering(state: &ShardState, lost: &[&FileMeta]) -> RebuildExtent {
-        let (table, first) = (lost[0].table, lost[0]);
+        let table = lost[0].table;
+        let first = lost[0];
         let mut extent = RebuildExtent {
             from: first.from,
             to: first.to,
@@ -200,23 +201,22 @@ impl Shard {
         record_deletes_applied(&mut outputs, &lost, &view.tombstones);
         self.state.lock().stage_written(&outputs);
         let is_view = view.views.get(lost[0].table).is_some();
-        let (inputs, replica) = (
-            lost.into_iter().map(|file| file.path).collect(),
-            self.options.replica,
-        );
-        Ok(Some(match splitting.is_some() || is_view {
+        let inputs = lost.into_iter().map(|file| file.path).collect();
+        let replica = self.options.replica;
+        Ok(Some(if splitting.is_some() || is_view {
             // This edit also marks the buckets of a view as dirty, since its old state is outdated.
-            true => ManifestEdit::Rebuild {
+            ManifestEdit::Rebuild {
                 inputs,
                 outputs,
                 replica,
-            },
+            }
+        } else {
             // Outside a split, use an edit that older versions can read.
-            false => ManifestEdit::Compact {
+            ManifestEdit::Compact {
                 inputs,
                 outputs,
                 replica,
-            },
+            }
         }))
     }
 

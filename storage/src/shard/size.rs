@@ -22,9 +22,10 @@ impl Shard {
             .flatten()
             .filter(|file| !file.is_tiered())
         {
-            match view.range.is_narrower_than(file.range_version) {
-                true => size.shared_bytes += file.bytes,
-                false => size.own_bytes += file.bytes,
+            if view.range.is_narrower_than(file.range_version) {
+                size.shared_bytes += file.bytes;
+            } else {
+                size.own_bytes += file.bytes;
             }
         }
         size

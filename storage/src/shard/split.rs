@@ -58,7 +58,8 @@ impl Shard {
         // manifest.
         let is_current = || self.state.lock().pending_split() == Some(split);
         for file in manifest.files.values().filter(|file| !file.is_tiered()) {
-            let (from, to) = (self.options.dir.join(&file.path), dir.join(&file.path));
+            let from = self.options.dir.join(&file.path);
+            let to = dir.join(&file.path);
             let parent_dir = to.parent().expect("a file path has a parent");
             fs.create_dir_all(parent_dir)
                 .map_err(|e| Error::io("create", parent_dir, e))?;

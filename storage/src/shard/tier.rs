@@ -72,9 +72,10 @@ impl Shard {
         view.files.values().flatten().any(|file| {
             let first_local_day = first_local_days.get(&file.database);
             // A file of merged days moves as a whole.
-            let due_day = match file.has_merged_days() {
-                true => file.last_day(),
-                false => file.first_day(),
+            let due_day = if file.has_merged_days() {
+                file.last_day()
+            } else {
+                file.first_day()
             };
             !file.is_tiered() && first_local_day.is_some_and(|&day| due_day < day)
         })
@@ -131,11 +132,12 @@ impl Shard {
             source,
         };
         let read = |offset: u64, max: usize| {
-            let bytes = match self.closing().load(Ordering::Relaxed) {
-                true => Err(Error::Closed {
+            let bytes = if self.closing().load(Ordering::Relaxed) {
+                Err(Error::Closed {
                     resource: format!("the upload of {}", file.path),
-                }),
-                false => upload.source.read(offset, max),
+                })
+            } else {
+                upload.source.read(offset, max)
             };
             bytes.map_err(io::Error::other)
         };

@@ -63,14 +63,16 @@ impl Shard {
             (current, self.capture_files(&state))
         };
         if current.edits_behind > 0 {
-            let (shard, edits) = (self.options.shard, current.edits_behind);
+            let shard = self.options.shard;
+            let edits = current.edits_behind;
             return Err(Error::Behind { shard, edits });
         }
         let (Some((database, table)), Some(progress)) = (catalog.table(id), flushed.views.get(id))
         else {
             return Ok(None);
         };
-        let (progress, spec) = (progress.clone(), progress.spec);
+        let spec = progress.spec;
+        let progress = progress.clone();
         let unflushed = current.unflushed_buckets(&progress);
         let cutoff = current.cutoffs.of(spec.database, spec.source).0;
         // Release the memtables before the long read.
@@ -176,7 +178,8 @@ fn choose_days(view: &ReadView, progress: &ViewProgress, from: i64) -> (DirtyDay
             }
         }
     }
-    let (mut days, mut rows) = (DirtyDays::new(), 0);
+    let mut days = DirtyDays::new();
+    let mut rows = 0;
     for (day, day_rows) in rows_per_day {
         if days.len() == MAX_DAYS_PER_EDIT || rows >= MAX_ROWS_PER_EDIT {
             return (days, *times_of_day(day).start() - 1);

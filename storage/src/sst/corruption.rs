@@ -40,17 +40,18 @@ impl CorruptionTracker {
         if files.len() < MAX_FILES && !files.contains_key(path) {
             files.insert(path.to_owned(), false);
         }
-        match self.repairs_expected.load(Ordering::Relaxed) {
-            true => Error::Repairing {
+        if self.repairs_expected.load(Ordering::Relaxed) {
+            Error::Repairing {
                 path: full_path,
                 offset,
                 reason,
-            },
-            false => Error::Corrupt {
+            }
+        } else {
+            Error::Corrupt {
                 path: full_path,
                 offset,
                 reason,
-            },
+            }
         }
     }
 

@@ -46,7 +46,8 @@ impl DeletionVector {
         let deleted = self.rows[self.rows.partition_point(|rows| rows.end <= first)..]
             .iter()
             .take_while(|rows| rows.start < end);
-        let (mut kept, mut next) = (Vec::new(), 0);
+        let mut kept = Vec::new();
+        let mut next = 0;
         for rows in deleted {
             kept.push(next..rows.start.saturating_sub(first));
             next = rows.end.min(end) - first;
@@ -81,7 +82,8 @@ impl ParquetFiles {
             ..ScanRequest::full_table(&request.table, BATCH_ROWS)
         };
         let tags = KeyColumns::for_table(&request.table);
-        let (mut rows, mut offset) = (Vec::<Range<usize>>::new(), 0);
+        let mut rows = Vec::<Range<usize>>::new();
+        let mut offset = 0;
         for batch in file.scan_part(&all_keys, FilePart::STORED, Arc::default())? {
             let batch = batch?;
             for deleted in filter.deleted_rows(&batch, tags) {

@@ -199,7 +199,8 @@ fn smallest_format(
         None => (PAGE_ROWS, SORTED_LEVELS),
     };
     let rows: usize = batches.iter().map(RecordBatch::num_rows).sum();
-    let (mut columns, mut bytes) = (Vec::new(), 0);
+    let mut columns = Vec::new();
+    let mut bytes = 0;
     for (leaf, kind) in column_kinds(table).into_iter().enumerate() {
         let mut best = ColumnFormat {
             encoding: candidates(kind)[0],

@@ -97,9 +97,10 @@ pub fn inspect(fs: &dyn FileSystem, path: &Path) -> Result<FileReport> {
         .created_by()
         .is_some_and(|by| by.starts_with("alluvium "))
         || path::is_file_name(path);
-    let (pages, pages_end) = match is_ours {
-        true => verify_pages(&raw, &key_values).map(|(pages, end)| (Some(pages), end))?,
-        false => (None, 0),
+    let (pages, pages_end) = if is_ours {
+        verify_pages(&raw, &key_values).map(|(pages, end)| (Some(pages), end))?
+    } else {
+        (None, 0)
     };
     let checksum = raw.checksum()?;
     let manifest_entry = find_manifest_entry(fs, path)?;
@@ -129,7 +130,8 @@ pub fn inspect(fs: &dyn FileSystem, path: &Path) -> Result<FileReport> {
 /// Verifies every page against the checksum table. Returns the page count and the end offset of the
 /// last page.
 fn verify_pages(raw: &RawFile, key_values: &[(String, String)]) -> Result<(u64, u64)> {
-    let (path, bytes) = (&*raw.path, raw.len);
+    let path = &*raw.path;
+    let bytes = raw.len;
     let table_offset = key_values
         .iter()
         .find(|(key, _)| key == page_checksums::FOOTER_KEY)

@@ -216,7 +216,8 @@ impl ParquetFiles {
                 file.scan_part(request, part, deleted)
             })
             .map_err(|error| self.corruption.record_error(&meta.path, error))?;
-        let (files, path) = (self.clone(), meta.path.clone());
+        let files = self.clone();
+        let path = meta.path.clone();
         Ok(Box::new(rows.map(move |batch| {
             batch.map_err(|error| files.corruption.record_error(&path, error))
         })))
@@ -298,9 +299,10 @@ impl ParquetFiles {
 
     /// Reads an entire file and verifies it against its manifest entry.
     pub fn verify(&self, meta: &FileMeta) -> Result<()> {
-        match meta.is_tiered() {
-            true => self.require_tier(meta)?.verify(meta),
-            false => verify(&*self.fs, &self.dir, meta),
+        if meta.is_tiered() {
+            self.require_tier(meta)?.verify(meta)
+        } else {
+            verify(&*self.fs, &self.dir, meta)
         }
     }
 

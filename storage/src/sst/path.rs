@@ -65,7 +65,8 @@ pub fn partition_dir(database: &str, table: &str, day: Option<i32>) -> String {
 /// Returns the directory of a table's last-value file. Spark, Hive and pyarrow skip directories whose
 /// names start with an underscore.
 pub(super) fn last_values_dir(database: &str, table: &str) -> String {
-    let (database, table) = (encode_name(database), encode_name(table));
+    let database = encode_name(database);
+    let table = encode_name(table);
     format!("{PARQUET_DIR}/{database}/{table}/_latest")
 }
 

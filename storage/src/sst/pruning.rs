@@ -232,10 +232,12 @@ fn coalesce(ranges: impl Iterator<Item = Range<usize>>) -> Vec<Range<usize>> {
 
 /// Intersects two sorted lists of ranges.
 pub(super) fn intersect(a: &[Range<usize>], b: &[Range<usize>]) -> Vec<Range<usize>> {
-    let (mut i, mut j) = (0, 0);
+    let mut i = 0;
+    let mut j = 0;
     let mut intersection = Vec::new();
     while let (Some(x), Some(y)) = (a.get(i), b.get(j)) {
-        let (start, end) = (x.start.max(y.start), x.end.min(y.end));
+        let start = x.start.max(y.start);
+        let end = x.end.min(y.end);
         if start < end {
             intersection.push(start..end);
         }

@@ -178,7 +178,8 @@ mod tests {
 
     #[test]
     fn dropped_file_stays_for_a_day() {
-        let (mut purger, start) = (FilePurger::default(), Instant::now());
+        let mut purger = FilePurger::default();
+        let start = Instant::now();
         purger.add_dropped(Arc::new(file("a", 1, 1..=2)));
         let take_deletable =
             |purger: &mut FilePurger, now| purger.take_dropped(now, DROP_GRACE_PERIOD, |_| true);
@@ -192,10 +193,13 @@ mod tests {
 
     #[test]
     fn grace_period_accumulates_across_restarts() {
-        let (path, uptime) = ("a".to_owned(), HOUR * 10 + HOUR / 2);
-        let (mut hours, mut processes) = (0, 0);
+        let path = "a".to_owned();
+        let uptime = HOUR * 10 + HOUR / 2;
+        let mut hours = 0;
+        let mut processes = 0;
         loop {
-            let (mut purger, start) = (FilePurger::default(), Instant::now());
+            let mut purger = FilePurger::default();
+            let start = Instant::now();
             purger.restore_dropped(path.clone(), hours);
             assert_eq!(purger.hours_to_persist(start), None);
             processes += 1;

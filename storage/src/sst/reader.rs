@@ -273,7 +273,8 @@ impl ParquetFile {
             .transpose()
             .map_err(|_| corrupt(&path, start, "the footer has an invalid band size"))?;
         let chunks = arrow.metadata().num_row_groups() * leaves.len();
-        let (min_time, max_time) = (meta.min_time, meta.max_time);
+        let min_time = meta.min_time;
+        let max_time = meta.max_time;
         Ok(ParquetFile {
             path: path.into(),
             handle: Mutex::new(FileHandle::Open(file)),
@@ -345,9 +346,12 @@ impl ParquetFile {
                 _ => [None, None],
             })
             .flatten()
-            .map(|bits| match is_unsigned {
-                true => i128::from(bits.cast_unsigned()),
-                false => i128::from(bits),
+            .map(|bits| {
+                if is_unsigned {
+                    i128::from(bits.cast_unsigned())
+                } else {
+                    i128::from(bits)
+                }
             })
             .find(|value| value.unsigned_abs() > u128::from(MAX_EXACT_INTEGER))
     }
@@ -400,7 +404,8 @@ impl ParquetFile {
             .zip(metadata.offset_index().into_iter().flatten())
         {
             for (column, index) in group.columns().iter().zip(indexes) {
-                let (start, first) = (column.byte_range().0, index.page_locations().first());
+                let start = column.byte_range().0;
+                let first = index.page_locations().first();
                 let dictionary = first
                     .filter(|p| p.offset as u64 != start)
                     .map(|p| (start, p.offset as u64 - start));
@@ -418,12 +423,13 @@ impl ParquetFile {
                 }
             }
         }
-        match self.rows() == meta.rows {
-            true => Ok(()),
-            false => corrupt(
+        if self.rows() == meta.rows {
+            Ok(())
+        } else {
+            corrupt(
                 self.len,
                 &format!("file has {} rows, expected {}", self.rows(), meta.rows),
-            ),
+            )
         }
     }
 

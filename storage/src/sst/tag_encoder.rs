@@ -125,7 +125,8 @@ impl TagEncoder {
 
     /// Appends rows.
     pub(super) fn append(&mut self, rows: &StringViewArray) -> Result<()> {
-        let (views, nulls) = (rows.views(), rows.nulls());
+        let views = rows.views();
+        let nulls = rows.nulls();
         let is_null = |row: usize| nulls.is_some_and(|nulls| nulls.is_null(row));
         let mut start = 0;
         while start < rows.len() {
@@ -207,7 +208,8 @@ impl TagEncoder {
 
     /// Adds `code`, whose string has the keyed hash `hash`, to the lookup table.
     fn index_code(&mut self, code: u32, hash: u64) {
-        let (dictionary, offsets) = (&self.dictionary, &self.offsets);
+        let dictionary = &self.dictionary;
+        let offsets = &self.offsets;
         self.lookup.insert_unique(hash, code, |&n| {
             let (start, end) = offsets[n as usize];
             keyed_hash(&dictionary[start as usize..end as usize])
@@ -345,7 +347,9 @@ impl TagEncoder {
         });
         let mut sink = TrackedWrite::new(Vec::new());
         let mut writer = SerializedPageWriter::new(&mut sink);
-        let (mut offsets, mut sizes, mut uncompressed) = (Vec::new(), Vec::new(), 0);
+        let mut offsets = Vec::new();
+        let mut sizes = Vec::new();
+        let mut uncompressed = 0;
         for (page, body_bytes) in std::iter::once((dictionary, self.dictionary.len())).chain(data) {
             let written = writer.write_page(CompressedPage::new(page, body_bytes))?;
             offsets.push(written.offset as i64);

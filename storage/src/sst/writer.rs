@@ -182,9 +182,10 @@ impl FileWriter {
         spec: FileSpec,
         is_last_values: bool,
     ) -> Result<FileWriter> {
-        let partition = match is_last_values {
-            true => path::last_values_dir(&spec.database, &spec.table.name),
-            false => path::partition_dir(&spec.database, &spec.table.name, spec.day),
+        let partition = if is_last_values {
+            path::last_values_dir(&spec.database, &spec.table.name)
+        } else {
+            path::partition_dir(&spec.database, &spec.table.name, spec.day)
         };
         let dir = files.dir.join(&partition);
         files
@@ -328,7 +329,8 @@ impl FileWriter {
 
     /// Chooses the encodings and encodes the buffered rows.
     fn choose_encodings(&mut self) -> Result<()> {
-        let (table, sample) = (&self.spec.table, std::mem::take(&mut self.pending).batches);
+        let table = &self.spec.table;
+        let sample = std::mem::take(&mut self.pending).batches;
         let format = match self.spec.profile {
             EncodingProfile::Fast => encoding::fastest_format(table),
             EncodingProfile::Compact => {
@@ -591,11 +593,12 @@ impl Encoder {
             .factory
             .create_column_writers(self.parquet.flushed_row_groups().len())?;
         self.group = (writers.into_iter().enumerate())
-            .map(|(leaf, writer)| match (1..=self.tags).contains(&leaf) {
-                true => {
+            .map(|(leaf, writer)| {
+                if (1..=self.tags).contains(&leaf) {
                     ColumnWriter::Tag(TagEncoder::new(schema.column(leaf), self.tag_compression))
+                } else {
+                    ColumnWriter::Other(Box::new(writer))
                 }
-                false => ColumnWriter::Other(Box::new(writer)),
             })
             .collect();
         Ok(())
@@ -739,7 +742,8 @@ mod tests {
     #[test]
     fn omitted_day_list_falls_back_to_the_full_time_range() {
         let days: Vec<i32> = (0..100_000).step_by(2).collect();
-        let (min_time, max_time) = (0, 99_998 * model::Timestamp::DAY);
+        let min_time = 0;
+        let max_time = 99_998 * model::Timestamp::DAY;
         let mut files = vec![
             FileMeta {
                 day: None,
@@ -779,10 +783,8 @@ mod tests {
             [&[1u8][..], &[255; 5_000]].concat(),
         ] {
             for bytes in [1, 20, MAX_BOUND_BYTES] {
-                let (min, max) = (
-                    lower_bound(key.clone(), bytes),
-                    upper_bound(key.clone(), bytes),
-                );
+                let min = lower_bound(key.clone(), bytes);
+                let max = upper_bound(key.clone(), bytes);
                 assert!(min <= key && key <= max, "{min:?} {max:?}");
                 assert!(min.len() <= bytes && max.len() <= bytes);
             }

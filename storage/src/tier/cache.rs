@@ -125,9 +125,10 @@ impl RangeCache {
         let free_bytes = (self.fs.create_dir_all(&self.dir))
             .and_then(|()| self.fs.free_bytes(&self.dir))
             .unwrap_or(0);
-        match free_bytes >= MIN_FREE_BYTES {
-            true => MAX_RANGE_BYTES.min(self.capacity / MIN_RANGES),
-            false => 0,
+        if free_bytes >= MIN_FREE_BYTES {
+            MAX_RANGE_BYTES.min(self.capacity / MIN_RANGES)
+        } else {
+            0
         }
     }
 
@@ -152,7 +153,8 @@ impl RangeCache {
 
     /// Adds the bytes at `offset` of an object, after evicting the least recently used ranges.
     pub(super) fn insert(&self, object: &CachedObject, offset: u64, bytes: &[u8]) {
-        let (key, len) = ((object.clone(), offset), bytes.len() as u64);
+        let key = (object.clone(), offset);
+        let len = bytes.len() as u64;
         let Some(max_other_bytes) = self.capacity.checked_sub(len.max(MIN_CHARGE_BYTES)) else {
             return;
         };
@@ -210,7 +212,8 @@ mod tests {
     const RANGE_BYTES: usize = MIN_CHARGE_BYTES as usize;
 
     fn cache_of(ranges: u64, dir: &tempfile::TempDir) -> RangeCache {
-        let (fs, capacity) = (Arc::new(LocalFileSystem), ranges * MIN_CHARGE_BYTES);
+        let fs = Arc::new(LocalFileSystem);
+        let capacity = ranges * MIN_CHARGE_BYTES;
         RangeCache::new(fs, dir.path().to_owned(), capacity, Gauge::default())
     }
 

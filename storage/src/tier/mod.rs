@@ -205,13 +205,14 @@ impl Tier {
         for start in (0..file.bytes).step_by(VERIFY_CHUNK_BYTES as usize) {
             hash.update(&self.read(key, start..file.bytes.min(start + VERIFY_CHUNK_BYTES))?);
         }
-        match hash.digest() == file.checksum {
-            true => Ok(()),
-            false => Err(Error::Corrupt {
+        if hash.digest() == file.checksum {
+            Ok(())
+        } else {
+            Err(Error::Corrupt {
                 path: self.url_of(key).into(),
                 offset: 0,
                 reason: "file checksum mismatch".to_owned(),
-            }),
+            })
         }
     }
 

@@ -202,7 +202,8 @@ impl Condition {
                 (TimeSet::default(), TimeSet::full_if(!hashes.is_empty()))
             }
             Condition::WholeBuckets { width, condition } => {
-                let (inner, width) = (condition.bounds(), *width);
+                let inner = condition.bounds();
+                let width = *width;
                 (
                     inner.certain.whole_buckets(width),
                     inner.possible.whole_buckets(width),

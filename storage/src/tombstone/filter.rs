@@ -106,7 +106,8 @@ impl TombstoneFilter {
         for run in 0..runs.len() {
             let series = SeriesTags::new(runs.key(run));
             let matching = TimeSet::union(conditions.iter().map(|c| c.evaluate(&series)));
-            let (offset, times) = (runs.start(run), &times[runs.start(run)..runs.end(run)]);
+            let offset = runs.start(run);
+            let times = &times[runs.start(run)..runs.end(run)];
             for range in matching.ranges() {
                 let start = times.partition_point(|time| time < range.start());
                 let end = times.partition_point(|time| time <= range.end());

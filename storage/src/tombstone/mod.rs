@@ -186,7 +186,8 @@ impl Tombstone {
         let is_older = file.to < self.index && file.deletes_applied < Some(self.index);
         let candidates = if is_older { self.predicates.len() } else { 0 };
         (0..candidates).filter(move |&position| {
-            let (predicate, times) = (&self.predicates[position], file.min_time..=file.max_time);
+            let predicate = &self.predicates[position];
+            let times = file.min_time..=file.max_time;
             predicate.targets(file.database, file.table)
                 && self.bounds[position].possible.overlaps(&times)
                 && (predicate.condition).may_match_keys(&file.min_key, &file.max_key)

@@ -100,7 +100,8 @@ impl TimeSet {
     }
 
     pub(super) fn complement(&self) -> TimeSet {
-        let (mut ranges, mut next) = (Vec::new(), Some(i64::MIN));
+        let mut ranges = Vec::new();
+        let mut next = Some(i64::MIN);
         for range in &self.ranges {
             if let Some(start) = next.filter(|start| start < range.start()) {
                 ranges.push(start..=*range.start() - 1);

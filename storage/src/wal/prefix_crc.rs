@@ -48,10 +48,8 @@ impl PrefixCrcs {
     /// `seed`.
     pub(super) fn crc(&self, range: Range<u64>, seed: u32, read: ReadFn<'_>) -> io::Result<u32> {
         debug_assert!(!range.is_empty(), "a record is never empty");
-        let (from, to) = (
-            self.prefix_crc(range.start, read)?,
-            self.prefix_crc(range.end, read)?,
-        );
+        let from = self.prefix_crc(range.start, read)?;
+        let to = self.prefix_crc(range.end, read)?;
         // The common prefix of both checksums cancels out, and the seed replaces it.
         Ok(crc32c::crc32c_combine(
             seed ^ from,

@@ -166,7 +166,8 @@ impl<'a> RecordScanner<'a> {
             let next = next.and_then(|record| chain.advance(&record).map(|()| record));
             match next {
                 Ok(record) => {
-                    let (size, is_mark) = (record.size as u64, record.is_mark());
+                    let size = record.size as u64;
+                    let is_mark = record.is_mark();
                     if is_mark {
                         result.marks += 1;
                     } else {
@@ -216,7 +217,8 @@ impl<'a> RecordScanner<'a> {
                 && self.has_valid_checksum(at, end, &mut prefix_crcs)?
                 && let Ok(record) = self.read_record(at)?
             {
-                let (size, durable_offset) = (record.size as u64, record.header.durable_offset);
+                let size = record.size as u64;
+                let durable_offset = record.header.durable_offset;
                 if durable_offset > end {
                     result.durability_proof = Some(at);
                     return Ok(result);
@@ -254,7 +256,8 @@ impl<'a> RecordScanner<'a> {
         if bytes.len() < RECORD_HEADER_BYTES || bytes[5..8] != [0; 3] {
             return Ok(false);
         }
-        let (header, size) = (record::decode_header(bytes), record::peek_size(bytes));
+        let header = record::decode_header(bytes);
+        let size = record::peek_size(bytes);
         if !size.is_ok_and(|size| at + size as u64 <= len) || header.durable_offset > at {
             return Ok(false);
         }
@@ -282,7 +285,9 @@ impl<'a> RecordScanner<'a> {
         end: u64,
         prefix_crcs: &mut Option<PrefixCrcs>,
     ) -> Result<bool> {
-        let (path, read, len) = (self.path, self.read, self.len);
+        let path = self.path;
+        let read = self.read;
+        let len = self.len;
         let read_error = |e| Error::io("read", path, e);
         let prefix_crcs = match prefix_crcs {
             Some(prefix_crcs) => prefix_crcs,

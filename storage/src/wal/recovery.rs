@@ -70,9 +70,10 @@ pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
         path: dir.clone(),
         source: e,
     })?;
-    let mut hard_state = match listing.has_hard_state {
-        true => HardStateFile::open(&*fs, &dir)?,
-        false => create_hard_state(&*fs, &dir, &listing)?,
+    let mut hard_state = if listing.has_hard_state {
+        HardStateFile::open(&*fs, &dir)?
+    } else {
+        create_hard_state(&*fs, &dir, &listing)?
     };
     let identity = hard_state.saved().identity;
     let mut segments = listing.segments;
@@ -85,24 +86,21 @@ pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
     let paths: Vec<(u64, PathBuf)> = segments.into_iter().collect();
     for (i, (number, path)) in paths.iter().enumerate() {
         let is_newest = i + 1 == paths.len();
-        let (indexed, end) = match is_newest {
-            false => {
-                let indexed = recover_sealed_segment(&*fs, path, *number, identity, &mut chain)?;
-                let end = indexed.end;
-                (indexed, end)
-            }
-            true => {
-                let last = recover_newest_segment(
-                    &*fs,
-                    path,
-                    *number,
-                    identity,
-                    &mut chain,
-                    hard_state.saved().durable_end,
-                )?;
-                torn_bytes = last.torn_bytes;
-                (last.indexed, last.end)
-            }
+        let (indexed, end) = if is_newest {
+            let last = recover_newest_segment(
+                &*fs,
+                path,
+                *number,
+                identity,
+                &mut chain,
+                hard_state.saved().durable_end,
+            )?;
+            torn_bytes = last.torn_bytes;
+            (last.indexed, last.end)
+        } else {
+            let indexed = recover_sealed_segment(&*fs, path, *number, identity, &mut chain)?;
+            let end = indexed.end;
+            (indexed, end)
         };
         if is_newest {
             tail.active = Some(indexed.segment.clone());

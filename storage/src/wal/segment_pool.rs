@@ -155,7 +155,8 @@ impl SegmentPool {
             .cloned();
         files.extend(self.unopened.iter().map(|(path, len)| (*len, path.clone())));
         files.sort_unstable_by(|a, b| b.cmp(a));
-        let (mut total, mut excess) = (0, Vec::new());
+        let mut total = 0;
+        let mut excess = Vec::new();
         for file in files {
             if backing.as_ref() == Some(&file) || (file.0 <= max_len && total + file.0 <= max_total)
             {

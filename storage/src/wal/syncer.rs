@@ -301,7 +301,8 @@ impl UnmarkedLogs {
 
     /// Returns the time at which the next mark is due.
     fn deadline(&self) -> Option<Instant> {
-        let (oldest, newest) = (self.logs.first()?.0, self.logs.last()?.0);
+        let oldest = self.logs.first()?.0;
+        let newest = self.logs.last()?.0;
         Some((newest + IDLE_MARK_DELAY).min(oldest + BUSY_MARK_DELAY))
     }
 

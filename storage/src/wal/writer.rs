@@ -337,10 +337,11 @@ impl WalInner {
         if let Some(next) = next {
             self.durable_end.store(next.0, Ordering::Release);
         }
-        match has_new_segment {
+        if has_new_segment {
             // No later segment proves that the new one existed, so record it in the hard state.
-            true => self.save_durable_end().map_err(Arc::new),
-            false => Ok(()),
+            self.save_durable_end().map_err(Arc::new)
+        } else {
+            Ok(())
         }
     }
 
@@ -423,9 +424,10 @@ impl WalInner {
             should_save_end
         };
         self.sync_locked()?;
-        match should_save_end {
-            true => self.save_durable_end().map_err(Arc::new),
-            false => Ok(()),
+        if should_save_end {
+            self.save_durable_end().map_err(Arc::new)
+        } else {
+            Ok(())
         }
     }
 
@@ -508,10 +510,8 @@ impl WalInner {
             .collect();
         let last_segment = &mut index.segments[position];
         // Marks may follow the last record.
-        let (offset, end) = (
-            u64::from(last_segment.offsets[record_position]),
-            last_segment.segment.synced(),
-        );
+        let offset = u64::from(last_segment.offsets[record_position]);
+        let end = last_segment.segment.synced();
         last_segment.offsets.truncate(record_position);
         last_segment.end = offset;
         Truncation {

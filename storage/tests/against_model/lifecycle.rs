@@ -113,7 +113,8 @@ impl Harness {
     fn any_condition(&mut self, table: &TableSchema, depth: usize) -> Condition {
         let position = self.rng.random_range(0..TAGS);
         let values = [self.any_tags(table), self.any_tags(table)];
-        let (first, second) = (values[0][position].clone(), values[1][position].clone());
+        let first = values[0][position].clone();
+        let second = values[1][position].clone();
         let position = position as u16;
         let kinds = if depth == 0 { 8 } else { 14 };
         match self.rng.random_range(0..kinds) {

@@ -51,7 +51,8 @@ impl Harness {
         let bounds = [f64::NEG_INFINITY, -1.0, 0.0, 1.0, 2.0, 250.0, f64::INFINITY];
         let first = self.rng.random_range(0..bounds.len());
         let last = self.rng.random_range(first..bounds.len());
-        let (min, max) = (bounds[first], bounds[last]);
+        let min = bounds[first];
+        let max = bounds[last];
         request.fields = vec![FieldFilter { column, min, max }];
         let mut projection = request.projection.iter();
         let index = projection

@@ -352,7 +352,9 @@ fn row_buffered_for_encoding_selection_does_not_retain_other_rows_strings() {
 fn full_compaction_terminates_despite_concurrent_flushes() {
     let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
-    let (mut manifest, mut expected, mut next) = (Manifest::default(), Model::new(), 0);
+    let mut manifest = Manifest::default();
+    let mut expected = Model::new();
+    let mut next = 0;
     let mut flush = |manifest: &mut Manifest| {
         let rows = random_rows(next, 60, today().start() - 2 * DAY..=*today().end());
         apply_writes(&mut expected, &rows);
@@ -363,7 +365,8 @@ fn full_compaction_terminates_despite_concurrent_flushes() {
         next += 1;
         LogIndex(next * 10 - 1)
     };
-    let (mut up_to, mut rounds) = (LogIndex(0), 0);
+    let mut up_to = LogIndex(0);
+    let mut rounds = 0;
     for _ in 0..4 {
         up_to = flush(&mut manifest);
     }
@@ -398,7 +401,8 @@ fn rows_spread_over_many_days_compact_into_few_files_and_keep_the_last_write() {
     const DAYS: i64 = 20_000;
     let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
-    let (mut manifest, mut expected) = (Manifest::default(), Model::new());
+    let mut manifest = Manifest::default();
+    let mut expected = Model::new();
     let mut flush = |manifest: &mut Manifest, days: &mut dyn Iterator<Item = i64>, write: i64| {
         // Each write sets one field that is never overwritten and one that later writes overwrite.
         let row = |day: i64| {

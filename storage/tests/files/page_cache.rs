@@ -31,7 +31,8 @@ pub(crate) fn scan(files: &ParquetFiles, meta: &FileMeta, request: &ScanRequest)
 #[test]
 fn second_scan_reads_only_string_fields_and_removal_frees_the_pages() {
     let disk = FaultInjectionFileSystem::new(1);
-    let (files, rows) = (files_on(&disk), random_rows(5, 400, today()));
+    let files = files_on(&disk);
+    let rows = random_rows(5, 400, today());
     let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
     let (request, metrics) = with_cache(full_scan());
     assert_eq!(scan(&files, &meta, &request).unwrap(), rows);
@@ -47,7 +48,8 @@ fn second_scan_reads_only_string_fields_and_removal_frees_the_pages() {
 #[test]
 fn corrupt_page_is_not_cached() {
     let disk = FaultInjectionFileSystem::new(1);
-    let (files, rows) = (files_on(&disk), random_rows(5, 400, today()));
+    let files = files_on(&disk);
+    let rows = random_rows(5, 400, today());
     let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
     let (request, _) = with_cache(full_scan());
     // The first page holds the times.

@@ -416,10 +416,8 @@ fn column_missing_from_the_file_is_null_and_filters_like_an_absent_tag() {
             100,
         )
         .unwrap();
-    let (model, humidity) = (
-        newer.column("model").unwrap().id,
-        newer.column("humidity").unwrap().id,
-    );
+    let model = newer.column("model").unwrap().id;
+    let humidity = newer.column("humidity").unwrap().id;
     let request = |values: Vec<Option<String>>| ScanRequest {
         table: Arc::new(newer.clone()),
         projection: vec![

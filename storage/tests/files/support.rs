@@ -208,7 +208,9 @@ pub(crate) fn full_scan() -> ScanRequest {
 }
 
 pub(crate) fn new_file(day: Option<i32>, profile: EncodingProfile) -> FileSpec {
-    let (from, to, range_version) = (LogIndex(0), LogIndex(9), Epoch(1));
+    let from = LogIndex(0);
+    let to = LogIndex(9);
+    let range_version = Epoch(1);
     FileSpec {
         database: "default".into(),
         table: table(),

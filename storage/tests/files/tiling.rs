@@ -101,7 +101,8 @@ fn ten_minutes_and_one_device_decode_a_small_part_of_a_tiled_file() {
     assert!(10 * tiled.bytes <= 11 * sorted.bytes, "{tiled:?}");
 
     let decoded_bytes = |request: ScanRequest| {
-        let (files, (request, metrics)) = (files_on(&disk), with_cache(request));
+        let files = files_on(&disk);
+        let (request, metrics) = with_cache(request);
         assert!(scan(&files, &tiled, &request).unwrap() == matching(&rows, &request));
         metrics.used_bytes()
     };

@@ -8,7 +8,8 @@ fn shared_syncer_serves_several_wals_with_readers_on_the_local_file_system() {
     let syncer = Syncer::start();
     std::thread::scope(|scope| {
         for shard in 0..3u64 {
-            let (syncer, dir) = (syncer.clone(), dir.path().join(format!("shard-{shard}")));
+            let syncer = syncer.clone();
+            let dir = dir.path().join(format!("shard-{shard}"));
             scope.spawn(move || {
                 let options = || WalOptions {
                     fs: Arc::new(LocalFileSystem),
@@ -49,7 +50,8 @@ fn shared_syncer_serves_several_wals_with_readers_on_the_local_file_system() {
 #[test]
 fn records_of_wals_that_are_synced_in_one_round_survive_a_power_loss() {
     const WALS: usize = 12;
-    let (disk, syncer) = (FaultInjectionFileSystem::new(1), Syncer::start());
+    let disk = FaultInjectionFileSystem::new(1);
+    let syncer = Syncer::start();
     let options_of = |disk: &FaultInjectionFileSystem, shard: usize| WalOptions {
         syncer: syncer.clone(),
         dir: PathBuf::from(format!("shard-{shard}/log")),
@@ -64,10 +66,8 @@ fn records_of_wals_that_are_synced_in_one_round_survive_a_power_loss() {
         let (tx, rx) = mpsc::sync_channel(0);
         for (shard, wal) in wals.iter_mut().enumerate() {
             for record in batch {
-                let (appended, tx) = (
-                    append(wal, std::slice::from_ref(record)).unwrap(),
-                    tx.clone(),
-                );
+                let appended = append(wal, std::slice::from_ref(record)).unwrap();
+                let tx = tx.clone();
                 let disk = disk.clone();
                 wal.sync_async(
                     appended,

@@ -192,9 +192,10 @@ fn wal_recovers_from_a_transient_or_permanent_failure_of_any_io() {
         let mut fired = 0;
         for n in 1.. {
             let disk = FaultInjectionFileSystem::new(n);
-            match sticky {
-                true => disk.fail_from(n, kind),
-                false => disk.fail_once(n, kind),
+            if sticky {
+                disk.fail_from(n, kind)
+            } else {
+                disk.fail_once(n, kind)
             }
             let mut model = Model::default();
             let mut rng = SmallRng::seed_from_u64(99);

@@ -43,7 +43,8 @@ fn stale_catalog() -> Catalog {
 #[test]
 fn flush_does_not_drop_rows_of_a_table_newer_than_the_catalog() {
     let shard = open_on(&FaultInjectionFileSystem::new(1), 1).unwrap();
-    let (phone, watch) = (rows("p", 0..10, 1), rows("w", 0..10, 2));
+    let phone = rows("p", 0..10, 1);
+    let watch = rows("w", 0..10, 2);
     apply(&shard, 1, &write(1, 2, &watch));
     apply(&shard, 2, &Entry::Seal);
     assert!(matches!(

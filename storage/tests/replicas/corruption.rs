@@ -17,10 +17,8 @@ use crate::support::*;
 /// Returns two replicas that share a file, the first one's disk, and the file with its rows.
 fn two_replicas_with_a_file() -> (Shard, Shard, FaultInjectionFileSystem, FileMeta, Rows) {
     let disk = FaultInjectionFileSystem::new(1);
-    let (shard, other) = (
-        open_on(&disk, 1).unwrap(),
-        open_on(&FaultInjectionFileSystem::new(2), 2).unwrap(),
-    );
+    let shard = open_on(&disk, 1).unwrap();
+    let other = open_on(&FaultInjectionFileSystem::new(2), 2).unwrap();
     let written = rows("d1", 0..12, 4);
     let edit = write_and_flush(&[&shard, &other], 0, &write(1, 1, &written));
     let file = edit.files()[0].clone();

@@ -62,7 +62,8 @@ fn cached_latest(shard: &Shard) -> Option<Rows> {
 #[test]
 fn replica_that_is_behind_keeps_a_tombstone_that_the_manifest_has_discarded() {
     for rebuilds in [false, true] {
-        let (leader, follower) = (new_replica(1), new_replica(2));
+        let leader = new_replica(1);
+        let follower = new_replica(2);
         flush_rows_and_delete(&[&leader, &follower]);
         let edit = leader.compact(&catalog(), None, FULL).unwrap().unwrap();
         for shard in [&leader, &follower] {
@@ -89,7 +90,8 @@ fn replica_that_is_behind_keeps_a_tombstone_that_the_manifest_has_discarded() {
 
 #[test]
 fn snapshot_carries_the_tombstone_and_the_id_of_a_delete() {
-    let (leader, follower) = (new_replica(1), new_replica(2));
+    let leader = new_replica(1);
+    let follower = new_replica(2);
     flush_rows_and_delete(&[&leader]);
     let snapshot = Snapshot::decode(&leader.snapshot().unwrap().encode()).unwrap();
     send_missing(&leader, &follower, snapshot.files()).unwrap();

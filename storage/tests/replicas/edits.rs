@@ -76,12 +76,12 @@ fn manifest_loaded_at_open_survives_power_loss() {
 #[test]
 fn replaying_a_long_log_uses_no_more_memory_than_applying_it() {
     const FLUSHES: u64 = 20;
-    let (disk, leader) = (
-        FaultInjectionFileSystem::new(6),
-        open_on(&FaultInjectionFileSystem::new(7), 1).unwrap(),
-    );
+    let disk = FaultInjectionFileSystem::new(6);
+    let leader = open_on(&FaultInjectionFileSystem::new(7), 1).unwrap();
     let follower = open_on(&disk, 2).unwrap();
-    let (mut log, mut peak_bytes, mut total_bytes) = (Vec::new(), 0, 0);
+    let mut log = Vec::new();
+    let mut peak_bytes = 0;
+    let mut total_bytes = 0;
     for n in 0..FLUSHES {
         let written = write(n, 1, &rows(&format!("d{n}"), 0..12, 1));
         let edit = write_and_flush(&[&leader, &follower], 3 * n, &written);

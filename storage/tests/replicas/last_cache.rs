@@ -49,10 +49,8 @@ fn device_scan(device: String) -> ScanRequest {
 
 #[test]
 fn last_row_of_one_device_uses_the_memory_of_one_row() {
-    let (view, one) = (
-        shard_with_many_devices(&FaultInjectionFileSystem::new(1)).view(),
-        device_scan(device(7)),
-    );
+    let view = shard_with_many_devices(&FaultInjectionFileSystem::new(1)).view();
+    let one = device_scan(device(7));
     assert_eq!(
         view.latest(&one)
             .unwrap()
@@ -75,10 +73,8 @@ fn last_row_of_one_device_uses_the_memory_of_one_row() {
 
 #[test]
 fn last_row_of_one_device_uses_no_memory_for_other_unflushed_devices() {
-    let (shard, one) = (
-        open_on(&FaultInjectionFileSystem::new(1), 1).unwrap(),
-        device_scan(device(7)),
-    );
+    let shard = open_on(&FaultInjectionFileSystem::new(1), 1).unwrap();
+    let one = device_scan(device(7));
     apply(&shard, 0, &write(1, 1, &rows(&device(7), 0..1, 1)));
     let bytes_without_others = shard.view().estimate_latest_bytes(&one);
     apply(&shard, 1, &write(2, 1, &rows_of_many_devices()));
@@ -128,7 +124,8 @@ fn last_rows_do_not_retain_strings_of_other_rows() {
             .map(|batch| batch.get_array_memory_size())
             .sum()
     };
-    let (one, all) = (bytes(device_scan(device(8))), bytes(full_scan()));
+    let one = bytes(device_scan(device(8)));
+    let all = bytes(full_scan());
     assert!(
         one < 2_000 && all < DEVICES * 200,
         "{one} bytes for one device, {all} for all devices"
@@ -137,10 +134,8 @@ fn last_rows_do_not_retain_strings_of_other_rows() {
 
 #[test]
 fn last_row_lookup_can_be_cancelled() {
-    let (view, request) = (
-        shard_with_many_devices(&FaultInjectionFileSystem::new(1)).view(),
-        full_scan(),
-    );
+    let view = shard_with_many_devices(&FaultInjectionFileSystem::new(1)).view();
+    let request = full_scan();
     assert!(view.latest(&request).unwrap().is_some());
     request.cancelled.store(true, Ordering::Relaxed);
     assert!(matches!(view.latest(&request), Err(Error::Closed { .. })));

@@ -117,11 +117,10 @@ impl Harness {
     }
 
     fn any_rows(&mut self) -> (u32, Rows) {
-        let (table, mut rows) = (
-            self.rng
-                .random_range(self.first_table..self.first_table + 2),
-            Rows::new(),
-        );
+        let table = self
+            .rng
+            .random_range(self.first_table..self.first_table + 2);
+        let mut rows = Rows::new();
         for _ in 0..self.rng.random_range(1..20) {
             let device = format!("d{}", self.rng.random_range(0..4));
             let a = self
@@ -153,7 +152,8 @@ impl Harness {
             .map(|_| self.any_rows())
             .collect();
         self.sequence += 1;
-        let (chunks, mut stored) = (chunked_write(self.sequence, &points), false);
+        let chunks = chunked_write(self.sequence, &points);
+        let mut stored = false;
         for _ in 0..self.rng.random_range(1..4) {
             let mut is_contiguous = true;
             for (chunk_index, chunk) in chunks.iter().enumerate() {
@@ -262,7 +262,8 @@ impl Harness {
 
     /// Sends a file, sometimes injecting a failure. Returns whether it arrived.
     fn send(&mut self, from: usize, to: usize, file: &FileMeta) -> bool {
-        let (sender, receiver) = (&self.replicas[from].shard, &self.replicas[to]);
+        let sender = &self.replicas[from].shard;
+        let receiver = &self.replicas[to];
         match self.rng.random_range(0..10) {
             0 => {
                 // The transfer is interrupted.
@@ -365,9 +366,10 @@ impl Harness {
             self.apply_until(replica_index, end);
         }
         let replica = &mut self.replicas[replica_index];
-        let disk = match self.rng.random_bool(0.5) {
-            true => replica.disk.power_loss(self.rng.random()),
-            false => replica.disk.kill(),
+        let disk = if self.rng.random_bool(0.5) {
+            replica.disk.power_loss(self.rng.random())
+        } else {
+            replica.disk.kill()
         };
         *replica = Replica::new(replica.id, disk, replica.next.max(replica.replay_end));
     }
@@ -407,7 +409,8 @@ impl Harness {
     /// Installs a snapshot on a replica as if the log had been purged. Succeeds only if all its
     /// files arrive.
     fn install(&mut self) {
-        let (replica_index, from) = (self.any_replica(), self.any_replica());
+        let replica_index = self.any_replica();
+        let from = self.any_replica();
         let snapshot =
             Snapshot::decode(&self.replicas[from].shard.snapshot().unwrap().encode()).unwrap();
         let Some((_, flushed)) = snapshot
@@ -581,7 +584,8 @@ fn replicas_converge_despite_missed_files() {
         Ok(seed) => vec![seed.parse().expect("ALLUVIUM_SEED is a number")],
         Err(_) => (0..CASES).collect::<Vec<u64>>(),
     };
-    let (mut sum, mut failed) = (Coverage::default(), Vec::new());
+    let mut sum = Coverage::default();
+    let mut failed = Vec::new();
     for &seed in &seeds {
         let result = std::panic::catch_unwind(|| {
             let mut harness = Harness::new(seed);

@@ -12,10 +12,8 @@ use crate::support::*;
 /// Returns a replica with a flush that is not yet applied, an empty disk for a second replica, and
 /// the flushed file.
 fn shard_with_pending_flush() -> (Shard, FaultInjectionFileSystem, FileMeta) {
-    let (disk, other) = (
-        FaultInjectionFileSystem::new(1),
-        FaultInjectionFileSystem::new(2),
-    );
+    let disk = FaultInjectionFileSystem::new(1);
+    let other = FaultInjectionFileSystem::new(2);
     let shard = open_on(&disk, 1).unwrap();
     let edit = write_and_flush(&[&shard], 0, &write(1, 1, &rows("d1", 0..12, 4)));
     let file = edit.files()[0].clone();
@@ -113,9 +111,10 @@ fn receive_is_atomic_and_retryable_under_failure_or_power_loss_at_any_io() {
         for n in 1.. {
             let disk = FaultInjectionFileSystem::new(n);
             let to = open_on(&disk, 2).unwrap();
-            match sticky {
-                true => disk.fail_from(n, kind),
-                false => disk.fail_once(n, kind),
+            if sticky {
+                disk.fail_from(n, kind)
+            } else {
+                disk.fail_once(n, kind)
             }
             let received = send(&from, &to, &file);
             disk.clear_faults();
@@ -218,11 +217,10 @@ fn only_known_files_can_be_opened_and_open_files_are_not_deleted() {
 
 #[test]
 fn obsolete_file_received_again_stays_while_a_view_reads_it() {
-    let (shard, disk) = (
-        open_on(&FaultInjectionFileSystem::new(1), 1).unwrap(),
-        FaultInjectionFileSystem::new(2),
-    );
-    let (replica, written) = (open_on(&disk, 2).unwrap(), rows("d1", 0..12, 4));
+    let shard = open_on(&FaultInjectionFileSystem::new(1), 1).unwrap();
+    let disk = FaultInjectionFileSystem::new(2);
+    let replica = open_on(&disk, 2).unwrap();
+    let written = rows("d1", 0..12, 4);
     let edit = write_and_flush(&[&shard, &replica], 0, &write(1, 1, &written));
     let file = edit.files()[0].clone();
     send(&shard, &replica, &file).unwrap();

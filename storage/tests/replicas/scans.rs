@@ -55,7 +55,8 @@ fn time_ordered_scan_does_not_merge_a_single_file_day_with_others() {
 /// Returns a shard with one file for each of 100 days, plus rows from 1970 and around every
 /// midnight that are both in a `late/` file and in the memtable.
 fn shard_with_scattered_timestamps(disk: &FaultInjectionFileSystem) -> (Shard, Rows) {
-    let (shard, mut all) = (open_on(disk, 1).unwrap(), Rows::new());
+    let shard = open_on(disk, 1).unwrap();
+    let mut all = Rows::new();
     let midnight = |day: i64| 12 + 24 * day;
     let scattered = |value| -> Rows {
         let times = (0..100)

@@ -194,17 +194,13 @@ fn replica_missing_a_compaction_output_serves_the_inputs_until_it_catches_up() {
 #[test]
 fn lagging_replica_deletes_received_files_that_were_since_compacted() {
     let disk = FaultInjectionFileSystem::new(2);
-    let (leader, follower) = (
-        open_on(&FaultInjectionFileSystem::new(1), 1).unwrap(),
-        open_on(&disk, 2).unwrap(),
-    );
+    let leader = open_on(&FaultInjectionFileSystem::new(1), 1).unwrap();
+    let follower = open_on(&disk, 2).unwrap();
     let mut log: Vec<Entry> = Vec::new();
     let mut files_per_round = Vec::new();
     for round in 0..4 {
-        let (next_index, written) = (
-            log.len() as u64,
-            write(round, 1, &rows("d1", 0..12, round as i64)),
-        );
+        let next_index = log.len() as u64;
+        let written = write(round, 1, &rows("d1", 0..12, round as i64));
         let edit = write_and_flush(&[&leader, &follower], next_index, &written);
         send_missing(&leader, &follower, edit.files()).unwrap();
         log.extend([written, Entry::Seal]);
@@ -248,7 +244,8 @@ fn replica_rebuilds_files_that_no_replica_has() {
     for has_flushes in [false, true] {
         let (leader, survivor) = leader_and_follower();
         let both = [&leader, &survivor];
-        let (mut next_index, mut expected) = (0, Rows::new());
+        let mut next_index = 0;
+        let mut expected = Rows::new();
         for n in 0..4 {
             // Three days, with some rows overwritten.
             let written = rows("d1", 10 * n..10 * n + 45, n);
@@ -442,9 +439,10 @@ fn snapshot_install_is_atomic_under_failure_or_power_loss_at_any_io() {
             apply(&shard, 2, &first);
             shard.checkpoint().unwrap();
             apply(&shard, 3, &write(2, 2, &rows("d2", 0..12, 2)));
-            match sticky {
-                true => disk.fail_from(n, ErrorKind::Other),
-                false => disk.fail_once(n, ErrorKind::Other),
+            if sticky {
+                disk.fail_from(n, ErrorKind::Other)
+            } else {
+                disk.fail_once(n, ErrorKind::Other)
             }
             let installed = shard.install_snapshot(snapshot.clone());
             disk.clear_faults();

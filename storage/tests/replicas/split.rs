@@ -29,7 +29,8 @@ fn halves() -> (Split, Rows, Rows) {
         last: u64::MAX,
         version: Epoch(1),
     };
-    let (mut lower, mut upper) = (Rows::new(), Rows::new());
+    let mut lower = Rows::new();
+    let mut upper = Rows::new();
     for device in (1..20).map(|n| format!("d{n}")) {
         let half = if routing_hash_of_tag(DATABASE, &device) < middle {
             &mut lower
@@ -391,7 +392,8 @@ fn half_does_not_acknowledge_the_other_halfs_rows_of_an_idempotent_write() {
         (parts[0].retry_window, parts[0].range_version) = (RetryWindow::Day, range_version);
         Entry::Write(parts)
     };
-    let (old, new) = (Epoch(1), shard.range().version);
+    let old = Epoch(1);
+    let new = shard.range().version;
     let stored = ApplyOutcome::Stored {
         rows: lower.len() as u32,
     };
@@ -506,11 +508,10 @@ fn shard_that_missed_the_split_takes_its_range_from_the_shard_map() {
 
 #[test]
 fn snapshot_carries_the_pending_split() {
-    let (disk, other) = (
-        FaultInjectionFileSystem::new(5),
-        FaultInjectionFileSystem::new(6),
-    );
-    let (shard, new) = (open_on(&disk, 1).unwrap(), open_on(&other, 2).unwrap());
+    let disk = FaultInjectionFileSystem::new(5);
+    let other = FaultInjectionFileSystem::new(6);
+    let shard = open_on(&disk, 1).unwrap();
+    let new = open_on(&other, 2).unwrap();
     let (split, lower, upper) = halves();
     split_on(&[&shard], split, &combined(&lower, &upper), &[]);
     let snapshot = Snapshot::decode(&shard.snapshot().unwrap().encode()).unwrap();
@@ -588,11 +589,10 @@ fn shard_with_a_missing_file_splits_and_the_child_reports_it_missing() {
 fn splitting_replica_rebuilds_lost_files_for_both_halves() {
     for is_split_flushed in [false, true] {
         let disk = FaultInjectionFileSystem::new(17);
-        let (dead, survivor) = (
-            open_on(&FaultInjectionFileSystem::new(18), 2).unwrap(),
-            open_on(&disk, 1).unwrap(),
-        );
-        let (both, (split, lower, upper)) = ([&dead, &survivor], halves());
+        let dead = open_on(&FaultInjectionFileSystem::new(18), 2).unwrap();
+        let survivor = open_on(&disk, 1).unwrap();
+        let both = [&dead, &survivor];
+        let (split, lower, upper) = halves();
         let edit = Entry::Manifest(write_and_flush(
             &both,
             0,

@@ -106,10 +106,8 @@ pub(crate) fn write(sequence: u64, table: u32, rows: &Rows) -> Entry {
         .map(|c| c.id)
         .collect();
     let mut batch = PointBatch::new(TableId(table), 3);
-    let (mut a, mut b) = (
-        (Vec::new(), Bitmap::default()),
-        (Vec::new(), Bitmap::default()),
-    );
+    let mut a = (Vec::new(), Bitmap::default());
+    let mut b = (Vec::new(), Bitmap::default());
     for ((device, time), values) in rows {
         let series = batch.push_series(SeriesKey::new([Some(device.as_str())]).as_bytes());
         batch.row_series.push(series);

@@ -40,7 +40,8 @@ fn float_write(sequence: u64, device: &str, value: f64) -> Entry {
 /// Checks a scan and the latest rows. Every device has one row.
 #[track_caller]
 fn assert_floats(shard: &Shard, expected: &[f64]) {
-    let (view, request) = (shard.view(), request(&widened_catalog()));
+    let view = shard.view();
+    let request = request(&widened_catalog());
     let scanned: Vec<RecordBatch> = view.scan(&request).unwrap().map(Result::unwrap).collect();
     for batches in [scanned, view.latest(&request).unwrap().unwrap()] {
         let floats: Vec<f64> = batches

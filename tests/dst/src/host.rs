@@ -78,15 +78,13 @@ pub(crate) async fn run_process(
     index: usize,
     options: ClusterOptions,
 ) -> Result<String, cluster::Error> {
-    let (seed, server) = (
-        options.seed,
-        options
-            .peers
-            .as_ref()
-            .expect("hosts have peers")
-            .server
-            .clone(),
-    );
+    let seed = options.seed;
+    let server = options
+        .peers
+        .as_ref()
+        .expect("hosts have peers")
+        .server
+        .clone();
     spawn_local(accept_peers(server));
     let node = Cluster::start_simulated(options).await?;
     shared.borrow_mut().hosts[index].node = Some(node.clone());
@@ -94,10 +92,8 @@ pub(crate) async fn run_process(
     let client = node.clone();
     spawn_local(async move {
         open_table(&client).await;
-        let (writes, reads) = (
-            send_requests(&shared, &client, seed),
-            read_points(&shared, &client),
-        );
+        let writes = send_requests(&shared, &client, seed);
+        let reads = read_points(&shared, &client);
         if let Err(error) = tokio::try_join!(writes, reads) {
             shared
                 .borrow_mut()
@@ -206,7 +202,8 @@ impl Request {
 /// ones.
 async fn send_requests(shared: &Shared, node: &Cluster, seed: u64) -> Result<()> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let (mut history, mut sequence) = (Vec::<Request>::new(), 0usize);
+    let mut history = Vec::<Request>::new();
+    let mut sequence = 0usize;
     // An erased device is replaced by one with the next generation in its id.
     let mut generations = [0; DEVICES_PER_WRITER as usize];
     loop {
@@ -382,10 +379,8 @@ pub(crate) fn scan(view: &ReadView, table: &Arc<TableSchema>) -> Result<Rows> {
     for batch in view.scan(&ScanRequest::full_table(table, 1_000))? {
         let batch = batch?;
         let times = batch.column(0).as_primitive::<TimestampNanosecondType>();
-        let (devices, values) = (
-            batch.column(1).as_string_view(),
-            batch.column(2).as_primitive::<Float64Type>(),
-        );
+        let devices = batch.column(1).as_string_view();
+        let values = batch.column(2).as_primitive::<Float64Type>();
         for row in 0..batch.num_rows() {
             let key = (devices.value(row).to_owned(), times.value(row));
             ensure!(

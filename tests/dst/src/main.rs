@@ -93,8 +93,10 @@ fn progress_bar(length: u64) -> ProgressBar {
 }
 
 fn search(from: u64, duration: Duration) -> Result<()> {
-    let (started, bar) = (Instant::now(), progress_bar(duration.as_secs()));
-    let (mut seed, mut failed) = (from, Vec::new());
+    let started = Instant::now();
+    let bar = progress_bar(duration.as_secs());
+    let mut seed = from;
+    let mut failed = Vec::new();
     while started.elapsed() < duration {
         bar.set_position(started.elapsed().as_secs());
         bar.set_message(format!("seed {seed}, {} failed", failed.len()));
@@ -117,10 +119,8 @@ fn search(from: u64, duration: Duration) -> Result<()> {
 fn find_bugs(seeds: u64) -> Result<()> {
     let mut missed = Vec::new();
     'bugs: for bug in Bug::ALL {
-        let (started, bar) = (
-            Instant::now(),
-            progress_bar(seeds).with_message(format!("{bug:?}")),
-        );
+        let started = Instant::now();
+        let bar = progress_bar(seeds).with_message(format!("{bug:?}"));
         for seed in bar.wrap_iter(0..seeds) {
             if let Some(error) = run_process(seed, Some(bug))? {
                 bar.finish_and_clear();

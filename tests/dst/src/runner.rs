@@ -87,10 +87,8 @@ pub fn inject(world: &mut World, fault: &Fault) -> Result<()> {
             ref hosts,
             after_io,
         } => {
-            let (disk, deadline) = (
-                world.hosts[hosts[0]].disk.clone(),
-                world.elapsed() + 5 * SECOND,
-            );
+            let disk = world.hosts[hosts[0]].disk.clone();
+            let deadline = world.elapsed() + 5 * SECOND;
             let last_io = disk.io_count() + after_io;
             disk.fail_from(after_io, ErrorKind::Other);
             while disk.io_count() < last_io && world.elapsed() < deadline {
@@ -134,7 +132,8 @@ pub fn inject(world: &mut World, fault: &Fault) -> Result<()> {
         Fault::Move { choice, host } => {
             let name = world.hosts[host].name.clone();
             let _ = world.call(world.ingest(), async move |node| {
-                let (shards, nodes) = (node.metadata().shards(), node.metadata().nodes());
+                let shards = node.metadata().shards();
+                let nodes = node.metadata().nodes();
                 let target = nodes
                     .iter()
                     .find(|node| node.name == name && node.state == NodeState::Active)?
@@ -221,7 +220,8 @@ fn lose_data(world: &mut World, host: usize, loss: Loss, stale_peer: Option<usiz
         .chain([&host])
         .for_each(|&host| world.kill(host));
     world.heal();
-    let (disk, dir) = (world.hosts[host].disk.clone(), Path::new(DATA_DIR));
+    let disk = world.hosts[host].disk.clone();
+    let dir = Path::new(DATA_DIR);
     match loss {
         Loss::EmptyDisk => world.hosts[host].disk = world.new_disk(),
         Loss::OldDisk => world.hosts[host].disk = old_disk,

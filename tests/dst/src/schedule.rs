@@ -128,7 +128,8 @@ fn random_duration(rng: &mut SmallRng, max_seconds: u64) -> Duration {
 /// Returns limits that the clients exceed: by size, by rate, by both or by neither. The splits are
 /// few, because every shard slows the simulation, and far enough apart to meet the faults.
 fn random_split_options(rng: &mut SmallRng) -> SplitOptions {
-    let (bytes, rows_per_second) = (rng.random_range(512..4_096), rng.random_range(2..8));
+    let bytes = rng.random_range(512..4_096);
+    let rows_per_second = rng.random_range(2..8);
     SplitOptions {
         bytes: if rng.random_bool(0.6) { bytes } else { 0 },
         rows_per_second: if rng.random_bool(0.6) {
@@ -148,7 +149,8 @@ fn random_fault(rng: &mut SmallRng, nodes: usize) -> Fault {
         .choose(rng)
         .expect("there are choices")
         .clone();
-    let (duration, choice) = (random_duration(rng, 12), rng.random_range(0..100));
+    let duration = random_duration(rng, 12);
+    let choice = rng.random_range(0..100);
     match rng.random_range(0..16) {
         0 | 1 => Fault::Crash { hosts, duration },
         2..=4 => Fault::PowerLoss {

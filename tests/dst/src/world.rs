@@ -235,14 +235,16 @@ impl World {
             .tcp_capacity(4_096)
             .enable_random_order()
             .build();
-        let (shared, mut rng) = (Shared::default(), SmallRng::seed_from_u64(seed));
+        let shared = Shared::default();
+        let mut rng = SmallRng::seed_from_u64(seed);
         let names = (1..=topology.storage_nodes)
             .map(|n| format!("s{n}"))
             .chain(["i1".to_owned()]);
         let mut hosts = Vec::new();
         for (index, name) in names.enumerate() {
             shared.borrow_mut().hosts.push(Process::default());
-            let (state, start_error) = (shared.clone(), Rc::<RefCell<Option<String>>>::default());
+            let state = shared.clone();
+            let start_error = Rc::<RefCell<Option<String>>>::default();
             let error = start_error.clone();
             sim.host(name.as_str(), move || {
                 run_host(state.clone(), index, error.clone())
@@ -381,8 +383,8 @@ impl World {
         if self.hosts[index].calls.is_some() {
             return;
         }
-        let (is_storage, initial_nodes) =
-            (index != self.ingest(), self.topology.storage_nodes.min(3));
+        let is_storage = index != self.ingest();
+        let initial_nodes = self.topology.storage_nodes.min(3);
         let join = self.hosts[..initial_nodes]
             .iter()
             .map(|host| format!("{}:{PORT}", host.name))
@@ -474,10 +476,8 @@ impl World {
 
     /// Makes the name of `host` resolve to the host `target`.
     pub fn point_name_at(&mut self, host: usize, target: usize) {
-        let (name, target) = (
-            self.hosts[host].name.clone(),
-            self.hosts[target].name.clone(),
-        );
+        let name = self.hosts[host].name.clone();
+        let target = self.hosts[target].name.clone();
         self.network
             .stale_names
             .lock()
@@ -683,7 +683,8 @@ impl World {
         let map = ingest.context("the ingest node is stopped")?.shard_map();
         let leader_reports = self.leader_reports();
         for range in &map.ranges {
-            let (shard, version) = (range.shard, range.version);
+            let shard = range.shard;
+            let version = range.version;
             let status = leader_reports
                 .get(&shard)
                 .context("a shard has no leader")?;

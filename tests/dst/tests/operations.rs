@@ -271,7 +271,8 @@ fn returning_node_reuses_the_files_of_shards_that_move_back() -> Result<()> {
                     .all(|shard| !shard.replicas.contains(&"s3".to_owned()))
                     && world.is_healthy()
             })?;
-            let (disk, before) = (world.hosts[2].disk.clone(), files(world, 2, ".parquet"));
+            let disk = world.hosts[2].disk.clone();
+            let before = files(world, 2, ".parquet");
             ensure!(!before.is_empty());
             // A file that is fetched again is created here first.
             let shard_dir: PathBuf = before

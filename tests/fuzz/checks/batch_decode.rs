@@ -20,7 +20,8 @@ pub(crate) fn check(data: &[u8]) {
     let mut reencoded = Vec::new();
     decoded.encode(&mut reencoded);
     assert_eq!(bytes, reencoded);
-    let (mut packed, mut unpacked) = (Vec::new(), Vec::new());
+    let mut packed = Vec::new();
+    let mut unpacked = Vec::new();
     batch.encode_packed(&mut packed);
     assert!(packed.len() <= bytes.len());
     let (decoded, _) = PointBatch::decode(&packed).expect("a packed batch decodes");

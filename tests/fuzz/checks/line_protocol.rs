@@ -177,7 +177,8 @@ fn check_coalesced(database: &TestDatabase, parser: &mut Parser, bodies: &[u8]) 
         })
         .collect();
     let coalesced = parser.parse_bodies(&bodies, &options);
-    let (mut joined, mut has_all_times) = (Vec::new(), true);
+    let mut joined = Vec::new();
+    let mut has_all_times = true;
     for (body, accepted) in bodies.iter().zip(&coalesced.accepted) {
         let separate = database.parse_once(parser, body.text);
         let text = std::str::from_utf8(body.text)

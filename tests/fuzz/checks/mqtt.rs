@@ -19,7 +19,9 @@ pub(crate) fn check(data: &[u8]) -> usize {
 /// Feeds `data` in chunks. Returns the requests and the bytes of their responses.
 fn converse(data: &[u8], chunk_bytes: usize) -> (Vec<Request>, BytesMut) {
     let mut codec = Codec::new(MAX_PACKET_BYTES);
-    let (mut input, mut output, mut requests) = (BytesMut::new(), BytesMut::new(), Vec::new());
+    let mut input = BytesMut::new();
+    let mut output = BytesMut::new();
+    let mut requests = Vec::new();
     for chunk in data.chunks(chunk_bytes) {
         input.extend_from_slice(chunk);
         while let Some(request) = codec.decode(&mut input).transpose() {

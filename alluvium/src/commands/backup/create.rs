@@ -144,7 +144,8 @@ impl Backup<'_> {
 
     async fn copy_with_retries(&self) -> anyhow::Result<BackupIndex> {
         let copied_bytes = || self.progress.borrow().copied_bytes;
-        let (mut attempt, mut deadline) = (0, None);
+        let mut attempt = 0;
+        let mut deadline = None;
         loop {
             attempt += 1;
             let copied_before = copied_bytes();
@@ -202,7 +203,8 @@ impl Backup<'_> {
         let transfer = async {
             let request = json!({ "id": self.id, "file": file });
             let mut body = self.post("file", request, IDLE_TIMEOUT).await?;
-            let (mut hash, mut bytes) = (Box::new(Xxh3::new()), 0);
+            let mut hash = Box::new(Xxh3::new());
+            let mut bytes = 0;
             while let Some(chunk) = next_chunk(&mut body).await? {
                 hash.update(&chunk);
                 bytes += chunk.len() as u64;

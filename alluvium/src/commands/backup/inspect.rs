@@ -48,7 +48,8 @@ pub(super) async fn list(
     repository: &Repository,
     format: Option<OutputFormat>,
 ) -> anyhow::Result<()> {
-    let (ids, mut rows) = (repository.ids().await?, Vec::new());
+    let ids = repository.ids().await?;
+    let mut rows = Vec::new();
     let unreadable = visit_indexes(repository, &ids, |id, index| {
         let files = index.files();
         let bytes: u64 = files.values().map(|file| file.bytes).sum();

@@ -63,14 +63,16 @@ impl<'a> Lock<'a> {
             format!("{url} does not list new objects at once: use a strongly consistent store")
         })?;
         let expired_before = own.last_modified.timestamp() - LIFETIME_S;
-        let (mut is_free, mut expired) = (true, Vec::new());
+        let mut is_free = true;
+        let mut expired = Vec::new();
         for (name, lock) in &locks {
             if !name.starts_with(self.conflicting) {
                 continue;
             }
-            match lock.last_modified.timestamp() < expired_before {
-                true => expired.push(lock.location.clone()),
-                false => is_free = false,
+            if lock.last_modified.timestamp() < expired_before {
+                expired.push(lock.location.clone())
+            } else {
+                is_free = false;
             }
         }
         self.repository.delete(expired).await?;

@@ -149,7 +149,8 @@ impl Repository {
 
     /// Returns `requested`, or else all ids, oldest first. Fails if there is no such backup.
     pub(super) async fn select(&self, requested: Option<String>) -> anyhow::Result<Vec<String>> {
-        let (ids, url) = (self.ids().await?, &self.url);
+        let ids = self.ids().await?;
+        let url = &self.url;
         ensure!(
             !ids.is_empty(),
             "no complete backup found in {url}: check the URL"
@@ -210,7 +211,8 @@ impl Repository {
         out: &mut (impl AsyncWrite + Unpin),
         bar: &ProgressBar,
     ) -> anyhow::Result<()> {
-        let (key, url) = (file_key(&file.name()), &self.url);
+        let key = file_key(&file.name());
+        let url = &self.url;
         let head = self.store.head(&key).await;
         let size = head.map_err(|error| self.read_error(&key, error))?.size;
         ensure!(

@@ -62,7 +62,8 @@ async fn restore(args: RestoreArgs) -> anyhow::Result<()> {
         .with_context(|| format!("could not restore backup {id} to {}", dir.display()))?;
     bar.finish_and_clear();
 
-    let (name, seed) = (host::hostname(), random_number()?);
+    let name = host::hostname();
+    let seed = random_number()?;
     let summary = tokio::task::spawn_blocking(move || target.finish(index, &name, seed)).await??;
     notify(&format!(
         "restored backup {id} ({})",

@@ -199,7 +199,8 @@ async fn fetch_status(client: &Client) -> anyhow::Result<ClusterStatus> {
 pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
     let format = OutputFormat::or_default(args.format);
     let status = fetch_status(&args.server.client()?).await?;
-    let (nodes, shards) = (node_rows(&status), shard_rows(&status));
+    let nodes = node_rows(&status);
+    let shards = shard_rows(&status);
     let mut out = std::io::stdout();
     if format == OutputFormat::Json {
         let all = json!({
@@ -493,11 +494,10 @@ pub(super) async fn move_shard(args: MoveArgs) -> anyhow::Result<()> {
     let request = serde_json::json!({"shard": shard, "to": node, "from": from});
     let MoveResponse { leads_already } =
         serde_json::from_slice(&client.post_json("/cluster/v1/move", &request).await?)?;
-    let message = match leads_already {
-        true => format!("{node} is already the leader of shard {shard}"),
-        false => {
-            format!("moving shard {shard} to {node}; run 'alluvium cluster status' to see progress")
-        }
+    let message = if leads_already {
+        format!("{node} is already the leader of shard {shard}")
+    } else {
+        format!("moving shard {shard} to {node}; run 'alluvium cluster status' to see progress")
     };
     Ok(writeln!(std::io::stderr(), "{message}")?)
 }
@@ -560,7 +560,9 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
             args.node
         )?);
     }
-    let (mut bar, mut last_reported, mut active_polls) = (None::<ProgressBar>, None, 0);
+    let mut bar = None::<ProgressBar>;
+    let mut last_reported = None;
+    let mut active_polls = 0;
     loop {
         let status = fetch_status(&client).await?;
         let remaining = status.shards_on(&args.node).count() as u64;
@@ -630,14 +632,16 @@ pub(super) async fn resume_retention(args: ResumeRetentionArgs) -> anyhow::Resul
     struct ResumeResponse {
         databases: Vec<String>,
     }
-    let (client, request) = (args.server.client()?, json!({}));
+    let client = args.server.client()?;
+    let request = json!({});
     let body = client
         .post_json("/cluster/v1/resume_retention", &request)
         .await?;
     let response: ResumeResponse = serde_json::from_slice(&body)?;
-    let message = match response.databases.is_empty() {
-        true => "retention was not paused".to_owned(),
-        false => format!("resumed retention in {}", response.databases.join(", ")),
+    let message = if response.databases.is_empty() {
+        "retention was not paused".to_owned()
+    } else {
+        format!("resumed retention in {}", response.databases.join(", "))
     };
     Ok(writeln!(
         std::io::stderr(),

@@ -69,7 +69,8 @@ impl LiveFleet {
         let alter = format!("ALTER DATABASE {} SET retention = '{RETENTION}'", client.db);
         client.sql(&alter, "csv").await?;
         client.sql("FLUSH", "csv").await?;
-        let (lines, seconds) = (format_thousands(lines), started.elapsed().as_secs_f64());
+        let lines = format_thousands(lines);
+        let seconds = started.elapsed().as_secs_f64();
         writeln!(out, "Wrote {lines} points in {seconds:.1} s.")?;
         self.fleet.set_interval(LIVE_INTERVAL_NS);
         Ok(())
@@ -91,9 +92,11 @@ impl LiveFleet {
 
     /// Writes the lines that are due by now, and returns their number.
     async fn catch_up(&mut self, retry_timeout: Duration) -> Result<u64, client::Error> {
-        let (now, mut total) = (now_ns(), 0);
+        let now = now_ns();
+        let mut total = 0;
         loop {
-            let (mut body, mut lines) = (Vec::new(), 0);
+            let mut body = Vec::new();
+            let mut lines = 0;
             while lines < MAX_BATCH_LINES && self.fleet.next_line_until(now, &mut body).is_some() {
                 lines += 1;
             }

@@ -110,7 +110,8 @@ async fn run_on_node(
     dir: &Path,
     signals: &mut ShutdownSignals,
 ) -> anyhow::Result<()> {
-    let (url, dir) = (&node.startup_info().url, dir.display());
+    let url = &node.startup_info().url;
+    let dir = dir.display();
     writeln!(
         std::io::stderr(),
         "alluvium demo · temporary node at {url} · data in {dir}"
@@ -145,7 +146,8 @@ async fn run_on_cluster(
         "alluvium demo · temporary cluster of 9 nodes · data in {dir}"
     )?;
     until_signal(signals, cluster.start()).await?;
-    let (ingest_urls, query_urls) = (cluster.urls("ingest"), cluster.urls("query"));
+    let ingest_urls = cluster.urls("ingest");
+    let query_urls = cluster.urls("query");
     if args.once {
         let server = args.server(&ingest_urls[0], DATABASE);
         return until_signal(signals, tour::run(&server)).await;

@@ -43,12 +43,10 @@ const COLUMNS: OutputSchema = OutputSchema {
 pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
     let (dir, manifests) = if args.path.is_file() {
         // Accept any file name, since this may be a copy of a manifest.
-        let (dir, bytes) = (
-            super::parent_dir(&args.path),
-            LocalFileSystem
-                .read(&args.path)
-                .map_err(|e| storage::Error::io("read", &args.path, e))?,
-        );
+        let dir = super::parent_dir(&args.path);
+        let bytes = LocalFileSystem
+            .read(&args.path)
+            .map_err(|e| storage::Error::io("read", &args.path, e))?;
         (
             dir,
             vec![ManifestLocation {
@@ -116,9 +114,10 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
 }
 
 fn file_row(dir: &Path, shard: Option<u32>, file: &FileMeta, catalog: &Catalog) -> Value {
-    let path = match file.is_tiered() {
-        true => PathBuf::from(&file.path),
-        false => dir.join(&file.path),
+    let path = if file.is_tiered() {
+        PathBuf::from(&file.path)
+    } else {
+        dir.join(&file.path)
     };
     let (database, table) = match catalog.table(file.table) {
         Some((database, table)) => (database.name.to_string(), table.name.to_string()),

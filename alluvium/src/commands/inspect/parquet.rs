@@ -61,7 +61,8 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
             } else {
                 Box::new(std::io::stderr())
             };
-            let (rows, bytes) = (format_thousands(file.rows), format_thousands(file.bytes));
+            let rows = format_thousands(file.rows);
+            let bytes = format_thousands(file.bytes);
             writeln!(
                 out,
                 "{rows} rows · {} row groups · {bytes} bytes · checksum {:016x}",

@@ -81,7 +81,8 @@ pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
         .into());
     }
     if statements.len() > 1 && format.is_binary() {
-        let (name, count) = (format.wire_format().name(), statements.len());
+        let name = format.wire_format().name();
+        let count = statements.len();
         let message = format!(
             "{name} output holds a single result, but there are {count} statements; run them \
              separately, or use csv, json or jsonl"
@@ -97,13 +98,17 @@ pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
                 display,
                 &mut std::io::stdout().lock(),
             ))
-            .and_then(|summary| match format.is_rendered() {
-                true => Ok(writeln!(std::io::stderr(), "{summary}")?),
-                false => Ok(()),
+            .and_then(|summary| {
+                if format.is_rendered() {
+                    Ok(writeln!(std::io::stderr(), "{summary}")?)
+                } else {
+                    Ok(())
+                }
             });
         match result {
             Err(error) if super::exit_code(&error).is_none() && index + 1 < statements.len() => {
-                let (executed, total) = (index + 1, statements.len());
+                let executed = index + 1;
+                let total = statements.len();
                 return Err(ExitError::Partial(format!(
                     "output closed: only {executed} of {total} statements were run"
                 ))

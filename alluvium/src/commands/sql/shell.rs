@@ -131,10 +131,8 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: ResultFormat) -> an
 /// separate task because the prompt blocks on keyboard input.
 fn restore_terminal_on_sigterm(runtime: &Runtime) -> std::io::Result<()> {
     let _guard = runtime.enter();
-    let (modes, mut sigterm) = (
-        tcgetattr(std::io::stdin())?,
-        signal(SignalKind::terminate())?,
-    );
+    let modes = tcgetattr(std::io::stdin())?;
+    let mut sigterm = signal(SignalKind::terminate())?;
     runtime.spawn(async move {
         if sigterm.recv().await.is_some() {
             // The terminal may be closed or blocked, so ignore errors and limit the wait.
@@ -371,7 +369,8 @@ fn unquote_identifier(input: &str) -> String {
 /// `database.table`.
 fn list_columns_sql(database: &str, table: &str) -> Vec<String> {
     let build_query = |database: &str, table: &str| {
-        let (database, table) = (quote_literal(database), quote_literal(table));
+        let database = quote_literal(database);
+        let table = quote_literal(table);
         format!(
             "SELECT \"column\", kind, type FROM system.columns WHERE \"database\" = {database} \
              AND \"table\" = {table} ORDER BY position"

@@ -87,7 +87,8 @@ impl<'a> Writer<'a> {
         parameters: &[(&str, &str)],
         body: Bytes,
     ) -> Result<Option<Rejection>, Error> {
-        let (path, headers) = ("/api/v1/write/json", [("content-type", "application/json")]);
+        let path = "/api/v1/write/json";
+        let headers = [("content-type", "application/json")];
         let mut delays = RETRY_BACKOFF.build();
         loop {
             let request = self

@@ -136,7 +136,8 @@ fn add_columns(
     columns: &[NewColumn],
 ) -> anyhow::Result<()> {
     let database = Arc::make_mut(database);
-    let (database_id, id) = (database.id, TableId(database.tables.len() as u32));
+    let database_id = database.id;
+    let id = TableId(database.tables.len() as u32);
     for column in columns {
         let entry = database.tables.entry(table.into());
         let schema =

@@ -106,7 +106,8 @@ enum LineEnd {
 }
 
 fn find_csv_end(text: &[u8], delimiter: u8) -> LineEnd {
-    let (mut is_quoted, mut offset) = (false, 0);
+    let mut is_quoted = false;
+    let mut offset = 0;
     while offset < text.len() {
         match (is_quoted, text[offset]) {
             (false, b'\n') => return LineEnd::At(offset + 1),
@@ -122,9 +123,10 @@ fn find_csv_end(text: &[u8], delimiter: u8) -> LineEnd {
         }
         offset += 1;
     }
-    match is_quoted {
-        true => LineEnd::InString,
-        false => LineEnd::EndOfInput,
+    if is_quoted {
+        LineEnd::InString
+    } else {
+        LineEnd::EndOfInput
     }
 }
 

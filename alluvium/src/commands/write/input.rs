@@ -81,9 +81,10 @@ fn decompress_if_gzip(mut input: Box<dyn Read + Send>) -> io::Result<(Box<dyn Re
     input.by_ref().take(2).read_to_end(&mut start)?;
     let is_gzip = start == [0x1f, 0x8b];
     let full_input = Cursor::new(start).chain(input);
-    let input: Box<dyn Read + Send> = match is_gzip {
-        true => Box::new(flate2::read::MultiGzDecoder::new(full_input)),
-        false => Box::new(full_input),
+    let input: Box<dyn Read + Send> = if is_gzip {
+        Box::new(flate2::read::MultiGzDecoder::new(full_input))
+    } else {
+        Box::new(full_input)
     };
     Ok((input, is_gzip))
 }
@@ -91,7 +92,8 @@ fn decompress_if_gzip(mut input: Box<dyn Read + Send>) -> io::Result<(Box<dyn Re
 /// Reads up to the end of the first line that is neither blank nor a comment, so that a slow pipe
 /// is not waited for. Removes a byte order mark.
 fn read_head(input: impl BufRead) -> io::Result<Vec<u8>> {
-    let (mut input, mut head) = (input.take(MAX_HEAD_BYTES), Vec::new());
+    let mut input = input.take(MAX_HEAD_BYTES);
+    let mut head = Vec::new();
     loop {
         let start = head.len();
         let is_eof = input.read_until(b'\n', &mut head)? == 0;

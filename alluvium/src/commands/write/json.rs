@@ -20,7 +20,8 @@ pub(super) fn read_lines(input: Box<dyn Read + Send>, context: &ReadContext) -> 
     let mut batches = context.batcher(input, Grammar::JsonLines);
     let mut keys = context.infers_tags().then(KeyCheck::default);
     while let Some(batch) = batches.next_batch()? {
-        let (mut body, mut positions) = (Vec::with_capacity(batch.text.len()), Vec::new());
+        let mut body = Vec::with_capacity(batch.text.len());
+        let mut positions = Vec::new();
         for (position, line) in (batch.first_line..).zip(batch.text.split(|byte| *byte == b'\n')) {
             let line = line.trim_ascii();
             if line.is_empty() {
@@ -73,7 +74,8 @@ pub(super) fn read_document(
         "the JSON document is larger than {MAX_DOCUMENT_BYTES} bytes: convert it to one object per \
          line, for example with jq -c '.[]' for an array"
     );
-    let (mut keys, mut records) = (context.infers_tags().then(KeyCheck::default), 0);
+    let mut keys = context.infers_tags().then(KeyCheck::default);
+    let mut records = 0;
     for record in JsonDecoder::split_records(&body) {
         records += 1;
         if let Some(keys) = &mut keys {

@@ -42,7 +42,8 @@ impl KeyCheck {
                 )))?;
             }
         }
-        let (key, record) = (self.hasher.hash_one(key), self.hasher.hash_one(record));
+        let key = self.hasher.hash_one(key);
+        let record = self.hasher.hash_one(record);
         let earlier = self.current.insert(key, record);
         let earlier = earlier.or_else(|| self.previous.get(&key).copied());
         ensure!(

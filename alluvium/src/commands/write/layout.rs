@@ -61,9 +61,10 @@ impl Sample<'_> {
         let time = self.time_column(context.time_column.as_deref());
         let is_inferred = context.infers_tags();
         let is_declared = |column: usize| context.is_declared_tag(&self.names[column]);
-        let inferred = match is_inferred {
-            true => self.infer_tags(time, &is_declared),
-            false => Vec::new(),
+        let inferred = if is_inferred {
+            self.infer_tags(time, &is_declared)
+        } else {
+            Vec::new()
         };
         let tags: Vec<usize> = (0..self.names.len())
             .filter(|column| Some(*column) != time)
@@ -197,7 +198,8 @@ mod tests {
 
     #[test]
     fn leading_text_columns_are_tags_if_every_row_keeps_a_field() {
-        let (x, empty) = (Some("x"), Some(""));
+        let x = Some("x");
+        let empty = Some("");
         assert_eq!(tags(Content::Other, &[[x, x, x]]), [1, 2]);
         assert_eq!(tags(Content::Text, &[[x, x, x]]), [1, 2]);
         assert_eq!(tags(Content::Other, &[[None, x, x]]), [1, 2]);

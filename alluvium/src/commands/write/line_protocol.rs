@@ -29,7 +29,9 @@ pub(super) fn read(input: Box<dyn Read + Send>, context: &ReadContext) -> anyhow
         context.emit(Item::Note(note.to_owned()))?;
     }
     let precision = context.precision.as_deref().unwrap_or("ns");
-    let (mut database, mut policy, mut is_ddl) = (context.database.clone(), String::new(), false);
+    let mut database = context.database.clone();
+    let mut policy = String::new();
+    let mut is_ddl = false;
     let mut batches = context.batcher(input, Grammar::LineProtocol);
     while let Some(batch) = batches.next_batch()? {
         let first_line = batch.text.split(|byte| *byte == b'\n').next();

@@ -124,13 +124,14 @@ pub(crate) async fn run(mut args: WriteArgs) -> anyhow::Result<()> {
     }
     let client = args.server.client()?;
     let mut report = Report::new(&args.files);
-    let mut sink = match args.dry_run {
-        true => Sink::DryRun(Box::default()),
-        false => Sink::Server(Box::new(Sender::new(
+    let mut sink = if args.dry_run {
+        Sink::DryRun(Box::default())
+    } else {
+        Sink::Server(Box::new(Sender::new(
             client.clone(),
             args.gzip,
             args.retry_timeout.0,
-        ))),
+        )))
     };
     let result = super::interruptible(async {
         for path in &args.files {

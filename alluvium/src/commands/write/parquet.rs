@@ -49,7 +49,8 @@ pub(super) fn read(
         .batch_records
         .unwrap_or(BATCH_CELLS.div_ceil(columns));
     let total_rows = metadata.metadata().file_metadata().num_rows().max(1) as f64;
-    let (mut target, mut position) = (None, 1_u64);
+    let mut target = None;
+    let mut position = 1_u64;
     let mut keys = context.infers_tags().then(KeyCheck::default);
     for (index, row_group) in metadata.metadata().row_groups().iter().enumerate() {
         let end = position.saturating_add(row_group.num_rows().max(0) as u64);
@@ -139,9 +140,11 @@ fn check_keys(
         .iter()
         .filter_map(|tag| rows.column_by_name(tag));
     let key_columns: Vec<ArrayRef> = tags.chain([time]).cloned().collect();
-    let (key_rows, whole_rows) = (encode(&key_columns)?, encode(rows.columns())?);
+    let key_rows = encode(&key_columns)?;
+    let whole_rows = encode(rows.columns())?;
     for index in (0..rows.num_rows()).filter(|index| time.is_valid(*index)) {
-        let (key, row) = (key_rows.row(index), whole_rows.row(index));
+        let key = key_rows.row(index);
+        let row = whole_rows.row(index);
         keys.add(position + index as u64, key, row, context)?;
     }
     Ok(())
@@ -154,7 +157,8 @@ fn choose_target(
     table: &str,
     context: &ReadContext,
 ) -> anyhow::Result<Target> {
-    let (mut names, mut contents) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut contents = Vec::new();
     let mut rows: Vec<Row> = vec![Vec::new(); batch.num_rows().min(SAMPLE_ROWS)];
     let options = FormatOptions::default();
     for (field, column) in annotated.fields().iter().zip(batch.columns()) {
@@ -168,10 +172,8 @@ fn choose_target(
             DataType::Timestamp(..) | DataType::Date32 => Content::Timestamp,
             _ => Content::Other,
         });
-        let (nulls, values) = (
-            column.logical_nulls(),
-            ArrayFormatter::try_new(column, &options)?,
-        );
+        let nulls = column.logical_nulls();
+        let values = ArrayFormatter::try_new(column, &options)?;
         for (index, row) in rows.iter_mut().enumerate() {
             let is_valid = nulls.as_ref().is_none_or(|nulls| nulls.is_valid(index));
             row.push(is_valid.then(|| values.value(index).to_string()));
@@ -207,7 +209,8 @@ fn emit_rows(
     let buffer = Vec::with_capacity(rows.get_array_memory_size().min(MAX_BATCH_BYTES));
     let mut writer = StreamWriter::try_new(buffer, &rows.schema())?;
     writer.write(rows)?;
-    let (body, half) = (writer.into_inner()?, rows.num_rows() / 2);
+    let body = writer.into_inner()?;
+    let half = rows.num_rows() / 2;
     if body.len() > MAX_BATCH_BYTES && half > 0 {
         drop(body);
         emit_rows(&rows.slice(0, half), position, target, context)?;

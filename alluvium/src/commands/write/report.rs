@@ -85,7 +85,8 @@ impl Report {
         self.bar.finish_and_clear();
         let seconds = self.started.elapsed().as_secs_f64();
         let rate = self.stored as f64 / seconds.max(1e-3);
-        let (stored, rate) = (self.count(self.stored), self.count(rate as u64));
+        let stored = self.count(self.stored);
+        let rate = self.count(rate as u64);
         let summary = format!("stored {stored} in {seconds:.1} s · {rate}/s");
         let Err(error) = result else {
             self.print(&summary);
@@ -114,7 +115,8 @@ impl Report {
 
     /// Fails if any record was rejected. `others` describes the remaining records.
     fn check_rejections(&self, others: &str) -> anyhow::Result<()> {
-        let (unit, rejected) = (self.unit, self.count(self.rejected));
+        let unit = self.unit;
+        let rejected = self.count(self.rejected);
         let error = match (self.stored, self.rejected) {
             (_, 0) => return Ok(()),
             (0, 1) => ExitError::Failed(format!("the only {unit} was rejected")),

@@ -221,9 +221,10 @@ fn report_rejections(
         let position = batch.positions.of(line.line_number);
         report.print_rejection(position, &line.error_message, &line.original_line);
     }
-    Ok(match rejected.is_partial_write() {
-        true => rejected.count().min(batch.records),
-        false => batch.records,
+    Ok(if rejected.is_partial_write() {
+        rejected.count().min(batch.records)
+    } else {
+        batch.records
     })
 }
 

@@ -128,7 +128,8 @@ impl ErasureController {
         };
         self.clear_memory(&jobs).await?;
         let shards = self.purge_replicas(&jobs, through).await?;
-        let (context, open_shards) = (self.context.clone(), shards.clone());
+        let context = self.context.clone();
+        let open_shards = shards.clone();
         run_blocking(move || purge_directories(&context, &open_shards)).await?;
         if self.has_temporary_files() {
             let reason = "a running query has spill files";
@@ -155,7 +156,8 @@ impl ErasureController {
             if self.cleared_through.fetch_max(*id, Ordering::Relaxed) >= *id {
                 continue;
             }
-            let (listeners, request) = (self.live_listeners(), request.clone());
+            let listeners = self.live_listeners();
+            let request = request.clone();
             let forget = move || {
                 if let Some(devices) = &request.devices {
                     for listener in listeners {
@@ -178,7 +180,9 @@ impl ErasureController {
     /// shards. A replica that fails does not hold up the others.
     async fn purge_replicas(&self, jobs: &[Erasure], through: u64) -> Result<BTreeSet<ShardId>> {
         loop {
-            let (mut shards, mut purges, mut result) = (BTreeSet::new(), Vec::new(), Ok(()));
+            let mut shards = BTreeSet::new();
+            let mut purges = Vec::new();
+            let mut result = Ok(());
             for slot in self.replicas.all() {
                 shards.insert(slot.shard);
                 let key = match slot.replica() {
@@ -259,7 +263,8 @@ fn predicate(request: &ErasureRequest, shard: ShardId) -> DeletePredicate {
 /// Deletes what rebuilt replicas have set aside. Fails while a directory of a shard other than
 /// `open_shards` remains, such as that of a removed replica, which `controller::replicas` deletes.
 fn purge_directories(context: &NodeContext, open_shards: &BTreeSet<ShardId>) -> Result<()> {
-    let (fs, root) = (&context.options.fs, context.options.data_dir.join("shards"));
+    let fs = &context.options.fs;
+    let root = context.options.data_dir.join("shards");
     let failed = |operation, error| storage::Error::io(operation, &root, error);
     for dir in fs.list(&root).map_err(|e| failed("list", e))? {
         let Some(shard) = parse_shard_dir(&dir) else {

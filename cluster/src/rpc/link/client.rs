@@ -215,7 +215,8 @@ impl LinkDriver {
         let request = Request::post(LINK_PATH)
             .body(link.clone().request_body())
             .expect("internal paths are valid URIs");
-        let (client, guard) = (peers.clone(), CloseOnDrop(link.clone()));
+        let client = peers.clone();
+        let guard = CloseOnDrop(link.clone());
         let task = peers.runtime().spawn(async move {
             let response = client.send(node, class, request).await;
             // The client owns this task.

@@ -110,7 +110,8 @@ impl FrameHeader {
             3 => FrameKind::Error,
             _ => return Err(malformed("unknown kind")),
         };
-        let (path_bytes, body_bytes) = (usize::from(bytes.get_u8()), bytes.get_u32_le() as usize);
+        let path_bytes = usize::from(bytes.get_u8());
+        let body_bytes = bytes.get_u32_le() as usize;
         if body_bytes > MAX_BODY_BYTES {
             return Err(malformed("the body is too large"));
         }
@@ -247,7 +248,8 @@ mod tests {
         let encoded = batch.into_chunks().concat();
         assert_eq!(encoded.len(), bytes);
         for chunk_bytes in (1..40).chain([bytes]) {
-            let (mut decoder, mut decoded) = (FrameDecoder::default(), Vec::new());
+            let mut decoder = FrameDecoder::default();
+            let mut decoded = Vec::new();
             for chunk in encoded.chunks(chunk_bytes) {
                 let mut chunk = Bytes::copy_from_slice(chunk);
                 decoded.extend(std::iter::from_fn(|| decoder.decode(&mut chunk).unwrap()));

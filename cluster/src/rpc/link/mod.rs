@@ -66,18 +66,21 @@ mod tests {
             hanging: watch::Sender::new(()),
             closed: watch::Sender::new(false),
         };
-        let (started, hanging) = (server.started.clone(), server.hanging.clone());
+        let started = server.started.clone();
+        let hanging = server.hanging.clone();
         let echo = move |path: String, body: Bytes| {
-            let (started, hanging) = (started.clone(), hanging.clone());
+            let started = started.clone();
+            let hanging = hanging.clone();
             async move {
                 started.lock().push(path.clone());
                 if path == "/hang" {
                     let _receiver = hanging.subscribe();
                     std::future::pending::<()>().await;
                 }
-                match path == "/fail" {
-                    true => Err(Error::ShuttingDown),
-                    false => Ok(body),
+                if path == "/fail" {
+                    Err(Error::ShuttingDown)
+                } else {
+                    Ok(body)
                 }
             }
             .boxed()

@@ -128,11 +128,12 @@ impl SystemTables {
                 queries.extend(client::list_queries(&self.cluster).await);
                 // A restricted token sees only the text of its own queries, because other queries
                 // may name other databases.
-                let redact = |query: QueryInfo| match query_ctx.only_database.is_none()
-                    || query.was_issued_by(&query_ctx.access)
-                {
-                    true => query,
-                    false => query.redacted(),
+                let redact = |query: QueryInfo| {
+                    if query_ctx.only_database.is_none() || query.was_issued_by(&query_ctx.access) {
+                        query
+                    } else {
+                        query.redacted()
+                    }
                 };
                 for (_, queries) in &mut queries {
                     let visible = std::mem::take(queries)

@@ -189,9 +189,12 @@ pub(crate) fn files(files: &[(ShardId, FileMeta)], catalog: &Catalog, cluster_id
         ),
         (
             "tier",
-            strings(files.iter().map(|(_, f)| match f.is_tiered() {
-                true => "object_store",
-                false => "local",
+            strings(files.iter().map(|(_, f)| {
+                if f.is_tiered() {
+                    "object_store"
+                } else {
+                    "local"
+                }
             })),
         ),
     ]

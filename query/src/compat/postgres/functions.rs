@@ -293,7 +293,9 @@ fn quote_ident(name: &Expr) -> Expr {
 /// Splits a qualified name into its parts and removes their quotes. Case is preserved, as in all of
 /// alluvium's names.
 fn parse_ident(name: &str) -> Vec<String> {
-    let (mut parts, mut part, mut is_quoted) = (Vec::new(), String::new(), false);
+    let mut parts = Vec::new();
+    let mut part = String::new();
+    let mut is_quoted = false;
     let mut characters = name.chars().peekable();
     while let Some(character) = characters.next() {
         match character {

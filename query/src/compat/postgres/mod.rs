@@ -168,7 +168,8 @@ fn name_columns(select: &mut Select, should_name: impl Fn(&Expr) -> bool) {
 
 /// Returns the name of each column `t.c` that `t.*` selects again, as in DBeaver's queries.
 fn columns_beside_their_wildcard(select: &Select) -> HashSet<String> {
-    let (mut tables, mut columns) = (HashSet::new(), Vec::new());
+    let mut tables = HashSet::new();
+    let mut columns = Vec::new();
     for item in &select.projection {
         match item {
             SelectItem::QualifiedWildcard(
@@ -201,9 +202,10 @@ fn item_name(item: &SelectItem) -> String {
 }
 
 fn unique_name(name: String, position: usize, used: &mut HashSet<String>) -> Ident {
-    match used.insert(name.clone()) {
-        true => Ident::with_quote('"', name),
-        false => Ident::with_quote('"', format!("{name}_{}", position + 1)),
+    if used.insert(name.clone()) {
+        Ident::with_quote('"', name)
+    } else {
+        Ident::with_quote('"', format!("{name}_{}", position + 1))
     }
 }
 

@@ -74,9 +74,10 @@ impl VisitorMut for Resolver {
 
     fn post_visit_query(&mut self, query: &mut Query) -> ControlFlow<()> {
         let mut removed = Vec::new();
-        match prune_body(&mut query.body, &mut removed) {
-            true => query.order_by = None,
-            false => replace_with_null(&mut query.order_by, &removed),
+        if prune_body(&mut query.body, &mut removed) {
+            query.order_by = None;
+        } else {
+            replace_with_null(&mut query.order_by, &removed)
         }
         ControlFlow::Continue(())
     }
@@ -231,7 +232,8 @@ fn prune_body(body: &mut SetExpr, removed: &mut Vec<String>) -> bool {
 /// Replaces a `SELECT` without input rows with `SELECT NULL AS name, … WHERE false`, or with the
 /// single row that its aggregates return.
 fn replace_select(select: &mut Select) {
-    let (mut used, mut has_aggregate) = (HashSet::new(), false);
+    let mut used = HashSet::new();
+    let mut has_aggregate = false;
     for (position, item) in select.projection.iter_mut().enumerate() {
         let function = match &*item {
             SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. } => {
@@ -243,9 +245,10 @@ fn replace_select(select: &mut Select) {
         has_aggregate |= is_count || contains(NULL_AGGREGATES, &function);
         *item = SelectItem::ExprWithAlias {
             alias: unique_name(item_name(item), position, &mut used),
-            expr: Expr::value(match is_count {
-                true => Value::Number("0".to_owned(), false),
-                false => Value::Null,
+            expr: Expr::value(if is_count {
+                Value::Number("0".to_owned(), false)
+            } else {
+                Value::Null
             }),
         };
     }

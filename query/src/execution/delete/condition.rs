@@ -53,9 +53,10 @@ pub(super) fn of_plan(mut plan: &LogicalPlan, table: &TableSchema) -> Option<Con
 }
 
 fn constant(value: bool) -> Condition {
-    match value {
-        true => Condition::And(Vec::new()),
-        false => Condition::Or(Vec::new()),
+    if value {
+        Condition::And(Vec::new())
+    } else {
+        Condition::Or(Vec::new())
     }
 }
 
@@ -76,16 +77,18 @@ fn rows_where(expr: &Expr, truth: bool, table: &TableSchema) -> Option<Condition
                 .into_iter()
                 .map(|part| rows_where(part, truth, table))
                 .collect::<Option<_>>()?;
-            return Some(match (*op == Operator::And) == truth {
-                true => Condition::And(parts),
-                false => Condition::Or(parts),
+            return Some(if (*op == Operator::And) == truth {
+                Condition::And(parts)
+            } else {
+                Condition::Or(parts)
             });
         }
         Expr::IsNull(tag) | Expr::IsNotNull(tag) => {
             let absent = absent(tag_position(tag, table)?);
-            return Some(match matches!(expr, Expr::IsNull(_)) == truth {
-                true => absent,
-                false => Condition::Not(Box::new(absent)),
+            return Some(if matches!(expr, Expr::IsNull(_)) == truth {
+                absent
+            } else {
+                Condition::Not(Box::new(absent))
             });
         }
         Expr::BinaryExpr(BinaryExpr { left, op, right }) => comparison(left, *op, right, table)
@@ -190,7 +193,8 @@ fn comparison(column: &Expr, op: Operator, value: &Expr, table: &TableSchema) ->
         };
         return Some(Test::new(passes, None));
     }
-    let (position, text) = (tag_position(column, table)?, as_string(value)?);
+    let position = tag_position(column, table)?;
+    let text = as_string(value)?;
     let (start, end) = match op {
         Operator::Lt => (Unbounded, Excluded(text)),
         Operator::LtEq => (Unbounded, Included(text)),
@@ -224,7 +228,8 @@ fn like_regex(like: &Like) -> Option<String> {
         return None;
     }
     let pattern = as_string(as_literal(&like.pattern)?)?;
-    let (mut expression, mut characters) = ("(?s)^".to_owned(), pattern.chars());
+    let mut expression = "(?s)^".to_owned();
+    let mut characters = pattern.chars();
     while let Some(character) = characters.next() {
         expression += &match character {
             '%' => ".*".to_owned(),

@@ -134,7 +134,8 @@ impl QueryExecution {
             }
         }
 
-        let (table, id) = (selection.table, self.delete_id(selection.table));
+        let table = selection.table;
+        let id = self.delete_id(selection.table);
         // A delete flushes the memtables, so skip one that can have no effect, even on a retry.
         if rows > 0 || id.is_some() || !table.views.is_empty() {
             let predicate = DeletePredicate {
@@ -194,7 +195,8 @@ impl QueryExecution {
         let mut plain = selection.conjuncts.clone();
         plain.retain(terms::is_plain);
         let rows = selection.filtered(&plain)?;
-        let (mut starts, mut ends) = (vec![rows.clone()], vec![rows]);
+        let mut starts = vec![rows.clone()];
+        let mut ends = vec![rows];
         plain.retain(terms::selects_an_interval);
         let frozen = selection.in_views(&query_ctx.catalog)?;
         for (mut buckets, view) in frozen.into_iter().zip(&selection.table.views) {
@@ -261,7 +263,8 @@ impl QueryExecution {
         selection: &Selection<'_>,
         conjuncts: &[Expr],
     ) -> Result<Option<Condition>> {
-        let (session, plan) = (&selection.session, selection.filtered(conjuncts)?);
+        let session = &selection.session;
+        let plan = selection.filtered(conjuncts)?;
         // This inlines scalar subqueries. The optimizer then folds constants such as `now()`.
         let (plan, ..) = Box::pin(self.physical_plan(query_ctx, session, plan)).await?;
         let optimized = session.optimize(&plan)?;
@@ -275,7 +278,8 @@ impl QueryExecution {
         selection: &Selection<'_>,
         matches: &mut Matches,
     ) -> Result<u64> {
-        let (table, session) = (selection.table, &selection.session);
+        let table = selection.table;
+        let session = &selection.session;
         let limit = self.executor.options.max_delete_rows;
         let filtered = selection.filtered(&selection.conjuncts)?;
         let query = matches.query(filtered, table, session, limit)?;

@@ -22,7 +22,8 @@ pub(super) fn convert_batch(batch: &RecordBatch, columns: &[ColumnDef]) -> Resul
     let mut converted = Vec::with_capacity(columns.len());
     for (values, column) in batch.columns().iter().zip(columns) {
         let invalid = |reason: String| {
-            let (name, type_name) = (&column.name, column.role.name());
+            let name = &column.name;
+            let type_name = column.role.name();
             Error::sql(format!(
                 "invalid value for column '{name}' of type {type_name}: {reason}"
             ))
@@ -59,7 +60,8 @@ pub(super) fn remove_empty_rows(batch: &RecordBatch, columns: &[ColumnDef]) -> R
 
 /// Returns `None` if values of this type cannot be assigned to the column.
 fn convert(values: &ArrayRef, role: Role) -> Result<Option<ArrayRef>, ArrowError> {
-    let (source, target) = (values.data_type(), role.data_type());
+    let source = values.data_type();
+    let target = role.data_type();
     let converted = match (source, role) {
         (DataType::Dictionary(_, plain), _) => return convert(&cast(values, plain)?, role),
         // Only the cast from seconds checks for overflow.

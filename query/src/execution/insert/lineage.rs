@@ -30,9 +30,10 @@ pub(in crate::execution) fn reads_table(plan: &LogicalPlan, id: TableId) -> bool
             .map_or(table.id, |source| source.id)
     };
     let search = plan.apply_with_subqueries(|node| {
-        Ok(match with_table(node, source_id) == Some(id) {
-            true => TreeNodeRecursion::Stop,
-            false => TreeNodeRecursion::Continue,
+        Ok(if with_table(node, source_id) == Some(id) {
+            TreeNodeRecursion::Stop
+        } else {
+            TreeNodeRecursion::Continue
         })
     });
     !matches!(search, Ok(TreeNodeRecursion::Continue))

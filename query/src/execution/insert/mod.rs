@@ -132,9 +132,12 @@ impl QueryExecution {
         let table = insert.table.table.as_str();
         let schema = query_ctx.catalog.database(database);
         let existing = schema.and_then(|schema| schema.tables.get(table));
-        let already_exists = |if_not_exists: bool| match if_not_exists {
-            true => Ok(0),
-            false => Err(Error::table_exists(table)),
+        let already_exists = |if_not_exists: bool| {
+            if if_not_exists {
+                Ok(0)
+            } else {
+                Err(Error::table_exists(table))
+            }
         };
         if let Destination::New { if_not_exists } = insert.destination {
             self.ensure_fresh_catalog(query_ctx).await?;

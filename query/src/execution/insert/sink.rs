@@ -87,7 +87,8 @@ impl<'a> Sink<'a> {
     pub(super) async fn write(&mut self, mut batches: Vec<RecordBatch>) -> Result<()> {
         batches.reverse();
         while let Some(batch) = batches.pop() {
-            let (rows, half) = (batch.num_rows(), batch.num_rows() / 2);
+            let rows = batch.num_rows();
+            let half = batch.num_rows() / 2;
             match self.write_with_backoff(&batch).await {
                 Ok(()) => {
                     self.rows += rows as u64;
@@ -103,7 +104,8 @@ impl<'a> Sink<'a> {
     }
 
     async fn write_with_backoff(&self, batch: &RecordBatch) -> Result<(), WriteError> {
-        let (started, mut delay) = (Instant::now(), MIN_RETRY_DELAY);
+        let started = Instant::now();
+        let mut delay = MIN_RETRY_DELAY;
         loop {
             let before = self.side_effects.get();
             self.side_effects.set(Progress::Rows(self.rows));

@@ -47,7 +47,9 @@ impl SourceRows {
 
     /// Returns the next rows. The last batch may be empty.
     pub(super) async fn next_batch(&mut self) -> Result<RecordBatch> {
-        let (mut batches, mut rows, mut bytes) = (Vec::new(), 0, 0);
+        let mut batches = Vec::new();
+        let mut rows = 0;
+        let mut bytes = 0;
         while rows < BATCH_ROWS
             && bytes < MAX_BATCH_BYTES
             && let Some(batch) = self.batches.try_next().await?

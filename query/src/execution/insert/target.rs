@@ -56,7 +56,8 @@ impl Candidates {
     /// Returns the target of each column of a query with `schema`. As in PostgreSQL, a query may
     /// omit the last columns unless they are listed.
     pub(super) fn resolve(self, schema: &Schema) -> Result<Vec<ColumnDef>> {
-        let (given, expected) = (schema.fields().len(), self.columns.len());
+        let given = schema.fields().len();
+        let expected = self.columns.len();
         if given > expected || (given < expected && self.wildcard.is_none()) {
             return Err(Error::sql(format!(
                 "INSERT has {given} values per row, but {expected} target columns: list one \
@@ -181,13 +182,17 @@ pub(super) fn assigned_parameters(query: &LogicalPlan, columns: &[ColumnDef]) ->
 pub(super) fn new_columns(schema: &Schema, from_tags: &[bool]) -> Result<Vec<ColumnDef>> {
     let mut columns = Vec::new();
     for (field, &is_from_tags) in schema.fields().iter().zip(from_tags) {
-        let (name, data_type) = (field.name().clone(), field.data_type());
+        let name = field.name().clone();
+        let data_type = field.data_type();
         let role = match data_type {
             DataType::Timestamp(..) | DataType::Date32 | DataType::Date64 => Role::Time,
-            DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View => match is_from_tags {
-                true => Role::Tag,
-                false => Role::Field(ColumnType::Str),
-            },
+            DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View => {
+                if is_from_tags {
+                    Role::Tag
+                } else {
+                    Role::Field(ColumnType::Str)
+                }
+            }
             DataType::Boolean => Role::Field(ColumnType::Bool),
             _ if data_type.is_signed_integer() => Role::Field(ColumnType::I64),
             _ if data_type.is_unsigned_integer() => Role::Field(ColumnType::U64),

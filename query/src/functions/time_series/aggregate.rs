@@ -171,12 +171,13 @@ impl AggregateUDFImpl for TimeSeriesUdaf {
             let name = format_state_name(args.name, name);
             Arc::new(Field::new(name, data_type, true))
         };
-        Ok(match self.is_selector() {
-            true => vec![
+        Ok(if self.is_selector() {
+            vec![
                 field("value", args.return_field.data_type().clone()),
                 field("time", DataType::Timestamp(TimeUnit::Nanosecond, None)),
-            ],
-            false => vec![field("points", DataType::LargeBinary)],
+            ]
+        } else {
+            vec![field("points", DataType::LargeBinary)]
         })
     }
 

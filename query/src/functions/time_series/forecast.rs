@@ -142,11 +142,13 @@ fn median_spacing(points: &[(i64, f64)]) -> u64 {
 
 /// Interpolates the points linearly at times that are `spacing` apart and end with the last point.
 fn resample(points: &[(i64, f64)], spacing: u64) -> Vec<f64> {
-    let (first, last) = (points[0].0, points[points.len() - 1].0);
+    let first = points[0].0;
+    let last = points[points.len() - 1].0;
     let steps = (last.abs_diff(first) / spacing).min(MAX_POINTS as u64 - 1);
     let value_at = |time: i64| {
         let next = points.partition_point(|point| point.0 < time).max(1);
-        let ((from, low), (to, high)) = (points[next - 1], points[next]);
+        let (from, low) = points[next - 1];
+        let (to, high) = points[next];
         low + (high - low) * (time.abs_diff(from) as f64 / to.abs_diff(from) as f64)
     };
     (0..=steps)

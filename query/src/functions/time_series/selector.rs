@@ -73,7 +73,8 @@ impl Aggregation for Selector {
         let values = self.converter.convert_columns(&arguments[..1])?;
         let times = arguments[1].as_primitive::<TimestampNanosecondType>();
         for (row, group) in rows {
-            let (time, value) = (times.value(row), values.row(row).data());
+            let time = times.value(row);
+            let value = values.row(row).data();
             groups.modify(group, |selected| {
                 let is_preferred = selected.time.is_none_or(|selected_time| {
                     (time, value).cmp(&(selected_time, &selected.value[..])) == self.preference

@@ -51,13 +51,17 @@ pub(super) enum Statistic {
 impl Statistic {
     /// Computes the statistic of sorted points. Returns `None` if it is undefined.
     fn compute(self, points: &[Point], encoding: SortKeyEncoding) -> Option<f64> {
-        let (first, last) = (*points.first()?, *points.last()?);
+        let first = *points.first()?;
+        let last = *points.last()?;
         let value = |point: Point| encoding.decode(point.key);
         let elapsed = |from: Point, to: Point| to.time.abs_diff(from.time) as f64;
-        let growth = |from: Point, to: Point| match to.key < from.key {
-            // The counter was reset to zero.
-            true => value(to),
-            false => encoding.difference(from.key, to.key),
+        let growth = |from: Point, to: Point| {
+            if to.key < from.key {
+                // The counter was reset to zero.
+                value(to)
+            } else {
+                encoding.difference(from.key, to.key)
+            }
         };
         let trapezoid =
             |from: Point, to: Point| value(from).midpoint(value(to)) * elapsed(from, to);
@@ -118,7 +122,8 @@ impl Aggregation for SeriesAggregation {
         let keys = self.encoding.encode(arguments[0].as_ref())?;
         let times = arguments[1].as_primitive::<TimestampNanosecondType>();
         for (row, group) in rows {
-            let (time, key) = (times.value(row), keys.value(row));
+            let time = times.value(row);
+            let key = keys.value(row);
             groups.modify(group, |points| self.add(points, Point { time, key }));
         }
         Ok(())

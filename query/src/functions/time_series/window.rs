@@ -115,7 +115,8 @@ struct SessionNumber {
 impl PartitionEvaluator for SessionNumber {
     fn evaluate_all(&mut self, values: &[ArrayRef], _rows: usize) -> Result<ArrayRef> {
         let times = values[0].as_primitive::<TimestampNanosecondType>();
-        let (mut number, mut previous) = (1i64, None::<i64>);
+        let mut number = 1i64;
+        let mut previous = None::<i64>;
         let numbers = times.iter().map(|time| {
             if let (Some(time), Some(previous)) = (time, previous) {
                 number += i64::from(time.abs_diff(previous) > self.gap);
@@ -169,9 +170,10 @@ impl PartitionEvaluator for AnomalyScore {
             *value = (*value - center).abs();
         }
         // In a frame without deviation, the median scores 0 and any other value infinity.
-        let score = match current == center {
-            true => 0.0,
-            false => (current - center).abs() / (MADS_PER_SIGMA * median(&mut self.frame)),
+        let score = if current == center {
+            0.0
+        } else {
+            (current - center).abs() / (MADS_PER_SIGMA * median(&mut self.frame))
         };
         Ok(ScalarValue::Float64(Some(score)))
     }

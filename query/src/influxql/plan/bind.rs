@@ -164,7 +164,8 @@ impl Binder<'_> {
             call.transforms.push(transform);
             return Ok(call);
         }
-        let (mut aggregate, mut argument) = (Aggregate::parse(name, options)?, arguments.first());
+        let mut aggregate = Aggregate::parse(name, options)?;
+        let mut argument = arguments.first();
         if let Some(Expr::Call(inner_name, inner_arguments)) = argument
             && (name, inner_name.as_str(), inner_arguments.len()) == ("count", "distinct", 1)
         {

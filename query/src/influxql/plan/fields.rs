@@ -103,7 +103,8 @@ pub(super) fn column_names(fields: &[Field]) -> Vec<String> {
     let mut names = Vec::new();
     for field in fields {
         let base = field_name(field);
-        let (mut name, mut suffix) = (base.clone(), 0);
+        let mut name = base.clone();
+        let mut suffix = 0;
         while field.alias.is_none() && !taken.insert(name.clone()) {
             suffix += 1;
             name = format!("{base}_{suffix}");

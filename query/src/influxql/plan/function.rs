@@ -101,9 +101,10 @@ impl Aggregate {
             }
             _ => return Err(unsupported_function(name)),
         };
-        match options.is_empty() {
-            true => Ok(aggregate),
-            false => Err(invalid_arguments(name, "field)")),
+        if options.is_empty() {
+            Ok(aggregate)
+        } else {
+            Err(invalid_arguments(name, "field)"))
         }
     }
 

@@ -55,19 +55,21 @@ impl Grid {
     /// Fails if `range` has too many buckets to fill.
     pub(crate) fn check_size(&self, range: TimeRange) -> Result<()> {
         let count = range.end.saturating_sub(range.start) / self.width;
-        match count > MAX_BUCKETS {
-            true => Err(Error::sql(format!(
+        if count > MAX_BUCKETS {
+            Err(Error::sql(format!(
                 "max-select-buckets limit exceeded: the time range has {count} buckets, the \
                  limit is {MAX_BUCKETS}; widen GROUP BY time(), narrow the range or use fill(none)"
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 
     /// Returns the starts of the buckets that overlap `range`, in ascending order.
     pub(crate) fn buckets(&self, range: TimeRange) -> Result<Vec<i64>> {
         self.check_size(range)?;
-        let (first, last) = (self.bucket(range.start), self.bucket(range.end));
+        let first = self.bucket(range.start);
+        let last = self.bucket(range.end);
         let all = std::iter::successors(Some(first), |start| self.next_bucket(*start));
         Ok(all.take_while(|start| *start <= last).collect())
     }
@@ -94,9 +96,10 @@ impl Grid {
             if utc_offset(start) != utc_offset(next) {
                 while next - start > 1 {
                     let middle = start + (next - start) / 2;
-                    match utc_offset(middle) == utc_offset(start) {
-                        true => start = middle,
-                        false => next = middle,
+                    if utc_offset(middle) == utc_offset(start) {
+                        start = middle;
+                    } else {
+                        next = middle;
                     }
                 }
                 transitions.push(next);

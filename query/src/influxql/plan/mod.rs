@@ -86,18 +86,20 @@ impl Timeline {
     pub(super) fn extended_range(&self, lookback: i64) -> TimeRange {
         let margin = self.grid.map_or(0, |g| g.width.saturating_mul(lookback));
         let TimeRange { mut start, mut end } = self.range;
-        match self.is_descending {
-            true => end = end.saturating_add(margin),
-            false => start = start.saturating_sub(margin),
+        if self.is_descending {
+            end = end.saturating_add(margin);
+        } else {
+            start = start.saturating_sub(margin);
         }
         TimeRange { start, end }
     }
 
     /// Orders two times as they appear in the result.
     pub(super) fn order(&self, left: i64, right: i64) -> std::cmp::Ordering {
-        match self.is_descending {
-            true => right.cmp(&left),
-            false => left.cmp(&right),
+        if self.is_descending {
+            right.cmp(&left)
+        } else {
+            left.cmp(&right)
         }
     }
 }
@@ -176,7 +178,8 @@ impl<'a> Planner<'a> {
         tags.extend(outer.iter().flat_map(|outer| outer.tags.iter().cloned()));
 
         let mut columns = SourceColumns::default();
-        let (mut tables, mut subqueries) = (Vec::new(), Vec::new());
+        let mut tables = Vec::new();
+        let mut subqueries = Vec::new();
         match &select.sources {
             Sources::Measurements(measurements) => {
                 tables = self.scope.tables(self.catalog, measurements)?;
@@ -232,12 +235,11 @@ impl<'a> Planner<'a> {
             returns_inputs: false,
         };
         let (outputs, result_columns) = bind_fields(select, &grouped, &mut binder)?;
-        let source = match binder.reads_subqueries {
-            true => {
-                let condition = condition.map(|c| binder.condition(&c)).transpose()?;
-                Source::Subqueries(subqueries, condition)
-            }
-            false => Source::Tables(tables, condition),
+        let source = if binder.reads_subqueries {
+            let condition = condition.map(|c| binder.condition(&c)).transpose()?;
+            Source::Subqueries(subqueries, condition)
+        } else {
+            Source::Tables(tables, condition)
         };
         let time_field = select.fields.iter().find(|field| field.expr.is_time());
         let time_name = time_field.and_then(|field| field.alias.as_deref());
@@ -286,7 +288,8 @@ fn dimensions(
     select: &Select,
     times: &TimeEvaluator,
 ) -> Result<(BTreeSet<Arc<str>>, Option<Grid>)> {
-    let (mut tags, mut grid) = (BTreeSet::new(), None);
+    let mut tags = BTreeSet::new();
+    let mut grid = None;
     let invalid = || {
         Error::sql(
             "invalid GROUP BY: list tags, *, regular expressions and at most one \
@@ -368,7 +371,8 @@ fn bind_fields(
         return Err(Error::sql("at least 1 non-time field must be queried"));
     }
     let expanded = fields::expand(&select.fields, binder.source, grouped)?;
-    let (mut outputs, mut columns) = (Vec::new(), Vec::new());
+    let mut outputs = Vec::new();
+    let mut columns = Vec::new();
     for (field, name) in expanded.iter().zip(fields::column_names(&expanded)) {
         let (output, kind) = binder.output(&field.expr)?;
         if !field.expr.any(&|expr| matches!(expr, Expr::Column(..))) {
@@ -389,9 +393,10 @@ fn default_time(binder: &Binder<'_>, range: TimeRange) -> i64 {
         matches!(call.aggregate, Some(Aggregate::Integral(_)))
             && binder.inputs[call.input].kind == Some(Kind::Float)
     };
-    match range.start == i64::MIN || binder.calls.iter().all(is_float_integral) {
-        true => 0,
-        false => range.start,
+    if range.start == i64::MIN || binder.calls.iter().all(is_float_integral) {
+        0
+    } else {
+        range.start
     }
 }
 

@@ -68,7 +68,8 @@ impl Scope {
                     },
                 });
             };
-            let (matcher, stored) = (&measurement.name, &database.tables);
+            let matcher = &measurement.name;
+            let stored = &database.tables;
             let found: Vec<&Arc<TableSchema>> = if matcher.is_list() {
                 let names = matcher.listed.iter();
                 names.filter_map(|name| stored.get(name.as_str())).collect()

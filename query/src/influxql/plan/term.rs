@@ -32,10 +32,12 @@ impl Term {
                 Value::Boolean(value.as_str().is_some_and(matches))
             }
             Term::Binary(operator, left, right) => {
-                let (left, right) = (left.evaluate(inputs, calls), right.evaluate(inputs, calls));
-                match operator.is_arithmetic() {
-                    true => left.calculate(*operator, &right),
-                    false => Value::Boolean(holds(*operator, &left, &right)),
+                let left = left.evaluate(inputs, calls);
+                let right = right.evaluate(inputs, calls);
+                if operator.is_arithmetic() {
+                    left.calculate(*operator, &right)
+                } else {
+                    Value::Boolean(holds(*operator, &left, &right))
                 }
             }
         }

@@ -51,7 +51,9 @@ impl TimeEvaluator {
         let Some(Expr::Binary(operator, left, right)) = condition else {
             return Ok((condition.cloned(), TimeRange::ALL));
         };
-        let (operator, left, right) = (*operator, &**left, &**right);
+        let operator = *operator;
+        let left = &**left;
+        let right = &**right;
         if matches!(operator, Operator::And | Operator::Or) {
             let (left, left_range) = self.split(Some(left))?;
             let (right, right_range) = self.split(Some(right))?;
@@ -107,7 +109,8 @@ impl TimeEvaluator {
             Expr::Binary(operator, left, right) => {
                 let is_fraction = |expr: &Expr| matches!(expr, Expr::Literal(Value::Float(_)));
                 let has_fraction = is_fraction(left) || is_fraction(right);
-                let (left, right) = (self.nanoseconds(left)?, self.nanoseconds(right)?);
+                let left = self.nanoseconds(left)?;
+                let right = self.nanoseconds(right)?;
                 match operator {
                     Operator::Add => left.checked_add(right),
                     Operator::Subtract => left.checked_sub(right),

@@ -48,11 +48,13 @@ impl SeriesEvaluator {
                 .filter_map(|row| self.project(plan, row, Vec::new()))
                 .collect());
         }
-        let (is_aggregated, read_range) = (plan.aggregates_in_sql(), plan.read_range());
+        let is_aggregated = plan.aggregates_in_sql();
+        let read_range = plan.read_range();
         for (index, (call, reducer)) in plan.calls.iter().zip(&mut self.reducers).enumerate() {
-            let (value_index, first_input) = match is_aggregated {
-                true => (index, plan.calls.len()),
-                false => (call.input, 0),
+            let (value_index, first_input) = if is_aggregated {
+                (index, plan.calls.len())
+            } else {
+                (call.input, 0)
             };
             // Rows that were read for the lookback of another call are not part of this one.
             let range = plan.timeline.read_range(call.lookback);
@@ -96,7 +98,8 @@ impl SeriesEvaluator {
             let Some(time) = times.min_by(|left, right| plan.timeline.order(*left, *right)) else {
                 break;
             };
-            let (mut inputs, mut calls) = (Vec::new(), Vec::with_capacity(columns.len()));
+            let mut inputs = Vec::new();
+            let mut calls = Vec::with_capacity(columns.len());
             for column in &mut columns {
                 match column.next_if(|point| point.time == time) {
                     Some(point) => {
@@ -177,9 +180,10 @@ fn replace_nulls(
         Fill::Previous => {
             previous.resize(values.len(), Value::Null);
             for (value, previous) in values.iter_mut().zip(previous) {
-                match value.is_null() {
-                    true => *value = previous.clone(),
-                    false => *previous = value.clone(),
+                if value.is_null() {
+                    *value = previous.clone();
+                } else {
+                    *previous = value.clone();
                 }
             }
         }

@@ -125,9 +125,10 @@ impl Cursor {
         for (key, mut rows) in merged {
             if self.pager.admits(self.plan.series, &key) {
                 rows.sort_by(|left, right| timeline.order(left.time, right.time));
-                match timeline.is_descending {
-                    true => self.input.push_front(Series { key, rows }),
-                    false => self.input.push_back(Series { key, rows }),
+                if timeline.is_descending {
+                    self.input.push_front(Series { key, rows })
+                } else {
+                    self.input.push_back(Series { key, rows })
                 }
             }
         }
@@ -157,9 +158,10 @@ impl Cursor {
                 return Ok(None);
             }
             self.opened += 1;
-            let index = match self.plan.timeline.is_descending {
-                true => count - self.opened,
-                false => self.opened - 1,
+            let index = if self.plan.timeline.is_descending {
+                count - self.opened
+            } else {
+                self.opened - 1
             };
             self.reader = open(&self.plan, index, context).await?;
         }

@@ -117,9 +117,10 @@ impl Reducer {
         let Some(previous) = self.previous.replace(current).filter(|p| p.0 != current.0) else {
             return Ok(());
         };
-        let ((start, start_value), (end, end_value)) = match previous.0 < current.0 {
-            true => (previous, current),
-            false => (current, previous),
+        let ((start, start_value), (end, end_value)) = if previous.0 < current.0 {
+            (previous, current)
+        } else {
+            (current, previous)
         };
         let slope = (end_value - start_value) / end.abs_diff(start) as f64;
         let value_at = |time: i64| start_value + slope * time.abs_diff(start) as f64;
@@ -187,7 +188,8 @@ fn keep_distinct(points: &mut Vec<Point>) {
 /// Keeps the points that a selector picks. Ties are resolved as in InfluxDB.
 fn select(selector: &Aggregate, points: &mut Vec<Point>) {
     points.sort_by(|left, right| {
-        let (time, value) = (left.time.cmp(&right.time), by_value(left, right));
+        let time = left.time.cmp(&right.time);
+        let value = by_value(left, right);
         match selector {
             Aggregate::First => time.then(value.reverse()),
             Aggregate::Last => time.then(value).reverse(),
@@ -239,7 +241,8 @@ fn summarize(aggregate: &Aggregate, mut points: Vec<Point>) -> Value {
         }
         Aggregate::Median => {
             sort_by_value(&mut points);
-            let (low, high) = (number(&points[(count - 1) / 2]), number(&points[count / 2]));
+            let low = number(&points[(count - 1) / 2]);
+            let high = number(&points[count / 2]);
             Value::Float(low + (high - low) / 2.0)
         }
         Aggregate::Spread => {

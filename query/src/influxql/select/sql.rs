@@ -39,9 +39,12 @@ pub(crate) fn table_query(
         .map(|input| column(table, &input.name, input.kind?))
         .collect();
     // A row is a point only if it has one of these columns.
-    let is_required = |index: usize| match plan.calls.is_empty() {
-        true => plan.inputs[index].kind != Some(Kind::Tag),
-        false => plan.calls.iter().any(|call| call.input == index),
+    let is_required = |index: usize| {
+        if plan.calls.is_empty() {
+            plan.inputs[index].kind != Some(Kind::Tag)
+        } else {
+            plan.calls.iter().any(|call| call.input == index)
+        }
     };
     let required: Vec<&String> = (0..inputs.len())
         .filter(|index| is_required(*index))
@@ -166,24 +169,27 @@ fn bucket(grid: &Grid, range: TimeRange) -> String {
     }
     // Before 1970, the offset of 1970 applies.
     let earliest = regular_from(start.max(0));
-    match cases.is_empty() {
-        true => earliest,
-        false => format!("CASE{cases} ELSE {earliest} END"),
+    if cases.is_empty() {
+        earliest
+    } else {
+        format!("CASE{cases} ELSE {earliest} END")
     }
 }
 
 /// Returns the columns that follow the group keys. Each call is null where it has no points.
 fn aggregates(plan: &Plan, inputs: &[Option<String>]) -> Vec<Option<String>> {
-    let (mut columns, read_range) = (Vec::new(), plan.read_range());
+    let mut columns = Vec::new();
+    let read_range = plan.read_range();
     for call in &plan.calls {
         let (Some(aggregate), Some(input)) = (&call.aggregate, &inputs[call.input]) else {
             columns.push(None);
             continue;
         };
         let range = plan.timeline.read_range(call.lookback);
-        let bounds = match range == read_range {
-            true => Vec::new(),
-            false => time_bounds(range),
+        let bounds = if range == read_range {
+            Vec::new()
+        } else {
+            time_bounds(range)
         };
         let writer = AggregateWriter { input, bounds };
         if plan.keeps_point_time() {
@@ -208,9 +214,10 @@ struct AggregateWriter<'a> {
 impl AggregateWriter<'_> {
     /// Returns `function(argument)` over the rows within the bounds.
     fn apply(&self, function: &str, argument: &str) -> String {
-        match self.bounds.is_empty() {
-            true => format!("{function}({argument})"),
-            false => self.apply_to_points(function, argument),
+        if self.bounds.is_empty() {
+            format!("{function}({argument})")
+        } else {
+            self.apply_to_points(function, argument)
         }
     }
 

@@ -107,7 +107,8 @@ pub(super) fn apply(transform: Transform, mut points: Vec<Point>) -> Vec<Point> 
         }
         Transform::MovingAverage { points: width } => {
             let number = |point: &Point| point.value.as_f64().unwrap_or(f64::NAN);
-            let (mut sum, mut averages) = (0.0, Vec::new());
+            let mut sum = 0.0;
+            let mut averages = Vec::new();
             for (index, point) in points.iter().enumerate() {
                 if index >= width {
                     sum -= number(&points[index - width]);
@@ -140,7 +141,8 @@ fn differences(
     points.dedup_by_key(|point| point.time);
     let mut results = Vec::new();
     for pair in points.windows(2) {
-        let (previous, point) = (&pair[0], &pair[1]);
+        let previous = &pair[0];
+        let point = &pair[1];
         let change = match (&previous.value, &point.value) {
             // Subtract before rounding: a counter can exceed the precision of a float.
             (&Value::Unsigned(from), &Value::Unsigned(to)) => {

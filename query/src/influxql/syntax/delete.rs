@@ -12,9 +12,10 @@ impl Parser<'_> {
         if !self.is_at(0, "FROM") && !self.is_at(0, "WHERE") {
             return Err(self.unexpected("FROM, WHERE"));
         }
-        let sources = match self.accept("FROM") {
-            true => self.list(Self::measurement)?,
-            false => vec![Measurement::all()],
+        let sources = if self.accept("FROM") {
+            self.list(Self::measurement)?
+        } else {
+            vec![Measurement::all()]
         };
         let condition = self.clause("WHERE", Self::expr)?;
         Ok(Statement::Delete(Box::new(Delete { sources, condition })))

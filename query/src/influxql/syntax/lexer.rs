@@ -49,7 +49,8 @@ pub(super) fn tokenize<'a>(
     parameters: &BTreeMap<String, Value>,
 ) -> Result<Vec<Lexeme<'a>>, String> {
     let mut lexemes: Vec<Lexeme<'a>> = Vec::new();
-    let (mut patterns, mut bound_bytes) = (0, 0);
+    let mut patterns = 0;
+    let mut bound_bytes = 0;
     let mut rest = skip_blanks(query);
     while let Some(first) = rest.chars().next() {
         let expects_operand = lexemes.last().is_none_or(|l| precedes_operand(&l.token));
@@ -108,11 +109,12 @@ pub(super) fn check_limit(
     unit: &str,
     name: &str,
 ) -> Result<(), String> {
-    match count > limit {
-        true => Err(format!(
+    if count > limit {
+        Err(format!(
             "the query has more than {limit} {unit} (limit {name}, fixed): split or simplify it"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

@@ -73,7 +73,8 @@ fn compile(text: &str) -> Result<Regex, String> {
 
 /// Restricts `\w`, `\d`, `\s` and their negations to ASCII, as in InfluxDB.
 fn with_ascii_classes(text: &str) -> String {
-    let (mut output, mut chars) = (String::new(), text.chars());
+    let mut output = String::new();
+    let mut chars = text.chars();
     while let Some(c) = chars.next() {
         let escaped = if c == '\\' { chars.next() } else { None };
         match escaped {
@@ -92,7 +93,8 @@ fn with_ascii_classes(text: &str) -> String {
 fn parse_literals(text: &str) -> Option<BTreeSet<String>> {
     let body = text.strip_prefix('^')?.strip_suffix('$')?;
     let group = body.strip_prefix('(').and_then(|s| s.strip_suffix(')'));
-    let (mut literals, mut literal) = (BTreeSet::new(), String::new());
+    let mut literals = BTreeSet::new();
+    let mut literal = String::new();
     let mut chars = group.unwrap_or(body).chars();
     while let Some(c) = chars.next() {
         match c {

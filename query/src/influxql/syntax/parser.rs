@@ -101,9 +101,10 @@ impl<'a> Parser<'a> {
     }
 
     pub(super) fn expect(&mut self, phrase: &str) -> Result<(), String> {
-        match self.accept(phrase) {
-            true => Ok(()),
-            false => Err(self.unexpected(phrase)),
+        if self.accept(phrase) {
+            Ok(())
+        } else {
+            Err(self.unexpected(phrase))
         }
     }
 
@@ -168,9 +169,10 @@ impl<'a> Parser<'a> {
         phrase: &str,
         item: fn(&mut Self) -> Result<T, String>,
     ) -> Result<Option<T>, String> {
-        match self.accept(phrase) {
-            true => item(self).map(Some),
-            false => Ok(None),
+        if self.accept(phrase) {
+            item(self).map(Some)
+        } else {
+            Ok(None)
         }
     }
 
@@ -193,7 +195,8 @@ impl<'a> Parser<'a> {
                 qualifiers.push(None);
             }
         }
-        let (policy, database) = (qualifiers.pop().flatten(), qualifiers.pop().flatten());
+        let policy = qualifiers.pop().flatten();
+        let database = qualifiers.pop().flatten();
         Ok(Measurement {
             database,
             policy,
@@ -312,7 +315,8 @@ impl<'a> Parser<'a> {
     /// and shard duration are ignored.
     fn create_database(&mut self) -> Result<Statement, String> {
         let name = self.name()?;
-        let (mut retention_ns, mut policy) = (None, None);
+        let mut retention_ns = None;
+        let mut policy = None;
         if self.accept("WITH") {
             let start = self.position;
             loop {
@@ -344,7 +348,9 @@ impl<'a> Parser<'a> {
         let name = self.name()?;
         self.expect("ON")?;
         let database = self.name()?;
-        let (start, mut duration, mut is_default) = (self.position, None, false);
+        let start = self.position;
+        let mut duration = None;
+        let mut is_default = false;
         loop {
             if self.accept("DURATION") {
                 duration = Some(self.retention_ns()?);

@@ -30,9 +30,10 @@ impl Parser<'_> {
             return Err("SELECT INTO is not supported: read the result and write it".to_owned());
         }
         self.expect("FROM")?;
-        let sources = match self.is_at(0, "(") {
-            true => Sources::Subqueries(self.list(Self::subquery)?),
-            false => Sources::Measurements(self.list(Self::measurement)?),
+        let sources = if self.is_at(0, "(") {
+            Sources::Subqueries(self.list(Self::subquery)?)
+        } else {
+            Sources::Measurements(self.list(Self::measurement)?)
         };
         let condition = self.clause("WHERE", Self::expr)?;
         let dimensions = self.clause("GROUP BY", Self::exprs)?;
@@ -183,9 +184,10 @@ impl Parser<'_> {
             Ok(Expr::Call("distinct".to_owned(), vec![self.column()?]))
         } else if self.is_at(1, "(") {
             let name = self.name()?.to_ascii_lowercase();
-            let arguments = match self.accept("( )") {
-                true => Vec::new(),
-                false => self.parenthesized(Self::exprs)?,
+            let arguments = if self.accept("( )") {
+                Vec::new()
+            } else {
+                self.parenthesized(Self::exprs)?
             };
             Ok(Expr::Call(name, arguments))
         } else {

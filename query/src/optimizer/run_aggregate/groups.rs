@@ -176,7 +176,8 @@ impl RunAggregateStream {
                 if starts.len() < batch.num_rows() {
                     keys = take_arrays(&keys, &UInt32Array::from(starts.to_vec()), None)?;
                 }
-                let (previous_total, mut groups) = (self.keys.len(), Vec::new());
+                let previous_total = self.keys.len();
+                let mut groups = Vec::new();
                 self.keys.intern(&keys, &mut groups)?;
                 if self.keys.len() > previous_total {
                     self.order.new_groups(&keys, &groups, self.keys.len())?;

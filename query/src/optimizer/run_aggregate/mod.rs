@@ -103,7 +103,8 @@ fn by_runs(aggregate: &AggregateExec) -> Plan {
 }
 
 fn is_eligible(aggregate: &AggregateExec) -> bool {
-    let (groups, input) = (aggregate.group_expr(), aggregate.input());
+    let groups = aggregate.group_expr();
+    let input = aggregate.input();
     let schema = input.schema();
     let is_supported = |call: &Arc<AggregateFunctionExpr>| {
         SUPPORTED_FUNCTIONS.contains(&call.fun().name())

@@ -147,8 +147,10 @@ fn rows(case: &Case) -> Vec<RecordBatch> {
     };
     let mut runs = 0;
     let mut batch = || {
-        let (mut devices, mut hours, mut floats, mut integers) =
-            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut devices = Vec::new();
+        let mut hours = Vec::new();
+        let mut floats = Vec::new();
+        let mut integers = Vec::new();
         while devices.len() < 1_024 {
             runs += 1;
             let (device, hour) = match case.sorted_by {
@@ -246,11 +248,9 @@ fn context(memory_limit: usize) -> Arc<TaskContext> {
 /// Runs the final aggregate over partial `states` and returns one line per group.
 async fn finalize(partial: &AggregateExec, states: Vec<RecordBatch>) -> Vec<String> {
     let states = MemorySourceConfig::try_new_exec(&[states], partial.schema(), None).unwrap();
-    let (keys, calls, filters) = (
-        partial.group_expr().as_final(),
-        partial.aggr_expr().to_vec(),
-        partial.filter_expr().to_vec(),
-    );
+    let keys = partial.group_expr().as_final();
+    let calls = partial.aggr_expr().to_vec();
+    let filters = partial.filter_expr().to_vec();
     let final_aggregate = AggregateExec::try_new(
         AggregateMode::Final,
         keys,

@@ -335,7 +335,8 @@ mod tests {
     #[test]
     fn frees_are_credited_to_the_allocating_account() {
         let _lock = TEST_LOCK.lock();
-        let (first, second) = (new_account(MIB), new_account(MIB));
+        let first = new_account(MIB);
+        let second = new_account(MIB);
         let (outer, inner) =
             first.charge(|| (record_alloc(100), second.charge(|| record_alloc(30))));
         assert_eq!(
@@ -378,7 +379,8 @@ mod tests {
     #[test]
     fn largest_account_fails_first_near_the_limit() {
         let _lock = TEST_LOCK.lock();
-        let (large, small) = (new_account(100 * MIB), new_account(100 * MIB));
+        let large = new_account(100 * MIB);
+        let small = new_account(100 * MIB);
         assert!(grow(&large, 80 * MIB).is_ok());
         assert!(grow(&small, 15 * MIB).is_ok());
         assert!(grow(&large, 4 * MIB).is_err());

@@ -220,7 +220,8 @@ mod tests {
     #[test]
     fn full_sorts_leave_memory_for_their_scan() {
         let pool: Arc<dyn MemoryPool> = Arc::new(QueryMemoryPool::new(1_600));
-        let (sorts, [scan]) = (reservations::<2>(&pool, true), reservations(&pool, false));
+        let sorts = reservations::<2>(&pool, true);
+        let [scan] = reservations(&pool, false);
         for sort in &sorts {
             while sort.try_grow(10).is_ok() {}
             assert_eq!(sort.size(), 600);

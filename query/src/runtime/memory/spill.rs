@@ -34,11 +34,9 @@ pub(crate) fn disk_manager(options: &QueryOptions) -> DiskManagerBuilder {
 
 /// Like [`disk_manager`], but measures the free space through `disk`.
 fn disk_manager_on(disk: Arc<dyn FileSystem>, options: &QueryOptions) -> DiskManagerBuilder {
-    let (dir, max_bytes, max_files) = (
-        options.spill_dir.clone(),
-        options.spill_bytes,
-        options.spill_files,
-    );
+    let dir = options.spill_dir.clone();
+    let max_bytes = options.spill_bytes;
+    let max_files = options.spill_files;
     let files = SpillFileFactory {
         disk,
         dir,

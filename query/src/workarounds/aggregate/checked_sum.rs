@@ -456,14 +456,12 @@ impl GroupsAccumulator for WideningSum<dyn GroupsAccumulator> {
         num_groups: usize,
     ) -> Result<()> {
         self.widen_if_needed(&values[0])?;
-        match self.is_wide {
-            true => {
-                self.wide
-                    .update_batch(&widen_columns(values), group_indices, filter, num_groups)
-            }
-            false => self
-                .narrow
-                .update_batch(values, group_indices, filter, num_groups),
+        if self.is_wide {
+            self.wide
+                .update_batch(&widen_columns(values), group_indices, filter, num_groups)
+        } else {
+            self.narrow
+                .update_batch(values, group_indices, filter, num_groups)
         }
     }
 
@@ -474,27 +472,27 @@ impl GroupsAccumulator for WideningSum<dyn GroupsAccumulator> {
         num_groups: usize,
     ) -> Result<()> {
         self.widen_if_needed(&states[0])?;
-        match self.is_wide {
-            true => self
-                .wide
-                .merge_batch(&widen_columns(states), group_indices, num_groups),
-            false => self.narrow.merge_batch(states, group_indices, num_groups),
+        if self.is_wide {
+            self.wide
+                .merge_batch(&widen_columns(states), group_indices, num_groups)
+        } else {
+            self.narrow.merge_batch(states, group_indices, num_groups)
         }
     }
 
     fn evaluate(&mut self, emit_to: EmitTo) -> Result<ArrayRef> {
-        match self.is_wide {
-            true => Ok(
-                narrow_columns(&[self.wide.evaluate(emit_to)?], &self.data_type)?.swap_remove(0),
-            ),
-            false => self.narrow.evaluate(emit_to),
+        if self.is_wide {
+            Ok(narrow_columns(&[self.wide.evaluate(emit_to)?], &self.data_type)?.swap_remove(0))
+        } else {
+            self.narrow.evaluate(emit_to)
         }
     }
 
     fn state(&mut self, emit_to: EmitTo) -> Result<Vec<ArrayRef>> {
-        match self.is_wide {
-            true => narrow_columns(&self.wide.state(emit_to)?, &self.data_type),
-            false => self.narrow.state(emit_to),
+        if self.is_wide {
+            narrow_columns(&self.wide.state(emit_to)?, &self.data_type)
+        } else {
+            self.narrow.state(emit_to)
         }
     }
 

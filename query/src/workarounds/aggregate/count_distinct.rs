@@ -331,8 +331,9 @@ mod tests {
                 sets: Vec::new(),
                 bytes: 0,
             };
-            let (values, mut partial, mut merged) =
-                ([cast(&strings, &data_type).unwrap()], sets(), sets());
+            let values = [cast(&strings, &data_type).unwrap()];
+            let mut partial = sets();
+            let mut merged = sets();
             partial
                 .update_batch(&values, &group_indices, Some(&mask), 3)
                 .unwrap();

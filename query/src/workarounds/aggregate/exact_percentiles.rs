@@ -65,7 +65,8 @@ impl PercentileUdaf {
         num_groups: usize,
     ) -> Result<PercentileAccumulator> {
         let requested = args.exprs[1].clone();
-        let (data_type, is_distinct) = (args.return_field.data_type().clone(), args.is_distinct);
+        let data_type = args.return_field.data_type().clone();
+        let is_distinct = args.is_distinct;
         let is_descending = args
             .order_bys
             .first()
@@ -183,7 +184,8 @@ struct PercentileAccumulator {
 impl PercentileAccumulator {
     fn add(&mut self, group: usize, values: impl IntoIterator<Item = f64>) {
         let group = &mut self.groups[group];
-        let (old_bytes, old_capacity) = (group.bytes(), group.values.capacity());
+        let old_bytes = group.bytes();
+        let old_capacity = group.values.capacity();
         group.values.extend(values);
         // Deduplicate whenever the vector grows, leaving capacity for exactly twice the distinct
         // values.

@@ -31,8 +31,8 @@ pub(crate) fn cast_view_arguments(plan: LogicalPlan) -> Result<LogicalPlan> {
         if original.group_expr.is_empty() {
             return Ok(Transformed::no(plan_node));
         }
-        let (input_schema, output_schema) =
-            (original.input.schema().clone(), original.schema.clone());
+        let input_schema = original.input.schema().clone();
+        let output_schema = original.schema.clone();
         let plan_node =
             rewrite_node_exprs(plan_node, |expression| {
                 expression.transform_up(|expr| match expr {
@@ -57,7 +57,8 @@ fn cast_call_arguments(
     mut call: AggregateFunction,
     input_schema: &DFSchema,
 ) -> Result<Transformed<AggregateFunction>> {
-    let (is_ordered, is_distinct) = (!call.params.order_by.is_empty(), call.params.distinct);
+    let is_ordered = !call.params.order_by.is_empty();
+    let is_distinct = call.params.distinct;
     let values: Vec<&mut Expr> = call
         .params
         .args
@@ -146,10 +147,11 @@ fn cast_back(aggregate: Aggregate, output_schema: &DFSchema) -> Result<LogicalPl
             .zip(aggregate.schema().fields())
             .map(|((table, expected), actual)| {
                 let column = Expr::Column(Column::new(table.cloned(), expected.name()));
-                match expected.data_type() == actual.data_type() {
-                    true => column,
-                    false => cast(column, expected.data_type().clone())
-                        .alias_qualified(table.cloned(), expected.name()),
+                if expected.data_type() == actual.data_type() {
+                    column
+                } else {
+                    cast(column, expected.data_type().clone())
+                        .alias_qualified(table.cloned(), expected.name())
                 }
             });
     Ok(LogicalPlan::Projection(Projection::try_new(

@@ -150,14 +150,10 @@ fn for_each_row(
     filter: Option<&BooleanArray>,
     mut callback: impl FnMut(usize, Moments),
 ) -> Result<()> {
-    let (y, x) = (
-        cast(&values[0], &DataType::Float64)?,
-        cast(&values[values.len() - 1], &DataType::Float64)?,
-    );
-    let (y, x) = (
-        y.as_primitive::<Float64Type>(),
-        x.as_primitive::<Float64Type>(),
-    );
+    let y = cast(&values[0], &DataType::Float64)?;
+    let x = cast(&values[values.len() - 1], &DataType::Float64)?;
+    let y = y.as_primitive::<Float64Type>();
+    let x = x.as_primitive::<Float64Type>();
     for row in
         (0..y.len()).filter(|&row| y.is_valid(row) && x.is_valid(row) && passes_filter(filter, row))
     {
@@ -177,11 +173,9 @@ impl PartialAggregate for Moments {
             return if self.count == 0.0 { other } else { self };
         }
         let count = self.count + other.count;
-        let (y, x, other_fraction) = (
-            other.mean_y - self.mean_y,
-            other.mean_x - self.mean_x,
-            other.count / count,
-        );
+        let y = other.mean_y - self.mean_y;
+        let x = other.mean_x - self.mean_x;
+        let other_fraction = other.count / count;
         let weight = self.count * other_fraction;
         Moments {
             count,
@@ -228,9 +222,10 @@ impl AggregateUDFImpl for MomentsUdaf {
     }
 
     fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {
-        match args.is_distinct {
-            true => self.0.inner().state_fields(args),
-            false => Ok(STATE_FIELDS
+        if args.is_distinct {
+            self.0.inner().state_fields(args)
+        } else {
+            Ok(STATE_FIELDS
                 .map(|column| {
                     Arc::new(Field::new(
                         format_state_name(args.name, column),
@@ -238,7 +233,7 @@ impl AggregateUDFImpl for MomentsUdaf {
                         true,
                     ))
                 })
-                .into()),
+                .into())
         }
     }
 

@@ -129,8 +129,8 @@ pub(crate) fn decorrelate_lateral(
     }
     // Project away the columns that were pulled up for the join.
     rule.rewrite(plan, config)?.map_data(|joined| {
-        match joined.schema().fields().len() > output_schema.fields().len() {
-            true => Projection::try_new(
+        if joined.schema().fields().len() > output_schema.fields().len() {
+            Projection::try_new(
                 output_schema
                     .columns()
                     .into_iter()
@@ -138,8 +138,9 @@ pub(crate) fn decorrelate_lateral(
                     .collect(),
                 Arc::new(joined),
             )
-            .map(LogicalPlan::Projection),
-            false => Ok(joined),
+            .map(LogicalPlan::Projection)
+        } else {
+            Ok(joined)
         }
     })
 }
@@ -304,7 +305,8 @@ pub(crate) fn as_correlated_equality(term: &Expr) -> Option<(&Expr, &Expr)> {
     };
     let are_separated =
         |inner_expr: &Expr, other: &Expr| !inner_expr.contains_outer() && !other.any_column_refs();
-    let (left, right) = (left.as_ref(), right.as_ref());
+    let left = left.as_ref();
+    let right = right.as_ref();
     if are_separated(left, right) {
         Some((left, right))
     } else {

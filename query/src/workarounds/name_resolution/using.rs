@@ -282,8 +282,9 @@ impl JoinScope {
             _ => return Ok(self.concat(right)),
         };
         let is_outer = is_left_padded || is_right_padded;
-        let (mut new_coalesced, mut misresolved, mut is_expandable) =
-            (Vec::new(), Vec::new(), true);
+        let mut new_coalesced = Vec::new();
+        let mut misresolved = Vec::new();
+        let mut is_expandable = true;
         match constraint {
             JoinConstraint::Using(names) => {
                 for name in names.iter().filter_map(|name| name.0.last()?.as_ident()) {

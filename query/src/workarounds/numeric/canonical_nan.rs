@@ -55,12 +55,13 @@ impl AnalyzerRule for CanonicalizeNan {
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         let udf = Arc::new(ScalarUDF::new_from_impl(CanonicalNanUdf::new()));
         rewrite_all_exprs_with_schema(plan, |expr, schema| {
-            Ok(match may_produce_nan(&expr, schema) {
-                true => Transformed::yes(Expr::ScalarFunction(ScalarFunction::new_udf(
+            Ok(if may_produce_nan(&expr, schema) {
+                Transformed::yes(Expr::ScalarFunction(ScalarFunction::new_udf(
                     udf.clone(),
                     vec![expr],
-                ))),
-                false => Transformed::no(expr),
+                )))
+            } else {
+                Transformed::no(expr)
             })
         })
     }

@@ -134,23 +134,20 @@ impl CheckedOpUdf {
         let ArrowError::ArithmeticOverflow(operation) = source.as_ref() else {
             return e;
         };
-        let (operation, op) = (
-            operation.trim_start_matches("Overflow happened on: "),
-            self.op,
-        );
+        let operation = operation.trim_start_matches("Overflow happened on: ");
+        let op = self.op;
         DataFusionError::Execution(
-            match data_type.is_unsigned_integer() && op == Operator::Minus {
-                true => format!(
+            if data_type.is_unsigned_integer() && op == Operator::Minus {
+                format!(
                     "integer overflow: {operation} is negative, but the operands are unsigned; \
                      cast to a signed type, as in a::BIGINT - b::BIGINT"
-                ),
-                false => {
-                    let bits = 8 * data_type.primitive_width().unwrap_or_default();
-                    format!(
-                        "integer overflow: {operation} does not fit in {bits} bits; cast to \
+                )
+            } else {
+                let bits = 8 * data_type.primitive_width().unwrap_or_default();
+                format!(
+                    "integer overflow: {operation} does not fit in {bits} bits; cast to \
                          another type, as in a::DOUBLE {op} b"
-                    )
-                }
+                )
             },
         )
     }

@@ -33,7 +33,8 @@ impl AnalyzerRule for DecimalsAsFloats {
 }
 
 fn cast_decimal_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
-    let (mut decimals, mut has_floats) = (Vec::new(), false);
+    let mut decimals = Vec::new();
+    let mut has_floats = false;
     for value in comparison_operands(&mut expr) {
         match value.get_type(schema) {
             Ok(data_type) if data_type.is_decimal() => decimals.push(value),

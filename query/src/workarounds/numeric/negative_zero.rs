@@ -115,10 +115,8 @@ impl AnalyzerRule for NormalizeZeroKeys {
                     Ok(Transformed::new_transformed(plan_node, is_changed))
                 }
                 LogicalPlan::Aggregate(aggregate) => {
-                    let (keys, schema) = (
-                        leading_order_keys(aggregate),
-                        aggregate.input.schema().clone(),
-                    );
+                    let keys = leading_order_keys(aggregate);
+                    let schema = aggregate.input.schema().clone();
                     if keys.is_empty() {
                         Ok(Transformed::no(plan_node))
                     } else {

@@ -83,11 +83,12 @@ fn remove_redundant_keys(plan_node: LogicalPlan) -> Result<Transformed<LogicalPl
     rewrite_node_exprs(plan_node, |e| {
         e.transform_up(|expr| match expr {
             Expr::AggregateFunction(mut call) => {
-                let is_changed = match ORDER_SENSITIVE_AGGREGATES.contains(&call.func.name())
+                let is_changed = if ORDER_SENSITIVE_AGGREGATES.contains(&call.func.name())
                     || call.func.supports_within_group_clause()
                 {
-                    true => dedup_sort_keys(&mut call.params.order_by, &schema),
-                    false => !std::mem::take(&mut call.params.order_by).is_empty(),
+                    dedup_sort_keys(&mut call.params.order_by, &schema)
+                } else {
+                    !std::mem::take(&mut call.params.order_by).is_empty()
                 };
                 Ok(Transformed::new_transformed(
                     Expr::AggregateFunction(call),

@@ -99,10 +99,8 @@ fn block_sort_pushdown(operator: Arc<dyn ExecutionPlan>) -> Arc<dyn ExecutionPla
 /// Marks the ordering of the sort below any projections as required.
 fn require_sort(operator: Arc<dyn ExecutionPlan>) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
     if let Some(sort) = operator.downcast_ref::<SortExec>() {
-        let (order, fetch) = (
-            OrderingRequirements::from(sort.expr().clone()),
-            sort.fetch(),
-        );
+        let order = OrderingRequirements::from(sort.expr().clone());
+        let fetch = sort.fetch();
         return Ok(Transformed::yes(Arc::new(OutputRequirementExec::new(
             operator,
             Some(order),

@@ -43,9 +43,10 @@ pub(crate) fn simplify_without_merging(
 }
 
 fn alias_lists(expression: Expr) -> Result<Transformed<Expr>> {
-    let expression = match expression.exists(|expr| Ok(may_have_common_term(expr)))? {
-        true => expression.transform_up(alias_list_columns)?,
-        false => Transformed::no(expression),
+    let expression = if expression.exists(|expr| Ok(may_have_common_term(expr)))? {
+        expression.transform_up(alias_list_columns)?
+    } else {
+        Transformed::no(expression)
     };
     expression
         .transform_data(|expression| expression.transform_up(|expr| Ok(alias_second_list(expr))))

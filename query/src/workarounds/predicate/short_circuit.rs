@@ -190,14 +190,13 @@ fn split_filter(filter: Filter) -> Result<LogicalPlan> {
         input = below.into();
     }
     let last = last.expect("a filter has at least one term");
-    let predicate = match fallible.is_empty() {
-        true => last,
-        false => {
-            let guards = fallible
-                .into_iter()
-                .map(|term| (Box::new(term.is_not_true()), Box::new(lit(false))));
-            Expr::Case(Case::new(None, guards.collect(), Some(Box::new(last))))
-        }
+    let predicate = if fallible.is_empty() {
+        last
+    } else {
+        let guards = fallible
+            .into_iter()
+            .map(|term| (Box::new(term.is_not_true()), Box::new(lit(false))));
+        Expr::Case(Case::new(None, guards.collect(), Some(Box::new(last))))
     };
     Ok(LogicalPlan::Filter(Filter::try_new(predicate, input)?))
 }

@@ -143,12 +143,13 @@ fn ensure_distinct_columns(value: &Expr, subquery: &Subquery) -> Result<()> {
         })?;
         Ok(has_conflict)
     })?;
-    match is_ambiguous {
-        false => Ok(()),
-        true => plan_err!(
+    if is_ambiguous {
+        plan_err!(
             "ambiguous column in a correlated subquery that reads the same table as the outer \
              query; give the table an alias, as in FROM phone AS other"
-        ),
+        )
+    } else {
+        Ok(())
     }
 }
 
@@ -275,10 +276,8 @@ fn rewrite_for_polarity(expression: Expr, polarity: bool, schema: &DFSchema) -> 
             op: op @ (Operator::And | Operator::Or),
             right,
         }) => {
-            let (left, right) = (
-                rewrite_for_polarity(*left, polarity, schema)?,
-                rewrite_for_polarity(*right, polarity, schema)?,
-            );
+            let left = rewrite_for_polarity(*left, polarity, schema)?;
+            let right = rewrite_for_polarity(*right, polarity, schema)?;
             Expr::BinaryExpr(BinaryExpr::new(Box::new(left), op, Box::new(right)))
         }
         Expr::Not(inner) => not(rewrite_for_polarity(*inner, !polarity, schema)?),
@@ -296,7 +295,8 @@ fn rewrite_for_polarity(expression: Expr, polarity: bool, schema: &DFSchema) -> 
                 let Expr::InSubquery(in_subquery) = sub_expr else {
                     return Ok(Transformed::no(sub_expr));
                 };
-                let (found, not_found) = (lit(!in_subquery.negated), lit(in_subquery.negated));
+                let found = lit(!in_subquery.negated);
+                let not_found = lit(in_subquery.negated);
                 let three_valued = when(definitely_in(in_subquery.clone())?, found)
                     .when(definitely_not_in(in_subquery, schema)?, not_found)
                     .end()?;

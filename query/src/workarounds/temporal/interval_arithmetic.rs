@@ -133,17 +133,20 @@ impl IntervalProductUdf {
         by_float: impl Fn(T::Native, f64, f64) -> Option<T::Native>,
     ) -> Result<ArrayRef> {
         let intervals = intervals.as_primitive::<T>();
-        let to_error = |number: f64| match self.is_division && number == 0.0 {
-            true => ArrowError::DivideByZero,
-            false => ArrowError::ComputeError(format!(
-                "interval overflow: an interval {} {number:?} is out of range; convert it to \
+        let to_error = |number: f64| {
+            if self.is_division && number == 0.0 {
+                ArrowError::DivideByZero
+            } else {
+                ArrowError::ComputeError(format!(
+                    "interval overflow: an interval {} {number:?} is out of range; convert it to \
                  seconds with extract(epoch FROM …)",
-                if self.is_division {
-                    "divided by"
-                } else {
-                    "multiplied by"
-                }
-            )),
+                    if self.is_division {
+                        "divided by"
+                    } else {
+                        "multiplied by"
+                    }
+                ))
+            }
         };
         let products: PrimitiveArray<T> = match numbers.as_primitive_opt::<Int64Type>() {
             Some(integers) => try_binary(intervals, integers, |interval, number| {
@@ -258,10 +261,8 @@ fn interval_by_float(
     let nanos = round_nanoseconds(nanos)?;
     // Round the fractional day to microseconds, so that a tenth of a month is exactly three days.
     let carry = (months.fract() * f64::from(DAYS_PER_MONTH) + days.fract()) * Timestamp::DAY as f64;
-    let (carry, day) = (
-        round_nanoseconds((carry / 1e3).round())? * 1_000,
-        i128::from(Timestamp::DAY),
-    );
+    let carry = round_nanoseconds((carry / 1e3).round())? * 1_000;
+    let day = i128::from(Timestamp::DAY);
     checked_interval(
         months as i128,
         (days as i128).checked_add(carry / day)?,

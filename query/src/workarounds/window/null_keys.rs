@@ -45,7 +45,8 @@ impl PhysicalOptimizerRule for BufferNullableRangeWindows {
             let Some(window) = operator.downcast_ref::<BoundedWindowAggExec>() else {
                 return Ok(Transformed::no(operator));
             };
-            let (functions, input) = (window.window_expr(), window.input());
+            let functions = window.window_expr();
+            let input = window.input();
             // `WindowAggExec` requires the rows of each partition to be contiguous.
             let is_sorted = window.input_order_mode == InputOrderMode::Sorted;
             if !is_sorted

@@ -112,7 +112,8 @@ async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
     let database = cluster.catalog().database("default").unwrap().id;
     for is_split in [true, false] {
         // After this round, every coordinator knows the leaders.
-        let (expected, before) = (run_all().await, retry_counts());
+        let expected = run_all().await;
+        let before = retry_counts();
         let shard = cluster
             .shard_map()
             .range_of(routing_hash_of_tag(database, "p0"))

@@ -642,7 +642,8 @@ async fn two_scans_agree_wherever_they_run() {
     test_cluster.node(2).write(&phones()).await;
     let done = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
-        let (test_cluster, done) = (test_cluster.clone(), done.clone());
+        let test_cluster = test_cluster.clone();
+        let done = done.clone();
         async move {
             let mut i = 0;
             while !done.load(Ordering::Relaxed) {
@@ -693,10 +694,8 @@ async fn write_is_visible_on_every_node_even_with_new_tables_and_tags() {
     let test_cluster =
         TestCluster::start(&["ingest,storage,query", "storage,query", "query"], 4, 1).await;
     for round in 0..12 {
-        let (to, from) = (
-            test_cluster.node(round % 3),
-            test_cluster.node((round + 1) % 3),
-        );
+        let to = test_cluster.node(round % 3);
+        let from = test_cluster.node((round + 1) % 3);
         to.write(&format!(
             "car,device_id=c1,tag{round}=x speed={round} {round}\n\
              car,device_id=c{round},tag{round}=y speed={round} {round}"
@@ -733,10 +732,8 @@ async fn select_star_includes_a_new_field_even_if_the_catalog_lags() {
         TestCluster::start(&["ingest,storage,query", "storage,query", "query"], 4, 1).await;
     let devices = 0..8;
     for round in 0..12 {
-        let (to, from) = (
-            test_cluster.node(round % 3),
-            test_cluster.node((round + 1) % 3),
-        );
+        let to = test_cluster.node(round % 3);
+        let from = test_cluster.node((round + 1) % 3);
         let table = format!("car{}", round / 6);
         to.write(
             &devices

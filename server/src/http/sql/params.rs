@@ -88,9 +88,12 @@ impl SqlParams {
     /// Parses an InfluxDB 3 JSON body.
     pub(super) fn parse_json(&mut self, body: &[u8]) -> Result<(), RequestError> {
         let bad_request = |message: String| RequestError(StatusCode::BAD_REQUEST, message);
-        let fields: RawObject = serde_json::from_slice(body).map_err(|e| match e.is_data() {
-            true => bad_request("the body is not a JSON object".to_owned()),
-            false => bad_request(format!("the body is not valid JSON: {e}")),
+        let fields: RawObject = serde_json::from_slice(body).map_err(|e| {
+            if e.is_data() {
+                bad_request("the body is not a JSON object".to_owned())
+            } else {
+                bad_request(format!("the body is not valid JSON: {e}"))
+            }
         })?;
         for (name, raw) in fields {
             let value = parse_shallow(&raw)
@@ -292,13 +295,14 @@ pub(super) async fn read_body(
             while let Some(inner) = source.source() {
                 source = inner;
             }
-            match source.is::<http_body_util::LengthLimitError>() {
-                true => too_long(),
+            if source.is::<http_body_util::LengthLimitError>() {
+                too_long()
+            } else {
                 // The transfer broke or timed out. The query itself is not at fault.
-                false => RequestError(
+                RequestError(
                     StatusCode::SERVICE_UNAVAILABLE,
                     format!("incomplete request body: {source}: retry the request"),
-                ),
+                )
             }
         })?;
     if !is_gzip || received.is_empty() {

@@ -48,14 +48,15 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), ApiError> {
     let charset = charset.map_or("utf-8", |(_, value)| {
         value.trim().trim_matches(['"', '\'']).trim()
     });
-    match ["utf-8", "utf8", "us-ascii", "ascii", ""]
+    if ["utf-8", "utf8", "us-ascii", "ascii", ""]
         .iter()
         .any(|supported| charset.eq_ignore_ascii_case(supported))
     {
-        true => Ok(()),
-        false => Err(ApiError::UnsupportedCharset {
+        Ok(())
+    } else {
+        Err(ApiError::UnsupportedCharset {
             charset: truncate_for_message(charset),
-        }),
+        })
     }
 }
 

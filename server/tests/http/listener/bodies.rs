@@ -64,7 +64,8 @@ async fn header_timeout_does_not_apply_to_discarded_body() {
     }))
     .await;
     let mut stream = server.connect().await;
-    let (first, last) = ([b'x'; 10], vec![b'x'; 2 << 20]);
+    let first = [b'x'; 10];
+    let last = vec![b'x'; 2 << 20];
     let headers = format!(
         "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n",
         first.len() + last.len()

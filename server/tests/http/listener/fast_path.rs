@@ -41,7 +41,8 @@ async fn send_pipelined(server: &TestServer, requests: &[u8]) -> Vec<String> {
     // After a malformed request the connection may be either closed or reset.
     let _ = with_timeout(stream.read_to_end(&mut all)).await;
     let all = String::from_utf8_lossy(&all);
-    let (mut rest, mut responses) = (&*all, Vec::new());
+    let mut rest = &*all;
+    let mut responses = Vec::new();
     while let Some(header_end) = rest.find("\r\n\r\n") {
         let length = rest[..header_end]
             .lines()
@@ -256,7 +257,8 @@ async fn large_body_is_charged_while_it_arrives_and_survives_the_switch_to_hyper
         [true, true]
     );
 
-    let (mut stream, (first, end)) = (server.connect().await, large.split_at(large.len() - 1));
+    let mut stream = server.connect().await;
+    let (first, end) = large.split_at(large.len() - 1);
     stream.write_all(first).await.expect("failed to send");
     with_timeout(async {
         while server.ingest.admission().in_flight() < body.len() as u64 - 1 {
@@ -290,7 +292,8 @@ async fn write_may_be_split_anywhere_but_is_rejected_if_truncated() {
     let server = TestServer::start(ConnectionLimits::default()).await;
     let header_bytes = WRITE.find("cpu").expect("its body");
     for cut in 1..WRITE.len() {
-        let (mut stream, (first, second)) = (server.connect().await, WRITE.split_at(cut));
+        let mut stream = server.connect().await;
+        let (first, second) = WRITE.split_at(cut);
         // The response to the preceding write proves that the first chunk was read separately.
         for chunk in [&format!("{WRITE}{first}"), second] {
             stream
@@ -332,7 +335,8 @@ async fn blank_line_after_body_stays_on_fast_path() {
 async fn write_started_before_drain_completes_and_next_is_rejected() {
     for is_late in [false, true] {
         let server = TestServer::start(ConnectionLimits::default()).await;
-        let (mut stream, (first, end)) = (server.connect().await, WRITE.split_at(WRITE.len() - 1));
+        let mut stream = server.connect().await;
+        let (first, end) = WRITE.split_at(WRITE.len() - 1);
         stream
             .write_all(format!("{WRITE}{first}").as_bytes())
             .await
@@ -400,9 +404,7 @@ async fn client_that_writes_without_reading_is_disconnected() {
         limits.write_timeout = Duration::from_millis(100)
     }))
     .await;
-    let (mut stream, rejected) = (
-        server.connect().await,
-        write_request("/write?db=d", "", &b"nonsense\n".repeat(500)),
-    );
+    let mut stream = server.connect().await;
+    let rejected = write_request("/write?db=d", "", &b"nonsense\n".repeat(500));
     with_timeout(async { while stream.write_all(&rejected).await.is_ok() {} }).await;
 }

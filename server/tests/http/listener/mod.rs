@@ -203,7 +203,9 @@ const BUFFERED_BYTES: usize = 56_000;
 /// - `/cluster/v1/split` stalls after its first chunk.
 /// - `/cluster/v1/recover` reads the request body and reports the outcome.
 fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Router {
-    let (slow_tx, stalled_tx, body_tx) = (event_tx.clone(), event_tx.clone(), event_tx.clone());
+    let slow_tx = event_tx.clone();
+    let stalled_tx = event_tx.clone();
+    let body_tx = event_tx.clone();
     let read_body = move |body: Body| {
         let mut drop_event = DropEvent(body_tx.clone(), "body truncated");
         async move {
@@ -215,11 +217,9 @@ fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Rou
         }
     };
     let slow = move || {
-        let (resume, slow_tx, drop_event) = (
-            resume.clone(),
-            slow_tx.clone(),
-            DropEvent(slow_tx.clone(), "slow handler dropped"),
-        );
+        let resume = resume.clone();
+        let slow_tx = slow_tx.clone();
+        let drop_event = DropEvent(slow_tx.clone(), "slow handler dropped");
         async move {
             let _drop_event = drop_event;
             let _ = slow_tx.try_send("slow handler started");

@@ -45,10 +45,8 @@ async fn shutdown_waits_for_tls_buffer_to_drain() {
     let trusted =
         client::load_tls_config(Some(&file("authority.pem"))).expect("a valid CA certificate");
     // Use small socket buffers so that the kernel accepts little of the response.
-    let (server_socket, client_socket) = (
-        TcpSocket::new_v4().expect("a socket"),
-        TcpSocket::new_v4().expect("a socket"),
-    );
+    let server_socket = TcpSocket::new_v4().expect("a socket");
+    let client_socket = TcpSocket::new_v4().expect("a socket");
     server_socket
         .set_send_buffer_size(4 << 10)
         .expect("failed to set the buffer size");

@@ -46,10 +46,8 @@ async fn query_over_http(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_shard_fails_the_query_unless_partial_is_allowed() {
-    let (standalone, test_cluster) = (
-        TestNode::start().await,
-        TestCluster::start(&["storage", "storage", "query"], 3, 1).await,
-    );
+    let standalone = TestNode::start().await;
+    let test_cluster = TestCluster::start(&["storage", "storage", "query"], 3, 1).await;
     let corrupt_shard = ShardId(1);
     let leader = test_cluster.index_of(
         test_cluster
@@ -146,7 +144,8 @@ async fn partial_result_from_one_peer_reports_missing_shards_at_any_size() {
             })
             .unwrap()
     };
-    let (dead, alive) = (ShardId(1), ShardId(2));
+    let dead = ShardId(1);
+    let alive = ShardId(2);
     let [victim, survivor] = [
         cluster.router().find_leader(dead).await.unwrap(),
         cluster.router().find_leader(alive).await.unwrap(),

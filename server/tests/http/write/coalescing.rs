@@ -28,10 +28,8 @@ async fn wait_until(condition: impl Fn() -> bool) {
 
 /// Returns a line for a device that is routed to `shard`.
 fn line_for(node: &TestNode, shard: u32, time: i64) -> String {
-    let (database, map) = (
-        node.cluster.catalog().database("d").unwrap().id,
-        node.cluster.shard_map(),
-    );
+    let database = node.cluster.catalog().database("d").unwrap().id;
+    let map = node.cluster.shard_map();
     let is_on_shard = |device: &String| {
         map.range_of(routing_hash(
             database,
@@ -158,13 +156,11 @@ async fn hung_shard_affects_only_bodies_with_rows_for_it() {
     let node = &nodes.ingest;
     node.write_ok("/write?db=d", FIRST).await;
     nodes.shard_1_blocked.send_replace(true);
-    let (healthy, blocked) = (
-        line_for(node, 0, 1),
-        [
-            line_for(node, 1, 2),
-            line_for(node, 0, 3) + &line_for(node, 1, 3),
-        ],
-    );
+    let healthy = line_for(node, 0, 1);
+    let blocked = [
+        line_for(node, 1, 2),
+        line_for(node, 0, 3) + &line_for(node, 1, 3),
+    ];
     let mut waiting = pin!(join_all(
         blocked.iter().map(|body| node.write_in_process("d", body))
     ));
@@ -200,7 +196,8 @@ async fn cancelled_write_stays_charged_until_its_group_is_abandoned() {
     let node = &nodes.ingest;
     node.write_ok("/write?db=d", FIRST).await;
     nodes.shard_1_blocked.send_replace(true);
-    let (blocked, healthy) = (line_for(node, 1, 1), line_for(node, 0, 1));
+    let blocked = line_for(node, 1, 1);
+    let healthy = line_for(node, 0, 1);
     let [mut first, mut second] = [(); 2].map(|()| Box::pin(node.write_in_process("d", &blocked)));
     assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
     wait_until(|| node.coalescing_counts() == [1, 2]).await;

@@ -196,9 +196,10 @@ pub fn pick_compaction<'a>(
             .copied();
         let candidate = pick_expired(&files, cutoffs, &constraints.deleted)
             .or_else(|| pick_unknown_days(&files, is_eligible));
-        let candidate = candidate.or_else(|| match constraints.view_tables.contains(&table) {
-            true => None,
-            false => {
+        let candidate = candidate.or_else(|| {
+            if constraints.view_tables.contains(&table) {
+                None
+            } else {
                 small_days::pick_small_days(&files, mode, first_local_day, max_bytes, is_eligible)
             }
         });
@@ -477,7 +478,8 @@ fn find_similar_size_run(
     (0..=largest).find_map(|limit| {
         let mut start = 0;
         while start < files.len() {
-            let (mut total_weight, mut bytes) = (0, 0);
+            let mut total_weight = 0;
+            let mut bytes = 0;
             let mut end = start;
             while let Some(file) = files
                 .get(end)
@@ -505,11 +507,12 @@ fn find_similar_size_run(
             if has_enough && heaviest * 2 <= total_weight {
                 return Some(start..end);
             }
-            start = match has_enough {
+            start = if has_enough {
                 // The files after the dominant one may qualify by themselves.
-                true => start + 1,
+                start + 1
+            } else {
                 // Skip the entire run: any qualifying run inside it belongs to a smaller class.
-                false => end.max(start + 1),
+                end.max(start + 1)
             };
         }
         None

@@ -51,7 +51,9 @@ pub(super) fn pick_small_days(
     };
     let groups = group_by_days(small);
     (0..groups.len()).find_map(|start| {
-        let (mut inputs, mut days, mut bytes): (Vec<&FileMeta>, usize, u64) = (Vec::new(), 0, 0);
+        let mut inputs: Vec<&FileMeta> = Vec::new();
+        let mut days: usize = 0;
+        let mut bytes: u64 = 0;
         for group in &groups[start..] {
             bytes += group.files.iter().map(|file| file.bytes).sum::<u64>();
             let rows: u64 = group.files.iter().map(|file| weight(file)).sum();
@@ -119,7 +121,8 @@ fn group_by_days(mut files: Vec<&FileMeta>) -> Vec<DayGroup<'_>> {
     let mut groups: Vec<DayGroup<'_>> = Vec::new();
     for file in files {
         let days = file.days();
-        let (first, last) = (days[0], days[days.len() - 1]);
+        let first = days[0];
+        let last = days[days.len() - 1];
         if groups.last().is_none_or(|group| group.last < first) {
             groups.push(DayGroup {
                 first,

@@ -104,7 +104,8 @@ fn idle_day_is_recompressed_but_not_rewritten_for_each_late_row() {
         next_compaction(&[late_file("l", &[1, 2], 0..=9, 5)], idle_since(9)),
         Some((vec![0], CompactionAction::RewriteLate(vec![])))
     );
-    let (mut live, mut rewritten) = (Vec::new(), 0);
+    let mut live = Vec::new();
+    let mut rewritten = 0;
     for flushed in day_files(&[&[M][..], &[3; 200]].concat()) {
         let mode = idle_since(flushed.to.0);
         live.push(flushed);
@@ -181,13 +182,11 @@ fn full_compaction_ignores_files_flushed_after_the_request() {
     );
     // Another leader has compacted across the index limit. Earlier rows must not end up ordered
     // after that file.
-    let (own, late) = (
-        file("own", 1, 15..=40),
-        [
-            late_file("a", &[1, 2], 0..=9, 100),
-            late_file("b", &[3, 4], 20..=29, 100),
-        ],
-    );
+    let own = file("own", 1, 15..=40);
+    let late = [
+        late_file("a", &[1, 2], 0..=9, 100),
+        late_file("b", &[3, 4], 20..=29, 100),
+    ];
     assert_eq!(
         next_compaction(&[late[0].clone(), late[1].clone(), own], full_up_to(30)),
         Some((vec![0], CompactionAction::RewriteLate(vec![1])))
@@ -540,10 +539,12 @@ fn simulate_outputs(plan: &CompactionPlan, id: usize) -> Vec<FileMeta> {
 fn rows_spread_over_many_days_do_not_create_a_file_per_day() {
     const FLUSHES: i32 = 12;
     for mode in [CompactionMode::Incremental, FULL] {
-        let (mut live, mut written): (Vec<FileMeta>, usize) = (Vec::new(), 0);
+        let mut live: Vec<FileMeta> = Vec::new();
+        let mut written: usize = 0;
         for i in 0..FLUSHES {
             // The newest day differs for each flush, and always gets its own file.
-            let (log_range, newest) = (i as u64 * 10..=i as u64 * 10 + 9, 20_000 - i);
+            let log_range = i as u64 * 10..=i as u64 * 10 + 9;
+            let newest = 20_000 - i;
             live.push(sized(&format!("f{i}"), newest, log_range.clone(), 1));
             live.push(late_file(
                 &format!("f{i}"),
@@ -579,7 +580,8 @@ fn compact_all(
     mode: CompactionMode,
     constraints: &CompactionConstraints,
 ) -> Vec<(i32, i32)> {
-    let (cutoffs, range) = (Cutoffs::default(), HashRange::default());
+    let cutoffs = Cutoffs::default();
+    let range = HashRange::default();
     for step in 0.. {
         let Some(plan) = pick_compaction(live.iter(), &cutoffs, &range, None, mode, constraints)
         else {
@@ -654,7 +656,8 @@ fn background_compaction_of_a_year_of_small_days_leaves_few_files() {
 
 #[test]
 fn file_flushed_after_the_request_does_not_split_merged_days() {
-    let (mut live, none) = (daily_files(0..30), CompactionConstraints::default());
+    let mut live = daily_files(0..30);
+    let none = CompactionConstraints::default();
     compact_all(&mut live, FULL, &none);
     live.extend([sized("a", 29, 40..=40, 1), sized("b", 29, 50..=50, 1)]);
     let mode = CompactionMode::Full {
@@ -719,7 +722,8 @@ proptest! {
         let constraints = CompactionConstraints { first_local_days, ..CompactionConstraints::default() };
         let mut live: Vec<FileMeta> = Vec::new();
         for (i, (days, kind)) in (0u64..).zip(flushes) {
-            let (days, name) = (Vec::from_iter(days), format!("f{i}"));
+            let days = Vec::from_iter(days);
+            let name = format!("f{i}");
             let rows = if kind == 0 { M } else { 24 };
             live.push(match days[..] {
                 [day] => sized(&name, day, i..=i, rows),
@@ -761,7 +765,8 @@ proptest! {
     #[test]
     fn row_of_a_busy_day_is_rewritten_at_most_twice(flushes in 1usize..200) {
         let mut live: Vec<FileMeta> = Vec::new();
-        let (mut written, mut rewritten) = (0, 0);
+        let mut written = 0;
+        let mut rewritten = 0;
         for i in 0..flushes {
             live.push(sized(&format!("f{i}"), 1, i as u64 * 10..=i as u64 * 10 + 9, M));
             written += M;

@@ -26,9 +26,10 @@ pub(super) fn pick_for_tier(
     let late = unmerged.find_map(|&file| {
         let days = (file.days.as_deref()).filter(|_| file.day.is_none() && is_due(file))?;
         let (old, recent) = days.split_at(days.partition_point(|&day| day < first_local_day));
-        let separate = match old.len() <= MAX_DAYS_TO_SPLIT.max(recent.len()) {
-            true => old,
-            false => recent,
+        let separate = if old.len() <= MAX_DAYS_TO_SPLIT.max(recent.len()) {
+            old
+        } else {
+            recent
         };
         (!separate.is_empty() || file.level == 0).then(|| {
             let action = CompactionAction::RewriteLate(separate.to_vec());
@@ -76,7 +77,8 @@ mod tests {
             path: "tier/db/t/day=1970-04-10/a.parquet".to_owned(),
             ..file_with(&[99], 1, 1)
         };
-        let (old, recent) = (file_with(&[99], 2, 0), file_with(&[100], 3, 0));
+        let old = file_with(&[99], 2, 0);
+        let recent = file_with(&[100], 3, 0);
         assert_eq!(
             pick(&[&tiered, &old, &recent]),
             Some((vec![old.clone()], CompactionAction::Merge(99)))

@@ -146,7 +146,8 @@ impl SortedBatchIter {
     }
 
     fn build_batch(&mut self, end: usize) -> RecordBatch {
-        let (start, rows) = (self.position, end - self.position);
+        let start = self.position;
+        let rows = end - self.position;
         let window_offset = start.checked_rem(self.window_rows);
         if window_offset == Some(0) {
             self.gather_window(start);
@@ -206,7 +207,8 @@ impl SortedBatchIter {
             return UInt32Array::from(Vec::<u32>::new());
         }
         let mut runs = Vec::with_capacity(end - start);
-        let (first, mut i) = (self.run, start);
+        let first = self.run;
+        let mut i = start;
         while i < end {
             let run_end = self.sorted.runs[self.run].1;
             // The first distinct row after this run.
@@ -229,10 +231,8 @@ impl SortedBatchIter {
     fn gather_window(&mut self, start: usize) {
         // Free the previous window first, so that the new one reuses its memory.
         self.window.clear();
-        let (end, latest) = (
-            self.sorted.len().min(start + self.window_rows),
-            OnceCell::new(),
-        );
+        let end = self.sorted.len().min(start + self.window_rows);
+        let latest = OnceCell::new();
         let gather = |column: &ColumnSource| match column {
             ColumnSource::Field(column_indices, kind) if *kind != ColumnType::Str => {
                 Some(self.build_field(column_indices, *kind, start..end, &latest))

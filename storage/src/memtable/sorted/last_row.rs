@@ -54,7 +54,8 @@ impl TableRows {
             }
             visited.push(c);
             let mut visit = |slot: usize, row: usize| {
-                let (time, last) = (chunk.times()[row], &mut last[slot]);
+                let time = chunk.times()[row];
+                let last = &mut last[slot];
                 if time >= last.time {
                     unresolved -= usize::from(last.versions == 0);
                     let versions = if time == last.time {
@@ -140,7 +141,8 @@ impl TableRows {
             for c in chunks {
                 let chunk = &*self.chunks[c];
                 let mut visit = |slot: usize, row: usize| {
-                    let (last, next) = (last[slot], &mut next[slot]);
+                    let last = last[slot];
+                    let next = &mut next[slot];
                     if last.versions > 1 && last.time == chunk.times()[row] {
                         sorted.rows[*next as usize] = RowAddress::new(c, row);
                         *next += 1;

@@ -196,9 +196,10 @@ impl TableRows {
         for &(_, s) in &entries {
             let key = series_index::key(&self.keys, s);
             let so_far = common_prefix.unwrap_or(key);
-            let same = match key.starts_with(so_far) {
-                true => so_far.len(),
-                false => so_far.iter().zip(key).take_while(|(a, b)| a == b).count(),
+            let same = if key.starts_with(so_far) {
+                so_far.len()
+            } else {
+                so_far.iter().zip(key).take_while(|(a, b)| a == b).count()
             };
             common_prefix = Some(&so_far[..same]);
         }
@@ -280,7 +281,8 @@ impl SortedRows {
 
     /// Returns the smallest and largest series keys, or `None` if there are no rows.
     pub(crate) fn key_range(&self) -> Option<(&[u8], &[u8])> {
-        let (first, last) = (self.runs.first()?, self.runs.last()?);
+        let first = self.runs.first()?;
+        let last = self.runs.last()?;
         Some((
             series_index::key(&self.table.keys, first.0),
             series_index::key(&self.table.keys, last.0),

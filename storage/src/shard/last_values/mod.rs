@@ -77,7 +77,8 @@ impl Shard {
         if !self.writes_last_values.load(Ordering::Relaxed) {
             return None;
         }
-        let (mut history, now) = (self.last_value_history.lock(), Instant::now());
+        let mut history = self.last_value_history.lock();
+        let now = Instant::now();
         history.retry_at.retain(|_, at| now < *at);
         history
             .empty_until
@@ -175,11 +176,13 @@ impl Shard {
             range_version: view.range.version,
             profile: EncodingProfile::Fast,
         };
-        let (covered, start) = (spec.to, Instant::now());
+        let covered = spec.to;
+        let start = Instant::now();
         view.latest_readers.lock().remove(&table);
         let output = match self.write_last_values(view, refresh, spec) {
             Ok(Outcome::Written(file)) => {
-                let (rows, elapsed) = (file.rows, start.elapsed());
+                let rows = file.rows;
+                let elapsed = start.elapsed();
                 tracing::info!(shard = %self.options.shard, %table, rows, ?elapsed, "stored last values");
                 Some(*file)
             }
@@ -278,7 +281,8 @@ impl Shard {
         request: &ScanRequest,
         sources: Vec<BatchIter>,
     ) -> Result<Option<FileMeta>> {
-        let (table, columns) = (&request.table, &request.projection);
+        let table = &request.table;
+        let columns = &request.projection;
         let merged = merge(table, columns, columns, sources, MAINTENANCE_BATCH_ROWS);
         let mut writer = self.parquet.create_last_values(spec)?;
         for batch in last_row_per_series(table, merged) {

@@ -258,8 +258,8 @@ impl ShardState {
         enqueue: fn(&mut FilePurger, Arc<FileMeta>),
     ) {
         let dropped = |file: &FileMeta| self.manifest.dropped_files.contains(&file.path);
-        let (behind, dropped): (bool, Vec<bool>) =
-            (self.behind.is_some(), removed.iter().map(dropped).collect());
+        let behind: bool = self.behind.is_some();
+        let dropped: Vec<bool> = removed.iter().map(dropped).collect();
         for (file, dropped) in removed.iter().zip(dropped) {
             self.record_path_change(&file.path);
             let retired = match self.staged.remove(&file.path) {
@@ -382,9 +382,10 @@ impl ShardState {
             self.orphans.remove(path);
         }
         for (path, file) in previous {
-            match self.manifest.dropped_files.contains(&path) {
-                true => self.purger.add_dropped(file),
-                false => self.purger.add_compacted(file),
+            if self.manifest.dropped_files.contains(&path) {
+                self.purger.add_dropped(file)
+            } else {
+                self.purger.add_compacted(file)
             }
         }
         (self.file_bytes, self.file_rows) = (0, 0);
@@ -426,9 +427,10 @@ impl ShardState {
 
     /// Returns the list of live files to which `file` belongs.
     fn live_list_of(&mut self, file: &FileMeta) -> &mut TableFiles {
-        let lists = match file.is_last_values() {
-            true => &mut self.last_values,
-            false => &mut self.live,
+        let lists = if file.is_last_values() {
+            &mut self.last_values
+        } else {
+            &mut self.live
         };
         Arc::make_mut(lists).entry(file.table).or_default()
     }

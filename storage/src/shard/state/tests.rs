@@ -65,7 +65,8 @@ fn merged_days_that_a_shorter_retention_removes_stay_on_disk_for_a_day() {
         ..file(name, 29, 0..=4)
     };
     for (cutoff_day, is_retained) in [(1, false), (20, true)] {
-        let (input, output) = (merged_from("a", 0), merged_from("b", cutoff_day));
+        let input = merged_from("a", 0);
+        let output = merged_from("b", cutoff_day);
         let mut state = state_with_one_file().0;
         state.manifest.files = [(input.path.clone(), input.clone())].into();
         let mut state = ShardState::restore(state.manifest, HashSet::new()).unwrap();
@@ -195,10 +196,8 @@ fn table_with_repeated_stale_loads_is_excluded_from_cache() {
     written.row_series.push(series);
     written.times.push(1);
     let write_and_flush = |state: &mut ShardState| {
-        let (start, end) = (
-            state.manifest.flushed.map(|(_, index)| index),
-            state.applied.unwrap().next(),
-        );
+        let start = state.manifest.flushed.map(|(_, index)| index);
+        let end = state.applied.unwrap().next();
         state.active.insert(&[&written]);
         state.apply_seal(Term(1), end);
         let flush = ManifestEdit::Flush {

@@ -94,7 +94,8 @@ impl ColumnReader {
         (first..self.pages.len())
             .take_while(move |&page| self.bounds[page] < end)
             .map(move |page| {
-                let (offset, page_end) = (self.bounds[page], self.bounds[page + 1]);
+                let offset = self.bounds[page];
+                let page_end = self.bounds[page + 1];
                 (page, start.max(offset) - offset..end.min(page_end) - offset)
             })
     }
@@ -105,10 +106,12 @@ impl ColumnReader {
         let mut parts: Vec<PageRows> = Vec::with_capacity(ranges.len());
         for rows in ranges {
             let page = parts.last().map_or(0, |(page, _)| *page);
-            let (offset, end) = (self.bounds[page], self.bounds[page + 1]);
-            match offset <= rows.start && rows.start < end && rows.end <= end {
-                true => parts.push((page, rows.start - offset..rows.end - offset)),
-                false => parts.extend(self.split(rows.clone())),
+            let offset = self.bounds[page];
+            let end = self.bounds[page + 1];
+            if offset <= rows.start && rows.start < end && rows.end <= end {
+                parts.push((page, rows.start - offset..rows.end - offset))
+            } else {
+                parts.extend(self.split(rows.clone()))
             }
         }
         parts
@@ -214,11 +217,13 @@ impl ColumnReader {
         self.load_before(usize::MAX)?;
         let mut passing: Vec<Range<usize>> = Vec::new();
         for parts in groups() {
-            let (page, first) = (parts[0].0, parts[0].1.start);
+            let page = parts[0].0;
+            let first = parts[0].1.start;
             let hull = first..parts[parts.len() - 1].1.end;
-            let bits = match passes_entirely(page) {
-                true => BooleanBuffer::new_set(hull.len()),
-                false => evaluate(self.page(page), hull),
+            let bits = if passes_entirely(page) {
+                BooleanBuffer::new_set(hull.len())
+            } else {
+                evaluate(self.page(page), hull)
             };
             for (_, rows) in parts {
                 let offset = self.bounds[page] + rows.start;
@@ -253,9 +258,10 @@ impl ColumnReader {
     /// Returns the values of `ranges`, which must be planned and have `rows` rows in total.
     pub(super) fn gather(&mut self, ranges: &[Range<usize>], rows: usize) -> Result<ArrayRef> {
         self.load_before(ranges.iter().map(|range| range.end).max().unwrap_or(0))?;
-        Ok(compact_strings(match self.is_tag() {
-            true => self.gather_tag(ranges, rows),
-            false => self.gather_values(ranges, rows),
+        Ok(compact_strings(if self.is_tag() {
+            self.gather_tag(ranges, rows)
+        } else {
+            self.gather_values(ranges, rows)
         }))
     }
 

@@ -117,7 +117,8 @@ impl PageDecoder {
     /// Returns the values of the next page.
     pub(super) fn decode_next(&mut self) -> Result<ArrayRef> {
         let (_, mut missing) = self.pages.pop_front().expect("a page remains");
-        let (reader, surplus) = (&mut self.reader, &mut self.surplus);
+        let reader = &mut self.reader;
+        let surplus = &mut self.surplus;
         let decoded = catch_corruption(&self.context.file.path, 0, || {
             let mut parts: Vec<ArrayRef> = Vec::new();
             while missing > 0 {
@@ -182,9 +183,12 @@ impl VerifyingReader {
         let end = start + length as u64;
         if let Some(object) = &file.object {
             // Requests are slow, so only a scan with a tag filter skips pages within a chunk.
-            let read_ahead = |limit: u64| match self.context.request.tags.is_empty() {
-                true => self.chunk_end.min(limit),
-                false => self.extend_read(end, limit),
+            let read_ahead = |limit: u64| {
+                if self.context.request.tags.is_empty() {
+                    self.chunk_end.min(limit)
+                } else {
+                    self.extend_read(end, limit)
+                }
             };
             return object.read_page(start..end, page.checksum, read_ahead);
         }

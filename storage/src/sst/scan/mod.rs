@@ -66,11 +66,12 @@ struct ScanContext {
 
 impl ScanContext {
     fn ensure_not_cancelled(&self) -> Result<()> {
-        match self.request.cancelled.load(Ordering::Relaxed) {
-            true => Err(Error::Closed {
+        if self.request.cancelled.load(Ordering::Relaxed) {
+            Err(Error::Closed {
                 resource: format!("a scan of {}", self.file.path.display()),
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 }

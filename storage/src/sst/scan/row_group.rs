@@ -47,7 +47,8 @@ impl RowGroupScan {
         is_sorted: bool,
     ) -> Result<RowGroupScan> {
         context.ensure_not_cancelled()?;
-        let (file, request) = (&context.file, &context.request);
+        let file = &context.file;
+        let request = &context.request;
         let metadata = file.arrow.metadata();
         let predicate = file
             .pruning_predicate(request)?
@@ -122,8 +123,10 @@ impl RowGroupScan {
             ranges = column.filter(&ranges, MAX_FIELD_GAP_ROWS, |_| false, evaluate)?;
         }
         // Statistics have already pruned most pages by time, and integers compare more slowly.
-        let (file, group) = (self.context.file.clone(), self.group);
-        let (first, last) = (*predicate.times.start(), *predicate.times.end());
+        let file = self.context.file.clone();
+        let group = self.group;
+        let first = *predicate.times.start();
+        let last = *predicate.times.end();
         if file.min_time < first || last < file.max_time {
             let is_within =
                 |page| pruning::is_page_within_times(file.arrow.metadata(), group, page, predicate);
@@ -166,7 +169,9 @@ impl RowGroupScan {
 
     /// Removes and returns the rows of the next batch.
     fn take_ranges(&mut self) -> Vec<Range<usize>> {
-        let (mut taken, mut rows, mut max_rows) = (Vec::new(), 0, usize::MAX);
+        let mut taken = Vec::new();
+        let mut rows = 0;
+        let mut max_rows = usize::MAX;
         while let Some(range) = self.ranges.front_mut() {
             let sizes = &self.batch_sizes;
             let size = &sizes[sizes.partition_point(|size| size.rows.end <= range.start)];

@@ -78,7 +78,8 @@ impl Dashboard {
             return;
         }
         let table = self.render_table(nodes).await;
-        let (term, messages) = (self.term.clone(), std::mem::take(&mut self.messages));
+        let term = self.term.clone();
+        let messages = std::mem::take(&mut self.messages);
         let lines = std::mem::replace(
             &mut self.lines,
             table.iter().filter(|byte| **byte == b'\n').count(),

@@ -367,10 +367,8 @@ impl DevCluster {
                 .collect();
             role_urls.join(",")
         };
-        let (ingest_addr, query_addr) = (
-            first("ingest").unwrap_or_default(),
-            first("query").unwrap_or_default(),
-        );
+        let ingest_addr = first("ingest").unwrap_or_default();
+        let query_addr = first("query").unwrap_or_default();
         let mut err = std::io::stderr();
         writeln!(
             err,
@@ -429,11 +427,9 @@ impl DevCluster {
     fn report_exited_nodes(&mut self) -> anyhow::Result<()> {
         for node in &mut self.nodes {
             if node.poll_exited()? {
-                let (id, exit_description, dir) = (
-                    &node.member.id,
-                    node.exit_status.map(describe_exit).unwrap_or_default(),
-                    self.dir.display(),
-                );
+                let id = &node.member.id;
+                let exit_description = node.exit_status.map(describe_exit).unwrap_or_default();
+                let dir = self.dir.display();
                 self.dashboard.queue_message(&format!(
                     "{id} {exit_description}; restart it with: alluvium cluster dev --data-dir \
                      {dir} --restart {id}"
@@ -483,7 +479,8 @@ impl DevCluster {
             }
             Ok(_) if Instant::now() < pending.deadline => return Some(pending),
             Ok(_) => {
-                let (id, log) = (&node.member.id, node.member.log.display());
+                let id = &node.member.id;
+                let log = node.member.log.display();
                 Err(anyhow::anyhow!(
                     "{id} is running but not ready after {READY_TIMEOUT:?}; other nodes may have \
                      to be started first; see {log}"

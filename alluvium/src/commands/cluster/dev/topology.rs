@@ -87,7 +87,8 @@ impl ClusterFile {
 
     /// Writes the file atomically.
     pub(crate) fn write(&self, dir: &Path) -> anyhow::Result<()> {
-        let (path, temp_path) = (ClusterFile::path(dir), dir.join("cluster.json.new"));
+        let path = ClusterFile::path(dir);
+        let temp_path = dir.join("cluster.json.new");
         let text = serde_json::to_string_pretty(self)? + "\n";
         std::fs::write(&temp_path, text)
             .and_then(|()| std::fs::rename(&temp_path, &path))

@@ -44,7 +44,8 @@ pub(in crate::commands::write) fn read_annotated(
     context: &ReadContext,
 ) -> anyhow::Result<()> {
     let mut batches = context.batcher(input, Grammar::Csv { delimiter: b',' });
-    let (mut annotations, mut format) = (Annotations::default(), None);
+    let mut annotations = Annotations::default();
+    let mut format = None;
     while let Some(batch) = batches.next_batch()? {
         let mut lines = LineBuffer::default();
         for record in split_records(&batch, b',') {

@@ -46,7 +46,8 @@ impl RowFormat {
         table: Option<&str>,
         precision: Precision,
     ) -> anyhow::Result<()> {
-        let (width, found) = (self.width, row.len());
+        let width = self.width;
+        let found = row.len();
         anyhow::ensure!(found == width, "expected {width} columns, found {found}");
         let mut cells: Vec<(&Column, Option<&str>)> = Vec::with_capacity(self.columns.len());
         for (index, column) in self.columns.iter().enumerate() {
@@ -127,7 +128,8 @@ impl LineBuffer {
         format: &RowFormat,
         context: &ReadContext,
     ) -> anyhow::Result<()> {
-        let (start, table) = (self.text.len(), context.table.as_deref());
+        let start = self.text.len();
+        let table = context.table.as_deref();
         let precision = Precision::from_name(context.precision_or_auto()).unwrap_or_default();
         let converted = match &record.cells {
             Ok(row) => format.push_line(&mut self.text, row, table, precision),

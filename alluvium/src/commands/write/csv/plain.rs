@@ -25,7 +25,8 @@ pub(in crate::commands::write) fn read_plain(
 ) -> anyhow::Result<()> {
     context.require_table("CSV")?;
     let mut batches = context.batcher(input, Grammar::Csv { delimiter });
-    let (mut header, mut has_layout) = (None, false);
+    let mut header = None;
+    let mut has_layout = false;
     let mut keys = context.infers_tags().then(KeyCheck::default);
     while let Some(batch) = batches.next_batch()? {
         let all_records = split_records(&batch, delimiter);
@@ -70,7 +71,9 @@ fn check_key(
     format: &RowFormat,
     context: &ReadContext,
 ) -> anyhow::Result<()> {
-    let (mut key, mut fields, mut has_time) = (Vec::new(), Vec::new(), false);
+    let mut key = Vec::new();
+    let mut fields = Vec::new();
+    let mut has_time = false;
     for (column, cell) in format.columns.iter().zip(row) {
         has_time |= column.role == Role::Time;
         match column.role {
@@ -79,9 +82,10 @@ fn check_key(
             _ => fields.push(cell),
         }
     }
-    match has_time {
-        true => keys.add(position, key, fields, context),
-        false => Ok(()),
+    if has_time {
+        keys.add(position, key, fields, context)
+    } else {
+        Ok(())
     }
 }
 
@@ -91,7 +95,8 @@ fn parse_header(record: &Record<'_>, context: &ReadContext) -> anyhow::Result<Ro
         .cells
         .as_ref()
         .map_err(|reason| anyhow!("invalid CSV header: {reason}"))?;
-    let (mut columns, mut seen) = (Vec::new(), HashSet::new());
+    let mut columns = Vec::new();
+    let mut seen = HashSet::new();
     for cell in cells {
         let name = cell.as_deref().unwrap_or_default().trim();
         let role = if name.is_empty() {
@@ -128,7 +133,8 @@ fn assign_time_and_tags(
     rows: &[&Row],
     context: &ReadContext,
 ) -> anyhow::Result<()> {
-    let (mut names, mut contents) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut contents = Vec::new();
     for (index, column) in format.columns.iter().enumerate() {
         let first = rows[0][index].as_deref().unwrap_or_default();
         let is_date = first.contains('-') && parse_timestamp(first, Precision::Auto).is_some();

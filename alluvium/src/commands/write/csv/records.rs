@@ -25,16 +25,19 @@ pub(super) fn split_records(batch: &TextBatch, delimiter: u8) -> Vec<Record<'_>>
         .delimiter(delimiter)
         .terminator(Terminator::Any(b'\n'))
         .build();
-    let (mut rest, mut position, mut records) = (&batch.text[..], batch.first_line, Vec::new());
+    let mut rest = &batch.text[..];
+    let mut position = batch.first_line;
+    let mut records = Vec::new();
     while let Some(extent) = grammar.first_line(rest, true) {
         let line;
         (line, rest) = rest.split_at(extent.length);
         if grammar.is_record(line) {
             let text = line.strip_suffix(b"\n").unwrap_or(line);
             let text = text.strip_suffix(b"\r").unwrap_or(text);
-            let cells = match extent.is_unterminated {
-                true => Err("a quote is not closed at the end of its field"),
-                false => split_cells(&mut reader, text),
+            let cells = if extent.is_unterminated {
+                Err("a quote is not closed at the end of its field")
+            } else {
+                split_cells(&mut reader, text)
             };
             records.push(Record {
                 position,
@@ -49,8 +52,11 @@ pub(super) fn split_records(batch: &TextBatch, delimiter: u8) -> Vec<Record<'_>>
 
 fn split_cells(reader: &mut csv_core::Reader, text: &[u8]) -> Result<Row, &'static str> {
     reader.reset();
-    let (mut cells, mut buffer) = (Vec::new(), vec![0; text.len() + 1]);
-    let (mut start, mut end, mut length) = (0, 0, 0);
+    let mut cells = Vec::new();
+    let mut buffer = vec![0; text.len() + 1];
+    let mut start = 0;
+    let mut end = 0;
+    let mut length = 0;
     loop {
         let (result, read, written) = reader.read_field(&text[end..], &mut buffer[length..]);
         end += read;

@@ -43,7 +43,8 @@ pub(crate) fn sliding_accumulator(
             })
         }
         _ if data_type.is_integer() || *data_type == DataType::Boolean => {
-            let (value, data_type) = (bits::finalizer_by_name(function)?, data_type.clone());
+            let value = bits::finalizer_by_name(function)?;
+            let data_type = data_type.clone();
             Some(TwoStacksAccumulator::boxed(move |total| {
                 bits::to_scalar(total.map(value), &data_type)
             }))

@@ -174,10 +174,8 @@ mod tests {
                 body: 9
             })
         );
-        let (long, many) = (
-            format!("X: {}\r\nHost", "x".repeat(MAX_HEADER_BYTES)),
-            "X: x\r\n".repeat(MAX_HEADERS) + "Host",
-        );
+        let long = format!("X: {}\r\nHost", "x".repeat(MAX_HEADER_BYTES));
+        let many = "X: x\r\n".repeat(MAX_HEADERS) + "Host";
         for (original, other) in [
             ("POST", "PUT"),
             ("POST", "\r\nPOST"),

@@ -78,7 +78,9 @@ pub(in crate::http) async fn serve_fast_path<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (mut received, mut output, mut date) = (BytesMut::new(), Vec::new(), DateCache::default());
+    let mut received = BytesMut::new();
+    let mut output = Vec::new();
+    let mut date = DateCache::default();
     let mut last: Option<CachedRequest> = None;
     while !received.is_empty() || wait_for_request(socket, &mut received, state).await? {
         let is_first = last.is_none();
@@ -95,7 +97,8 @@ where
         else {
             return fall_back(received, None);
         };
-        let (guard, started) = (state.begin_request(false), Instant::now());
+        let guard = state.begin_request(false);
+        let started = Instant::now();
         let is_complete = read_body(socket, &mut received, lengths, &services.ingest).await;
         let Some(access) = services
             .authenticator
@@ -108,10 +111,8 @@ where
         let body = take_body(&mut received, lengths);
 
         runtime::record_request();
-        let (mut tracker, id) = (
-            services.metrics.track_request(cached.route, guard, started),
-            services.request_ids.next(),
-        );
+        let mut tracker = services.metrics.track_request(cached.route, guard, started);
+        let id = services.request_ids.next();
         let response = services
             .execute_fast_write(cached, drain_permit, body, &access, tracker.guard(), id)
             .await;
@@ -164,7 +165,8 @@ async fn read_body(
         return true;
     }
     // The permit covers only the reading. The handler admits the complete body again.
-    let (mut permit, mut timeout) = (None, BODY_TIMEOUT);
+    let mut permit = None;
+    let mut timeout = BODY_TIMEOUT;
     if lengths.body > UNMETERED_BODY_BYTES {
         permit = ingest.admission().admit(lengths.body as u64).ok();
         if permit.is_none() || lengths.body as u64 > ingest.max_body_bytes() {
@@ -221,10 +223,8 @@ impl HttpServices {
             return Some((last.as_ref()?, lengths));
         }
         let (template, request) = HeaderTemplate::parse(bytes)?;
-        let (lengths, write) = (
-            template.match_request(bytes)?,
-            PreparedWrite::from_request(&request)?,
-        );
+        let lengths = template.match_request(bytes)?;
+        let write = PreparedWrite::from_request(&request)?;
         let route = routes::find(request.uri().path());
         let credential =
             Credential::from_access(&self.authenticator.authenticate(&request, route).ok()?);

@@ -242,7 +242,8 @@ impl TestNode {
     }
 
     fn metric_value(&self, name: &str) -> usize {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         self.ingest.metrics().register(&mut registry);
         self.cluster.metrics().register(&mut registry);
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("writing to memory");

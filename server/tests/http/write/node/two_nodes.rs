@@ -35,8 +35,8 @@ impl TwoNodeCluster {
     }
 
     async fn start_at(version: ClusterVersion) -> TwoNodeCluster {
-        let (metadata_paused, shard_1_blocked) =
-            (watch::Sender::new(false), watch::Sender::new(false));
+        let metadata_paused = watch::Sender::new(false);
+        let shard_1_blocked = watch::Sender::new(false);
         let [first, second] = [listener().await, listener().await];
         let join = vec![
             first.local_addr().unwrap().to_string(),
@@ -121,17 +121,13 @@ async fn start(
     let peer_server = PeerServer::new(PeerSecurity::default());
     let rpc = listener.local_addr().unwrap().to_string();
     let handler = {
-        let (peer_server, metadata_paused, shard_1_blocked) = (
-            peer_server.clone(),
-            metadata_paused.clone(),
-            shard_1_blocked.clone(),
-        );
+        let peer_server = peer_server.clone();
+        let metadata_paused = metadata_paused.clone();
+        let shard_1_blocked = shard_1_blocked.clone();
         move |request: http::Request<hyper::body::Incoming>| {
-            let (peer_server, metadata_paused, shard_1_blocked) = (
-                peer_server.clone(),
-                metadata_paused.clone(),
-                shard_1_blocked.clone(),
-            );
+            let peer_server = peer_server.clone();
+            let metadata_paused = metadata_paused.clone();
+            let shard_1_blocked = shard_1_blocked.clone();
             async move {
                 let path = request.uri().path().to_owned();
                 if matches!(
