@@ -1,5 +1,5 @@
 // Tests the libraries that Grafana links, pgx and arrow-go, against a running server.
-// tests/python/test_go_and_java.py starts the server and runs this program.
+// tests/python/clients/test_go_and_java.py starts the server and runs this program.
 //
 // Usage: go run . pgx|arrow-go HTTP_PORT PG_PORT TOKEN
 package main

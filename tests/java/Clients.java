@@ -1,5 +1,5 @@
 // Tests pgjdbc, the Flight SQL JDBC driver and influxdb-java against a running server.
-// tests/python/test_go_and_java.py starts the server and runs this program.
+// tests/python/clients/test_go_and_java.py starts the server and runs this program.
 //
 // Usage: java Clients.java pgjdbc|flight-sql-jdbc|influxdb-java HTTP_PORT PG_PORT TOKEN
 

@@ -4,7 +4,7 @@ The data consists of points that overwrite each other across files and memtables
 fixed seeds. To search for more differences, run this file against a running server or cluster; it
 creates its own database:
 
-    python tests/python/test_random_sql.py --seed 7 --statements 10000 --points 30000
+    python tests/python/sql/test_random_sql.py --seed 7 --statements 10000 --points 30000
 """
 
 import argparse
