@@ -1,129 +1,56 @@
-"""The `server` fixture: a real alluvium process on a free port for each test that uses it.
+"""The fixtures that several test modules use, and the time limit of slow tests."""
 
-The environment variable ALLUVIUM names the binary. Nothing here sleeps: a server counts as ready
-once it logs its ready line.
-"""
-
-import json
-import os
-import re
-import signal
-import subprocess
-import threading
-import urllib.error
-import urllib.parse
-import urllib.request
+import shutil
 
 import pytest
 
-BINARY = os.environ.get("ALLUVIUM", "target/debug/alluvium")
-READY_PATTERN = re.compile(r"ready.*?(http://[0-9.]+:([0-9]+))")
-TIMEOUT_S = 60
+# This must precede the imports, so that the helpers' assertions show their operands.
+pytest.register_assert_rewrite("harness")
+
+from harness.protocol_node import Node  # noqa: E402
+from harness.s3 import S3Server  # noqa: E402
+from harness.server import Server  # noqa: E402
 
 
-def pytest_configure(config):
-    config.addinivalue_line("markers", "slow: runs only in ./check --full")
+def pytest_addoption(parser):
+    parser.addini("slow_timeout", "replaces `timeout` for tests that are marked as slow")
 
 
-class Server:
-    """A single node on one data directory. It can be killed and restarted."""
-
-    def __init__(self, data_dir, *arguments, binary=BINARY):
-        self.data_dir = data_dir
-        self.command = [
-            binary,
-            "serve",
-            "--data-dir",
-            str(data_dir),
-            "--listen",
-            "127.0.0.1:0",
-            *map(str, arguments or ("--shards", 2)),
-        ]
-        self.process = None
-        self.start()
-
-    def start(self):
-        self.process = subprocess.Popen(
-            self.command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
-        )
-        self.output = []
-        self.is_ready = threading.Event()
-        self.stderr_reader = threading.Thread(
-            target=self._read_stderr, args=(self.process.stderr,), daemon=True
-        )
-        self.stderr_reader.start()
-        ready = self.is_ready.wait(TIMEOUT_S) and self.url
-        assert ready, "the server did not become ready:\n" + "".join(self.output)
-
-    def _read_stderr(self, stderr):
-        self.url = None
-        for line in stderr:
-            self.output.append(line)
-            match = READY_PATTERN.search(line)
-            if match and not self.url:
-                self.url, self.port = match[1], int(match[2])
-                self.is_ready.set()
-        self.is_ready.set()
-
-    @property
-    def pg_port(self):
-        """The PostgreSQL port of a server that was started with --pg-listen."""
-        address = json.loads((self.data_dir / "node.json").read_text())["pg"]
-        return int(address.rpartition(":")[2])
-
-    @property
-    def mqtt_port(self):
-        """The MQTT port of a server that was started with --mqtt-listen."""
-        address = json.loads((self.data_dir / "node.json").read_text())["mqtt"]
-        return int(address.rpartition(":")[2])
-
-    def pin_port(self):
-        """Makes restarts reuse the current port, for clients configured with one address."""
-        self.command[self.command.index("--listen") + 1] = f"127.0.0.1:{self.port}"
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait(TIMEOUT_S)
-        self.stderr_reader.join(TIMEOUT_S)
-
-    def stop(self):
-        """Sends SIGTERM and returns the exit code."""
-        self.process.send_signal(signal.SIGTERM)
-        code = self.process.wait(TIMEOUT_S)
-        self.stderr_reader.join(TIMEOUT_S)
-        return code
-
-    def request(self, path, body=None, headers=None, **parameters):
-        """Returns (status, headers, body) of the response, including error responses."""
-        query = "?" + urllib.parse.urlencode(parameters) if parameters else ""
-        body = body.encode() if isinstance(body, str) else body
-        request = urllib.request.Request(self.url + path + query, data=body, headers=headers or {})
-        try:
-            with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
-                return response.status, response.headers, response.read()
-        except urllib.error.HTTPError as error:
-            return error.code, error.headers, error.read()
-
-    def sql(self, sql, db="default"):
-        """Runs a statement and returns the rows of the JSON result as dictionaries."""
-        status, _, body = self.request("/sql", sql, db=db, format="json")
-        assert status == 200, body.decode()
-        return json.loads(body)
-
-    def run(self, *arguments, **options):
-        """Runs an alluvium subcommand to completion."""
-        return subprocess.run(
-            [BINARY, *map(str, arguments)],
-            capture_output=True,
-            text=True,
-            timeout=TIMEOUT_S,
-            **options,
-        )
+def pytest_collection_modifyitems(config, items):
+    if config.getoption("timeout") is not None:
+        return
+    limit = pytest.mark.timeout(float(config.getini("slow_timeout")))
+    for item in items:
+        if item.get_closest_marker("slow"):
+            item.add_marker(limit)
 
 
 @pytest.fixture
 def server(tmp_path):
+    """An empty server for one test."""
     server = Server(tmp_path / "data")
     yield server
     if server.process.poll() is None:
         assert server.stop() == 0, "".join(server.output)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    """A server with tokens, the PostgreSQL port and some data, shared by a module."""
+    node = Node(tmp_path_factory.mktemp("node") / "data")
+    yield node
+    code, output = node.stop(), "".join(node.output)
+    assert code == 0 and "panicked" not in output, output
+
+
+@pytest.fixture(scope="module")
+def s3(tmp_path_factory):
+    """An S3 server with one empty bucket, shared by a module."""
+    if not shutil.which("weed"):
+        pytest.skip("needs weed (conda-forge's package seaweedfs)")
+    server = S3Server(tmp_path_factory.mktemp("seaweedfs"))
+    try:
+        server.start()
+        yield server
+    finally:
+        server.stop()

@@ -10,7 +10,8 @@ import time
 
 from playwright.sync_api import expect
 
-from browser import ROOT, Console, demo, launch
+from harness import ROOT
+from harness.browser import Console, demo, launch
 
 DIRECTORY = ROOT / "docs/images"
 # Time for the charts of the Cluster page to fill.

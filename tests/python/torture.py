@@ -42,7 +42,8 @@ import tempfile
 import threading
 import time
 
-from dev_cluster import ANSI_COLORS, TIMEOUT_S, BINARY, DevCluster
+from harness import BINARY, TIMEOUT_S
+from harness.dev_cluster import ANSI_COLORS, DevCluster
 
 KINDS = ["phone", "watch"]
 QUERY_INTERVAL_S = 0.5

@@ -14,9 +14,10 @@ import duckdb
 import pytest
 from playwright.sync_api import expect
 
-import browser as chromium
-from browser import ROOT, Console
-from dev_cluster import DevCluster
+from harness import ROOT
+from harness import browser as chromium
+from harness.browser import Console
+from harness.dev_cluster import DevCluster
 
 CONSOLE = ROOT / "server/console"
 SERVED_FILES = ["index.html", "console.js", "console.css", "icon.svg"]
@@ -189,6 +190,7 @@ def test_range_and_refresh_are_in_the_url_and_apply_to_the_query(server, console
 
 
 @slow
+@pytest.mark.serial
 def test_million_rows_are_paged_and_a_chart_of_100_000_points_is_interactive(console):
     sql = "SELECT to_timestamp(1767225600 + value) AS time, value % 997 AS v FROM range(1000000)"
     page = console.open("query", q=f"{sql} ORDER BY value")
@@ -478,6 +480,7 @@ def test_pages_fit_768_pixels_and_work_from_the_keyboard(server, console):
 
 
 @slow
+@pytest.mark.serial
 def test_killed_node_shows_within_two_seconds(browser, tmp_path):
     cluster = DevCluster(tmp_path / "cluster", "--shards", 3)
     try:
@@ -502,6 +505,7 @@ def test_killed_node_shows_within_two_seconds(browser, tmp_path):
 
 
 @slow
+@pytest.mark.serial
 def test_ingest_history_of_all_nodes_adds_up_to_the_lines_written(tmp_path):
     cluster = DevCluster(tmp_path / "cluster", "--storage", 1, "--replicas", 1, "--query", 1)
     try:
@@ -521,6 +525,7 @@ def test_ingest_history_of_all_nodes_adds_up_to_the_lines_written(tmp_path):
 
 @slow
 @pytest.mark.parametrize("arguments, nodes", [((), 1), (("--cluster",), 9)])
+@pytest.mark.serial
 def test_tutorial_goes_from_the_demo_to_a_chart_without_sql(browser, arguments, nodes):
     with chromium.demo(*arguments) as url:
         console = Console(browser, url)

@@ -9,8 +9,8 @@ import pyarrow.flight
 import pytest
 from influxdb_client_3 import InfluxDBClient3
 
-from conftest import TIMEOUT_S
-from protocol_node import ADMIN, COLUMNS, ENDLESS_SQL, MINUTE, ROWS, START, node  # noqa: F401
+from harness import TIMEOUT_S
+from harness.protocol_node import ADMIN, COLUMNS, ENDLESS_SQL, MINUTE, ROWS, START
 
 ALL_ROWS = f"SELECT {', '.join(COLUMNS)} FROM m ORDER BY h, time"
 BEARER = {"adbc.flight.sql.authorization_header": f"Bearer {ADMIN}"}

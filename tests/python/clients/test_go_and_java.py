@@ -3,15 +3,15 @@
 Each program exits with an error if a result differs from the data of `protocol_node`.
 """
 
-import pathlib
 import shutil
 import subprocess
 
 import pytest
 
-from protocol_node import ADMIN, node  # noqa: F401
+from harness import ROOT
+from harness.protocol_node import ADMIN
 
-TESTS = pathlib.Path(__file__).resolve().parents[1]
+TESTS = ROOT / "tests"
 # The first run downloads and compiles the libraries.
 BUILD_TIMEOUT_S = 1200
 

@@ -7,7 +7,6 @@ test_influxql.py replays the InfluxQL data source.
 
 import datetime
 import json
-import pathlib
 import shutil
 import subprocess
 
@@ -18,9 +17,10 @@ import pytest
 import yaml
 from psycopg import pq
 
-from protocol_node import ADMIN, COLUMNS, MINUTE, START, node  # noqa: F401
+from harness import ROOT
+from harness.protocol_node import ADMIN, COLUMNS, MINUTE, START
 
-GRAFANA = pathlib.Path(__file__).resolve().parents[2] / "docs/grafana"
+GRAFANA = ROOT / "docs/grafana"
 FROM, TO = "'2026-01-01T00:00:00Z'", "'2026-01-01T01:00:00.123Z'"
 TIME_FILTER = f"time >= {FROM} AND time <= {TO}"
 DATE_BIN = "date_bin(interval '60 second', time, timestamp '1970-01-01T00:00:00Z')"

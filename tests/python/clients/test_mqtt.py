@@ -2,18 +2,27 @@
 
 import contextlib
 import json
-import pathlib
 import re
 import subprocess
 
 import pytest
 
-from conftest import TIMEOUT_S, Server
-from dev_cluster import DevCluster
-from mqtt_clients import V3, V5, Publisher, connect_packet, exchange, needs_mosquitto, packet
-from mqtt_clients import publish_packet, text, wait_until
+from harness import ROOT, TIMEOUT_S, wait_until
+from harness.dev_cluster import DevCluster
+from harness.mqtt_clients import (
+    V3,
+    V5,
+    Publisher,
+    connect_packet,
+    exchange,
+    needs_mosquitto,
+    packet,
+    publish_packet,
+    text,
+)
+from harness.server import Server
 
-TLS = pathlib.Path(__file__).resolve().parents[2] / "server/tests/tls"
+TLS = ROOT / "server/tests/tls"
 LISTEN = ["--shards", 2, "--mqtt-listen", "127.0.0.1:0"]
 CONNACK = b"\x20\x02\x00\x00"
 STORED = (0, "")
@@ -153,6 +162,7 @@ def test_bad_packet_closes_the_connection_with_a_reason(node):
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_silent_client_is_disconnected_after_its_keep_alive(node):
     assert exchange(node.mqtt_port, connect_packet(keep_alive=1), half_close=False) == CONNACK
 
@@ -167,7 +177,7 @@ def test_simulator_verifies_what_it_published(node):
 
 
 def test_token_is_the_password_and_tls_is_required(tmp_path, monkeypatch):
-    monkeypatch.setattr("conftest.READY_PATTERN", re.compile(r"ready.*?(https://\S+:([0-9]+))"))
+    monkeypatch.setattr("harness.server.READY_PATTERN", re.compile(r"ready.*?(https://\S+:([0-9]+))"))
     admin, ca_file = "admin-token-of-the-mqtt-tests", TLS / "authority.pem"
     flags = ["--tls-cert", TLS / "node.pem", "--tls-key", TLS / "node.key", "--admin-token", admin]
     with running(tmp_path, *flags) as server:
@@ -244,6 +254,7 @@ def test_kill_loses_no_acknowledged_message(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_ingest_node_of_a_cluster_accepts_messages(tmp_path):
     (tmp_path / "c").mkdir()
     (tmp_path / "c/alluvium.toml").write_text('mqtt_listen = "127.0.0.1:0"\n')

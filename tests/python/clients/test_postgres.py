@@ -6,7 +6,6 @@ import datetime
 import decimal
 import json
 import math
-import pathlib
 import re
 import shutil
 import socket
@@ -20,12 +19,13 @@ import psycopg
 import pytest
 import sqlalchemy
 
-from conftest import TIMEOUT_S, Server
-from dev_cluster import DevCluster
-from protocol_node import ADMIN, COLUMNS, ENDLESS_SQL, MINUTE, ROWS, START, node  # noqa: F401
+from harness import ROOT, TIMEOUT_S
+from harness.dev_cluster import DevCluster
+from harness.protocol_node import ADMIN, COLUMNS, ENDLESS_SQL, MINUTE, ROWS, START
+from harness.server import Server
 
 ALL_ROWS = f"SELECT {', '.join(COLUMNS)} FROM m ORDER BY h, time"
-TLS = pathlib.Path(__file__).resolve().parents[2] / "server/tests/tls"
+TLS = ROOT / "server/tests/tls"
 
 
 def sqlstate(connection, sql):
@@ -306,7 +306,7 @@ def test_connection_limit_and_shutdown(tmp_path):
 
 
 def test_tls_is_required_once_it_is_configured(tmp_path, monkeypatch):
-    monkeypatch.setattr("conftest.READY_PATTERN", re.compile(r"ready.*?(https://\S+:([0-9]+))"))
+    monkeypatch.setattr("harness.server.READY_PATTERN", re.compile(r"ready.*?(https://\S+:([0-9]+))"))
     flags = ["--tls-cert", TLS / "node.pem", "--tls-key", TLS / "node.key"]
     server = Server(tmp_path / "data", "--pg-listen", "127.0.0.1:0", *flags)
     url = f"postgresql://127.0.0.1:{server.pg_port}/default"
@@ -328,6 +328,7 @@ def test_port_stays_on_loopback_without_a_token(node, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_query_node_of_a_cluster_serves_parameters_and_the_catalog(tmp_path):
     (tmp_path / "c").mkdir()
     (tmp_path / "c/alluvium.toml").write_text('pg_listen = "127.0.0.1:0"\n')

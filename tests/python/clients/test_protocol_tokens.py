@@ -6,8 +6,7 @@ import pyarrow
 import pyarrow.flight as flight
 import pytest
 
-from conftest import TIMEOUT_S
-from protocol_node import node  # noqa: F401
+from harness import TIMEOUT_S
 
 QUERY = {"database": "home", "sql_query": "SELECT v FROM m"}
 

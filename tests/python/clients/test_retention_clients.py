@@ -8,7 +8,7 @@ import pytest
 from influxdb.exceptions import InfluxDBClientError
 from influxdb_client.rest import ApiException
 
-from protocol_node import ADMIN, node  # noqa: F401
+from harness.protocol_node import ADMIN
 
 DAY_S = 86400
 

@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from conftest import TIMEOUT_S, BINARY
+from harness import BINARY, TIMEOUT_S
 
 
 class Terminal:

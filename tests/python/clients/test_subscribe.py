@@ -1,20 +1,20 @@
 """Tests `alluvium subscribe` against a real Mosquitto broker."""
 
 import json
-import pathlib
 import re
 import shlex
-import socket
 import subprocess
 
 import pytest
 
-from conftest import BINARY, TIMEOUT_S, Server
-from mqtt_clients import V3, Publisher, needs_mosquitto, wait_until
+from harness import BINARY, ROOT, TIMEOUT_S, wait_until
+from harness.mqtt_clients import V3, Publisher, needs_mosquitto
+from harness.ports import free_port
+from harness.server import Server
 
 pytestmark = needs_mosquitto
 
-GUIDE = pathlib.Path(__file__).resolve().parents[2] / "docs/guides/mqtt.md"
+GUIDE = ROOT / "docs/guides/mqtt.md"
 START = 1_767_225_600
 
 
@@ -52,8 +52,7 @@ def node(tmp_path_factory):
 
 @pytest.fixture
 def broker(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     config = tmp_path / "mosquitto.conf"
     settings = ["allow_anonymous true", "max_queued_messages 0", "set_tcp_nodelay true"]
     config.write_text("\n".join([f"listener {port} 127.0.0.1", *settings, ""]))

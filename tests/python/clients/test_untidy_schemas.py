@@ -13,9 +13,10 @@ import pyarrow
 import pytest
 import questdb.ingress
 
-from conftest import TIMEOUT_S, Server
-from dev_cluster import DevCluster
-from test_influxql import InfluxDb
+from harness import TIMEOUT_S
+from harness.dev_cluster import DevCluster
+from harness.influxdb1 import InfluxDb
+from harness.server import Server
 
 SEED = 47
 LARGE = 2**53 + 1
@@ -131,6 +132,7 @@ def race(send, read, tables):
             assert [row["v"] for row in rows] == [1, 2.5 if statuses[0] == 204 else LARGE]
 
 
+@pytest.mark.serial
 def test_widening_and_a_large_value_exclude_each_other(node):
     def send(_, line):
         return node.request("/write", line, db="default")[0]

@@ -13,7 +13,10 @@ import threading
 
 import pytest
 
-from dev_cluster import TIMEOUT_S, BINARY, DevCluster
+from harness import BINARY, TIMEOUT_S
+from harness.dev_cluster import DevCluster
+
+pytestmark = pytest.mark.serial
 
 SHARDS = 4
 

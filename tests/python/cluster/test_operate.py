@@ -2,7 +2,6 @@
 
 import json
 import os
-import pathlib
 import random
 import re
 import shlex
@@ -13,11 +12,11 @@ import urllib.request
 
 import pytest
 
-from dev_cluster import BINARY, TIMEOUT_S
+from harness import BINARY, ROOT, TIMEOUT_S
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
-GUIDE = pathlib.Path(__file__).parents[2] / "docs" / "guides" / "operate-a-cluster.md"
+GUIDE = ROOT / "docs" / "guides" / "operate-a-cluster.md"
 OLD_VERSION = {"ALLUVIUM_MAX_CLUSTER_VERSION": "5"}
 
 

@@ -11,9 +11,10 @@ import pathlib
 
 import pytest
 
-from dev_cluster import TIMEOUT_S, DevCluster
+from harness import TIMEOUT_S
+from harness.dev_cluster import DevCluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
 # Maximum CPU seconds that one node may spend on a query after it was cancelled.
 MAX_CPU_AFTER_CANCEL_S = 2

@@ -12,11 +12,12 @@ import time
 
 import pytest
 
-from conftest import Server
-from dev_cluster import TIMEOUT_S, DevCluster
-from test_moves import Reader, Writer
+from harness import TIMEOUT_S
+from harness.dev_cluster import DevCluster
+from harness.load import Reader, Writer
+from harness.server import Server
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
 
 @contextlib.contextmanager

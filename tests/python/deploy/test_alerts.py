@@ -1,6 +1,5 @@
 """Checks the example alert rules in k8s/alerts.yaml with promtool and the metrics reference."""
 
-import pathlib
 import re
 import shutil
 import subprocess
@@ -8,7 +7,8 @@ import subprocess
 import pytest
 import yaml
 
-ROOT = pathlib.Path(__file__).parents[2]
+from harness import ROOT
+
 RULES = ROOT / "k8s" / "alerts.yaml"
 RULE_TESTS = ROOT / "k8s" / "alerts-test.yaml"
 

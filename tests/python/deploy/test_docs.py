@@ -22,9 +22,9 @@ import sys
 import pytest
 
 import generate_reference
-from conftest import BINARY, TIMEOUT_S, Server
+from harness import BINARY, ROOT, TIMEOUT_S
+from harness.server import Server
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 # Matches inline links, [text](page#heading), and link definitions, [text]: page#heading.
 LINK = re.compile(r"\]\(([^)\s]+)|^\[[^]]+\]: +(\S+)", re.MULTILINE)
 CODE = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)

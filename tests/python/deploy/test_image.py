@@ -17,13 +17,13 @@ import tomllib
 
 import pytest
 
-from conftest import BINARY, Server
+from harness import BINARY, ROOT
+from harness.server import Server
 
 pytestmark = pytest.mark.slow
 
-REPOSITORY = pathlib.Path(__file__).parents[2]
 BUILD_IMAGE, RUNTIME_IMAGE = re.findall(
-    r"^FROM (\S+)", (REPOSITORY / "k8s" / "Dockerfile").read_text(), re.MULTILINE
+    r"^FROM (\S+)", (ROOT / "k8s" / "Dockerfile").read_text(), re.MULTILINE
 )
 # The libraries in distroless/cc-debian12, from the Debian packages libc6, libssl3, libgcc-s1,
 # libgomp1 and libstdc++6.
@@ -64,7 +64,7 @@ def copy_into(root, *files):
 
 
 def test_image_is_compiled_with_the_workspace_rust_version_on_its_runtime_debian():
-    version = tomllib.loads((REPOSITORY / "Cargo.toml").read_text())["workspace"]["package"][
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"][
         "rust-version"
     ]
     assert BUILD_IMAGE == f"docker.io/library/rust:{version}-bookworm"
@@ -94,7 +94,7 @@ def test_image_builds_and_runs_a_node_as_non_root(tmp_path):
         # TMPDIR keeps the Dockerfile's cache mounts private to this test.
         result = subprocess.run(
             [*buildah_command, *map(str, arguments)],
-            cwd=REPOSITORY,
+            cwd=ROOT,
             env=os.environ | {"TMPDIR": str(tmp_path)},
             capture_output=True,
             text=True,

@@ -14,10 +14,9 @@ import kubernetes_validate
 import pytest
 import yaml
 
-import kustomize
-from conftest import BINARY
+from harness import BINARY, ROOT, kustomize
 
-K8S = pathlib.Path(__file__).parents[2] / "k8s"
+K8S = ROOT / "k8s"
 OVERLAYS = ["single", "cluster", "cluster-tls"]
 VERSIONS = ["1.31", "1.34"]
 # Secrets that the administrator creates; these manifests do not (see k8s/README.md).

@@ -4,20 +4,20 @@ etcd, the API server, the controller manager and the scheduler run as child proc
 kubelet: machines are plain Node objects, no container runs, and the tests set the status of pods.
 """
 
-import contextlib
 import json
 import os
-import pathlib
 import re
 import secrets
 import shutil
-import socket
 import subprocess
 import time
 
 import pytest
 
-K8S = pathlib.Path(__file__).parents[2] / "k8s"
+from harness import ROOT
+from harness.ports import free_ports
+
+K8S = ROOT / "k8s"
 PROGRAMS = "etcd kube-apiserver kube-controller-manager kube-scheduler kubectl openssl".split()
 MISSING = [program for program in PROGRAMS if not shutil.which(program)]
 TIMEOUT_S = 180
@@ -29,20 +29,13 @@ APPLY = ["apply", "--server-side", "--validate=strict", "--warnings-as-errors"]
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.serial,
     pytest.mark.skipif(
         bool(MISSING),
         reason=f"needs {', '.join(MISSING)} (conda-forge packages kubernetes-server, "
         "kubernetes-client and etcd); ./check --full installs them with micromamba",
     ),
 ]
-
-
-def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        sockets = [
-            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
-        ]
-        return [listener.getsockname()[1] for listener in sockets]
 
 
 class ControlPlane:

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from dev_cluster import DevCluster
+from harness.dev_cluster import DevCluster
 
 pytestmark = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="needs promtool (Debian's package prometheus)"

@@ -8,9 +8,9 @@ import time
 
 import pytest
 
-from netns_cluster import ROLES, create_cluster, nodes_with_role
+from harness.netns_cluster import ROLES, create_cluster, nodes_with_role
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
 DAY_S = 86_400
 # Clock offset by node number, the same for every role.

@@ -9,7 +9,8 @@ import time
 
 import pytest
 
-from conftest import TIMEOUT_S, BINARY, Server
+from harness import BINARY, TIMEOUT_S
+from harness.server import Server
 
 
 def test_kill_9_while_writing_loses_no_acknowledged_row(server):

@@ -14,13 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-import loop_disk
-from dev_cluster import TIMEOUT_S, BINARY
-from netns_cluster import create_cluster, nodes_with_role
-from network import CUT, Link
-from history_checker import seeded_rng, rounds
+from harness import BINARY, TIMEOUT_S, loop_disk
+from harness.history_checker import rounds, seeded_rng
+from harness.netns_cluster import create_cluster, nodes_with_role
+from harness.network import CUT, Link
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
 # One more storage node than the replication factor, so that a move always has a target.
 NODES = [

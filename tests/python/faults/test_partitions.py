@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from netns_cluster import NODES, ROLES, create_cluster, nodes_with_role
-from network import CUT, Link
-from history_checker import seeded_rng, rounds
+from harness.history_checker import rounds, seeded_rng
+from harness.netns_cluster import NODES, ROLES, create_cluster, nodes_with_role
+from harness.network import CUT, Link
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
 
 @pytest.fixture

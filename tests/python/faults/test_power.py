@@ -8,12 +8,12 @@ import time
 
 import pytest
 
-import loop_disk
-from conftest import TIMEOUT_S, BINARY, Server
-from dev_cluster import DevCluster
-from history_checker import HistoryChecker, send_request, seeded_rng, rounds
+from harness import BINARY, TIMEOUT_S, loop_disk
+from harness.dev_cluster import DevCluster
+from harness.history_checker import HistoryChecker, rounds, seeded_rng, send_request
+from harness.server import Server
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
 MIB = 1 << 20
 

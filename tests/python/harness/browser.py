@@ -5,7 +5,6 @@ The browser is the system's own, found on PATH or in the environment variable CH
 
 import contextlib
 import os
-import pathlib
 import re
 import shutil
 import subprocess
@@ -13,9 +12,8 @@ import urllib.parse
 
 from playwright.sync_api import expect, sync_playwright
 
-from dev_cluster import BINARY, TIMEOUT_S
+from harness import BINARY, ROOT, TIMEOUT_S
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium")
 AXE = ROOT / "server/console/node_modules/axe-core/axe.min.js"
 

@@ -1,6 +1,6 @@
 """Wrapper for `alluvium cluster dev`, which runs three local processes of each node role.
 
-Used by tests (`test_cluster.py`) and by the long-running scripts (`torture.py`, `measure_*.py`).
+The tests, `torture.py` and the benchmarks in `bench/suite` use it.
 """
 
 import http.client
@@ -15,8 +15,8 @@ import time
 import urllib.error
 import urllib.request
 
-BINARY = os.environ.get("ALLUVIUM", "target/debug/alluvium")
-TIMEOUT_S = 60
+from harness import BINARY, TIMEOUT_S
+
 # Log lines that must never appear: an ERROR (a failure that no client caused) or a Rust panic (a
 # bug).
 ERROR_PATTERN = re.compile(r"\bERROR\b|panicked at|\"level\":\"ERROR\"")

@@ -1,16 +1,15 @@
-"""Helpers for the MQTT tests: a paho-mqtt publisher, hand-built packets, and waiting."""
+"""Helpers for the MQTT tests: a paho-mqtt publisher and hand-built packets."""
 
 import queue
 import shutil
 import socket
 import struct
 import threading
-import time
 
 import paho.mqtt.client as mqtt
 import pytest
 
-from conftest import TIMEOUT_S
+from harness import TIMEOUT_S, wait_until
 
 V3, V5 = mqtt.MQTTv311, mqtt.MQTTv5
 
@@ -18,13 +17,6 @@ needs_mosquitto = pytest.mark.skipif(
     not (shutil.which("mosquitto") and shutil.which("mosquitto_pub")),
     reason="needs Mosquitto (Debian's packages mosquitto and mosquitto-clients)",
 )
-
-
-def wait_until(description, condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.01)
 
 
 class Publisher:

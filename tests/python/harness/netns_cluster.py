@@ -16,9 +16,9 @@ import time
 
 import pytest
 
-import history_checker
-from dev_cluster import ANSI_COLORS, TIMEOUT_S, BINARY, ERROR_PATTERN
-from network import CUT, Network, UnsupportedError
+from harness import BINARY, TIMEOUT_S, history_checker
+from harness.dev_cluster import ANSI_COLORS, ERROR_PATTERN
+from harness.network import CUT, Network, UnsupportedError
 
 TOKEN = "the-admin-token-of-the-tests"
 HEADERS = {"Authorization": f"Bearer {TOKEN}"}

@@ -1,4 +1,4 @@
-"""The `node` fixture: one server per test module, with tokens, the PostgreSQL port and some data.
+"""The server of the `node` fixture, with tokens, the PostgreSQL port and some data.
 
 The database `home` has the tables `m` and `Mixed Case`; the database `other` has `secret`.
 """
@@ -7,11 +7,12 @@ import datetime
 import json
 import time
 
+import adbc_driver_flightsql.dbapi
 import psycopg
 import pyarrow.flight
-import pytest
 
-from conftest import TIMEOUT_S, Server
+from harness import TIMEOUT_S
+from harness.server import Server
 
 ADMIN = "0123456789abcdef0123456789abcdef"
 START = datetime.datetime(2026, 1, 1)
@@ -90,9 +91,24 @@ class Node(Server):
             assert time.monotonic() < deadline, rows
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory):
-    node = Node(tmp_path_factory.mktemp("node") / "data")
-    yield node
-    code, output = node.stop(), "".join(node.output)
-    assert code == 0 and "panicked" not in output, output
+def select(node, sql):
+    with node.connect() as connection:
+        return connection.execute(sql).fetchall()
+
+
+def kinds(node, table):
+    return {row["column"]: row["kind"] for row in node.sql(f"SHOW COLUMNS FROM {table}", "home")}
+
+
+def failure(node, sql, db="home"):
+    status, _, body = node.request("/sql", sql, db=db)
+    assert status != 200, sql
+    return status, json.loads(body)["error"]
+
+
+def adbc(node, token=ADMIN):
+    options = {
+        "adbc.flight.sql.authorization_header": f"Bearer {token}",
+        "adbc.flight.sql.rpc.call_header.database": "home",
+    }
+    return adbc_driver_flightsql.dbapi.connect(node.flight_url, db_kwargs=options, autocommit=True)

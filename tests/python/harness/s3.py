@@ -1,30 +1,18 @@
-"""The `s3` fixture: a SeaweedFS server on loopback with one empty bucket, shared by a module.
-
-Import it with `from s3 import s3`. `./check --full` installs the server.
-"""
+"""A SeaweedFS server on loopback with one bucket. `./check --full` installs the program."""
 
 import contextlib
 import os
-import shutil
 import signal
 import socket
 import subprocess
 import time
 
 import pyarrow.fs
-import pytest
 
-from conftest import TIMEOUT_S
+from harness import TIMEOUT_S
+from harness.ports import free_ports
 
 SERVICES = ("master", "volume", "filer", "s3")
-
-
-def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for listener in sockets:
-            listener.bind(("127.0.0.1", 0))
-        return [listener.getsockname()[1] for listener in sockets]
 
 
 class S3Server:
@@ -119,13 +107,3 @@ class S3Server:
             self.process.send_signal(signal.SIGCONT)
 
 
-@pytest.fixture(scope="module")
-def s3(tmp_path_factory):
-    if not shutil.which("weed"):
-        pytest.skip("needs weed (conda-forge's package seaweedfs)")
-    server = S3Server(tmp_path_factory.mktemp("seaweedfs"))
-    try:
-        server.start()
-        yield server
-    finally:
-        server.stop()

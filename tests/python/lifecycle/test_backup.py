@@ -9,7 +9,6 @@ import http.server
 import itertools
 import os
 import shutil
-import socket
 import subprocess
 import threading
 import time
@@ -19,9 +18,10 @@ import urllib.request
 
 import pytest
 
-from conftest import BINARY, TIMEOUT_S, Server
-from dev_cluster import DevCluster
-from s3 import s3  # noqa: F401
+from harness import BINARY, TIMEOUT_S
+from harness.dev_cluster import DevCluster
+from harness.ports import free_ports
+from harness.server import Server
 
 DAY_NS = 86_400 * 10**9
 
@@ -421,11 +421,13 @@ def check_ledger_after_restore(cluster, directory, target, points, env=None):
     assert cluster.find_errors() == []
 
 
+@pytest.mark.serial
 def test_ledger_verifies_on_the_restore_of_a_cluster_under_load(cluster, tmp_path):
     check_ledger_after_restore(cluster, tmp_path / "new", (tmp_path / "target").as_uri(), 3_000)
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_ledger_verifies_after_a_backup_to_s3(cluster, tmp_path, s3):
     target = s3.url("cluster")
     check_ledger_after_restore(cluster, tmp_path / "new", target, 50_000, s3.env)
@@ -451,6 +453,7 @@ def test_file_of_several_parts_is_restored_from_s3_and_missed_by_name(server, tm
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_backup_survives_a_split_and_a_lost_leader_and_grows_into_a_cluster(cluster, tmp_path):
     target = (tmp_path / "target").as_uri()
 
@@ -467,10 +470,7 @@ def test_backup_survives_a_split_and_a_lost_leader_and_grows_into_a_cluster(clus
     cluster.terminate()
 
     run("restore", "--from", target, "--data-dir", tmp_path / "s1")
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
-    addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in sockets]
-    for listener in sockets:
-        listener.close()
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
     with contextlib.ExitStack() as stack:
         nodes = []
         for name, address in zip(["s1", "s2", "s3"], addresses):

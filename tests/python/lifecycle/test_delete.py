@@ -9,9 +9,8 @@ import influxdb_client
 import psycopg
 import pytest
 
-from dev_cluster import DevCluster
-from protocol_node import ADMIN, START, Node
-from test_insert import adbc, failure, select
+from harness.dev_cluster import DevCluster
+from harness.protocol_node import ADMIN, START, Node, adbc, failure, select
 
 LIMIT = 25
 START_S = 1767225600
@@ -207,6 +206,7 @@ def test_influxdb_1_client_deletes_series_and_measurements(node):
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_delete_reaches_all_shards_of_a_cluster(tmp_path):
     cluster = DevCluster(tmp_path / "c", "--ingest", 1, "--storage", 3, "--query", 1)
     try:

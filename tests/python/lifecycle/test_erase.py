@@ -15,8 +15,9 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from conftest import TIMEOUT_S, Server
-from dev_cluster import DevCluster
+from harness import TIMEOUT_S
+from harness.dev_cluster import DevCluster
+from harness.server import Server
 
 # These sort first and last, so they become the key bounds of files in manifests and edits.
 ERASED = ["a-watch-7f3c91", "z-phone-04be52"]
@@ -204,6 +205,7 @@ def test_erasure_reaches_the_object_store_and_its_cache(start_server, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_erasure_waits_for_a_node_that_is_down_and_then_purges_it(tmp_path):
     cluster = DevCluster(
         tmp_path / "c", "--storage", 3, "--ingest", 1, "--query", 2, "--shards", 2, "--replicas", 3

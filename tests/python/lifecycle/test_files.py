@@ -6,7 +6,8 @@ import shutil
 
 import duckdb
 
-from conftest import BINARY, Server
+from harness import BINARY
+from harness.server import Server
 
 BASE_TIME_S = 1_780_000_000
 

@@ -13,9 +13,9 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-import random_influxql
-from conftest import BINARY, TIMEOUT_S, Server
-from test_influxql import InfluxDb, query, tool
+from harness import BINARY, TIMEOUT_S, random_influxql
+from harness.influxdb1 import InfluxDb, query, tool
+from harness.server import Server
 
 # Two series of one device share a timestamp, and the strings need every kind of quoting.
 LINES = r"""

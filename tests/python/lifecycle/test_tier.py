@@ -14,9 +14,9 @@ import pyarrow.fs
 import pytest
 from fsspec.implementations.arrow import ArrowFSWrapper
 
-from conftest import TIMEOUT_S, Server
-from dev_cluster import DevCluster
-from s3 import s3  # noqa: F401
+from harness import TIMEOUT_S
+from harness.dev_cluster import DevCluster
+from harness.server import Server
 
 DAY_S = 86_400
 TODAY_S = int(time.time()) // DAY_S * DAY_S
@@ -302,6 +302,7 @@ def has_local_parquet(directory):
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_replicas_and_the_halves_of_a_split_share_objects(tmp_path, store):
     (tmp_path / "c").mkdir()
     (tmp_path / "c" / "alluvium.toml").write_text(f'object_store = "file://{store.root}"\n')

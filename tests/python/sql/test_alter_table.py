@@ -6,8 +6,7 @@ import time
 
 import pytest
 
-from protocol_node import node  # noqa: F401
-from test_insert import failure, kinds, select
+from harness.protocol_node import failure, kinds, select
 
 
 def restart(server):

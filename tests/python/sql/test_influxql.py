@@ -1,25 +1,17 @@
-"""Tests InfluxQL against InfluxDB 1, with Grafana's requests and with InfluxDB's own clients.
-
-`influxd` and `influx` come from Debian's packages; ./check extracts them.
-"""
+"""Tests InfluxQL against InfluxDB 1, with Grafana's requests and with InfluxDB's own clients."""
 
 import json
 import math
-import os
-import shutil
-import socket
 import subprocess
-import time
-import urllib.error
-import urllib.parse
 
 import influxdb
 import msgpack
 import pytest
 
-import random_influxql
-from conftest import TIMEOUT_S, Server
-from random_influxql import HOUR, START
+from harness import TIMEOUT_S, random_influxql
+from harness.influxdb1 import InfluxDb, query, tool
+from harness.random_influxql import HOUR, START
+from harness.server import Server
 
 SEED = 45
 RANGE = f"time >= {(START + 2 * HOUR) * 1000}ms and time <= {(START + 8 * HOUR) * 1000}ms"
@@ -32,56 +24,6 @@ ties,host=a v=1 {START + 3 * HOUR}
 ties,host=b v=3 {START + 3 * HOUR}
 ties,host=c v=2 {START + 3 * HOUR}
 """
-
-
-def tool(name, remedy="install the Debian packages influxdb and influxdb-client"):
-    path = shutil.which(name)
-    if not path:
-        pytest.skip(f"{name} is missing: {remedy}")
-    return path
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
-
-
-class InfluxDb:
-    """An InfluxDB 1 process on loopback."""
-
-    request = Server.request
-
-    def __init__(self, directory):
-        address = f"127.0.0.1:{free_port()}"
-        settings = {
-            "BIND_ADDRESS": f"127.0.0.1:{free_port()}",
-            "HTTP_BIND_ADDRESS": address,
-            "META_DIR": directory / "meta",
-            "DATA_DIR": directory / "data",
-            "DATA_WAL_DIR": directory / "wal",
-            "MONITOR_STORE_ENABLED": "false",
-        }
-        # Debian's build and the upstream one have different names for this setting.
-        no_reports = "reporting-enabled = false\nreporting-disabled = true\n"
-        (directory / "influxdb.conf").write_text(no_reports)
-        self.url, self.log = f"http://{address}", directory / "log"
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen(
-                [tool("influxd"), "-config", directory / "influxdb.conf"],
-                env=os.environ | {f"INFLUXDB_{name}": str(v) for name, v in settings.items()},
-                stdout=log,
-                stderr=log,
-            )
-
-    def wait_until_ready(self):
-        deadline = time.monotonic() + TIMEOUT_S
-        while True:
-            try:
-                return self.request("/ping")
-            except urllib.error.URLError:
-                is_starting = self.process.poll() is None and time.monotonic() < deadline
-                assert is_starting, self.log.read_text()
-                time.sleep(0.05)
 
 
 def load(node):
@@ -118,17 +60,6 @@ def oracle(tmp_path_factory):
     finally:
         oracle.process.kill()
         oracle.process.wait(TIMEOUT_S)
-
-
-def query(node, text, post=False, status=200, **parameters):
-    """Sends a query as Grafana does, and returns the decoded response."""
-    parameters = {"db": "d", "epoch": "ms"} | parameters
-    if post:
-        response = node.request("/query", urllib.parse.urlencode({"q": text}), **parameters)
-    else:
-        response = node.request("/query", q=text, **parameters)
-    assert response[0] == status, f"{text}: {response[2]}"
-    return json.loads(response[2])
 
 
 def values(node, text, **parameters):

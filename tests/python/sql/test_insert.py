@@ -5,7 +5,6 @@ import concurrent.futures
 import datetime
 import json
 
-import adbc_driver_flightsql.dbapi
 import asyncpg
 import duckdb
 import pandas
@@ -15,28 +14,13 @@ import pyarrow.flight
 import pytest
 import sqlalchemy
 
-from conftest import Server
-from dev_cluster import DevCluster
-from protocol_node import ADMIN, MINUTE, ROWS, START, node  # noqa: F401
+from harness.dev_cluster import DevCluster
+from harness.protocol_node import ADMIN, MINUTE, ROWS, START, adbc, failure, kinds, select
+from harness.server import Server
 
 
 def create(server, table, db="home", tag="h"):
     server.sql(f"CREATE TABLE {table} (time TIMESTAMP, {tag} TAG, v DOUBLE)", db)
-
-
-def select(node, sql):
-    with node.connect() as connection:
-        return connection.execute(sql).fetchall()
-
-
-def kinds(node, table):
-    return {row["column"]: row["kind"] for row in node.sql(f"SHOW COLUMNS FROM {table}", "home")}
-
-
-def failure(node, sql, db="home"):
-    status, _, body = node.request("/sql", sql, db=db)
-    assert status != 200, sql
-    return status, json.loads(body)["error"]
 
 
 def series(count, offset=0):
@@ -45,14 +29,6 @@ def series(count, offset=0):
         "SELECT to_timestamp_seconds(value), 'd' || (value % 7), value "
         f"FROM generate_series({offset + 1}, {offset + count})"
     )
-
-
-def adbc(node, token=ADMIN):
-    options = {
-        "adbc.flight.sql.authorization_header": f"Bearer {token}",
-        "adbc.flight.sql.rpc.call_header.database": "home",
-    }
-    return adbc_driver_flightsql.dbapi.connect(node.flight_url, db_kwargs=options, autocommit=True)
 
 
 def test_statements_store_what_duckdb_stores(node):
@@ -271,6 +247,7 @@ def test_concurrent_inserts_finish_under_small_write_limits(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_insert_on_a_cluster_never_reads_its_own_rows(tmp_path):
     cluster = DevCluster(tmp_path / "c", "--ingest", 1, "--storage", 3, "--query", 1)
     try:

@@ -3,7 +3,7 @@
 import pyarrow.parquet
 import pytest
 
-from conftest import Server
+from harness.server import Server
 
 DEVICES = 300
 DAY_S = 86_400

@@ -5,7 +5,8 @@ import subprocess
 import duckdb
 import pytest
 
-from conftest import BINARY, TIMEOUT_S, Server
+from harness import BINARY, TIMEOUT_S
+from harness.server import Server
 
 START_NS = 1_767_225_600_000_000_000
 LOW_BATTERY = "SELECT count(*) AS n, min(battery_pct) AS lowest FROM phone WHERE battery_pct < 60"

@@ -4,7 +4,8 @@ The data consists of points that overwrite each other across files and memtables
 fixed seeds. To search for more differences, run this file against a running server or cluster; it
 creates its own database:
 
-    python tests/python/sql/test_random_sql.py --seed 7 --statements 10000 --points 30000
+    cd tests/python
+    python -m sql.test_random_sql --seed 7 --statements 10000 --points 30000
 """
 
 import argparse
@@ -21,8 +22,9 @@ import urllib.request
 import duckdb
 import pytest
 
-from dev_cluster import TIMEOUT_S, DevCluster
-from random_sql import COLUMNS, StatementGenerator, build_statement
+from harness import TIMEOUT_S
+from harness.dev_cluster import DevCluster
+from harness.random_sql import COLUMNS, StatementGenerator, build_statement
 
 THREE_DAYS_S = 3 * 86_400
 # Default number of points per table.
@@ -134,6 +136,7 @@ def test_node_results_match_duckdb(server):
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_cluster_results_match_duckdb(tmp_path):
     cluster = DevCluster(tmp_path / "c", "--shards", "3")
     try:

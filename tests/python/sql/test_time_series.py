@@ -15,8 +15,9 @@ import zoneinfo
 import duckdb
 import pytest
 
-from conftest import Server
-from dev_cluster import TIMEOUT_S, DevCluster
+from harness import TIMEOUT_S
+from harness.dev_cluster import DevCluster
+from harness.server import Server
 
 SEED = 45
 HOUR = 3600
@@ -98,7 +99,7 @@ class Database:
         return [tuple(row.values()) for row in json.loads(body)]
 
 
-@pytest.fixture(scope="module", params=["node", pytest.param("cluster", marks=pytest.mark.slow)])
+@pytest.fixture(scope="module", params=["node", pytest.param("cluster", marks=[pytest.mark.slow, pytest.mark.serial])])
 def db(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp("time_series")
     write_path = "/write?db=default&precision=s"

@@ -11,8 +11,9 @@ import time
 
 import pytest
 
-from conftest import Server
-from dev_cluster import TIMEOUT_S, DevCluster
+from harness import TIMEOUT_S
+from harness.dev_cluster import DevCluster
+from harness.server import Server
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400
 # 2025-10-24T00:00:00Z. Stockholm sets its clocks back two days later.
@@ -197,6 +198,7 @@ def test_view_equals_its_query_across_crashes(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.serial
 def test_view_equals_its_query_across_splits_and_leader_changes(tmp_path):
     cluster = Cluster(tmp_path / "cluster")
     try:

@@ -1,0 +1,21 @@
+"""Helpers that the tests share. `conftest.py` has the fixtures that are built from them.
+
+The environment variable ALLUVIUM names the binary under test. The benchmarks in `bench/suite`
+import this module, `dev_cluster` and `ports`, so these three use only the standard library.
+"""
+
+import os
+import pathlib
+import time
+
+ROOT = pathlib.Path(__file__).resolve().parents[3]
+BINARY = os.environ.get("ALLUVIUM", "target/debug/alluvium")
+TIMEOUT_S = 60
+
+
+def wait_until(description, condition):
+    """Polls until `condition()` is true. `description` appears in the timeout message."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting until {description}"
+        time.sleep(0.01)
