@@ -1,5 +1,5 @@
 //! Tests for parsing and for the generated SQL. Results are compared with InfluxDB in
-//! `tests/python/test_influxql.py`.
+//! `tests/python/sql/test_influxql.py`.
 
 use std::collections::BTreeMap;
 use std::path::Path;

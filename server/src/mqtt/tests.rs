@@ -1,4 +1,4 @@
-//! Replays the fuzz corpus of the packet codec. `tests/python/test_mqtt.py` tests the port with
+//! Replays the fuzz corpus of the packet codec. `tests/python/clients/test_mqtt.py` tests the port with
 //! real clients.
 
 use std::path::Path;
