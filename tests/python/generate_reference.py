@@ -87,7 +87,7 @@ def cli_page():
 def settings_page():
     page = SETTINGS_INTRO
     _, *sections = re.split(r"^(\w+):\n", help_text("serve"), flags=re.MULTILINE)
-    for heading, section in zip(sections[::2], sections[1::2]):
+    for heading, section in zip(sections[::2], sections[1::2], strict=True):
         rows = ""
         for flag, value, description in OPTION.findall(section):
             if flag == "config":

@@ -81,7 +81,9 @@ def test_bundle_is_current_and_small():
         if path.is_file() and path.name != "SHA256SUMS"
     }
     recorded = set((CONSOLE / "dist/SHA256SUMS").read_text().splitlines())
-    assert actual == recorded, "console/dist is stale; run in server/console/: npm ci && npm run build"
+    assert actual == recorded, (
+        "console/dist is stale; run in server/console/: npm ci && npm run build"
+    )
     sizes = [len(gzip.compress((CONSOLE / "dist" / name).read_bytes())) for name in SERVED_FILES]
     assert sum(sizes) <= 300_000
 
@@ -180,7 +182,7 @@ def test_range_and_refresh_are_in_the_url_and_apply_to_the_query(server, console
     page.get_by_label("Auto-refresh").select_option("Every 2s")
     page.reload()
     expect(count).to_have_text("10")
-    write(server, sensor_lines("c", minutes=2) + ["sensor celsius=1 1767225600"])
+    write(server, [*sensor_lines("c", minutes=2), "sensor celsius=1 1767225600"])
     expect(count).to_have_text("12")
     page.get_by_label("Time range").select_option("Custom range…")
     page.get_by_label("From (UTC)").fill("2025-12-31T23:59")
@@ -210,7 +212,8 @@ def test_million_rows_are_paged_and_a_chart_of_100_000_points_is_interactive(con
         const { left, top, width } = plot.getBoundingClientRect(), times = [];
         for (let step = 1; step < 50; step++) {
             const started = performance.now();
-            plot.dispatchEvent(new MouseEvent("mousemove", { clientX: left + width * step / 50, clientY: top + 9 }));
+            const position = { clientX: left + width * step / 50, clientY: top + 9 };
+            plot.dispatchEvent(new MouseEvent("mousemove", position));
             await new Promise(requestAnimationFrame);
             times.push(performance.now() - started);
         }

@@ -44,9 +44,12 @@ def test_adbc_binds_parameters(node):
 def test_small_message_cannot_bind_large_values(node):
     nulls = pyarrow.ListArray.from_arrays([0, 60_000], pyarrow.nulls(60_000))
     batch = pyarrow.record_batch([nulls] * 150, names=[str(n) for n in range(150)])
-    with connect(node) as connection, connection.cursor() as cursor:
-        with pytest.raises(adbc_driver_flightsql.dbapi.Error, match="bind fewer"):
-            cursor.execute("SELECT " + ", ".join(["?"] * 150), batch)
+    with (
+        connect(node) as connection,
+        connection.cursor() as cursor,
+        pytest.raises(adbc_driver_flightsql.dbapi.Error, match="bind fewer"),
+    ):
+        cursor.execute("SELECT " + ", ".join(["?"] * 150), batch)
 
 
 def test_adbc_lists_the_catalog(node):

@@ -51,7 +51,7 @@ def flight_sql(node, sql, db="home"):
         statement.set_sql_query(sql)
         table = pyarrow.RecordBatchReader.from_stream(statement.execute_query()[0]).read_all()
     assert all(map(is_readable, table.schema.types)), table.schema
-    return list(zip(*(column.to_pylist() for column in table.columns)))
+    return list(zip(*(column.to_pylist() for column in table.columns), strict=True))
 
 
 SQL_REQUESTS = {
@@ -66,10 +66,10 @@ SQL_REQUESTS = {
         ("time", "Timestamp(ns)"),
     ],
     f'SELECT AVG("v") FROM "m" WHERE "time" >= cast({FROM} as timestamp) AND "time" <= '
-    f"cast({TO} as timestamp) AND \"h\" = 'a' GROUP BY \"h\" LIMIT 50": [(2.0,)],
-    f'SELECT "v" FROM iox.m WHERE {TIME_FILTER} AND h IN (\'a\', \'c\') ORDER BY "time" ASC '
+    f'cast({TO} as timestamp) AND "h" = \'a\' GROUP BY "h" LIMIT 50': [(2.0,)],
+    f"SELECT \"v\" FROM iox.m WHERE {TIME_FILTER} AND h IN ('a', 'c') ORDER BY \"time\" ASC "
     "LIMIT 50": [(1.5,), (2.5,)],
-    "SELECT VARIANCE(\"v\") FROM \"m\" WHERE h = 'a'": [(0.5,)],
+    'SELECT VARIANCE("v") FROM "m" WHERE h = \'a\'': [(0.5,)],
     f"SELECT {DATE_BIN} as time_binned, count(*) FROM m GROUP BY 1 ORDER BY 1": [
         (START, 2),
         (START + MINUTE, 1),
@@ -141,17 +141,18 @@ POSTGRES_REQUESTS = {
         (EPOCH, "a", 1.5),
         (EPOCH + 60, "a", 2.5),
     ],
-    "SELECT time_bucket('60.000s',\"time\") AS \"time\", count(*) FROM m GROUP BY 1 ORDER BY 1": [
+    'SELECT time_bucket(\'60.000s\',"time") AS "time", count(*) FROM m GROUP BY 1 ORDER BY 1': [
         (START, 2),
         (START + MINUTE, 1),
     ],
     f'SELECT extract(epoch from time) as "time" FROM m WHERE time > {FROM}': [(EPOCH + 60,)],
     "SELECT n FROM m WHERE n >= 3 AND n <= 1767229200": [(3,)],
-    'SELECT floor(extract(epoch from "time")/2.592e+06)*2.592e+06 FROM m WHERE h = \'b\'': [
+    "SELECT floor(extract(epoch from \"time\")/2.592e+06)*2.592e+06 FROM m WHERE h = 'b'": [
         (EPOCH // 2_592_000 * 2_592_000,)
     ],
-    "SELECT time, time + INTERVAL '1 minute' AS timeend, note AS text, h AS tags FROM m "
-    "WHERE ok": [(START, START + MINUTE, "it's \\", "a")],
+    "SELECT time, time + INTERVAL '1 minute' AS timeend, note AS text, h AS tags FROM m WHERE ok": [
+        (START, START + MINUTE, "it's \\", "a")
+    ],
 }
 
 

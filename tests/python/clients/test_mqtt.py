@@ -177,7 +177,9 @@ def test_simulator_verifies_what_it_published(node):
 
 
 def test_token_is_the_password_and_tls_is_required(tmp_path, monkeypatch):
-    monkeypatch.setattr("harness.server.READY_PATTERN", re.compile(r"ready.*?(https://\S+:([0-9]+))"))
+    monkeypatch.setattr(
+        "harness.server.READY_PATTERN", re.compile(r"ready.*?(https://\S+:([0-9]+))")
+    )
     admin, ca_file = "admin-token-of-the-mqtt-tests", TLS / "authority.pem"
     flags = ["--tls-cert", TLS / "node.pem", "--tls-key", TLS / "node.key", "--admin-token", admin]
     with running(tmp_path, *flags) as server:
@@ -242,7 +244,9 @@ def test_kill_loses_no_acknowledged_message(tmp_path):
             for d, publisher in enumerate(publishers):
                 numbers = range(len(sent[d]), len(sent[d]) + 100)
                 lines = [f"m,device_id=d{d} n={n}i {START + n}" for n in numbers]
-                sent[d].update(zip(publisher.send(("alluvium/home", x) for x in lines), numbers))
+                sent[d].update(
+                    zip(publisher.send(("alluvium/home", x) for x in lines), numbers, strict=True)
+                )
             # Keep messages in flight, without running out of message ids.
             wait_until("it catches up", lambda: len(sent[1]) - len(publishers[1].acks) <= 200)
         server.kill()

@@ -157,7 +157,9 @@ def test_statements_of_bi_tools(node):
         connection.execute("SET ROLE NONE")
         connection.execute("SET SESSION AUTHORIZATION DEFAULT")
         cursor = connection.execute("SELECT c.oid, c.* FROM pg_class c WHERE relname = 'm'")
-        row = dict(zip([column.name for column in cursor.description], cursor.fetchone()))
+        row = dict(
+            zip([column.name for column in cursor.description], cursor.fetchone(), strict=True)
+        )
         assert row["relname"] == "m" and row["oid"] == row["oid_1"]
         identifier = uuid.UUID(int=0x0123456789ABCDEF << 60)
         assert connection.execute("SELECT %s", [identifier]).fetchone() == (str(identifier),)
@@ -306,7 +308,9 @@ def test_connection_limit_and_shutdown(tmp_path):
 
 
 def test_tls_is_required_once_it_is_configured(tmp_path, monkeypatch):
-    monkeypatch.setattr("harness.server.READY_PATTERN", re.compile(r"ready.*?(https://\S+:([0-9]+))"))
+    monkeypatch.setattr(
+        "harness.server.READY_PATTERN", re.compile(r"ready.*?(https://\S+:([0-9]+))")
+    )
     flags = ["--tls-cert", TLS / "node.pem", "--tls-key", TLS / "node.key"]
     server = Server(tmp_path / "data", "--pg-listen", "127.0.0.1:0", *flags)
     url = f"postgresql://127.0.0.1:{server.pg_port}/default"

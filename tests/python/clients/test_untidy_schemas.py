@@ -274,7 +274,9 @@ def test_whatever_influxdb_stores_is_stored(node, oracle):
         for series in result["results"][0]["series"]:
             for n, *cells in series["values"]:
                 theirs = [(name, "tag", value) for name, value in series["tags"].items() if value]
-                theirs += [(name, "field", v) for name, v in zip(series["columns"][1:], cells)]
+                theirs += [
+                    (name, "field", v) for name, v in zip(series["columns"][1:], cells, strict=True)
+                ]
                 assert n in ours, lines[n]
                 for name, kind, value in theirs:
                     stored = [ours[n].get(name), ours[n].get(f"{name}_{kind}")]

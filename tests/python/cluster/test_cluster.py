@@ -219,7 +219,10 @@ def test_storage_node_catches_up_after_the_log_was_purged(tmp_path):
     (directory / "alluvium.toml").write_text('flush_bytes = "16MiB"\n')
     cluster = DevCluster(directory, "--shards", "1")
     try:
-        leader = lambda: cluster.status()["shards"][0]["leader"]
+
+        def leader():
+            return cluster.status()["shards"][0]["leader"]
+
         write(cluster, "ingest-1", range(1, 101))
         cluster.wait("the shard has a leader", leader)
         offline = next(name for name in cluster.nodes_with_role("storage") if name != leader())
@@ -275,12 +278,15 @@ def test_corrupt_replica_is_set_aside_and_rebuilt(cluster):
         if name != cluster.status()["shards"][0]["leader"]
     )
     directory = pathlib.Path(cluster.nodes[node]["data_dir"]) / "shards" / "0"
-    status = lambda: subprocess.run(
-        [BINARY, "cluster", "status", "--url", cluster.url("query-1")],
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT_S,
-    )
+
+    def status():
+        return subprocess.run(
+            [BINARY, "cluster", "status", "--url", cluster.url("query-1")],
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+        )
+
     cluster.wait("the cluster is healthy", lambda: status().returncode == 0)
     cluster.stop_node(node)
     content = bytearray((directory / "replica").read_bytes())
@@ -303,16 +309,21 @@ def test_writes_blocked_on_a_dead_shard_do_not_starve_other_shards(tmp_path):
     stopped = threading.Event()
     try:
         write(cluster, "ingest-1", range(1, 101))
-        devices = lambda: {
-            row["device_id"]
-            for row in cluster.sql("SELECT device_id FROM m", db="default&partial=allow")
-        }
+
+        def devices():
+            return {
+                row["device_id"]
+                for row in cluster.sql("SELECT device_id FROM m", db="default&partial=allow")
+            }
+
         all_devices = devices()
         cluster.kill("storage-3")
         cluster.wait("some devices are missing", lambda: set() < devices() < all_devices)
         alive = devices()
         served, stalled = min(alive), min(all_devices - alive)
-        body = lambda device, kilobytes: f"m,device_id={device} v=1i 1\n#" + "x" * 1000 * kilobytes
+
+        def body(device, kilobytes):
+            return f"m,device_id={device} v=1i 1\n#" + "x" * 1000 * kilobytes
 
         def write_to_stalled_shard():
             while not stopped.is_set():
@@ -321,9 +332,10 @@ def test_writes_blocked_on_a_dead_shard_do_not_starve_other_shards(tmp_path):
                 )
 
         threading.Thread(target=write_to_stalled_shard, daemon=True).start()
-        is_rejected = lambda response: (
-            response[0] == 503 and "half of max_in_flight_bytes" in response[1]
-        )
+
+        def is_rejected(response):
+            return response[0] == 503 and "half of max_in_flight_bytes" in response[1]
+
         cluster.request_until(is_rejected, "ingest-1", "/write?db=default", body(stalled, 0), 1)
         assert (
             cluster.request("ingest-1", "/write?db=default", body(served, 300), timeout=TIMEOUT_S)[
@@ -341,17 +353,22 @@ def test_shard_that_permanently_lost_its_quorum_recovers_from_the_remaining_repl
     cluster = DevCluster(tmp_path / "c", "--storage", 5, "--ingest", 1, "--query", 1, "--shards", 5)
     try:
         write(cluster, "ingest-1", range(1, 1001))
-        applied = lambda node: set(cluster.applied_indexes(node).items())
-        max_applied = lambda: {
-            shard: max(
-                index
+
+        def applied(node):
+            return set(cluster.applied_indexes(node).items())
+
+        def max_applied():
+            return {
+                shard: max(
+                    index
+                    for node in cluster.nodes_with_role("storage")
+                    for s, index in applied(node)
+                    if s == shard
+                )
                 for node in cluster.nodes_with_role("storage")
-                for s, index in applied(node)
-                if s == shard
-            )
-            for node in cluster.nodes_with_role("storage")
-            for shard, _ in applied(node)
-        }
+                for shard, _ in applied(node)
+            }
+
         cluster.wait(
             "every replica has caught up",
             lambda: all(
@@ -497,7 +514,10 @@ def test_nodes_omitted_from_one_start_are_started_by_the_next(tmp_path):
             assert ("starting only 2 of 3 existing storage nodes" in "".join(cluster.output)) == (
                 nodes == 2
             )
-            voters = lambda: cluster.status("storage-1")["metadata_voters"] or []
+
+            def voters():
+                return cluster.status("storage-1")["metadata_voters"] or []
+
             cluster.wait("all three nodes are voters", lambda: len(voters()) == 3)
             assert cluster.stop() == 0
         finally:

@@ -1,5 +1,6 @@
 """Shard moves and splits under write load lose no data, and the system tables stay accurate."""
 
+import itertools
 import subprocess
 import threading
 
@@ -49,7 +50,9 @@ class SystemTableChecker(threading.Thread):
             node,
         )
         assert (shards[0]["hash_start"], shards[-1]["hash_end"]) == (0, (1 << 64) - 1), shards
-        assert all(a["hash_end"] + 1 == b["hash_start"] for a, b in zip(shards, shards[1:])), shards
+        assert all(a["hash_end"] + 1 == b["hash_start"] for a, b in itertools.pairwise(shards)), (
+            shards
+        )
         roles = {
             n["node_id"]: n["roles"]
             for n in self.cluster.sql("SELECT node_id, roles FROM system.nodes", node)
@@ -86,7 +89,7 @@ def test_splits_and_moves_under_load_lose_nothing_and_appear_in_system_tables(cl
     )
     assert [s["shard_id"] for s in shards] == [0, 2, 1, 3]
     assert (shards[0]["hash_start"], shards[-1]["hash_end"]) == (0, (1 << 64) - 1)
-    assert all(a["hash_end"] + 1 == b["hash_start"] for a, b in zip(shards, shards[1:]))
+    assert all(a["hash_end"] + 1 == b["hash_start"] for a, b in itertools.pairwise(shards))
     assert shards[3]["hash_start"] == (1 << 64) - (1 << 62)
 
     # Move a newly split shard, with its existing data, to a node that has no replica of it.

@@ -80,7 +80,7 @@ class Machines:
 
 
 class Writer(threading.Thread):
-    """Writes one point after another, retrying on the next node after a 503 or a lost connection."""
+    """Writes points in sequence, retrying on the next node after a 503 or a lost connection."""
 
     def __init__(self, machines):
         super().__init__(daemon=True)
@@ -124,7 +124,7 @@ def upgrade_commands(n):
 
 
 def bootstrap(machines, environment):
-    serve, wait = zip(*map(upgrade_commands, (1, 2, 3)))
+    serve, wait = zip(*map(upgrade_commands, (1, 2, 3)), strict=True)
     machines.follow([*serve, *wait], environment | {"ALLUVIUM_BOOTSTRAP_EXPECT": "3"})
 
 

@@ -67,7 +67,7 @@ def test_image_is_compiled_with_the_workspace_rust_version_on_its_runtime_debian
     version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"][
         "rust-version"
     ]
-    assert BUILD_IMAGE == f"docker.io/library/rust:{version}-bookworm"
+    assert f"docker.io/library/rust:{version}-bookworm" == BUILD_IMAGE
     assert RUNTIME_IMAGE.startswith("gcr.io/distroless/cc-debian12")
 
 

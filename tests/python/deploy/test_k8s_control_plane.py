@@ -18,7 +18,14 @@ from harness import ROOT
 from harness.ports import free_ports
 
 K8S = ROOT / "k8s"
-PROGRAMS = "etcd kube-apiserver kube-controller-manager kube-scheduler kubectl openssl".split()
+PROGRAMS = [
+    "etcd",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kubectl",
+    "openssl",
+]
 MISSING = [program for program in PROGRAMS if not shutil.which(program)]
 TIMEOUT_S = 180
 ZONE = "topology.kubernetes.io/zone"

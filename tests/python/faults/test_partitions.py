@@ -160,7 +160,7 @@ def test_writes_and_queries_stay_available_and_linearizable_on_a_degraded_networ
     rng = seeded_rng()
     faults = itertools.cycle(rng.sample(list(TOLERATED_FAULTS), len(TOLERATED_FAULTS)))
     with cluster.create_checker(rng) as checker:
-        for _, fault in zip(rounds(len(TOLERATED_FAULTS)), faults):
+        for _, fault in zip(rounds(len(TOLERATED_FAULTS)), faults, strict=False):
             checker.wait()
             leader = rng.choice(
                 [node for node in leaders(cluster, "query-1") if node] or nodes_with_role("storage")

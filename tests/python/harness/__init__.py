@@ -18,4 +18,4 @@ def wait_until(description, condition):
     deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.01)
+        time.sleep(0.02)

@@ -23,9 +23,11 @@ expect.set_options(timeout=TIMEOUT_S * 1000)
 @contextlib.contextmanager
 def launch():
     """Yields a browser."""
-    with sync_playwright() as playwright:
-        with playwright.chromium.launch(executable_path=CHROMIUM) as browser:
-            yield browser
+    with (
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=CHROMIUM) as browser,
+    ):
+        yield browser
 
 
 class Console:
@@ -90,7 +92,7 @@ class Console:
         self.errors[:] = [error for error in self.errors if not re.search(pattern, error)]
 
     def close(self):
-        """Fails if the page logged an error, which includes CSP violations, or used another host."""
+        """Fails if the page logged an error, such as a CSP violation, or used another host."""
         errors, requests = list(self.errors), list(self.requests)
         self.context.close()
         assert not errors, errors

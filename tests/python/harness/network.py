@@ -10,6 +10,7 @@ import ctypes
 import dataclasses
 import fcntl
 import heapq
+import io
 import os
 import random
 import select
@@ -62,8 +63,9 @@ class Host:
     def __init__(self, number):
         self.address = f"10.77.0.{number}"
         with _in_namespace(lambda: LIBC.unshare(CLONE_NEWNET)):
-            self.namespace = open("/proc/thread-self/ns/net")
-            self.device = open("/dev/net/tun", "r+b", buffering=0)
+            # Both stay open until `close`.
+            self.namespace = io.FileIO("/proc/thread-self/ns/net")
+            self.device = io.FileIO("/dev/net/tun", "r+")
             fcntl.ioctl(
                 self.device, TUNSETIFF, struct.pack("16sH22x", b"eth0", IFF_TUN | IFF_NO_PI)
             )

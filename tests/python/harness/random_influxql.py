@@ -129,8 +129,16 @@ class Generator:
         # InfluxDB 1.6 does not change the sign of an integer in abs().
         a, b, real = self.field(), self.field(), NUMBERS[self.table][0]
         columns = self.pick(
-            ["*", "*::field", "/l/", a, f"{a}, device_id, missing", f"{a} AS x, {b}, site"]
-            + [f"{a} * 2 + {b}, {a} / 0", f"abs({real} - 20), round({b} / 3), -{a}, level % 2"]
+            [
+                "*",
+                "*::field",
+                "/l/",
+                a,
+                f"{a}, device_id, missing",
+                f"{a} AS x, {b}, site",
+                f"{a} * 2 + {b}, {a} / 0",
+                f"abs({real} - 20), round({b} / 3), -{a}, level % 2",
+            ]
         )
         source = self.pick([self.table, f'"autogen"."{self.table}"', "/^(power|climate)$/"])
         tail = f"{self.order()} {self.page()}"
@@ -138,9 +146,15 @@ class Generator:
 
     def total_query(self):
         columns = self.pick(
-            [self.call(), f"{self.call()}, {self.call()}, {self.call()}", "mean(*)", "last(*)"]
-            + ["count(/l/) AS n", f"count(distinct({self.field()})), mean(missing)"]
-            + [f"last({self.field()}) * 100 / max({self.field()})"]
+            [
+                self.call(),
+                f"{self.call()}, {self.call()}, {self.call()}",
+                "mean(*)",
+                "last(*)",
+                "count(/l/) AS n",
+                f"count(distinct({self.field()})), mean(missing)",
+                f"last({self.field()}) * 100 / max({self.field()})",
+            ]
         )
         source = self.pick([self.table, self.table, "power, climate"])
         return f"SELECT {columns} FROM {source} {self.where()} {group_by(self.tags())}"
@@ -171,10 +185,15 @@ class Generator:
 
     def transform(self, argument):
         return self.pick(
-            [f"derivative({argument}{self.maybe(', 1s', ', 1h')})", f"difference({argument})"]
-            + [f"non_negative_derivative({argument}, 1m)", f"non_negative_difference({argument})"]
-            + [f"moving_average({argument}, 3)", f"cumulative_sum({argument})"]
-            + [f"elapsed({argument}, 1s)"]
+            [
+                f"derivative({argument}{self.maybe(', 1s', ', 1h')})",
+                f"difference({argument})",
+                f"non_negative_derivative({argument}, 1m)",
+                f"non_negative_difference({argument})",
+                f"moving_average({argument}, 3)",
+                f"cumulative_sum({argument})",
+                f"elapsed({argument}, 1s)",
+            ]
         )
 
     def transform_query(self):
@@ -189,8 +208,13 @@ class Generator:
     def ranking_query(self):
         field, name = self.field(), self.pick(["top", "bottom"])
         columns = self.pick(
-            [f"{name}({field}, 3)", f"{name}({field}, 2), site", f"{name}({field}, device_id, 2)"]
-            + ["distinct(level)", "DISTINCT level"]
+            [
+                f"{name}({field}, 3)",
+                f"{name}({field}, 2), site",
+                f"{name}({field}, device_id, 2)",
+                "distinct(level)",
+                "DISTINCT level",
+            ]
         )
         groups = group_by(self.maybe("time(4h)"), self.maybe("site"))
         return f"SELECT {columns} FROM {self.table} {self.where()} {groups}"
@@ -218,7 +242,7 @@ class Generator:
 
     def nested_query(self):
         table, field, call, where = self.table, self.field(), self.call(), self.where()
-        outer = self.pick(AGGREGATES + ["min", "max"])
+        outer = self.pick([*AGGREGATES, "min", "max"])
         fill = self.pick(["", "fill(none)", "fill(0)"])
         means = f"SELECT mean({field}) AS x FROM {table}"
         zone, days = "tz('Europe/Berlin')", self.range(hours=(40, 56))

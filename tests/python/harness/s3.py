@@ -23,7 +23,7 @@ class S3Server:
     def __init__(self, directory):
         self.directory = directory
         flags = [f"{service}.port{suffix}" for service in SERVICES for suffix in ("", ".grpc")]
-        self.ports = dict(zip(flags, free_ports(len(flags))))
+        self.ports = dict(zip(flags, free_ports(len(flags)), strict=True))
         self.env = {
             "AWS_ACCESS_KEY_ID": "test",
             "AWS_SECRET_ACCESS_KEY": "testtest",
@@ -105,5 +105,3 @@ class S3Server:
             yield
         finally:
             self.process.send_signal(signal.SIGCONT)
-
-

@@ -473,7 +473,7 @@ def test_backup_survives_a_split_and_a_lost_leader_and_grows_into_a_cluster(clus
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
     with contextlib.ExitStack() as stack:
         nodes = []
-        for name, address in zip(["s1", "s2", "s3"], addresses):
+        for name, address in zip(["s1", "s2", "s3"], addresses, strict=True):
             flags = ["--node-id", name, "--rpc-listen", address, "--join", ",".join(addresses)]
             nodes.append(Server(tmp_path / name, *flags))
             stack.callback(nodes[-1].kill)

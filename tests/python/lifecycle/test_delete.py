@@ -98,7 +98,7 @@ def test_conditions_delete_what_duckdb_deletes(node):
     node.write("home", "\n".join(line(table, *row) for table in tables for row in rows))
     oracle = duckdb.connect()
     with node.connect() as connection:
-        for table, condition in zip(tables, CONDITIONS):
+        for table, condition in zip(tables, CONDITIONS, strict=True):
             oracle.execute(f"CREATE TABLE {table} (time TIMESTAMP, h TEXT, room TEXT, v DOUBLE)")
             oracle.executemany(f"INSERT INTO {table} VALUES (?, ?, ?, ?)", rows)
             delete = f"DELETE FROM {table} WHERE {condition.format(t=table)}"
@@ -154,9 +154,11 @@ def test_mistakes_delete_nothing(node):
     assert node.request("/sql", "DELETE FROM safe", db="home", consistency="stale")[0] == 400
     for path in ("/sql", "/query"):
         assert b"POST" in node.request(path, db="home", q="DELETE FROM safe")[2]
-    with node.connect(token=node.create_token("user", "read,write", "home")) as connection:
-        with pytest.raises(psycopg.errors.InsufficientPrivilege):
-            connection.execute("DELETE FROM safe")
+    with (
+        node.connect(token=node.create_token("user", "read,write", "home")) as connection,
+        pytest.raises(psycopg.errors.InsufficientPrivilege),
+    ):
+        connection.execute("DELETE FROM safe")
     assert remaining(node, "safe") == ["a0"]
 
 

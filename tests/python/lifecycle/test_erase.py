@@ -15,7 +15,7 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from harness import TIMEOUT_S
+from harness import wait_until
 from harness.dev_cluster import DevCluster
 from harness.server import Server
 
@@ -66,13 +66,6 @@ def rows_per_device(sql, table):
 def write(server, body):
     status, _, response = server.request("/write", body, db="default")
     assert status == 204, response
-
-
-def wait_until(description, condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.05)
 
 
 @pytest.fixture
@@ -193,7 +186,10 @@ def test_erasure_reaches_the_object_store_and_its_cache(start_server, tmp_path):
     server.sql("COMPACT")
     server.sql("ALTER DATABASE default SET tier_after = '1d'")
     server.sql("COMPACT")
-    tiers = lambda: {row["tier"] for row in server.sql("SELECT tier FROM system.files")}
+
+    def tiers():
+        return {row["tier"] for row in server.sql("SELECT tier FROM system.files")}
+
     wait_until("all files are tiered", lambda: tiers() == {"object_store"})
     assert rows_per_device(server.sql, "m") == dict.fromkeys(ERASED + KEPT, 48)
     assert find_traces(store)
@@ -231,7 +227,10 @@ def test_erasure_waits_for_a_node_that_is_down_and_then_purges_it(tmp_path):
         assert cluster.request("ingest-1", "/write?db=default", invalid)[0] == 400
         cluster.sql(f"SELECT * FROM m WHERE device_id = '{ERASED[1]}'", "query-2")
         *running, down = cluster.nodes_with_role("storage")
-        data_dir = lambda node: cluster.nodes[node]["data_dir"]
+
+        def data_dir(node):
+            return cluster.nodes[node]["data_dir"]
+
         cluster.kill_all([down])
         cluster.count()
 

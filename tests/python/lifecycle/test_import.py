@@ -175,13 +175,18 @@ def test_missing_numbers_are_absent(node):
     table = pyarrow.table({"time": [5], "c": [float("nan")], "n": [5]})
     write(node, "gaps", parquet_bytes(table), "--table", "t")
     rows = node.sql("SELECT c, n FROM t ORDER BY time", "gaps")
-    assert [(row.get("c"), row["n"]) for row in rows] == [(20.5, 1), (None, 2), (21.5, 3), (None, 5)]
+    assert [(row.get("c"), row["n"]) for row in rows] == [
+        (20.5, 1),
+        (None, 2),
+        (21.5, 3),
+        (None, 5),
+    ]
 
 
 def test_parquet_export_keeps_string_fields(node):
     rows = ['a,room=x note="n",v=1.0 1000', 'b note="n",v=1.0 1000']
     write(node, "strings", "\n".join(rows))
-    for table, row in zip("ab", rows):
+    for table, row in zip("ab", rows, strict=True):
         data = export(node, "strings", f"SELECT * FROM {table}", "parquet")
         write(node, "strings2", data, "--table", table)
         assert lines(node, "strings2", table) == [row]
@@ -351,7 +356,9 @@ def test_real_export_of_influxdb_is_imported_row_for_row(node, influxdb, tmp_pat
         db = name.partition("/")[0]
         result = query(influxdb, "SELECT * FROM /.*/", db=db, rp=policy, epoch="ns")
         for series in result["results"][0]["series"]:
-            rows = [dict(zip(series["columns"], values)) for values in series["values"]]
+            rows = [
+                dict(zip(series["columns"], values, strict=True)) for values in series["values"]
+            ]
             expected[name, series["name"]] = normalized(rows)
     assert {name for name, _ in expected} == set(targets)
     assert sum(map(len, expected.values())) > 1000

@@ -14,7 +14,7 @@ import pyarrow.fs
 import pytest
 from fsspec.implementations.arrow import ArrowFSWrapper
 
-from harness import TIMEOUT_S
+from harness import wait_until
 from harness.dev_cluster import DevCluster
 from harness.server import Server
 
@@ -47,13 +47,6 @@ def sums(rows):
 def write(server, db, rows):
     status, _, body = server.request("/write", lines(rows), db=db, precision="s")
     assert status == 204, body
-
-
-def wait(description, condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.05)
 
 
 def metric(server, name):
@@ -132,7 +125,7 @@ def check_lifecycle(server, store):
     before, late = store.objects("d"), readings(10, per_device=1, offset=5)
     write(server, "d", late)
     server.sql("FLUSH")
-    wait("the late rows have moved", lambda: server.sql(LOCAL_OLD_FILES) == [{"n": 0}])
+    wait_until("the late rows have moved", lambda: server.sql(LOCAL_OLD_FILES) == [{"n": 0}])
     assert set(before) < set(store.objects("d"))
     old |= late
 
@@ -145,11 +138,13 @@ def check_lifecycle(server, store):
     server.start()
     assert server.sql(SUMS, db="d") == sums(old | recent)
     server.sql("COMPACT")
-    wait("replaced objects are deleted", lambda: store.objects("d") == tiered_paths(server.sql))
+    wait_until(
+        "replaced objects are deleted", lambda: store.objects("d") == tiered_paths(server.sql)
+    )
     assert store.rows("d") == old
 
     server.sql("ERASE DEVICE 'd0005' WAIT", db="d")
-    wait("the rewritten days have moved", lambda: server.sql(LOCAL_OLD_FILES) == [{"n": 0}])
+    wait_until("the rewritten days have moved", lambda: server.sql(LOCAL_OLD_FILES) == [{"n": 0}])
     assert store.rows("d") == {key: v for key, v in old.items() if key[0] != "d0005"}
 
 
@@ -225,7 +220,7 @@ def test_days_move_once_the_setting_makes_them_due(tiered, store):
     tiered.sql("COMPACT")
     assert store.objects("d") == []
     tiered.sql("ALTER DATABASE d SET tier_after = '7d'")
-    wait("the day has moved", lambda: tiered.sql(LOCAL_OLD_FILES) == [{"n": 0}])
+    wait_until("the day has moved", lambda: tiered.sql(LOCAL_OLD_FILES) == [{"n": 0}])
     assert store.rows("d") == rows
 
 
@@ -287,12 +282,14 @@ def test_kill_during_uploads_loses_nothing_and_leaves_no_garbage(tiered, store):
             rows |= day
         uploaded = metric(tiered, "alluvium_tier_uploaded_bytes_total")
         tiered.sql("FLUSH")
-        wait("uploads run", lambda: metric(tiered, "alluvium_tier_uploaded_bytes_total") > uploaded)
+        wait_until(
+            "uploads run", lambda: metric(tiered, "alluvium_tier_uploaded_bytes_total") > uploaded
+        )
         tiered.kill()
         tiered.start()
         assert tiered.sql(SUMS, db="d") == sums(rows)
     tiered.sql("COMPACT")
-    wait("garbage is deleted", lambda: store.objects("d") == tiered_paths(tiered.sql))
+    wait_until("garbage is deleted", lambda: store.objects("d") == tiered_paths(tiered.sql))
     assert store.rows("d") == rows
 
 

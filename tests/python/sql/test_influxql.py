@@ -75,7 +75,7 @@ def difference(actual, expected, path=""):
     if isinstance(actual, dict) and isinstance(expected, dict) and set(actual) == set(expected):
         pairs = [(key, actual[key], expected[key]) for key in actual]
     elif isinstance(actual, list) and isinstance(expected, list) and len(actual) == len(expected):
-        pairs = zip(range(len(actual)), actual, expected)
+        pairs = zip(range(len(actual)), actual, expected, strict=True)
     else:
         types = {type(actual), type(expected)}
         if float in types and types <= {int, float}:
@@ -147,7 +147,7 @@ GRAFANA_REQUESTS = [
     " GROUP BY time(1h) fill(none)",
     'SELECT last("watts")*100/last("pulses") FROM power GROUP BY "site","device_id";'
     " SELECT last(state) FROM climate",
-    f"SELECT value FROM events, \"°C\" WHERE {RANGE}",
+    f'SELECT value FROM events, "°C" WHERE {RANGE}',
     f"SELECT first(v), last(v) FROM ties WHERE {RANGE} GROUP BY time(1h)",
     f"SELECT count(watts) FROM power WHERE time < {START + 4 * HOUR}s GROUP BY time(1h)",
 ]
@@ -351,4 +351,4 @@ def test_select_runs_as_one_sql_query(node):
     (listed,) = node.sql(
         "SELECT sql FROM system.queries WHERE sql LIKE 'SELECT date_bin%252000%ties%'", db="d"
     )
-    assert "avg(\"v\")" in listed["sql"] and "\"host\" = 'b'" in listed["sql"]
+    assert 'avg("v")' in listed["sql"] and "\"host\" = 'b'" in listed["sql"]

@@ -144,7 +144,7 @@ def test_asyncpg_learns_the_parameter_types_from_the_table(node):
 
     async def insert():
         connection = await asyncpg.connect(node.pg_url())
-        aware = [(time.replace(tzinfo=datetime.timezone.utc), *rest) for time, *rest in rows]
+        aware = [(time.replace(tzinfo=datetime.UTC), *rest) for time, *rest in rows]
         await connection.executemany("INSERT INTO typed VALUES ($1, $2, $3, $4, $5)", aware)
         await connection.close()
 
@@ -195,7 +195,7 @@ def test_adbc_runs_updates_once(node):
         cursor.execute("CREATE TABLE flown (time TIMESTAMP, h TAG, v DOUBLE)")
         cursor.execute("INSERT INTO iox.flown VALUES (?, ?, ?)", rows[0])
         assert select(node, "SELECT * FROM flown") == rows[:1]
-        table = pyarrow.table(dict(zip("abc", map(list, zip(*rows[1:])))))
+        table = pyarrow.table(dict(zip("abc", map(list, zip(*rows[1:], strict=True)), strict=True)))
         batches = table.to_reader(max_chunksize=20)
         cursor.executemany("INSERT INTO flown VALUES (?, ?, ?)", batches)
         assert cursor.rowcount == 29

@@ -80,7 +80,13 @@ class DatabasePair:
             if third < 2:
                 post(self.sql_url, f"FLUSH TABLE {table}")
         with tempfile.NamedTemporaryFile("w") as file:
-            json.dump([dict(zip(COLUMNS, key), **fields) for key, fields in rows.items()], file)
+            json.dump(
+                [
+                    dict(zip(COLUMNS[:3], key, strict=True), **fields)
+                    for key, fields in rows.items()
+                ],
+                file,
+            )
             file.flush()
             self.oracle.execute(
                 f"CREATE TABLE {table} AS SELECT * REPLACE (make_timestamp(time * 1000000) AS "
@@ -159,8 +165,10 @@ if __name__ == "__main__":
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--statements", type=int, default=1_000)
     parser.add_argument("--points", type=int, default=POINTS)
-    options, count = parser.parse_args(), 0
-    for count, difference in enumerate(differences(**vars(options)), 1):
+    options = parser.parse_args()
+    count = 0
+    for difference in differences(**vars(options)):
+        count += 1
         print(difference, flush=True)
     print(f"{count} of {options.statements} results differ")
     sys.exit(count > 0)

@@ -99,7 +99,10 @@ class Database:
         return [tuple(row.values()) for row in json.loads(body)]
 
 
-@pytest.fixture(scope="module", params=["node", pytest.param("cluster", marks=[pytest.mark.slow, pytest.mark.serial])])
+@pytest.fixture(
+    scope="module",
+    params=["node", pytest.param("cluster", marks=[pytest.mark.slow, pytest.mark.serial])],
+)
 def db(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp("time_series")
     write_path = "/write?db=default&precision=s"
@@ -139,7 +142,7 @@ def grouped(rows, key):
 
 def assert_rows(actual, expected):
     assert len(actual) == len(expected) > 0
-    for actual_row, expected_row in zip(actual, expected):
+    for actual_row, expected_row in zip(actual, expected, strict=True):
         assert actual_row == tuple(
             pytest.approx(value, rel=1e-9, abs=1e-9) if isinstance(value, float) else value
             for value in expected_row
@@ -312,7 +315,7 @@ def test_window_functions_match_python(db, field):
     expected = []
     for _, rows in grouped(METER, GROUP_KEYS["device_id"]):
         session = mode = state = 1
-        for n, (previous, row) in enumerate(zip([rows[0], *rows], rows)):
+        for n, (previous, row) in enumerate(zip([rows[0], *rows], rows, strict=False)):
             session += row["time"] - previous["time"] > 45 * 60
             mode += row["mode"] != previous["mode"]
             state += row[field] != previous[field]
@@ -327,9 +330,12 @@ def test_forecast_continues_a_daily_cycle(db):
     assert [p["time"] for p in predictions] == [iso(START + hour * HOUR) for hour in hours]
     truth = [daily_cycle(hour) for hour in hours]
     # The noise is 0.5. A forecast without the season would be off by 5.
-    assert max(abs(p["value"] - true) for p, true in zip(predictions, truth)) < 1.5
+    assert max(abs(p["value"] - true) for p, true in zip(predictions, truth, strict=True)) < 1.5
     assert all(p["lower"] < p["value"] < p["upper"] < p["lower"] + 5 for p in predictions)
-    assert sum(p["lower"] < true < p["upper"] for p, true in zip(predictions, truth)) >= 44
+    assert (
+        sum(p["lower"] < true < p["upper"] for p, true in zip(predictions, truth, strict=True))
+        >= 44
+    )
 
 
 @pytest.mark.parametrize("operator", [">=", ">", "<=", "<"])
