@@ -22,16 +22,3 @@ pub(crate) const SYSTEM_TABLES: [&str; 15] = [
     "backups",
     "materialized_views",
 ];
-/// Former names of renamed system tables, as (alias, table). Aliases are not listed anywhere.
-const SYSTEM_TABLE_ALIASES: [(&str, &str); 1] = [("refused_lines", "rejected_lines")];
-
-/// Returns the current name of the system table that `name` refers to, if there is one.
-pub(crate) fn resolve_system_table(name: &str) -> Option<&'static str> {
-    match SYSTEM_TABLE_ALIASES
-        .iter()
-        .find(|(alias, _)| *alias == name)
-    {
-        Some((_, table)) => Some(*table),
-        None => SYSTEM_TABLES.into_iter().find(|table| *table == name),
-    }
-}

@@ -498,26 +498,6 @@ mod tests {
     }
 
     #[test]
-    fn former_names_are_hidden_aliases() {
-        for (former, current) in [
-            ("write --patience 1s", "write --retry-timeout 1s"),
-            ("simulate --patience 1s", "simulate --retry-timeout 1s"),
-            (
-                "token create t --can read",
-                "token create t --permissions read",
-            ),
-            ("cluster drain n --stop", "cluster drain n --cancel"),
-            ("cluster hand-over", "cluster transfer-leadership"),
-        ] {
-            let parse = |line: &str| {
-                let argv = std::iter::once("alluvium").chain(line.split(' '));
-                format!("{:?}", Cli::try_parse_from(argv).unwrap())
-            };
-            assert_eq!(parse(former), parse(current));
-        }
-    }
-
-    #[test]
     fn clap_definition_is_valid() {
         command_line().debug_assert();
     }

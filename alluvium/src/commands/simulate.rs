@@ -129,12 +129,7 @@ pub(crate) struct SimulateArgs {
     report: Option<PathBuf>,
 
     /// Abort if previously reachable servers have not responded for this long
-    #[arg(
-        long,
-        alias = "patience",
-        value_name = "DURATION",
-        default_value = "60s"
-    )]
+    #[arg(long, value_name = "DURATION", default_value = "60s")]
     retry_timeout: HumanDuration,
 }
 

@@ -63,7 +63,6 @@ struct CreateArgs {
     /// Permissions to grant: read, write, admin
     #[arg(
         long,
-        alias = "can",
         value_name = "PERMISSION,...",
         value_delimiter = ',',
         required = true

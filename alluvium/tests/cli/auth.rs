@@ -1142,20 +1142,6 @@ fn peer_routes_are_not_served_on_the_client_port() {
 }
 
 #[test]
-fn old_route_name_behaves_like_the_new_one() {
-    let dir = TempDir::new().expect("a temporary directory");
-    let node = start(&dir);
-    let writer = create_token(&node, "writer", "write", None);
-    // Only the handler can reject the malformed body with 400.
-    for (token, status) in [(None, 401), (Some(&*writer), 403), (Some(ROOT), 400)] {
-        for path in ["/cluster/v1/transfer_leadership", "/cluster/v1/hand_over"] {
-            let response = send_request(&node, "POST", path, "", "{", token);
-            assert_eq!(response.status, status, "{path}: {}", response.text);
-        }
-    }
-}
-
-#[test]
 fn routing_errors_use_the_standard_error_body() {
     let dir = TempDir::new().expect("a temporary directory");
     let node = start(&dir);

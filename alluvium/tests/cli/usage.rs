@@ -171,56 +171,6 @@ fn config_show_reports_origin_of_each_value() {
 }
 
 #[test]
-fn old_setting_names_work_but_are_not_listed() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("alluvium.toml");
-    std::fs::write(&path, "last_rows_bytes = 1").unwrap();
-    let file = path.to_str().unwrap();
-    let old_env = ("ALLUVIUM_LAST_ROWS_BYTES", "2");
-    let new_env = ("ALLUVIUM_LAST_CACHE_BYTES", "3");
-    for (env, flag, value, origin) in [
-        (vec![], None, "1", file),
-        (vec![old_env], None, "2", old_env.0),
-        (vec![old_env, new_env], None, "3", new_env.0),
-        (vec![new_env], Some("--last-rows-bytes=4"), "4", "flag"),
-    ] {
-        let mut show = alluvium(&["config", "show", "--format", "json", "--config", file]);
-        let output = show.args(flag).envs(env).output().unwrap();
-        let printed: Vec<serde_json::Value> = serde_json::from_slice(&output.stdout).unwrap();
-        let setting = printed
-            .iter()
-            .find(|s| s["key"] == "last_cache_bytes")
-            .unwrap();
-        assert_eq!(setting["value"], value);
-        assert!(
-            setting["origin"].as_str().unwrap().ends_with(origin),
-            "{setting}"
-        );
-    }
-    for listing in [
-        ["serve", "--help"],
-        ["config", "default"],
-        ["config", "show"],
-    ] {
-        let text = run(&listing)
-            .expect_success()
-            .replace('-', "_")
-            .to_lowercase();
-        assert!(
-            text.contains("last_cache_bytes") && !text.contains("last_rows_bytes"),
-            "{text}"
-        );
-    }
-
-    std::fs::write(&path, "last_rows_bytes = 1\nlast_cache_bytes = 2").unwrap();
-    let both = run(&["config", "show", "--config", file]);
-    assert!(
-        both.code == 2 && both.stderr.contains("old name"),
-        "{both:#?}"
-    );
-}
-
-#[test]
 fn default_config_passes_config_check() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("alluvium.toml");

@@ -36,7 +36,7 @@ use super::view_syntax::{CreateView, parse_create_view};
 use crate::Result;
 use crate::catalog::is_readable;
 use crate::error::Error;
-use crate::names::{SYSTEM, resolve_system_table};
+use crate::names::{SYSTEM, SYSTEM_TABLES};
 use crate::sql::read_only::not_allowed_error;
 
 /// A parsed statement other than a query.
@@ -107,7 +107,7 @@ impl ShowTarget {
     pub(crate) fn ensure_exists(&self, catalog: &Catalog) -> Result<()> {
         let ShowTarget { database, table } = self;
         let has_table = |table: &str| match database.as_str() {
-            SYSTEM => resolve_system_table(table).is_some(),
+            SYSTEM => SYSTEM_TABLES.contains(&table),
             INFORMATION_SCHEMA => INFORMATION_SCHEMA_TABLES.contains(&table),
             _ => catalog
                 .database(database)

@@ -1,17 +1,14 @@
 //! Setting names and the TOML configuration file: parsing, and generation of the default file.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 
-use clap::{Arg, Args, Command};
+use clap::{Args, Command};
 
 use super::Settings;
 
 /// Description of one setting: its file key, flag, environment variable, help text and default.
 pub(super) struct SettingSpec {
     pub(super) id: String,
-    /// Former keys of the setting.
-    aliases: Vec<String>,
     pub(super) flag: String,
     pub(super) env: String,
     pub(super) help: String,
@@ -25,35 +22,11 @@ pub(super) fn settings_command() -> Command {
     Settings::augment_args(Command::new("settings"))
 }
 
-/// Returns the former names of `arg`, spelled as file keys.
-fn alias_keys(arg: &Arg) -> Vec<String> {
-    let aliases = arg.get_all_aliases().into_iter().flatten();
-    aliases.map(|alias| alias.replace('-', "_")).collect()
-}
-
-/// Makes `arg` read the environment variable of an alias if only that one is set.
-pub(super) fn fall_back_to_alias_env(arg: Arg) -> Arg {
-    let is_set = |name: &OsStr| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    if arg.get_env().is_none_or(is_set) {
-        return arg;
-    }
-    let name = alias_keys(&arg)
-        .iter()
-        .map(|key| format!("ALLUVIUM_{}", key.to_uppercase()))
-        .find(|name| is_set(OsStr::new(name)));
-    match name {
-        // clap accepts only static names.
-        Some(name) => arg.env(&*name.leak()),
-        None => arg,
-    }
-}
-
 pub(super) fn setting_specs() -> Vec<SettingSpec> {
-    let command = settings_command().mut_args(fall_back_to_alias_env);
+    let command = settings_command();
     let keys = command.get_arguments().filter_map(|arg| {
         Some(SettingSpec {
             id: arg.get_id().to_string(),
-            aliases: alias_keys(arg),
             flag: arg.get_long()?.to_owned(),
             env: arg.get_env()?.to_string_lossy().into_owned(),
             help: arg.get_help()?.to_string(),
@@ -80,10 +53,7 @@ pub(super) fn parse_file(
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| e.to_string())?;
     let mut values = BTreeMap::new();
     for (name, value) in table {
-        let Some(key) = keys
-            .iter()
-            .find(|key| key.id == name || key.aliases.contains(&name))
-        else {
+        let Some(key) = keys.iter().find(|key| key.id == name) else {
             return Err(unknown_key_message(&name, keys));
         };
         let to_scalar = |value| {
@@ -102,12 +72,7 @@ pub(super) fn parse_file(
                 .join(","),
             value => to_scalar(value)?,
         };
-        if values.insert(key.id.clone(), value).is_some() {
-            return Err(format!(
-                "setting '{}' is also set under its old name; remove the old key",
-                key.id
-            ));
-        }
+        values.insert(name, value);
     }
     Ok(values)
 }

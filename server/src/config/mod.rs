@@ -19,7 +19,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, FromArgMatches};
 
 pub use self::file::{default_file, toml_value};
-use self::file::{fall_back_to_alias_env, parse_file, setting_specs, settings_command};
+use self::file::{parse_file, setting_specs, settings_command};
 pub use self::settings::Settings;
 pub use self::values::{AddressList, ByteCount, HumanDuration, OptionalValue};
 
@@ -255,7 +255,7 @@ fn parse_matches(
 }
 
 /// Makes `command` treat empty environment variables such as `ALLUVIUM_URL=` as unset, which is
-/// what they mean in a systemd unit or Compose file. An unset variable falls back to its old name.
+/// what they mean in a systemd unit or Compose file.
 pub fn ignore_empty_env(command: Command) -> Command {
     let is_empty = |arg: &Arg| {
         arg.get_env()
@@ -263,7 +263,6 @@ pub fn ignore_empty_env(command: Command) -> Command {
             .is_some_and(|value| value.is_empty())
     };
     command
-        .mut_args(fall_back_to_alias_env)
         .mut_args(|arg| {
             if is_empty(&arg) {
                 arg.env(Resettable::Reset)

@@ -370,7 +370,6 @@ pub struct Settings {
     #[arg(
         long,
         env = "ALLUVIUM_MAX_QUEUED_BYTES",
-        alias = "max-waiting-bytes",
         value_name = "BYTES",
         default_value = "64MiB",
         help_heading = "Writes"
@@ -399,7 +398,6 @@ pub struct Settings {
     #[arg(
         long,
         env = "ALLUVIUM_LAST_CACHE_BYTES",
-        alias = "last-rows-bytes",
         value_name = "BYTES",
         default_value = "64MiB",
         help_heading = "Storage"

@@ -46,7 +46,6 @@ pub(super) fn router(cluster: Arc<Cluster>, http: String) -> Router {
         .route("/cluster/v1/move", post(move_shard))
         .route("/cluster/v1/drain", post(drain))
         .route("/cluster/v1/transfer_leadership", post(transfer_leadership))
-        .route("/cluster/v1/hand_over", post(transfer_leadership))
         .route("/cluster/v1/split", post(split))
         .route("/cluster/v1/recover", post(recover))
         .with_state(cluster)

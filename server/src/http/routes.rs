@@ -64,14 +64,8 @@ pub static ROUTES: [(&str, AuthRequirement); 35] = [
     (FLIGHT_PATH_PREFIX, AuthRequirement::Token),
 ];
 
-/// Former paths of renamed routes, as (alias, route). An alias shares the authentication
-/// requirement and the metrics of its route. The router must serve both paths.
-const ALIASES: [(&str, &str); 1] = [("/cluster/v1/hand_over", "/cluster/v1/transfer_leadership")];
-
 /// Returns the index in [`ROUTES`] of the route that serves `path`.
 pub fn find(path: &str) -> Option<usize> {
-    let renamed = ALIASES.iter().find(|(alias, _)| *alias == path);
-    let path = renamed.map_or(path, |(_, route)| *route);
     ROUTES.iter().position(|(listed, _)| {
         *listed == path
             || matches!(*listed, FLIGHT_PATH_PREFIX | BUCKET_PATH_PREFIX)

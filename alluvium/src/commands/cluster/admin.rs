@@ -104,7 +104,7 @@ pub(super) struct DrainArgs {
     wait: bool,
 
     /// Cancel the drain and return the node to service
-    #[arg(long, alias = "stop", conflicts_with = "wait")]
+    #[arg(long, conflicts_with = "wait")]
     cancel: bool,
 
     #[command(flatten)]
@@ -480,8 +480,6 @@ fn shard_rows(status: &ClusterStatus) -> Vec<Value> {
 pub(super) async fn move_shard(args: MoveArgs) -> anyhow::Result<()> {
     #[derive(serde::Deserialize)]
     struct MoveResponse {
-        /// Older servers omit this field.
-        #[serde(default)]
         leads_already: bool,
     }
     let MoveArgs {

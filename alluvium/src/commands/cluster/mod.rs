@@ -35,7 +35,6 @@ enum ClusterCommand {
     /// Move all replicas off a node before decommissioning it
     Drain(admin::DrainArgs),
     /// Transfer leadership away from a node before restarting it
-    #[command(alias = "hand-over")]
     TransferLeadership(admin::TransferLeadershipArgs),
     /// Recover a shard or the metadata group after permanent loss of quorum (may lose data)
     Recover(admin::RecoverArgs),

@@ -18,7 +18,6 @@ use futures::future::join_all;
 
 use crate::context::QueryContext;
 use crate::error::Error;
-use crate::names::resolve_system_table;
 use crate::options::PartialResults;
 use crate::rpc::client;
 use crate::runtime::registry::{QueryInfo, QueryRegistry};
@@ -68,7 +67,7 @@ impl SystemTables {
         name: &str,
         query_ctx: &QueryContext,
     ) -> Result<Option<Arc<dyn TableProvider>>> {
-        let columns = match resolve_system_table(name).unwrap_or(name) {
+        let columns = match name {
             "nodes" => schemas::nodes(&self.node_rows().await),
             "shards" => {
                 let (nodes, (mut shards, _)) = futures::join!(

@@ -162,8 +162,7 @@ impl SqlParams {
             })?),
         };
         let partial = match self.partial.as_deref() {
-            // `refuse` is the former name.
-            None | Some("reject" | "refuse") => PartialResults::Reject,
+            None | Some("reject") => PartialResults::Reject,
             Some("allow") => PartialResults::Allow,
             Some(other) => {
                 return Err(bad_request(format!(

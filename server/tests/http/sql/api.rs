@@ -457,11 +457,10 @@ async fn small_response_reports_stats_in_headers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn partial_accepts_reject_and_its_old_name() {
+async fn partial_accepts_only_known_values() {
     let (node, router) = start_node().await;
     for (value, expected) in [
         ("reject", StatusCode::OK),
-        ("refuse", StatusCode::OK),
         ("deny", StatusCode::BAD_REQUEST),
     ] {
         let request = Request::builder()
