@@ -19,7 +19,7 @@
 //! | [`topic`] | MQTT topic templates and the batching of messages |
 //! | [`telemetry`] | logging, `/metrics` and OTLP trace export |
 //! | [`net`] | connection limits and timeouts, TLS, and the runtime for client connections |
-//! | [`os`] | allocator, CPU affinity, file descriptor limits and host resources |
+//! | [`os`] | allocator, file descriptor limits and host resources |
 //!
 //! A module imports only those below it in this table.
 

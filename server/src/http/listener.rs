@@ -41,7 +41,6 @@ use super::write::fast_path::serve_fast_path;
 use crate::net::connection_state::{ConnectionAction, ConnectionState, SHUTDOWN_HEADER_GRACE};
 use crate::net::limits::ConnectionLimits;
 use crate::net::overflow_slots::OverflowSlots;
-use crate::net::runtime;
 use crate::net::tls_handshake::HandshakeLimiter;
 
 /// Maximum number of overflow connections. They are further limited to a tenth of the connection
@@ -298,7 +297,6 @@ impl Connection {
             }
         }
         let service = service_fn(|mut request: Request<Incoming>| {
-            runtime::record_request();
             if let Some(drain_permit) = drain_permit.lock().take() {
                 request.extensions_mut().insert(drain_permit);
             }

@@ -19,7 +19,6 @@ use super::store::{MessageWriter, Outcome};
 use super::transport::{Socket, Transport};
 use crate::auth::verifier::Credential;
 use crate::net::accept::{Shutdown, wait_for_shutdown};
-use crate::net::runtime::record_request;
 
 /// Time from the connection to the end of the login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -213,7 +212,6 @@ impl Connection<'_> {
         if batch.is_empty() {
             return Ok(());
         }
-        record_request();
         let services = self.services;
         let client_id = self.client_id.as_str();
         let id = self.id;

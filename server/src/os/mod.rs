@@ -1,4 +1,4 @@
-//! Operating system interfaces: host resources, file descriptor limits, allocator and CPU affinity.
+//! Operating system interfaces: host resources, file descriptor limits and the allocator.
 
 pub(crate) mod fd_limit;
 pub mod host;

@@ -1,10 +1,10 @@
 //! All `unsafe` code in this crate, behind safe wrappers: the mimalloc allocator with per-query
-//! memory accounting, and the system calls for huge pages and CPU affinity.
+//! memory accounting, and the system call that disables huge pages.
 
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout};
-use std::{io, ptr};
+use std::ptr;
 
 use mimalloc::MiMalloc;
 use query::runtime::memory::accounting::{self, AccountId};
@@ -148,70 +148,6 @@ pub fn disable_huge_pages() {
     };
 }
 
-/// CPU affinity mask, the same size as glibc's `cpu_set_t`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CpuSet(
-    [libc::c_ulong; size_of::<libc::cpu_set_t>() / size_of::<libc::c_ulong>()],
-);
-
-impl CpuSet {
-    /// Returns the affinity of the calling thread. Fails if the host has more cores than the mask
-    /// can represent.
-    pub(crate) fn for_current_thread() -> io::Result<CpuSet> {
-        CpuSet::for_thread(0)
-    }
-
-    /// Returns the affinity of the main thread, which tools such as `taskset` treat as that of the
-    /// process.
-    pub(crate) fn for_process() -> io::Result<CpuSet> {
-        CpuSet::for_thread(std::process::id().cast_signed())
-    }
-
-    fn for_thread(thread: libc::pid_t) -> io::Result<CpuSet> {
-        let mut cores = CpuSet::default();
-        // SAFETY: sched_getaffinity(2) writes at most the given number of bytes, and every bit
-        // pattern is valid.
-        let failed = unsafe {
-            libc::sched_getaffinity(thread, size_of_val(&cores.0), cores.0.as_mut_ptr().cast())
-        } != 0;
-        if failed {
-            Err(io::Error::last_os_error())
-        } else {
-            Ok(cores)
-        }
-    }
-
-    /// Sets the affinity of the calling thread. Fails if none of the cores is permitted.
-    pub(crate) fn apply_to_current_thread(&self) -> io::Result<()> {
-        // SAFETY: sched_setaffinity(2) reads at most the given number of bytes.
-        let failed =
-            unsafe { libc::sched_setaffinity(0, size_of_val(&self.0), self.0.as_ptr().cast()) }
-                != 0;
-        if failed {
-            Err(io::Error::last_os_error())
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Returns the number of cores in the set.
-    pub(crate) fn count(&self) -> usize {
-        self.0.iter().map(|word| word.count_ones() as usize).sum()
-    }
-
-    /// Returns a set that contains only the `n`-th core of this set, counting from 0.
-    pub(crate) fn nth(&self, n: usize) -> Option<CpuSet> {
-        let positions = (0..self.0.len())
-            .flat_map(|word| (0..libc::c_ulong::BITS).map(move |bit| (word, 1 << bit)));
-        let (word, bit) = positions
-            .filter(|&(word, bit)| self.0[word] & bit != 0)
-            .nth(n)?;
-        let mut single_core = CpuSet::default();
-        single_core.0[word] = bit;
-        Some(single_core)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -247,23 +183,6 @@ mod tests {
                 TrackingAllocator.dealloc(block, layout);
             }
         }
-    }
-
-    #[test]
-    fn cpu_set_indexing_skips_gaps() {
-        let cpu_set =
-            |first, second| CpuSet(std::array::from_fn(|word| [first, second, 0][word.min(2)]));
-        let cores = cpu_set(0b1010, 0b100);
-        assert_eq!(cores.count(), 3);
-        assert_eq!(
-            [0, 1, 2, 3].map(|n| cores.nth(n)),
-            [
-                Some(cpu_set(0b10, 0)),
-                Some(cpu_set(0b1000, 0)),
-                Some(cpu_set(0, 0b100)),
-                None
-            ]
-        );
     }
 
     #[test]

@@ -36,7 +36,6 @@ use crate::http::request_id::RequestId;
 use crate::http::routes;
 use crate::http::services::HttpServices;
 use crate::net::connection_state::{ConnectionState, RequestGuard};
-use crate::net::runtime;
 
 /// Size of the read buffer. Buffers that grow beyond it for a large request or response are
 /// released afterwards.
@@ -110,7 +109,6 @@ where
         };
         let body = take_body(&mut received, lengths);
 
-        runtime::record_request();
         let mut tracker = services.metrics.track_request(cached.route, guard, started);
         let id = services.request_ids.next();
         let response = services
