@@ -111,10 +111,6 @@ pub struct FileMeta {
     /// delete after `to` was applied. Never above the flushed index.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deletes_applied: Option<LogIndex>,
-    /// Whether the file is known to have no integer beyond 2^53. It is set when the file is tiered,
-    /// so that widening a column does not need the object store.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_only_small_integers: bool,
     /// The times at which it may share rows with files that precede it in write order.
     #[serde(default, skip_serializing_if = "Overlap::is_unknown")]
     pub overlap: Overlap,
@@ -820,7 +816,6 @@ pub(crate) mod tests {
             schema_version: 2,
             range_version: FIRST_VERSION,
             deletes_applied: None,
-            has_only_small_integers: false,
             overlap: Overlap::Unknown,
         }
     }

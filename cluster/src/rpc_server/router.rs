@@ -17,7 +17,6 @@
 //! link                                             rpc_server::link
 //! shards/N/{write, delete, propose, leader}        routing
 //! shards/N/{flush, compact}                        service::maintenance
-//! shards/N/large-integer                           service::widening
 //! shards/N/{fetch, snapshot, file}                 replica::file_transfer
 //! shards/N/{backup-snapshot, backup-file}          backup::service
 //! shards/N/barrier                                 controller::erasure
@@ -244,10 +243,6 @@ async fn route_shard(
                 .sweeper
                 .unreferenced_by_leader(shard, version, keys);
             json_response(&unreferenced.await?)
-        }
-        "large-integer" => {
-            let target = serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;
-            json_response(&services.catalog.search_local_replica(shard, target).await?)
         }
         "fetch" => {
             let replica = replica()?;

@@ -23,7 +23,6 @@ impl Parser {
                 .schema
                 .is_some_and(|schema| schema.options.strict_schema),
             has_untyped_numbers: self.record.has_untyped_numbers,
-            can_alter_columns: options.limits.can_alter_columns,
         };
         let table = self
             .tables

@@ -100,17 +100,6 @@ fn large_value_prevents_widening() {
 }
 
 #[test]
-fn columns_are_not_altered_before_the_cluster_is_upgraded() {
-    let mut database = TestDatabase::default();
-    database.limits.can_alter_columns = false;
-    database.write(&LINES, "m v=1i 1");
-    let parsed = Parser::new()
-        .parse(b"m v=2.5 2\nm v=9007199254740993i 3", &database.options())
-        .unwrap();
-    assert_eq!((parsed.rows, parsed.rejected_count), (1, 1));
-}
-
-#[test]
 fn first_kind_keeps_the_name() {
     let (rows, reasons) = write(&[
         "m,type=dir total=100,type=\"dir\" 1",

@@ -19,8 +19,6 @@ pub(super) struct ConflictRules {
     pub(super) is_strict: bool,
     /// See [`Record::has_untyped_numbers`].
     pub(super) has_untyped_numbers: bool,
-    /// See [`LineLimits::can_alter_columns`](super::LineLimits::can_alter_columns).
-    pub(super) can_alter_columns: bool,
 }
 
 /// The changes that are needed before a record can be stored.
@@ -141,10 +139,7 @@ impl ConflictRules {
     /// Returns the change that must precede writing `value` to a column that can still be widened.
     #[inline]
     pub(super) fn large_value_record(self, value: Value) -> Option<Alteration> {
-        value
-            .large_integer()
-            .filter(|_| self.can_alter_columns)
-            .map(Alteration::RecordLargeValue)
+        value.large_integer().map(Alteration::RecordLargeValue)
     }
 
     /// Returns the change, if any, that `column` needs to take `value`, which is `None` for a tag.
@@ -166,7 +161,7 @@ impl ConflictRules {
                 ));
             }
         };
-        let may_widen = column.can_widen() && self.can_alter_columns && !self.is_strict;
+        let may_widen = column.can_widen() && !self.is_strict;
         match self.convert(value, existing) {
             Some(converted) => Ok(self
                 .large_value_record(converted)
@@ -194,7 +189,7 @@ impl ConflictRules {
             _ if self.is_strict => " (the database has strict_schema)".to_owned(),
             (Some(integer), _) => format!(", which cannot represent {integer}"),
             (None, Some(large)) => format!(" and has held {large}, which is beyond 2^53"),
-            (None, None) => " (columns are not widened until all nodes are upgraded)".to_owned(),
+            (None, None) => String::new(),
         };
         let fits_float = self.convert(value, ColumnType::F64).is_some();
         let remedy = if fits_float && existing.is_integer() {

@@ -110,8 +110,6 @@ pub struct LineLimits {
     /// Whether the catalog is full, so that no tables or columns can be added (limit
     /// `max_schema_bytes`).
     pub is_schema_full: bool,
-    /// Whether the cluster version permits widening a column and recording a large value.
-    pub can_alter_columns: bool,
 }
 
 impl Default for LineLimits {
@@ -121,7 +119,6 @@ impl Default for LineLimits {
             columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             tables_per_database: model::schema::MAX_TABLES_PER_DATABASE,
             is_schema_full: false,
-            can_alter_columns: true,
         }
     }
 }

@@ -129,7 +129,6 @@ impl Ingest {
             limits: LineLimits {
                 line_bytes: self.options.max_line_bytes,
                 columns_per_table: self.cluster.catalog_service().column_limit(),
-                can_alter_columns: self.cluster.catalog_service().can_alter_columns(),
                 is_schema_full: self.cluster.metadata().has_full_schema(),
                 ..LineLimits::default()
             },

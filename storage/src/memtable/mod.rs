@@ -28,7 +28,6 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use model::schema::MAX_EXACT_INTEGER;
 use model::{Bitmap, ColumnId, PointBatch, TableId, Timestamp, Values};
 
 use self::chunk::{CHUNK_ROWS, COPY_ON_WRITE_ROWS, Chunk, MAX_CHUNKS};
@@ -261,18 +260,6 @@ impl TableRows {
     fn has_floats(&self, column: ColumnId) -> bool {
         let mut stored = self.chunks.iter().filter_map(|chunk| chunk.column(column));
         stored.any(|stored| matches!(stored.values, Values::F64(_)))
-    }
-
-    /// Returns an integer of `column` beyond [`MAX_EXACT_INTEGER`], if there is one.
-    pub(crate) fn large_integer(&self, column: ColumnId) -> Option<i128> {
-        let is_large = |value: &i128| value.unsigned_abs() > u128::from(MAX_EXACT_INTEGER);
-        self.chunks
-            .iter()
-            .find_map(|chunk| match &chunk.column(column)?.values {
-                Values::I64(values) => values.iter().map(|&v| i128::from(v)).find(is_large),
-                Values::U64(values) => values.iter().map(|&v| i128::from(v)).find(is_large),
-                _ => None,
-            })
     }
 
     /// Returns the minimum and maximum timestamps.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arrow::record_batch::RecordBatch;
-use model::{ColumnId, ColumnKind, ColumnType, Cutoffs, Epoch, LogIndex, TableId, Timestamp};
+use model::{ColumnKind, ColumnType, Cutoffs, Epoch, LogIndex, TableId, Timestamp};
 use parking_lot::Mutex;
 
 use super::live_files::LiveFiles;
@@ -306,21 +306,6 @@ impl ReadView {
             || self
                 .memtable_rows(table)
                 .any(|rows| rows.lacks_routing_tag())
-    }
-
-    /// Returns a stored integer of `column` beyond 2^53, if there is one. It may belong to a row
-    /// that was overwritten or has expired. Blocks while it reads the footers of the table's files.
-    pub fn large_integer(&self, table: TableId, column: ColumnId) -> Result<Option<i128>> {
-        for file in self.files.get(&table).into_iter().flatten() {
-            if !file.has_only_small_integers
-                && let Some(value) = self.parquet.open(file)?.large_integer(column)
-            {
-                return Ok(Some(value));
-            }
-        }
-        Ok(self
-            .memtable_rows(table)
-            .find_map(|rows| rows.large_integer(column)))
     }
 
     /// Returns whether the table is in the last-value cache or has no files, so that its latest

@@ -117,8 +117,7 @@ impl Shard {
     pub fn upload_to_tier(&self, file: &FileMeta) -> Result<TierUpload> {
         let tier = self.parquet.tier().expect("the file was selected for it");
         let source = self.open_for_sending(&file.path)?;
-        let mut tiered = self.parquet.tiered_entry(file);
-        tiered.has_only_small_integers = !self.parquet.open(file)?.has_large_integer();
+        let tiered = self.parquet.tiered_entry(file);
         let key = object_key(&tiered.path).expect("the entry is tiered");
         tier.begin_upload(key);
         let upload = TierUpload {

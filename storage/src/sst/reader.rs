@@ -14,14 +14,12 @@ use std::sync::{Arc, OnceLock};
 use arrow::datatypes::{DataType, Schema};
 use bytes::Bytes;
 use model::ColumnId;
-use model::schema::MAX_EXACT_INTEGER;
 use parking_lot::Mutex;
 use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
 use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions};
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
 use parquet::file::reader::{ChunkReader, Length};
-use parquet::file::statistics::Statistics;
 use rustix::io::Errno;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -324,36 +322,6 @@ impl ParquetFile {
             .iter()
             .enumerate()
             .filter_map(move |(leaf, column)| column.filter(|_| !is_empty(leaf)))
-    }
-
-    /// Returns whether any column has a [large integer](ParquetFile::large_integer).
-    pub(crate) fn has_large_integer(&self) -> bool {
-        let mut columns = self.leaves.iter().flatten();
-        columns.any(|&column| self.large_integer(column).is_some())
-    }
-
-    /// Returns an integer of `column` beyond [`MAX_EXACT_INTEGER`], if there is one. Reads only the
-    /// statistics.
-    pub(crate) fn large_integer(&self, column: ColumnId) -> Option<i128> {
-        let leaf = self.leaf_index(ScanColumn::Column(column))?;
-        let is_unsigned = *self.arrow.schema().field(leaf).data_type() == DataType::UInt64;
-        let groups = self.arrow.metadata().row_groups().iter();
-        groups
-            .flat_map(|group| match group.column(leaf).statistics() {
-                Some(Statistics::Int64(bounds)) => {
-                    [bounds.min_opt().copied(), bounds.max_opt().copied()]
-                }
-                _ => [None, None],
-            })
-            .flatten()
-            .map(|bits| {
-                if is_unsigned {
-                    i128::from(bits.cast_unsigned())
-                } else {
-                    i128::from(bits)
-                }
-            })
-            .find(|value| value.unsigned_abs() > u128::from(MAX_EXACT_INTEGER))
     }
 
     /// Returns the number of rows.

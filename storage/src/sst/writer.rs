@@ -525,7 +525,6 @@ impl FileWriter {
             schema_version: self.spec.table.version,
             range_version: self.spec.range_version,
             deletes_applied: None,
-            has_only_small_integers: false,
             overlap: Overlap::Unknown,
         };
         let verified = synced.and_then(|()| self.files.verify(&meta));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Float64Type;
 use model::schema::Alteration;
-use model::{Catalog, ColumnId, TableId, Values};
+use model::{Catalog, TableId, Values};
 use storage::fs::FaultInjectionFileSystem;
 use storage::{Entry, Error, ScanRequest, Shard};
 
@@ -86,17 +86,4 @@ fn integers_are_read_as_floats_from_every_source() {
         .unwrap();
     apply(&shard, 10, &Entry::Manifest(edit));
     assert_floats(&shard, &expected);
-}
-
-#[test]
-fn large_integer_is_found_in_memtables_and_files() {
-    let shard = open_on(&FaultInjectionFileSystem::new(2), 1).unwrap();
-    let search = |column| shard.view().large_integer(TABLE, ColumnId(column)).unwrap();
-    let large = -(1i64 << 53) - 1;
-    apply(&shard, 1, &write(1, 1, &rows("a", 0..3, large + 1)));
-    assert_eq!(search(1), None);
-    let edit = write_and_flush(&[&shard], 2, &write(2, 1, &rows("b", 0..3, large)));
-    assert_eq!(search(1), Some(i128::from(large)));
-    apply(&shard, 4, &Entry::Manifest(edit));
-    assert_eq!((search(1), search(2)), (Some(i128::from(large)), None));
 }

@@ -113,7 +113,6 @@ pub(crate) fn check(data: &[u8]) {
             columns_per_table: 4,
             tables_per_database: 3,
             is_schema_full: false,
-            can_alter_columns: true,
         }
     };
     let mut database = TestDatabase {

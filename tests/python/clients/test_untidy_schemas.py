@@ -154,25 +154,6 @@ def test_widening_and_a_large_value_exclude_each_other_on_a_cluster(tmp_path):
         cluster.terminate()
 
 
-def test_large_value_from_before_the_upgrade_prevents_widening(tmp_path):
-    server = Server(tmp_path / "data", "--max-cluster-version", 6)
-    try:
-        write(server, f"m small=1i,flushed={2**64 - 1}u 1")
-        server.sql("FLUSH")
-        write(server, f"m logged={LARGE}i 2")
-        assert "upgraded" in rejection(server, "m small=1.5 3")
-        server.kill()
-        server.command[-1] = "7"
-        server.start()
-        deadline = time.monotonic() + TIMEOUT_S
-        while server.request("/write", "m small=1.5 3", db="default")[0] != 204:
-            assert time.monotonic() < deadline
-        assert f"has held {2**64 - 1}" in rejection(server, "m flushed=1.5 4")
-        assert f"has held {LARGE}" in rejection(server, "m logged=1.5 4")
-    finally:
-        server.kill()
-
-
 def test_database_options_reject_lines(node):
     node.sql("CREATE DATABASE tidy WITH (strict_schema = true, future_limit = '1h')")
     write(node, "m v=1i", db="tidy")
