@@ -130,7 +130,6 @@ pub struct NodeInfo {
     /// The version of the node's binary.
     pub version: String,
     /// The latest cluster version that the node supports.
-    #[serde(default)]
     pub max_cluster_version: ClusterVersion,
     /// The node's failure domain (`--zone`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -139,16 +138,6 @@ pub struct NodeInfo {
     pub state: NodeState,
     /// Whether an operator has permanently removed the node. All groups reject its messages.
     pub is_removed: bool,
-}
-
-impl NodeInfo {
-    /// Returns this record as every node of a cluster at `version` would store it.
-    pub(crate) fn for_version(&self, version: ClusterVersion) -> NodeInfo {
-        NodeInfo {
-            zone: self.zone.clone().filter(|_| version >= ClusterVersion::V6),
-            ..self.clone()
-        }
-    }
 }
 
 #[cfg(test)]

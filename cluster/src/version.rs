@@ -12,7 +12,6 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use storage::Entry;
-use storage::manifest::ManifestEdit;
 
 use crate::{Error, Result};
 
@@ -21,21 +20,13 @@ use crate::{Error, Result};
 pub struct ClusterVersion(u32);
 
 impl ClusterVersion {
-    /// The oldest version that this binary supports.
-    pub const OLDEST: ClusterVersion = ClusterVersion(5);
-    /// Adds zones, and lets a replaced node return with its old disk.
-    pub(crate) const V6: ClusterVersion = ClusterVersion(6);
-    /// Adds the widening of integer columns, database options and a configurable column limit.
-    pub(crate) const V7: ClusterVersion = ClusterVersion(7);
-    /// Adds deletes, erasure, `ALTER TABLE`, backups, materialized views and the object-store tier.
-    pub(crate) const V8: ClusterVersion = ClusterVersion(8);
-    /// Adds overlap records, tiled files, summary scans and latest rows within a time range.
-    pub const V9: ClusterVersion = ClusterVersion(9);
-    /// Adds last-value files, the manifest log, packed log entries, links and heartbeats per pair
-    /// of nodes, and automatic splits.
-    pub(crate) const V10: ClusterVersion = ClusterVersion(10);
+    /// The oldest version that this binary supports. Lower numbers belong to unreleased builds.
+    pub const OLDEST: ClusterVersion = ClusterVersion(11);
     /// The latest version that this binary supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::V10;
+    pub const LATEST: ClusterVersion = ClusterVersion(11);
+    /// A later version that adds nothing and that no setting can select. A test passes it as a
+    /// node's `max_cluster_version` to simulate a newer binary.
+    pub const NEXT_FOR_TESTS: ClusterVersion = ClusterVersion(ClusterVersion::LATEST.0 + 1);
 
     /// Returns the version's number.
     pub fn get(self) -> u32 {
@@ -45,25 +36,18 @@ impl ClusterVersion {
     /// Returns the first version in which every node can apply `entry`.
     pub(crate) fn required_by_entry(entry: &Entry) -> ClusterVersion {
         match entry {
-            Entry::Manifest(ManifestEdit::LastValues { .. }) => ClusterVersion::V10,
-            Entry::Manifest(ManifestEdit::AddView(_) | ManifestEdit::Refresh(_)) => {
-                ClusterVersion::V8
-            }
-            Entry::Manifest(edit) if edit.files().iter().any(|file| file.is_tiered()) => {
-                ClusterVersion::V8
-            }
             Entry::Write(_)
             | Entry::Chunk(_)
             | Entry::Seal
             | Entry::Manifest(_)
             | Entry::Retention { .. }
+            | Entry::TableRetention(_)
+            | Entry::SchemaFence { .. }
+            | Entry::Delete(_)
             | Entry::DropTables(_)
             | Entry::Split(_)
             | Entry::Range(_)
             | Entry::SplitDone { .. } => ClusterVersion::OLDEST,
-            Entry::Delete(_) | Entry::TableRetention(_) | Entry::SchemaFence { .. } => {
-                ClusterVersion::V8
-            }
         }
     }
 
@@ -77,13 +61,6 @@ impl ClusterVersion {
                 required: required.0,
             })
         }
-    }
-}
-
-/// Records and messages without a version come from version 5, which did not write one.
-impl Default for ClusterVersion {
-    fn default() -> ClusterVersion {
-        ClusterVersion(5)
     }
 }
 
@@ -105,5 +82,28 @@ impl FromStr for ClusterVersion {
             .map(ClusterVersion)
             .filter(|version| (oldest..=latest).contains(version))
             .ok_or_else(|| format!("expected a cluster version from {oldest} to {latest}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operation_of_a_later_version_waits_for_the_upgrade() {
+        let next = ClusterVersion::NEXT_FOR_TESTS;
+        let error = ClusterVersion::LATEST.ensure_at_least(next).unwrap_err();
+        assert!(matches!(error, Error::UpgradeIncomplete { .. }), "{error}");
+
+        next.ensure_at_least(next).unwrap();
+        next.ensure_at_least(ClusterVersion::OLDEST).unwrap();
+    }
+
+    #[test]
+    fn only_supported_versions_are_parsed() {
+        let parse = |number: u32| number.to_string().parse::<ClusterVersion>();
+        assert_eq!(parse(ClusterVersion::LATEST.0), Ok(ClusterVersion::LATEST));
+        assert!(parse(ClusterVersion::OLDEST.0 - 1).is_err());
+        assert!(parse(ClusterVersion::NEXT_FOR_TESTS.0).is_err());
     }
 }

@@ -23,7 +23,6 @@ pub struct DatabaseSchema {
     /// Retention period in nanoseconds; `None` retains rows indefinitely.
     pub retention_ns: Option<i64>,
     /// The rules for accepting points.
-    #[serde(default)]
     pub options: DatabaseOptions,
     /// Tables by name.
     pub tables: BTreeMap<Arc<str>, Arc<TableSchema>>,

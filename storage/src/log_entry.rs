@@ -235,8 +235,7 @@ impl Entry {
         self.encode_with(PointBatch::encode, out);
     }
 
-    /// Like [`encode`](Entry::encode), but with [packed](PointBatch::encode_packed) rows, which
-    /// require cluster version 10.
+    /// Like [`encode`](Entry::encode), but with [packed](PointBatch::encode_packed) rows.
     pub fn encode_packed(&self, out: &mut Vec<u8>) {
         self.encode_with(PointBatch::encode_packed, out);
     }

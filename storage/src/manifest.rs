@@ -312,7 +312,6 @@ pub struct Manifest {
     pub files: BTreeMap<String, FileMeta>,
     /// Files removed by retention or `DROP TABLE`. They are no longer read, but stay on disk for a
     /// day (see `sst::purger`).
-    #[serde(default)]
     pub dropped_files: BTreeSet<String>,
     /// Hours for which each of `dropped_files` has been retained, updated hourly. A missing entry
     /// means zero.

@@ -80,7 +80,7 @@ impl BackupIndex {
     ///
     /// # Errors
     ///
-    /// Fails if the index is malformed, or if it needs a later version of alluvium.
+    /// Fails if the index is malformed, or if this binary does not support its cluster version.
     pub fn decode(bytes: &[u8]) -> Result<BackupIndex> {
         #[derive(Deserialize)]
         struct Header {
@@ -102,6 +102,15 @@ impl BackupIndex {
                 ClusterVersion::LATEST
             )));
         }
+        if header.metadata.version < ClusterVersion::OLDEST {
+            return Err(Error::InvalidRequest(format!(
+                "unsupported backup: it has cluster version {}, and this binary requires at least \
+                 {}; restore it with the version of alluvium that wrote it, and export the data",
+                header.metadata.version,
+                ClusterVersion::OLDEST
+            )));
+        }
+
         let index: BackupIndex = serde_json::from_slice(bytes).map_err(invalid)?;
         index.ensure_covers_shard_map()?;
         for shard in &index.shards {
@@ -144,5 +153,25 @@ impl BackupIndex {
             }
         }
         files
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_of_an_unsupported_version_is_rejected_with_a_remedy() {
+        for (version, remedy) in [
+            (ClusterVersion::OLDEST.get() - 1, "export the data"),
+            (ClusterVersion::NEXT_FOR_TESTS.get(), "upgrade alluvium"),
+        ] {
+            let index = serde_json::json!({"metadata": {"version": version}}).to_string();
+            let error = BackupIndex::decode(index.as_bytes())
+                .unwrap_err()
+                .to_string();
+            assert!(error.contains(&format!("version {version}")), "{error}");
+            assert!(error.contains(remedy), "{error}");
+        }
     }
 }

@@ -70,8 +70,7 @@ impl BackupService {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidRequest`] if the id is malformed, and [`Error::UpgradeIncomplete`]
-    /// while older nodes are in the cluster.
+    /// Returns [`Error::InvalidRequest`] if the id is malformed.
     pub async fn report(&self, progress: BackupProgress) -> Result<()> {
         let id = progress.id.clone();
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 use super::poll_schedule::PROBE_BATCH_SIZE;
 use super::split_policy::{Loads, Obstacle, SplitCandidate, plan_splits};
+use crate::Result;
 use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
 use crate::routing::probe::PeerProbe;
 use crate::state::command::{Command, CommandResult};
 use crate::state::{ClusterState, placement_policy};
-use crate::{ClusterVersion, Result};
 
 /// Starts splits of large and busy shards, while this node leads the metadata group.
 pub(crate) struct AutoSplitController {
@@ -36,8 +36,7 @@ impl AutoSplitController {
         let mut previous_at = Instant::now();
         loop {
             tokio::time::sleep(options.interval).await;
-            // Nodes of earlier versions do not report their load.
-            if !self.metadata.is_leader() || self.metadata.version() < ClusterVersion::V10 {
+            if !self.metadata.is_leader() {
                 previous.clear();
                 self.context.metrics.postponed_splits.set(0);
                 continue;

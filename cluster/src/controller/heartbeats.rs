@@ -2,8 +2,7 @@
 //! (`raft::lease`, decision 0041).
 //!
 //! This task also switches each group's openraft timers, which would wake it several times a second.
-//! They are off on a leader, and on a follower that receives its leader's heartbeats. Before cluster
-//! version 10, it triggers a heartbeat of each group instead.
+//! They are off on a leader, and on a follower that receives its leader's heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -93,11 +92,8 @@ impl HeartbeatSender {
             && !log.lease().has_transferred(metrics.current_term)
             && !log.lease().should_stay_silent()
         {
-            let has_links = self.peers.has_links();
-            if has_links {
-                add_heartbeats(shard, &metrics, log, messages);
-            }
-            if !has_links || needs_refresh {
+            add_heartbeats(shard, &metrics, log, messages);
+            if needs_refresh {
                 trigger_raft_heartbeat(raft);
             }
         }

@@ -600,14 +600,14 @@ impl MembershipController {
         }
     }
 
-    /// Registers this node again if its record is missing or lacks its zone.
+    /// Registers this node again if its record is missing or has another zone.
     ///
     /// A node without replicas loses its record when it is unreachable for too long. It stays
-    /// unregistered if another node has taken its name in the meantime. The zone is missing if the
-    /// node registered before the cluster was upgraded.
+    /// unregistered if another node has taken its name in the meantime. Metadata recovery may
+    /// restore a record with an earlier zone.
     async fn update_registration(&self) {
         let state = self.metadata.state().clone();
-        let local_node = self.context.local_node.for_version(state.version);
+        let local_node = self.context.local_node.clone();
         let is_needed = match state.nodes.get(&local_node.id) {
             Some(record) => record.state != NodeState::Gone && record.zone != local_node.zone,
             None => !state

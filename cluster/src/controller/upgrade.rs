@@ -1,7 +1,7 @@
 //! Upgrade controller: raises the cluster version once every node supports a later one.
 //!
-//! The nodes are probed, because a member that ran an older binary has not stored the versions in
-//! their records. Dead nodes are not waited for; they cannot register again until they are upgraded.
+//! The nodes are probed, so that the version is raised only while all of them are running. Dead
+//! nodes are not waited for; they cannot register again until they are upgraded.
 
 use std::sync::Arc;
 use std::time::Duration;

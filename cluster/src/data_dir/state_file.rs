@@ -33,10 +33,9 @@ pub(crate) enum StateFileKind {
     History = 5,
 }
 
-/// The only format version that this binary reads and writes. Version 2 renamed the fields of the
-/// identity and the metadata. Startup reads the identity first, so it rejects an older data
-/// directory before modifying anything in it.
-const FORMAT_VERSION: u32 = 2;
+/// The only format version that this binary reads and writes. Startup reads the identity first, so
+/// it rejects an older data directory before modifying anything in it.
+const FORMAT_VERSION: u32 = 3;
 
 /// Replaces the file atomically and durably.
 pub(crate) fn save(

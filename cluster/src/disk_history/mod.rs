@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
-use http::{Request, StatusCode};
+use http::Request;
 use model::{NodeId, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -286,11 +286,6 @@ impl DiskHistories {
             .peers
             .send(peer, ConnectionClass::Requests, request)
             .await?;
-        if response.status() == StatusCode::NOT_FOUND {
-            // The peer runs version 5, which has no history.
-            self.state.lock().verified.insert(peer);
-            return Ok(());
-        }
         let body = read_response(&peer.to_string(), response).await?;
         let received = serde_json::from_slice(&body)
             .map_err(|e| Error::peer_failed(peer, format!("invalid response: {e}")))?;

@@ -19,7 +19,7 @@ use super::{
     Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
     edit_size, notify_waiters,
 };
-use crate::{ClusterVersion, Error, Result};
+use crate::{Error, Result};
 
 /// A day partition that has received no file for this long, or up to twice as long, is idle. An
 /// active one receives a file every ten minutes.
@@ -170,10 +170,8 @@ impl MaintenanceContext {
             if self.is_stopping() {
                 return Err(Error::ShuttingDown);
             }
-            if self.metadata.version() >= ClusterVersion::V10 {
-                self.replica.store().enable_last_values();
-            }
-            if self.metadata.version() >= ClusterVersion::V9 && !is_tiling_disabled() {
+            self.replica.store().enable_last_values();
+            if !is_tiling_disabled() {
                 self.replica.store().set_tiling(TilingPolicy::Auto);
             }
             let started = Instant::now();

@@ -24,7 +24,7 @@ use crate::data_dir::blocking::run_blocking;
 use crate::raft::group;
 use crate::replica::file_transfer::{self, MissingData};
 use crate::state::ClusterState;
-use crate::{ClusterVersion, Error, Result};
+use crate::{Error, Result};
 
 /// Maximum time for which points stay unflushed.
 const MAX_UNFLUSHED_AGE: Duration = Duration::from_secs(600);
@@ -95,9 +95,7 @@ impl FlushWorker {
                 self.free_disk_space().await;
             }
             self.repairer.poll();
-            if self.context.metadata.version() >= ClusterVersion::V10 {
-                self.context.replica.store().enable_manifest_log();
-            }
+            self.context.replica.store().enable_manifest_log();
             self.log_leader_change();
             self.fetch_missing_files(!waiters.is_empty()).await;
             if !self.context.replica.raft().is_leader() {
@@ -494,9 +492,7 @@ impl MaintenanceContext {
         if seal {
             self.propose(Entry::Seal).await?;
         }
-        if self.metadata.version() >= ClusterVersion::V9 {
-            self.replica.store().enable_overlap_records();
-        }
+        self.replica.store().enable_overlap_records();
         let mut flushed = false;
         loop {
             let started = Instant::now();

@@ -210,10 +210,7 @@ impl MetadataClient {
     /// name must be unreachable.
     pub(crate) async fn register(self: &Arc<MetadataClient>, node: NodeInfo) -> Result<()> {
         self.ensure_name_is_free(&node).await?;
-        match self
-            .propose(Command::Register(node.for_version(self.version())))
-            .await?
-        {
+        match self.propose(Command::Register(node.clone())).await? {
             CommandResult::PreconditionFailed if node.max_cluster_version < self.version() => {
                 Err(Error::ClusterMismatch {
                     reason: format!(
@@ -238,7 +235,7 @@ impl MetadataClient {
         self: &Arc<MetadataClient>,
         database: &Arc<str>,
         missing: Vec<(Arc<str>, Vec<NewColumn>)>,
-        column_limit: Option<usize>,
+        column_limit: usize,
     ) -> Result<Vec<CommandResult>> {
         let mut results = Vec::new();
         for tables in split_columns(missing) {

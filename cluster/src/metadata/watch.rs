@@ -274,7 +274,7 @@ mod tests {
                     .collect();
                 Command::AddColumns {
                     database,
-                    column_limit: None,
+                    column_limit: 1_000,
                     tables: vec![(name(rng, "t"), columns)],
                 }
             }
@@ -344,7 +344,7 @@ mod tests {
             let tables = vec![(format!("t{index}").into(), columns)];
             let command = Command::AddColumns {
                 database: "d".into(),
-                column_limit: None,
+                column_limit: 1_000,
                 tables,
             };
             state.apply(&command);

@@ -4,8 +4,8 @@
 //! files a third, so that small messages never wait behind large ones. On the first two, the
 //! messages of all shards share a link (`rpc::link`, `raft::replication`).
 //!
-//! The metadata group, which determines the cluster version, uses no links, and neither do shards
-//! before version 10. A vote or heartbeat is then a request, and the log is one stream per follower.
+//! The metadata group, which determines the cluster version, uses no links. Its votes and
+//! heartbeats are requests, and its log is one stream per follower.
 //!
 //! Every failure is reported as `Unreachable`, which makes openraft back off before retrying. That
 //! includes a node whose replica is not the one in the group's membership; see
@@ -189,7 +189,6 @@ impl MemberNetwork {
     /// Returns whether messages go through a link.
     fn uses_link(&self) -> bool {
         self.group != GroupId::Metadata
-            && self.peers.as_ref().is_some_and(|peers| peers.has_links())
     }
 
     /// Enqueues a call on the link for log replication.

@@ -25,7 +25,7 @@ use super::batching::{BatchItem, take_batch};
 use super::chunked_write::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES};
 use crate::raft::group::{ApplyResponse, Proposal, ResponseCallback, TypeConfig};
 use crate::replica::write::ApplyResult;
-use crate::{ClusterVersion, Error, Result, trace};
+use crate::{Error, Result, trace};
 
 /// Maximum number of groups in flight per shard: one is synced while the other is copied and
 /// applied.
@@ -182,11 +182,7 @@ impl Replica {
             return None;
         }
         let mut encoded = Vec::with_capacity(group.bytes + WRITE_OVERHEAD_BYTES);
-        if self.parts.metadata.version() >= ClusterVersion::V10 {
-            entry.encode_packed(&mut encoded)
-        } else {
-            entry.encode(&mut encoded)
-        }
+        entry.encode_packed(&mut encoded);
         self.parts.metrics.group_bytes.observe(encoded.len() as f64);
         let proposal = Proposal::shard(encoded.into(), entry).with_trace(trace);
         let raft = self.parts.raft.clone();

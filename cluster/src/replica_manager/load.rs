@@ -1,7 +1,7 @@
 //! The sizes and write counts of a node's replicas, from which automatic splits are decided.
 //!
 //! ```text
-//! POST /peer/v1/load   -> JSON NodeLoad   (cluster version 10)
+//! POST /peer/v1/load   -> JSON NodeLoad
 //! ```
 
 use std::collections::BTreeMap;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::{LEADER_TIMEOUT, LeaderLocation, ShardRouter, with_deadline};
 use crate::rpc::ConnectionClass;
 use crate::shard_map::ShardRange;
-use crate::{ClusterVersion, Error, Result};
+use crate::{Error, Result};
 
 /// Maximum time to wait for the new shard map after a shard has reported a split.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,9 +45,6 @@ impl ShardRouter {
         id: u128,
         predicates_for: impl Fn(&ShardRange) -> Vec<DeletePredicate>,
     ) -> Result<()> {
-        self.metadata
-            .version()
-            .ensure_at_least(ClusterVersion::V8)?;
         let mut ranges = self.metadata.shard_map().ranges.clone();
         // Another round follows only a split that has completed meanwhile.
         while !ranges.is_empty() {

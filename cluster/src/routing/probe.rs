@@ -34,10 +34,8 @@ pub(crate) struct Liveness {
     /// Whether the node accepts neither leadership nor new replicas.
     pub(crate) is_cordoned: bool,
     /// The latest cluster version that the node supports.
-    #[serde(default)]
     pub(crate) max_cluster_version: ClusterVersion,
     /// The shards whose files the node has although they are not assigned to it.
-    #[serde(default)]
     pub(crate) spare_shards: Vec<ShardId>,
 }
 

@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -163,8 +163,6 @@ pub struct PeerClient {
     versions: RwLock<[HeaderValue; 2]>,
     addresses: RwLock<HashMap<NodeId, String>>,
     slots: Mutex<HashMap<(Endpoint, ConnectionClass), Arc<ConnectionSlot>>>,
-    /// Whether the cluster version allows links.
-    has_links: AtomicBool,
     links: Mutex<HashMap<(NodeId, ConnectionClass), LinkDriver>>,
 }
 
@@ -283,7 +281,6 @@ impl PeerClient {
             ),
             addresses: RwLock::default(),
             slots: Mutex::default(),
-            has_links: AtomicBool::new(false),
             links: Mutex::default(),
         })
     }
@@ -318,13 +315,6 @@ impl PeerClient {
     /// Sets the versions that all further requests carry: the one in use and the latest supported.
     pub(crate) fn set_versions(&self, current: ClusterVersion, max: ClusterVersion) {
         *self.versions.write() = [current, max].map(|version| version.get().into());
-        self.has_links
-            .store(current >= ClusterVersion::V10, Ordering::Relaxed);
-    }
-
-    /// Returns whether every node accepts links (`rpc::link`) and node heartbeats.
-    pub(crate) fn has_links(&self) -> bool {
-        self.has_links.load(Ordering::Relaxed)
     }
 
     /// Returns a node's RPC address, if known.
@@ -481,7 +471,7 @@ impl PeerClient {
         body: impl Into<Bytes>,
     ) -> Result<Bytes> {
         let body: Bytes = body.into();
-        if !self.has_links() || trace::current().is_some() {
+        if trace::current().is_some() {
             // Box this cold path to keep the future small.
             return Box::pin(self.call(node, class, path, body)).await;
         }

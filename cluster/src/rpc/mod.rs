@@ -38,6 +38,7 @@ use arc_swap::ArcSwap;
 
 pub use self::body::{PeerBody, full_body, read_to_end};
 pub use self::client::{ConnectionClass, PeerClient};
+pub use self::link::serve as serve_link;
 pub use self::network::{Connection, Network, TcpNetwork};
 pub use self::server::{PeerIdentity, PeerServer};
 

@@ -139,7 +139,7 @@ impl PeerServer {
         }
         let number = |name| header_str(name).and_then(|number| number.parse::<u32>().ok());
         let peer_oldest = number(FORMAT_HEADER).unwrap_or(0);
-        let peer_latest = number(MAX_FORMAT_HEADER).unwrap_or(peer_oldest);
+        let peer_latest = number(MAX_FORMAT_HEADER).unwrap_or(0);
         let oldest = ClusterVersion::OLDEST;
         let latest = self
             .handler

@@ -13,8 +13,7 @@ impl CatalogService {
     ///
     /// # Errors
     ///
-    /// Fails if the table does not permit the change or has been dropped, and while older nodes are
-    /// in the cluster.
+    /// Fails if the table does not permit the change or has been dropped.
     pub async fn alter_table(&self, table: &TableSchema, change: TableChange) -> Result<()> {
         let is_retention = matches!(change, TableChange::Retention(_));
         let command = Command::AlterTable {

@@ -15,9 +15,9 @@ use crate::controller::retention::RetentionController;
 use crate::metadata::MetadataClient;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
-use crate::state::command::{Command, CommandResult, FIXED_COLUMN_LIMIT};
+use crate::state::command::{Command, CommandResult};
 use crate::state::missing_columns;
-use crate::{ClusterVersion, Error, Result};
+use crate::{Error, Result};
 
 /// The result of a request to add columns.
 #[derive(Clone, Debug)]
@@ -102,7 +102,7 @@ impl CatalogService {
         let mut rejected = Vec::new();
         for result in self
             .metadata
-            .add_columns(&schema.name, missing, self.configured_column_limit())
+            .add_columns(&schema.name, missing, self.column_limit())
             .await?
         {
             match result {
@@ -118,8 +118,7 @@ impl CatalogService {
 
     /// Creates a table. Returns `false`, and changes nothing, if a table of that name exists.
     ///
-    /// `columns` excludes `time`, which was declared after `time_position` of them. That order is
-    /// recorded from cluster version 7 on.
+    /// `columns` excludes `time`, which was declared after `time_position` of them.
     ///
     /// # Errors
     ///
@@ -160,38 +159,29 @@ impl CatalogService {
         if let Some(error) = added.rejected.into_iter().next() {
             return Err(Error::Schema(error));
         }
-        if self.metadata.version() >= ClusterVersion::V7 {
-            let command = Command::DeclareColumnOrder {
-                database: database.into(),
-                table: table.into(),
-                time_position,
-            };
-            let result = self.metadata.propose(command).await?;
-            result.into_result(database, None)?;
-            // A node without the order would assign the values of an `INSERT` to other columns.
-            self.metadata.wait_for_propagation().await;
-        }
+
+        let command = Command::DeclareColumnOrder {
+            database: database.into(),
+            table: table.into(),
+            time_position,
+        };
+        let result = self.metadata.propose(command).await?;
+        result.into_result(database, None)?;
+        // A node without the order would assign the values of an `INSERT` to other columns.
+        self.metadata.wait_for_propagation().await;
         Ok(true)
     }
 
     /// Returns the maximum number of columns per table.
     pub fn column_limit(&self) -> usize {
-        let before_upgrade = FIXED_COLUMN_LIMIT.min(self.context.options.max_columns_per_table);
-        self.configured_column_limit().unwrap_or(before_upgrade)
-    }
-
-    /// Returns this node's setting, if the cluster version lets a command carry it.
-    fn configured_column_limit(&self) -> Option<usize> {
-        (self.metadata.version() >= ClusterVersion::V7)
-            .then_some(self.context.options.max_columns_per_table)
+        self.context.options.max_columns_per_table
     }
 
     /// Sets the listed options of a database and leaves the others.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::DatabaseNotFound`] if the database is missing, and
-    /// [`Error::UpgradeIncomplete`] while older nodes are in the cluster.
+    /// Returns [`Error::DatabaseNotFound`] if the database is missing.
     pub async fn set_database_options(
         &self,
         database: &str,

@@ -60,13 +60,10 @@ pub struct ShardStatus {
     /// The nodes whose replicas currently cannot accept writes, with the reason for each.
     pub stalled: BTreeMap<String, String>,
     /// The state of the voters; `None` if the reporting node is not the leader.
-    #[serde(default)]
     pub replication: Option<Replication>,
     /// The period for which retries with an `Idempotency-Key` are deduplicated, in seconds.
-    #[serde(default)]
     pub idempotency_window_seconds: u64,
     /// Deletes whose rows may still be in a memtable or file.
-    #[serde(default)]
     pub tombstones: u64,
 }
 
@@ -89,7 +86,6 @@ pub(crate) struct NodeStats {
     files: Vec<(ShardId, FileMeta)>,
     /// The epoch of the node's shard map at the time.
     epoch: Epoch,
-    #[serde(default)]
     health: ClusterHealth,
 }
 

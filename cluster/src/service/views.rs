@@ -18,8 +18,7 @@ impl CatalogService {
     ///
     /// # Errors
     ///
-    /// Fails if the name is taken, a limit is reached or a shard is unavailable, and while older
-    /// nodes are in the cluster.
+    /// Fails if the name is taken, a limit is reached or a shard is unavailable.
     pub async fn create_view(&self, source: &TableSchema, view: ViewDefinition) -> Result<TableId> {
         let name = view.name.clone();
         let command = Command::CreateView {

@@ -409,10 +409,7 @@ impl MetadataStartup {
                 cluster: self.context.cluster_id,
                 shards,
                 replication,
-                nodes: initial_voters
-                    .iter()
-                    .map(|node| node.for_version(version))
-                    .collect(),
+                nodes: initial_voters.to_vec(),
             };
             match metadata.propose(command).await {
                 Ok(_) => {}

@@ -29,8 +29,6 @@ const FORMAT: u8 = 2;
 pub(crate) const MAX_ENTRY_NAME_BYTES: usize = 128 << 10;
 /// Approximate encoded size of a command or column, excluding its names.
 pub(crate) const OVERHEAD_BYTES: usize = 64;
-/// Maximum number of columns per table before cluster version 7.
-pub(crate) const FIXED_COLUMN_LIMIT: usize = 1_000;
 
 /// A change to the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +44,6 @@ pub(crate) enum Command {
         /// The initial nodes.
         nodes: Vec<NodeInfo>,
         /// The latest version that all initial nodes support.
-        #[serde(default)]
         version: ClusterVersion,
     },
     /// Raises the cluster version, provided that no node has registered since the proposer checked that
@@ -117,9 +114,8 @@ pub(crate) enum Command {
     AddColumns {
         database: Arc<str>,
         tables: Vec<(Arc<str>, Vec<NewColumn>)>,
-        /// The proposer's limit on columns per table. `None` selects [`FIXED_COLUMN_LIMIT`].
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        column_limit: Option<usize>,
+        /// The proposer's limit on columns per table.
+        column_limit: usize,
     },
     /// Alters an integer column. Has no effect if it is missing or has already been altered.
     AlterColumn {
@@ -258,33 +254,10 @@ impl Command {
     /// Returns the cluster version from which this command may be proposed.
     pub(crate) fn required_version(&self) -> ClusterVersion {
         match self {
-            Command::Register(node) if node.zone.is_some() => ClusterVersion::V6,
-            Command::SetDatabaseOptions { options, .. }
-                if (options.iter()).any(|option| {
-                    matches!(
-                        option,
-                        DatabaseOption::TierAfter(_) | DatabaseOption::DefaultPolicy(_)
-                    )
-                }) =>
-            {
-                ClusterVersion::V8
-            }
-            Command::AddColumns {
-                column_limit: Some(_),
-                ..
-            }
-            | Command::AlterColumn { .. }
-            | Command::DeclareColumnOrder { .. }
-            | Command::SetDatabaseOptions { .. } => ClusterVersion::V7,
-            Command::AlterTable { .. } | Command::AdvanceTableCutoff { .. } => ClusterVersion::V8,
-            Command::RecordBackup { .. } | Command::ResumeRetention | Command::RecordTierUse => {
-                ClusterVersion::V8
-            }
-            Command::Erasure(_) => ClusterVersion::V8,
-            Command::CreateView { .. } | Command::DropView { .. } => ClusterVersion::V8,
             // The proposer has checked that every node supports the new version.
-            Command::Bootstrap { .. } | Command::SetVersion { .. } => ClusterVersion::OLDEST,
-            Command::Register(_)
+            Command::SetVersion { .. } => ClusterVersion::OLDEST,
+            Command::Bootstrap { .. }
+            | Command::Register(_)
             | Command::SetNodeState { .. }
             | Command::RemoveNode { .. }
             | Command::SetPlacement { .. }
@@ -294,10 +267,21 @@ impl Command {
             | Command::CompleteSplit { .. }
             | Command::CreateDatabase { .. }
             | Command::AddColumns { .. }
+            | Command::AlterColumn { .. }
+            | Command::DeclareColumnOrder { .. }
+            | Command::SetDatabaseOptions { .. }
             | Command::DropDatabase { .. }
             | Command::DropTable { .. }
             | Command::SetRetention { .. }
             | Command::AdvanceCutoff { .. }
+            | Command::AdvanceTableCutoff { .. }
+            | Command::AlterTable { .. }
+            | Command::CreateView { .. }
+            | Command::DropView { .. }
+            | Command::RecordBackup { .. }
+            | Command::ResumeRetention
+            | Command::RecordTierUse
+            | Command::Erasure(_)
             | Command::RecordTime { .. }
             | Command::CreateToken { .. }
             | Command::ResetToken { .. }
@@ -404,7 +388,7 @@ mod tests {
         for list in &lists {
             let command = Command::AddColumns {
                 database: "d".into(),
-                column_limit: None,
+                column_limit: 1_000,
                 tables: list.clone(),
             };
             assert!(estimated_size(&command) <= MAX_ENTRY_NAME_BYTES);

@@ -30,13 +30,15 @@ use crate::auth::{MAX_TOKENS, Token};
 use crate::node_info::{NodeInfo, NodeState};
 use crate::shard_map::ShardMap;
 use crate::state::operations::{OperationHistory, OperationKind, OperationState};
-use command::{Command, CommandResult, FIXED_COLUMN_LIMIT};
+use command::{Command, CommandResult};
 
 /// Number of database and table ids to skip in recovery, when the last allocated id is unknown.
 /// Fewer shard ids are skipped, because operators type them and splits happen at most a few times
 /// per minute.
 const SKIPPED_IDS: u32 = 1 << 20;
 const SKIPPED_SHARD_IDS: u32 = 100;
+/// Minimum number of a table's column ids to skip in recovery.
+const MIN_SKIPPED_COLUMN_IDS: usize = 1_000;
 
 /// The cluster state as of one entry of the metadata log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -44,7 +46,6 @@ pub(crate) struct ClusterState {
     /// The cluster id; `None` before bootstrap.
     pub(crate) cluster: Option<u128>,
     /// The version that all nodes use.
-    #[serde(default)]
     pub(crate) version: ClusterVersion,
     /// The shard map; `None` before bootstrap.
     pub(crate) shards: Option<Arc<ShardMap>>,
@@ -343,7 +344,7 @@ impl ClusterState {
                 database,
                 tables,
                 column_limit,
-            } => self.add_columns(database, tables, column_limit.unwrap_or(FIXED_COLUMN_LIMIT)),
+            } => self.add_columns(database, tables, *column_limit),
             Command::AlterColumn { database, change } => self.alter_column(database, change),
             Command::DeclareColumnOrder {
                 database,
@@ -423,7 +424,8 @@ impl ClusterState {
         for database in catalog.databases.values_mut() {
             for table in Arc::make_mut(database).tables.values_mut() {
                 // The limit that other nodes were configured with is unknown.
-                let limit = MAX_COLUMNS_PER_TABLE.max(table.columns().len() + FIXED_COLUMN_LIMIT);
+                let limit =
+                    MAX_COLUMNS_PER_TABLE.max(table.columns().len() + MIN_SKIPPED_COLUMN_IDS);
                 Arc::make_mut(table).skip_lost_column_ids(limit);
             }
         }
@@ -479,7 +481,6 @@ impl ClusterState {
             .filter(|other| other.name == node.name && other.id != node.id)
         {
             other.state = NodeState::Gone;
-            other.is_removed |= self.version < ClusterVersion::V6;
         }
         let state = match nodes.get(&node.id) {
             // A node marked as dead was only unreachable, and becomes active again.

@@ -39,7 +39,7 @@ fn add(
         .collect();
     state.apply(&Command::AddColumns {
         database: "d".into(),
-        column_limit: None,
+        column_limit: 1_000,
         tables: vec![(table.into(), columns)],
     })
 }
@@ -191,7 +191,7 @@ fn table_limit_is_enforced() {
         .collect();
     let many = state.apply(&Command::AddColumns {
         database: "d".into(),
-        column_limit: None,
+        column_limit: 1_000,
         tables,
     });
     let rejected = rejected(many);
@@ -556,7 +556,7 @@ fn commands_and_state_round_trip() {
         },
         Command::AddColumns {
             database: "d".into(),
-            column_limit: None,
+            column_limit: 1_000,
             tables: vec![(
                 "t".into(),
                 vec![NewColumn {

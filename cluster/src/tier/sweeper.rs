@@ -46,7 +46,7 @@ use crate::node_info::NodeState;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::{LeaderLocation, ShardRouter};
 use crate::rpc::ConnectionClass;
-use crate::{ClusterVersion, Error, ObjectStoreUrl, Result};
+use crate::{Error, ObjectStoreUrl, Result};
 
 /// Interval between checks for released objects.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -236,8 +236,7 @@ impl ObjectSweeper {
 
     /// Runs the two rounds, and returns those of `keys` that nothing references.
     async fn unreferenced(&self, mut keys: Keys) -> Result<Keys> {
-        // No file is tiered in an earlier version, whose nodes do not know these requests.
-        if keys.is_empty() || self.metadata.version() < ClusterVersion::V8 {
+        if keys.is_empty() {
             return Ok(Keys::new());
         }
         keys = self.unreferenced_locally(keys).await?;

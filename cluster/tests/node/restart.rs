@@ -27,16 +27,23 @@ async fn acknowledged_writes_survive_a_kill() {
 }
 
 #[tokio::test]
-async fn standalone_node_stays_at_its_maximum_cluster_version() {
+async fn node_does_not_start_below_the_cluster_version() {
     let disk = FaultInjectionFileSystem::new(1);
-    let max_cluster_version = cluster::ClusterVersion::OLDEST;
-    let pinned = ClusterOptions {
+    let max_cluster_version = cluster::ClusterVersion::NEXT_FOR_TESTS;
+    let newer = ClusterOptions {
         max_cluster_version,
         ..options(&disk)
     };
-    let node = Cluster::start(pinned).await.unwrap();
+    let node = Cluster::start(newer).await.unwrap();
     create_table(&node).await;
     assert_eq!(node.metadata().version(), max_cluster_version);
+
+    let killed = disk.kill();
+    drop(node);
+    let Err(error) = Cluster::start(options(&killed)).await else {
+        panic!("the older node has started");
+    };
+    assert!(error.to_string().contains("upgrade alluvium"), "{error}");
 }
 
 #[tokio::test]

@@ -39,8 +39,7 @@ impl PointBatch {
         self.encode_as(false, out);
     }
 
-    /// Like [`encode`](PointBatch::encode), but shortens decimal floats and repeated tags. Only
-    /// nodes that support cluster version 10 can decode the result.
+    /// Like [`encode`](PointBatch::encode), but shortens decimal floats and repeated tags.
     pub fn encode_packed(&self, out: &mut Vec<u8>) {
         self.encode_as(true, out);
     }

@@ -45,26 +45,19 @@ pub(crate) struct ScanSpec {
     /// Number of tags in the planner's schema. The tags determine the row order.
     tag_columns: usize,
     /// The projected columns that are integers in the planner's schema.
-    #[serde(default)]
     integer_columns: Vec<ColumnId>,
     latest: bool,
     at_least_latest: bool,
-    /// An older node ignores this and returns all rows, which is correct too.
-    #[serde(default)]
     latest_if_complete: bool,
     /// Set for the state table of a materialized view.
-    #[serde(default)]
     buckets: Option<BucketScope>,
     /// Projected columns; `None` is the time column.
     columns: Vec<Option<ColumnId>>,
     times: (i64, i64),
     tags: Vec<(ColumnId, Vec<Option<String>>)>,
-    /// Field filters, with the bits of their bounds. An older node ignores them, which is correct
-    /// too.
-    #[serde(default)]
+    /// Field filters, with the bits of their bounds.
     fields: Vec<(ColumnId, u64, u64)>,
-    /// The statistics to return in place of rows. Requires cluster version 9.
-    #[serde(default)]
+    /// The statistics to return in place of rows.
     summary: Option<Vec<Statistic>>,
     batch_rows: usize,
     shards: Vec<ShardId>,
@@ -258,7 +251,7 @@ impl ScanSpec {
             name: self.name,
             kind: match (self.latest, self.at_least_latest) {
                 (true, _) => ScanKind::Latest,
-                // Only an older node asks for the latest rows in order. All rows are correct too.
+                // The latest rows have no order. All rows are correct too.
                 _ if self.ordered => ScanKind::All,
                 (false, true) => ScanKind::LatestIfCached,
                 (false, false) if self.latest_if_complete => ScanKind::LatestIfComplete,

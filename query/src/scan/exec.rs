@@ -11,7 +11,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use cluster::{Cluster, ClusterVersion};
+use cluster::Cluster;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::compute::SortOptions;
 use datafusion::arrow::datatypes::SchemaRef;
@@ -293,12 +293,11 @@ impl ShardScanExec {
     }
 
     /// Returns the scan that outputs partial results of `statistics` in place of its rows, unless it
-    /// omits rows or some node of the cluster would not understand it.
+    /// omits rows.
     pub(crate) fn with_summary(&self, statistics: Vec<Statistic>) -> Option<ShardScanExec> {
         let is_supported = self.config.kind == ScanKind::All
             && self.config.limit.is_none()
-            && self.config.summary.is_none()
-            && self.cluster.metadata().version() >= ClusterVersion::V9;
+            && self.config.summary.is_none();
         is_supported.then(|| {
             let config = ScanConfig {
                 schema: summary_schema(&self.config.request.table, &statistics),

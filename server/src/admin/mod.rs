@@ -19,7 +19,6 @@ pub struct ClusterStatus {
     /// All shards.
     pub shards: Vec<ShardStatus>,
     /// Voters of the metadata group, if its leader responded.
-    #[serde(default)]
     pub metadata_voters: Option<Vec<String>>,
     /// Reason that metadata changes (tables, columns, databases, tokens, moves) cannot be
     /// committed, if any.
@@ -27,10 +26,8 @@ pub struct ClusterStatus {
     #[serde(rename = "undecided")]
     pub metadata_error: Option<String>,
     /// Version that all nodes use.
-    #[serde(default)]
     pub cluster_version: u32,
     /// Health of the metadata group and of the nodes.
-    #[serde(default)]
     pub health: ClusterHealth,
 }
 
@@ -57,7 +54,6 @@ pub struct NodeStatus {
     /// Version of the node's binary.
     pub version: String,
     /// Zone of the node, if it has one.
-    #[serde(default)]
     pub zone: Option<String>,
 }
 
@@ -92,7 +88,6 @@ pub struct ShardStatus {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stalled: BTreeMap<String, String>,
     /// Lag and last contact of each replica, if the shard has a leader.
-    #[serde(default)]
     pub replication: Option<Replication>,
 }
 

@@ -35,7 +35,7 @@ const MIN_RUN_ROWS: usize = 16;
 /// The policy for tiling the files that compactions write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TilingPolicy {
-    /// Files stay sorted. Readers from before cluster version 9 rely on that.
+    /// Files stay sorted.
     #[default]
     Off,
     /// A file is tiled as finely as its first band allows without growing by more than a tenth.

@@ -430,43 +430,25 @@ fn node_that_lost_its_metadata_log_rejoins() -> Result<()> {
 }
 
 #[test]
-fn rolling_upgrade_raises_the_version_after_the_last_node_and_enables_zones() -> Result<()> {
+fn rolling_upgrade_raises_the_version_after_the_last_node() -> Result<()> {
+    const OLD: ClusterVersion = ClusterVersion::LATEST;
+    const NEW: ClusterVersion = ClusterVersion::NEXT_FOR_TESTS;
+
     simulate(1, Topology::default(), |world| {
-        for host in &mut world.hosts {
-            host.max_cluster_version = ClusterVersion::OLDEST;
-        }
         world.start_all()?;
-        let metadata = |world: &World| {
-            let node = world.node(0).expect("it runs");
-            (
-                node.metadata().version(),
-                node.metadata()
-                    .nodes()
-                    .iter()
-                    .filter(|node| node.zone.is_some())
-                    .count(),
-            )
-        };
+        let version = |world: &World| world.node(0).expect("it runs").metadata().version();
         for host in 0..4 {
-            ensure!(
-                metadata(world) == (ClusterVersion::OLDEST, 0),
-                "the upgrade has taken effect early"
-            );
+            ensure!(version(world) == OLD, "the upgrade has taken effect early");
             world.kill(host);
-            (
-                world.hosts[host].max_cluster_version,
-                world.hosts[host].zone,
-            ) = (ClusterVersion::LATEST, Some(format!("zone-{host}")));
+            world.hosts[host].max_cluster_version = NEW;
             world.start(host);
             world.wait_until("the node is ready", |world| world.is_ready(host))?;
             world.wait_for_writes(20)?;
         }
-        world.wait_until("the version is raised", |world| {
-            metadata(world) == (ClusterVersion::LATEST, 4)
-        })?;
+        world.wait_until("the version is raised", |world| version(world) == NEW)?;
 
         world.kill(2);
-        world.hosts[2].max_cluster_version = ClusterVersion::OLDEST;
+        world.hosts[2].max_cluster_version = OLD;
         world.start(2);
         world.wait_until("the old node is rejected", |world| {
             world.hosts[2]
@@ -475,7 +457,7 @@ fn rolling_upgrade_raises_the_version_after_the_last_node_and_enables_zones() ->
                 .as_ref()
                 .is_some_and(|error| error.contains("upgrade"))
         })?;
-        world.hosts[2].max_cluster_version = ClusterVersion::LATEST;
+        world.hosts[2].max_cluster_version = NEW;
         world.verify()
     })
 }

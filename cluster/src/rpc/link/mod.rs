@@ -7,7 +7,7 @@
 //!
 //! The receiver starts calls in the order in which they were made, and responds in any order.
 //! Dropping a call cancels it. When a link breaks, all its calls fail and the next call opens a new
-//! one. Links need cluster version 10.
+//! one.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -21,7 +21,7 @@ mod server;
 
 pub(super) use self::client::LinkDriver;
 pub(crate) use self::client::{Link, LinkCall};
-pub(crate) use self::server::serve;
+pub use self::server::serve;
 
 /// The path of the request that opens a link.
 const LINK_PATH: &str = "/peer/v1/link";
@@ -41,9 +41,9 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::Error;
     use crate::rpc::client::Runtimes;
     use crate::rpc::{ConnectionClass, PeerClient, PeerSecurity, PeerServer, TcpNetwork, listener};
-    use crate::{ClusterVersion, Error};
 
     const PEER: NodeId = NodeId(2);
     const CLASS: ConnectionClass = ConnectionClass::Log;
@@ -103,14 +103,12 @@ mod tests {
 
     fn new_client() -> Arc<PeerClient> {
         let network = Arc::new(TcpNetwork);
-        let client = PeerClient::new(
+        PeerClient::new(
             NodeId(1),
             PeerSecurity::default(),
             network,
             Runtimes::current(),
-        );
-        client.set_versions(ClusterVersion::V10, ClusterVersion::V10);
-        client
+        )
     }
 
     #[tokio::test]

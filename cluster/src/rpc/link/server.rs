@@ -26,7 +26,7 @@ type CallOutcome = (u64, std::result::Result<Result<Bytes>, Aborted>);
 ///
 /// `handler` receives a call's path and body. Its future is polled once before the next call
 /// starts, so whatever it does before it first waits happens in the order of the calls.
-pub(crate) fn serve<H>(body: Incoming, handler: H) -> PeerBody
+pub fn serve<H>(body: Incoming, handler: H) -> PeerBody
 where
     H: FnMut(String, Bytes) -> BoxFuture<'static, Result<Bytes>> + Send + 'static,
 {

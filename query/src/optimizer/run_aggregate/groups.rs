@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use cluster::ClusterVersion;
 use datafusion::arrow::array::{ArrayRef, RecordBatch, UInt32Array};
 use datafusion::arrow::compute::take_arrays;
 use datafusion::common::Result;
@@ -256,10 +255,8 @@ impl RunAggregateStream {
     }
 }
 
-/// Returns whether the state of a percentile may have counts, which older nodes cannot merge.
+/// Returns whether the state of a percentile may have counts.
 fn can_count_values(context: &TaskContext) -> bool {
-    QueryContext::from_config(context.session_config()).is_ok_and(|query_ctx| {
-        query_ctx.optimizations.enables("counted_percentiles")
-            && query_ctx.cluster.metadata().version() >= ClusterVersion::V9
-    })
+    QueryContext::from_config(context.session_config())
+        .is_ok_and(|query_ctx| query_ctx.optimizations.enables("counted_percentiles"))
 }

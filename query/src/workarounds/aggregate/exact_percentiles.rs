@@ -42,7 +42,7 @@ pub(crate) fn register(session: &mut SessionState) {
 }
 
 /// Returns an accumulator for the partial states of any percentile without `DISTINCT`. It counts
-/// repeated values, which needs cluster version 9.
+/// repeated values.
 pub(crate) fn counting_accumulator() -> Box<dyn GroupsAccumulator> {
     Box::new(PercentileAccumulator {
         quantile: 0.0,

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! value…                                         without counts
-//! NULL, n, n × (value, count), value…            since cluster version 9
+//! NULL, n, n × (value, count), value…            with counts
 //! ```
 
 use std::ops::Range;

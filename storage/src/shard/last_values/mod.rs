@@ -50,8 +50,8 @@ struct Refresh<'a> {
 }
 
 impl Shard {
-    /// Lets [`compact`](Shard::compact) return [`ManifestEdit::LastValues`]. All replicas must know
-    /// that edit, which was added in cluster version 10.
+    /// Lets [`compact`](Shard::compact) return [`ManifestEdit::LastValues`]. Without this call,
+    /// it only merges data files.
     pub fn enable_last_values(&self) {
         self.writes_last_values.store(true, Ordering::Relaxed);
     }

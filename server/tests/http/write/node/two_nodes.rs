@@ -1,11 +1,13 @@
 //! Test harness: a two-node cluster in which tests can block traffic between the nodes.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cluster::rpc::listener;
-use cluster::rpc::{PeerSecurity, PeerServer};
-use cluster::{ClusterOptions, ClusterVersion, OperationState, PeerOptions};
-use model::ShardId;
+use cluster::rpc::{ConnectionClass, PeerBody, PeerClient, PeerSecurity, PeerServer, serve_link};
+use cluster::{ClusterOptions, OperationState, PeerOptions};
+use futures::FutureExt;
+use model::{NodeId, ShardId};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -22,19 +24,44 @@ pub(crate) struct TwoNodeCluster {
     /// While set, writes to shard 1 are blocked. Needs [`TwoNodeCluster::start_without_links`].
     pub shard_1_blocked: watch::Sender<bool>,
     metadata_paused: watch::Sender<bool>,
+    relay: Arc<OnceLock<LinkRelay>>,
+}
+
+/// Serves a link by sending each of its calls again as a request, which a test can intercept.
+#[derive(Clone)]
+struct LinkRelay {
+    client: Arc<PeerClient>,
+    target: NodeId,
+}
+
+impl LinkRelay {
+    fn serve(self, link: hyper::body::Incoming) -> PeerBody {
+        serve_link(link, move |path, body| {
+            let LinkRelay { client, target } = self.clone();
+            async move {
+                client
+                    .call(target, ConnectionClass::Requests, &path, body)
+                    .await
+            }
+            .boxed()
+        })
+    }
 }
 
 impl TwoNodeCluster {
-    pub(crate) async fn start() -> TwoNodeCluster {
-        TwoNodeCluster::start_at(ClusterVersion::LATEST).await
-    }
-
     /// Starts a cluster in which each forwarded write is a request that the test can intercept.
     pub(crate) async fn start_without_links() -> TwoNodeCluster {
-        TwoNodeCluster::start_at("9".parse().expect("a supported version")).await
+        let nodes = TwoNodeCluster::start().await;
+        // No link exists yet, because the first forwarded write opens it.
+        nodes.relay.get_or_init(|| LinkRelay {
+            client: nodes.ingest.cluster.peers().expect("it has peers").clone(),
+            target: nodes.storage.cluster.node_id(),
+        });
+        nodes
     }
 
-    async fn start_at(version: ClusterVersion) -> TwoNodeCluster {
+    pub(crate) async fn start() -> TwoNodeCluster {
+        let relay = Arc::new(OnceLock::new());
         let metadata_paused = watch::Sender::new(false);
         let shard_1_blocked = watch::Sender::new(false);
         let [first, second] = [listener().await, listener().await];
@@ -48,7 +75,7 @@ impl TwoNodeCluster {
             first,
             &join,
             Some(1),
-            version,
+            relay.clone(),
             [&metadata_paused, &shard_1_blocked],
         )
         .await;
@@ -58,7 +85,7 @@ impl TwoNodeCluster {
             second,
             &join,
             None,
-            version,
+            relay.clone(),
             [&metadata_paused, &shard_1_blocked],
         )
         .await;
@@ -67,6 +94,7 @@ impl TwoNodeCluster {
             ingest,
             shard_1_blocked,
             metadata_paused,
+            relay,
         }
     }
 
@@ -115,7 +143,7 @@ async fn start(
     listener: TcpListener,
     join: &[String],
     bootstrap_expect: Option<u32>,
-    version: ClusterVersion,
+    relay: Arc<OnceLock<LinkRelay>>,
     [metadata_paused, shard_1_blocked]: [&watch::Sender<bool>; 2],
 ) -> TestNode {
     let peer_server = PeerServer::new(PeerSecurity::default());
@@ -128,8 +156,12 @@ async fn start(
             let peer_server = peer_server.clone();
             let metadata_paused = metadata_paused.clone();
             let shard_1_blocked = shard_1_blocked.clone();
+            let relay = relay.get().cloned();
             async move {
                 let path = request.uri().path().to_owned();
+                if let Some(relay) = relay.filter(|_| path == "/peer/v1/link") {
+                    return http::Response::new(relay.serve(request.into_body()));
+                }
                 if matches!(
                     &*path,
                     "/peer/v1/metadata/read" | "/peer/v1/metadata/propose"
@@ -172,13 +204,12 @@ async fn start(
         retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
         zone: None,
 
-        network: std::sync::Arc::new(cluster::rpc::TcpNetwork),
+        network: Arc::new(cluster::rpc::TcpNetwork),
         server: peer_server,
     };
     let configure = |cluster: &mut ClusterOptions| {
         cluster.node = role.to_owned();
         cluster.seed = seed;
-        cluster.max_cluster_version = version;
         cluster.peers = Some(peers);
     };
     TestNode::start_with_options(configure, |_| {}).await
