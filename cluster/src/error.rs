@@ -1,7 +1,6 @@
 //! The error type of the cluster crate.
 
 use std::fmt;
-use std::path::PathBuf;
 
 use model::schema::SchemaError;
 use model::{ErrorKind, NodeId, ShardId};
@@ -269,21 +268,6 @@ pub enum Error {
         /// The first error.
         reason: String,
     },
-    /// The data directory was written in a format that is no longer supported.
-    #[error(
-        "unsupported format in {}: found version {found}, this binary requires {supported} and \
-         cannot migrate it; export the data with the version of alluvium that wrote it, and start \
-         this one with an empty --data-dir",
-        path.display()
-    )]
-    OlderFormat {
-        /// The file.
-        path: PathBuf,
-        /// The file's format version.
-        found: u32,
-        /// The format version that this binary reads.
-        supported: u32,
-    },
     /// An error from the storage layer.
     #[error(transparent)]
     Storage(#[from] storage::Error),
@@ -450,9 +434,7 @@ impl Error {
             | Error::InvalidRequest(_)
             | Error::ShardNotFound { .. }
             | Error::InvalidSplitPoint { .. } => ErrorKind::InvalidRequest,
-            Error::Stopped { .. } | Error::ClusterMismatch { .. } | Error::OlderFormat { .. } => {
-                ErrorKind::Internal
-            }
+            Error::Stopped { .. } | Error::ClusterMismatch { .. } => ErrorKind::Internal,
             Error::Storage(e) => e.kind(),
         }
     }

@@ -82,6 +82,21 @@ pub enum Error {
         /// The newest format version that this binary reads.
         supported: u32,
     },
+    /// A file has a format version that is no longer supported.
+    #[error(
+        "unsupported format in {}: found version {found}, this binary requires {supported} and \
+         cannot migrate it; export the data with the version of alluvium that wrote it, and start \
+         this one with an empty --data-dir",
+        path.display()
+    )]
+    OlderFormat {
+        /// The file.
+        path: PathBuf,
+        /// The file's format version.
+        found: u32,
+        /// The format version that this binary reads.
+        supported: u32,
+    },
     /// Another process has locked the data directory.
     #[error("{} is in use by another process: stop it, or choose another --data-dir", path.display())]
     InUse {

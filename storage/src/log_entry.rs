@@ -4,10 +4,10 @@
 //!
 //! ```text
 //! entry       = | format u8 = 1 | kind u8 | body |               all integers little-endian
-//! kind          1 write, 2 seal, 3 manifest, 4 retention, 5 drop table, 8 split, 9 split done,
+//! kind          1 write, 2 seal, 3 manifest, 4 retention, 6 delete, 8 split, 9 split done,
 //!               10 range, 11 compressed manifest, 12 chunk, 13 drop tables,
 //!               14 table retention, 15 schema fence;
-//!               6 delete; 7 is unused
+//!               5 and 7 are unused
 //! write       = | count u32 | shard_write … |
 //! chunk       = | index u32 | count u32 | shard_write |          see WriteChunk
 //! shard_write = | producer_id u128 | sequence u64 | arrived_at i64 | range_version u64 |
@@ -20,7 +20,6 @@
 //! table retention = | count u32 | (database u32 | table u32, or 2^32 - 1 | cutoff i64) … |
 //! schema fence = | table u32 | version u32 |
 //! delete      = | Delete as JSON |                               see tombstone
-//! drop table  = | table u32 |
 //! drop tables = | count u32 | table u32 … |
 //! split       = | child u32 | start u64 | at u64 | last u64 | version u64 |   see hash_range
 //! split done  = | child u32 |
@@ -168,7 +167,6 @@ const WRITE: u8 = 1;
 const SEAL: u8 = 2;
 const MANIFEST: u8 = 3;
 const RETENTION: u8 = 4;
-const DROP_TABLE: u8 = 5;
 const DELETE: u8 = 6;
 const SPLIT: u8 = 8;
 const SPLIT_DONE: u8 = 9;
@@ -294,14 +292,8 @@ impl Entry {
                 out.extend_from_slice(&version.to_le_bytes());
             }
             Entry::DropTables(tables) => {
-                match tables.len() {
-                    // A single table keeps the original encoding, for compatibility.
-                    1 => out.push(DROP_TABLE),
-                    count => {
-                        out.push(DROP_TABLES);
-                        out.extend_from_slice(&(count as u32).to_le_bytes());
-                    }
-                }
+                out.push(DROP_TABLES);
+                out.extend_from_slice(&(tables.len() as u32).to_le_bytes());
                 tables
                     .iter()
                     .for_each(|table| out.extend_from_slice(&table.0.to_le_bytes()));
@@ -386,7 +378,6 @@ impl Entry {
                 table: TableId(u32::from_le_bytes(reader.take("table")?)),
                 version: u32::from_le_bytes(reader.take("schema version")?),
             },
-            DROP_TABLE => Entry::DropTables(decode_tables(&mut reader, 1)?),
             DROP_TABLES => {
                 let count = u32::from_le_bytes(reader.take("tables")?);
                 Entry::DropTables(decode_tables(&mut reader, count)?)
@@ -730,9 +721,6 @@ mod tests {
         let bytes = Bytes::from(encoded(&entry));
         assert!(bytes.len() < MAX_PAYLOAD_BYTES, "{} bytes", bytes.len());
         assert_eq!(Entry::decode(&bytes), Ok(entry));
-        // The uncompressed encoding written by older versions.
-        let uncompressed = [&[FORMAT, MANIFEST][..], &json].concat();
-        assert_eq!(Entry::decode(&uncompressed.into()), Entry::decode(&bytes));
     }
 
     #[test]
@@ -779,7 +767,7 @@ mod tests {
 
     #[test]
     fn unknown_kind_or_format_is_rejected() {
-        for reserved in [0, 6, 7, 14, 255] {
+        for reserved in [0, 5, 6, 7, 14, 255] {
             assert!(Entry::decode(&Bytes::copy_from_slice(&[FORMAT, reserved])).is_err());
         }
         assert!(Entry::decode(&Bytes::from_static(&[2, SEAL])).is_err());
@@ -801,7 +789,6 @@ mod tests {
             }),
             "010401000000feffffffffffffff"
         );
-        assert_eq!(hex(&Entry::DropTables(vec![TableId(3)])), "010503000000");
         assert_eq!(
             hex(&Entry::DropTables(vec![TableId(3), TableId(5)])),
             "010d020000000300000005000000"

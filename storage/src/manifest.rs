@@ -7,13 +7,13 @@
 //! lose rows. A corrupt manifest is an error; the shard must be restored from a replica or a backup.
 //!
 //! ```text
-//! checkpoint = | "ALLUMANI" | format u32 = 3 or 4 | 0 u32 | body length u64 |
+//! checkpoint = | "ALLUMANI" | format u32 = 4 | 0 u32 | body length u64 |
 //!              | xxh3-64 of everything else u64 | body |              see codec::frame
 //! body       = the Manifest as JSON
 //! ```
 //!
-//! A field that is added to the JSON is omitted while it is empty. Older versions would silently
-//! ignore it, so a manifest that uses one has a later format number, which they reject.
+//! Most fields are omitted from the JSON while they are empty. A binary ignores unknown fields, so a
+//! new field needs a new format number.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,8 +69,7 @@ pub struct FileMeta {
     /// spans several days.
     pub day: Option<i32>,
     /// The sorted days of a `late/` file; empty for a single-day file. `None` if the list was too
-    /// long for the flush edit. That is `null` in JSON, which older versions reject; they would
-    /// misread an empty list as "no days".
+    /// long for the flush edit.
     #[serde(default = "empty_days", skip_serializing_if = "is_empty_days")]
     pub days: Option<Vec<i32>>,
     /// Number of compactions its rows have been through; 0 after a flush.
@@ -139,11 +138,6 @@ fn is_first_version(version: &Epoch) -> bool {
 }
 
 impl FileMeta {
-    /// Returns whether the entry uses a field that was added in format 4.
-    fn needs_format_4(&self) -> bool {
-        self.is_tiered() || self.deletes_applied.is_some() || !self.overlap.is_unknown()
-    }
-
     /// Returns whether the file is in the object store instead of on the local disk.
     pub fn is_tiered(&self) -> bool {
         object_key(&self.path).is_some()
@@ -318,8 +312,8 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub dropped_hours: BTreeMap<String, u32>,
     /// The last log entry whose effect on files, retention cutoffs and dropped tables is included.
-    /// It may be after the flushed index; replay skips those effects up to this index. `None` if
-    /// saved by an older version, which relied on edits being idempotent.
+    /// It may be after the flushed index; replay skips those effects up to this index. `None` before
+    /// the first entry is applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of: Option<LogIndex>,
     /// Retention cutoffs.
@@ -556,24 +550,7 @@ impl Manifest {
 
     /// Returns the contents of a manifest file that consists of a checkpoint.
     pub fn encode(&self) -> Vec<u8> {
-        self.encode_as(FRAME_KIND)
-    }
-
-    /// Encodes the manifest in a frame of `kind`, with the oldest format that can represent it.
-    pub(crate) fn encode_as(&self, kind: frame::FrameKind) -> Vec<u8> {
-        let format = if self.needs_format_4() { 4 } else { 3 };
-        frame::encode_json(frame::FrameKind { format, ..kind }, self)
-    }
-
-    /// Returns whether the manifest uses a field that was added in format 4 (cluster version 8).
-    fn needs_format_4(&self) -> bool {
-        !self.tombstones.is_empty()
-            || self.cutoffs.has_tables()
-            || !self.views.is_empty()
-            || self.min_last_values_index.is_some()
-            || !self.schema_fences.is_empty()
-            || self.files.values().any(FileMeta::needs_format_4)
-            || (self.split.iter()).any(|split| split.manifest.needs_format_4())
+        frame::encode_json(FRAME_KIND, self)
     }
 
     /// Removes the tombstones that no file needs. An erasure stays while an earlier tombstone does,
@@ -1028,18 +1005,15 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn manifest_of_older_version_is_readable() {
-        let (manifest, ..) = with_two_files();
-        let fixture = include_bytes!("../tests/fixtures/manifest-1-without-as-of");
-        assert_eq!(
-            Manifest::decode(Path::new(FILE_NAME), fixture).unwrap(),
-            manifest
+    fn older_format_is_rejected_with_a_remedy() {
+        let mut bytes = Manifest::default().encode();
+        frame::set_format(&mut bytes, 3);
+        let error = Manifest::decode(Path::new(FILE_NAME), &bytes).unwrap_err();
+        assert!(
+            matches!(error, Error::OlderFormat { found: 3, .. }),
+            "{error}"
         );
-        assert_eq!(
-            manifest.encode()[HEADER_BYTES..],
-            fixture[HEADER_BYTES..],
-            "fields added since are omitted when empty"
-        );
+        assert!(error.to_string().contains("export the data"), "{error}");
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! (docs/design/guarantees.md#5).
 //!
 //! ```text
-//! snapshot = | "ALLUSNAP" | format u32 = 3 or 4 | 0 u32 | body length u64 |
+//! snapshot = | "ALLUSNAP" | format u32 = 4 | 0 u32 | body length u64 |
 //!            | xxh3-64 of everything else u64 | body |              see codec::frame
 //! body     = the Manifest as JSON, without the replica-local dropped files and with version 0
 //! ```
@@ -62,7 +62,7 @@ impl Snapshot {
 
     /// Encodes the snapshot in the layout given in the module documentation.
     pub fn encode(&self) -> Vec<u8> {
-        self.manifest.encode_as(FRAME_KIND)
+        frame::encode_json(FRAME_KIND, &self.manifest)
     }
 
     /// Decodes a snapshot. Never panics on malformed input.
@@ -242,19 +242,5 @@ mod tests {
                 Err(Error::Corrupt { .. })
             ));
         }
-    }
-
-    #[test]
-    fn format_1_fixture_is_readable() {
-        let fixture = Snapshot::decode(include_bytes!("../tests/fixtures/snapshot-1")).unwrap();
-        // The fixture's idempotency table is in format 1, so re-encode it.
-        let idempotency = fixture.idempotency.snapshot().encode().into();
-        assert_eq!(
-            Manifest {
-                idempotency_table: idempotency,
-                ..fixture.manifest
-            },
-            snapshot().manifest
-        );
     }
 }

@@ -135,11 +135,12 @@ pub(crate) fn load(
         .into());
     }
     if read_u32(12) < FORMAT_VERSION {
-        return Err(crate::Error::OlderFormat {
+        return Err(StorageError::OlderFormat {
             path: path.to_owned(),
             found: read_u32(12),
             supported: FORMAT_VERSION,
-        });
+        }
+        .into());
     }
     if read_u32(8) != kind as u32 {
         return Err(corrupt(8, "unexpected state file kind").into());
@@ -217,7 +218,13 @@ mod tests {
         disk.remove(path).unwrap();
         disk.create(path).unwrap().write_all(&bytes).unwrap();
         let error = load(&disk, path, StateFileKind::Metadata).unwrap_err();
-        assert!(matches!(error, crate::Error::OlderFormat { .. }), "{error}");
+        assert!(
+            matches!(
+                error,
+                crate::Error::Storage(StorageError::OlderFormat { .. })
+            ),
+            "{error}"
+        );
         assert!(error.to_string().contains("empty --data-dir"), "{error}");
     }
 

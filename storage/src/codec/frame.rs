@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The frame layout is fixed across format versions. The checksum is verified before the version,
-//! so an intact file of a newer format is distinguished from a corrupt one.
+//! so an intact file of another format is distinguished from a corrupt one.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ use crate::{Error, Result};
 /// Size of the frame header in bytes.
 pub(crate) const HEADER_BYTES: usize = 32;
 
-/// The type of a framed file and its current format version. Older versions are also read.
+/// The type of a framed file and the only format version that is written and read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameKind {
     pub(crate) magic: &'static [u8; 8],
@@ -75,7 +75,14 @@ pub(crate) fn decode<'a>(kind: FrameKind, path: &Path, bytes: &'a [u8]) -> Resul
         return Err(corrupt(24, "checksum mismatch".to_owned()));
     }
     let format = u32::from_le_bytes(header[8..12].try_into().expect("four bytes"));
-    if !(1..=kind.format).contains(&format) {
+    if format < kind.format {
+        return Err(Error::OlderFormat {
+            path: path.to_owned(),
+            found: format,
+            supported: kind.format,
+        });
+    }
+    if format > kind.format {
         return Err(Error::NewerFormat {
             path: path.to_owned(),
             found: format,

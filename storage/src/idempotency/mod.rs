@@ -18,9 +18,8 @@
 //! ```
 //!
 //! Fixed-width integers are little-endian. Record fields are varints; the deltas are relative to
-//! the previous record and zigzag-encoded. Format 1, which is still read, stores them as absolute
-//! u32, u64, i64, u32. Format 2 is a sixth of that size, which matters because the table is saved
-//! with every manifest and has 100,000 records on a busy shard.
+//! the previous record and zigzag-encoded. Size matters, because the table is saved with the
+//! manifest and has 100,000 records on a busy shard.
 
 mod index;
 
@@ -84,7 +83,7 @@ struct RecordQueue {
     count: usize,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct DedupRecord {
     producer_id: u128,
     sequence: u64,
@@ -182,9 +181,9 @@ impl IdempotencyTable {
         }
         let mut reader = ByteReader::new(bytes);
         let [format] = reader.take("idempotency table format")?;
-        if !(1..=FORMAT).contains(&format) {
+        if format != FORMAT {
             return Err(DecodeError {
-                element: "idempotency table format (written by a newer alluvium)",
+                element: "idempotency table format (written by another version of alluvium)",
                 offset: 0,
             });
         }
@@ -195,26 +194,12 @@ impl IdempotencyTable {
         }
         for window in [&mut table.recent, &mut table.day] {
             window.last_arrival = i64::from_le_bytes(reader.take("last arrival")?);
-            let mut previous = (0, 0);
+            let mut previous = DedupRecord::default();
             for _ in 0..u32::from_le_bytes(reader.take("record count")?) {
-                let offset = reader.offset;
-                let (producer_index, sequence, time, rows) = if format == 1 {
-                    read_record_v1(&mut reader)?
-                } else {
-                    read_record(&mut reader, previous)?
-                };
-                let producer_id = *producers.get(producer_index as usize).ok_or(DecodeError {
-                    element: "producer index",
-                    offset,
-                })?;
-                previous = (sequence, time);
-                window.now = time;
-                window.push(DedupRecord {
-                    producer_id,
-                    sequence,
-                    time,
-                    rows,
-                });
+                let record = read_record(&mut reader, &producers, &previous)?;
+                window.now = record.time;
+                window.push(record);
+                previous = record;
             }
         }
         reader.expect_end("end of idempotency table")?;
@@ -242,51 +227,44 @@ impl IdempotencySnapshot {
         for (last, records) in &self.windows {
             out.extend_from_slice(&last.to_le_bytes());
             out.extend_from_slice(&(records.count as u32).to_le_bytes());
-            let mut previous = (0, 0);
+            let mut previous = DedupRecord::default();
             for record in records.iter() {
+                let sequence_delta = record.sequence.wrapping_sub(previous.sequence) as i64;
                 push_varint(&mut out, u64::from(producers[&record.producer_id]));
-                push_varint(
-                    &mut out,
-                    zigzag(record.sequence.wrapping_sub(previous.0) as i64),
-                );
-                push_varint(&mut out, zigzag(record.time.wrapping_sub(previous.1)));
+                push_varint(&mut out, zigzag(sequence_delta));
+                push_varint(&mut out, zigzag(record.time.wrapping_sub(previous.time)));
                 push_varint(&mut out, u64::from(record.rows));
-                previous = (record.sequence, record.time);
+                previous = *record;
             }
         }
         out
     }
 }
 
-/// Reads a record's producer index, sequence, time and row count. `previous` is the sequence and
-/// time of the preceding record.
+/// Reads the record that follows `previous`.
 fn read_record(
     reader: &mut ByteReader<'_>,
-    previous: (u64, i64),
-) -> Result<(u32, u64, i64, u32), DecodeError> {
+    producers: &[u128],
+    previous: &DedupRecord,
+) -> Result<DedupRecord, DecodeError> {
     let read_u32 = |reader: &mut ByteReader<'_>, element| {
         let offset = reader.offset;
         u32::try_from(reader.varint(element)?).map_err(|_| DecodeError { element, offset })
     };
-    let producer_index = read_u32(reader, "producer index")?;
-    let sequence = previous
-        .0
-        .wrapping_add(unzigzag(reader.varint("sequence")?) as u64);
-    let time = previous.1.wrapping_add(unzigzag(reader.varint("time")?));
-    Ok((producer_index, sequence, time, read_u32(reader, "rows")?))
-}
 
-/// Reads a record in format 1.
-fn read_record_v1(reader: &mut ByteReader<'_>) -> Result<(u32, u64, i64, u32), DecodeError> {
-    let producer_index = u32::from_le_bytes(reader.take("producer index")?);
-    let sequence = u64::from_le_bytes(reader.take("sequence")?);
-    let time = i64::from_le_bytes(reader.take("time")?);
-    Ok((
-        producer_index,
-        sequence,
-        time,
-        u32::from_le_bytes(reader.take("rows")?),
-    ))
+    let element = "producer index";
+    let offset = reader.offset;
+    let producer = producers.get(read_u32(reader, element)? as usize);
+    let producer_id = *producer.ok_or(DecodeError { element, offset })?;
+    let sequence_delta = unzigzag(reader.varint("sequence")?) as u64;
+    let time_delta = unzigzag(reader.varint("time")?);
+
+    Ok(DedupRecord {
+        producer_id,
+        sequence: previous.sequence.wrapping_add(sequence_delta),
+        time: previous.time.wrapping_add(time_delta),
+        rows: read_u32(reader, "rows")?,
+    })
 }
 
 /// Moves the sign to the lowest bit, so that values of small magnitude become short varints.
@@ -585,12 +563,10 @@ mod tests {
 
         #[test]
         fn arbitrary_input_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            for format in 1..=FORMAT {
-                if let Some(first) = bytes.first_mut() {
-                    *first = format;
-                }
-                let _ = IdempotencyTable::decode(&bytes);
+            if let Some(first) = bytes.first_mut() {
+                *first = FORMAT;
             }
+            let _ = IdempotencyTable::decode(&bytes);
         }
     }
 }

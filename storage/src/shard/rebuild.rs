@@ -211,7 +211,7 @@ impl Shard {
                 replica,
             }
         } else {
-            // Outside a split, use an edit that older versions can read.
+            // Unlike a rebuild, this edit is ignored if a split starts before it is applied.
             ManifestEdit::Compact {
                 inputs,
                 outputs,
