@@ -103,9 +103,7 @@ fn open_as(dir: &tempfile::TempDir, last_cache_bytes: usize, replica: ReplicaId)
         tier: None,
     };
     let shard = Shard::open(options).unwrap();
-    shard.enable_overlap_records();
     shard.enable_last_values();
-    shard.enable_manifest_log();
     shard
 }
 

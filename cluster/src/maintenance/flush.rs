@@ -95,7 +95,6 @@ impl FlushWorker {
                 self.free_disk_space().await;
             }
             self.repairer.poll();
-            self.context.replica.store().enable_manifest_log();
             self.log_leader_change();
             self.fetch_missing_files(!waiters.is_empty()).await;
             if !self.context.replica.raft().is_leader() {
@@ -492,7 +491,6 @@ impl MaintenanceContext {
         if seal {
             self.propose(Entry::Seal).await?;
         }
-        self.replica.store().enable_overlap_records();
         let mut flushed = false;
         loop {
             let started = Instant::now();

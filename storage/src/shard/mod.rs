@@ -38,7 +38,7 @@ mod views;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use model::{Catalog, Cutoffs, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term};
@@ -143,12 +143,8 @@ pub struct Shard {
     compaction_lock: Mutex<Option<TableId>>,
     /// Holds the writer of the manifest file.
     save_lock: Mutex<ManifestLog>,
-    /// Whether saves may append to the manifest file.
-    appends_to_manifest: AtomicBool,
     rename_lock: Arc<Mutex<()>>,
     row_counts: Mutex<RowCountCache>,
-    /// Whether flushes set [`FileMeta::overlap`].
-    records_overlap: AtomicBool,
     /// Whether compaction writes last-value files.
     writes_last_values: AtomicBool,
     /// Locked only while `compaction_lock` is held.
@@ -209,10 +205,8 @@ impl Shard {
             flush_lock: Mutex::default(),
             compaction_lock: Mutex::default(),
             save_lock: Mutex::new(manifest_log),
-            appends_to_manifest: AtomicBool::new(false),
             rename_lock: Arc::default(),
             row_counts: Mutex::default(),
-            records_overlap: AtomicBool::new(false),
             writes_last_values: AtomicBool::new(false),
             last_value_history: Mutex::default(),
             state: Arc::new(Mutex::new(state)),
@@ -333,18 +327,6 @@ impl Shard {
         self.state.lock().has_unflushed(table)
     }
 
-    /// Makes later flushes set [`FileMeta::overlap`]. All replicas must know that field, which was
-    /// added in cluster version 9.
-    pub fn enable_overlap_records(&self) {
-        self.records_overlap.store(true, Ordering::Relaxed);
-    }
-
-    /// Lets later saves append their changes to the manifest file instead of rewriting it. Binaries
-    /// from before cluster version 10 cannot read the result.
-    pub fn enable_manifest_log(&self) {
-        self.appends_to_manifest.store(true, Ordering::Relaxed);
-    }
-
     /// Writes the oldest sealed memtable to synced, verified files and returns the edit to propose,
     /// or `None` if no memtable is sealed. Rows of tables dropped from the catalog are discarded.
     ///
@@ -413,9 +395,7 @@ impl Shard {
             sealed.range_version,
             tables,
         )?;
-        if self.records_overlap.load(Ordering::Relaxed) {
-            self.view().record_overlap(end, catalog, &mut files);
-        }
+        self.view().record_overlap(end, catalog, &mut files);
         let last_cache = self.last_cache_after_flush(&view, &sealed, catalog)?;
         // Encode now, so that writes do not wait for it when the edit is applied.
         sealed.idempotency_bytes();
@@ -781,8 +761,7 @@ impl Shard {
 
     fn save_manifest(&self) -> Result<()> {
         let mut manifest_log = self.save_lock.lock();
-        let can_append =
-            self.appends_to_manifest.load(Ordering::Relaxed) && manifest_log.can_append();
+        let can_append = manifest_log.can_append();
         let Some(mut update) = self.state.lock().begin_save(can_append) else {
             return Ok(());
         };

@@ -22,8 +22,6 @@ impl History {
     fn new(device: &str, days: i64) -> History {
         let disk = FaultInjectionFileSystem::new(1);
         let shard = open_on(&disk, 1).unwrap();
-        shard.enable_manifest_log();
-        shard.enable_overlap_records();
         let mut history = History {
             disk,
             shard,

@@ -20,7 +20,7 @@ fn only_overwrites_count_as_overlap_with_or_without_the_last_value_cache() {
         let disk = FaultInjectionFileSystem::new(1);
         let mut shard = open_on(&disk, 1).unwrap();
         let mut all = rows("d1", 4..8, 1);
-        assert_eq!(flush(&shard, 0, &all), Overlap::Unknown, "not enabled yet");
+        assert_eq!(flush(&shard, 0, &all), Overlap::Disjoint);
         let steps = [
             (rows("d1", 8..10, 2), Overlap::Disjoint),
             (rows("d2", 4..10, 3), Overlap::Disjoint),
@@ -37,7 +37,6 @@ fn only_overwrites_count_as_overlap_with_or_without_the_last_value_cache() {
                 drop(shard);
                 shard = open_on(&disk, 1).unwrap();
             }
-            shard.enable_overlap_records();
             assert_eq!(flush(&shard, step, &rows), expected, "step {step}");
             apply_writes(&mut all, &rows);
             assert_eq!(read_unordered(&shard.view(), 1), all, "step {step}");

@@ -40,8 +40,6 @@ struct Replica {
 impl Replica {
     fn new(id: u128, disk: FaultInjectionFileSystem, replay_end: u64) -> Replica {
         let shard = open_on(&disk, id).unwrap();
-        shard.enable_overlap_records();
-        shard.enable_manifest_log();
         let next = shard.flushed().0.map_or(0, |(_, index)| index.0 + 1);
         Replica {
             id,
