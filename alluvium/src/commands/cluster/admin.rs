@@ -803,6 +803,8 @@ mod tests {
         };
         let status = json!({
             "cluster": "",
+            "cluster_version": 0,
+            "health": {"unready": {}, "diverged": {}},
             "nodes": [node("keeps", "storage"), node("kept", "ingest"), node("never", "ingest")],
             "shards": [{
                 "shard": 7, "leader": "keeps", "replicas": ["keeps", "kept"], "placed": ["keeps"], "term": 1, "applied": null,
